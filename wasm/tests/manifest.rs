@@ -1,4 +1,4 @@
-//! The manifest of a log's files in a browser: what is not whole is not taken for one, whatever its bytes.
+//! Tests the manifest of a log's files in a browser. An incomplete or damaged manifest is never accepted.
 
 use proglog_wasm::opfs::{Extent, Found, Manifest, Place, find};
 
@@ -78,7 +78,7 @@ fn a_torn_write_is_found_at_every_length() {
     for written in 0..end {
         let torn = [&newer[..written], &older[written..]].concat();
         let decoded = Manifest::decode(&torn);
-        // The generation's last byte alone tells them apart, and the checksum.
+        // The two manifests differ only in the generation's last byte and the checksum.
         assert!(decoded.is_none_or(|torn| torn.generation == 6), "{written}");
         assert_eq!(Manifest::decode(&newer[..written]), None, "{written}");
     }

@@ -1,4 +1,4 @@
-//! The files of a log in a browser: names, spares and what a stop at any step leaves.
+//! Tests a log's files in a browser: names, spare files, and recovery from a crash at any step.
 
 mod browser;
 
@@ -29,7 +29,7 @@ fn options() -> Options {
 /// What a log is to hold.
 type Held = BTreeMap<u64, Vec<u8>>;
 
-/// A step of the script: what it does to a log and to what that is to hold.
+/// A step of the script: an operation on the log, and its effect on the expected contents.
 type Step = (
     &'static str,
     fn(&OpfsLog) -> Result<()>,
@@ -79,7 +79,7 @@ const TRUNCATE_BEFORE: Step = (
         let to = log.segments_to_keep();
         log.truncate_before(to)
     },
-    // How much goes is up to the segments: the rest is compared by the log itself.
+    // How many records are removed depends on the segment boundaries, so only the remaining ones are compared.
     |_, next| next,
 );
 const TRUNCATE_AFTER: Step = (
@@ -145,8 +145,8 @@ fn script() -> Vec<Step> {
     script
 }
 
-/// Runs the script for as long as nothing fails. Gives the step that failed, if one did, what was to be held before it
-/// and after it, and the next offsets.
+/// Runs the script until a step fails. Returns the failed step, if any, and the expected contents and next offset
+/// before and after it.
 fn run(browser: &Browser) -> (Option<&'static str>, [(Held, u64); 2]) {
     let mut before = (Held::new(), 0);
     let log = match browser.log(&options()) {
@@ -172,7 +172,7 @@ fn run(browser: &Browser) -> (Option<&'static str>, [(Held, u64); 2]) {
     }
 }
 
-/// What a stop left opens, holds what was promised, and goes on.
+/// Checks that the log opens after a crash, has all promised records, and accepts appends.
 fn is_sound(disk: FaultBackend, what: &str, [before, after]: &[(Held, u64); 2]) {
     let browser = Browser::on(disk).unwrap_or_else(|e| panic!("{what}: {e}"));
     let log = browser.log(&options()).unwrap();
@@ -186,7 +186,7 @@ fn is_sound(disk: FaultBackend, what: &str, [before, after]: &[(Held, u64); 2]) 
         let read = log.read(Offset(offset));
         match read {
             Ok(record) => assert_eq!(record.value(), value(offset), "{what}: {offset}"),
-            // Compacted or skipped, and of those the latest of each key stays.
+            // The offset was compacted or skipped. Compaction keeps the latest record of each key.
             Err(Error::Gap { .. }) => {}
             Err(e) => panic!("{what}: {e}"),
         }
@@ -306,7 +306,7 @@ fn a_durable_append_is_a_write_a_flush_and_an_entry() {
         writes_after - writes,
         flushes_after - flushes
     );
-    // Of the store, and of the index, which needs no flush. The first append made room.
+    // Each append writes the store and the index, but flushes only the store. The first append allocated the space.
     assert_eq!((writes_after - writes, flushes_after - flushes), (200, 100));
     log.append_batch(["a", "b", "c"]).unwrap();
     assert_eq!(calls(), (writes_after + 2, flushes_after + 1));
@@ -316,7 +316,7 @@ fn a_durable_append_is_a_write_a_flush_and_an_entry() {
     assert_eq!(calls(), (writes_after + 7, flushes_after + 3));
 }
 
-/// A log of twenty records that was killed at rest, and how many bytes its store has past them.
+/// Returns a log of twenty records that was killed while idle, and the number of bytes after them in its store.
 fn killed_at_rest() -> (Browser, usize) {
     let browser = Browser::on(FaultBackend::new()).unwrap();
     let log = browser.log(&without_clock()).unwrap();
@@ -349,7 +349,7 @@ fn a_log_that_is_killed_at_rest_opens_without_a_scan() {
 
 #[test]
 fn what_stands_in_space_that_was_prepared_is_found_by_a_scan() {
-    // A record that was written and not flushed: it counts. Another byte: it is a torn tail.
+    // A complete but unflushed record is kept. Any other bytes are a torn tail.
     for (bytes, kept) in [(None, 21), (Some(*b"stray"), 20)] {
         for from_end in [true, false] {
             let (browser, zeros) = killed_at_rest();
@@ -411,7 +411,7 @@ fn a_failed_read_is_not_the_end_of_a_file() {
     assert!(browser.log(&options()).is_err());
     browser.calls.reads_nothing.set(false);
     let log = browser.log(&options()).unwrap();
-    // The last record may be gone, but none that was to stay.
+    // The last record may be lost, but all earlier ones must survive.
     assert!(log.next_offset() >= Offset(4));
     for n in 0..4 {
         assert_eq!(log.read(Offset(n)).unwrap().value(), value(n));
@@ -570,7 +570,7 @@ fn a_full_disk_is_told_and_what_was_acknowledged_stays() {
             let record = log.read(Offset(offset)).unwrap();
             assert_eq!(record.value(), value(offset));
         }
-        // Room is made by what is removed, also by a truncation.
+        // Removing records, as a truncation does, frees space.
         log.truncate_before(Offset(6)).unwrap();
         browser.calls.room_bytes.set(None);
         for _ in 0..10 {
@@ -579,7 +579,7 @@ fn a_full_disk_is_told_and_what_was_acknowledged_stays() {
     }
 }
 
-/// What version 1 left: a file of the browser for each file of a log, and empty ones for new files.
+/// Builds the layout of version 1: one browser file per log file, plus empty spare files.
 fn of_version_1(files: &[(String, Vec<u8>)], spares: u32) -> FaultBackend {
     let disk = FaultBackend::new();
     let mut manifest = Manifest {

@@ -46,7 +46,7 @@ export function checkStatus({ status, text, waitMs, canRenew = false }, advice =
 }
 
 /**
- * Returns whether the server has lost the record of the request's receipt.
+ * Returns whether the server has lost the record named by the request's receipt.
  *
  * @param {Answer} answer
  */

@@ -79,7 +79,7 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
 /** The names of the {@link AppendOptions} and the {@link RecordOptions}. */
 const APPEND_OPTIONS = ["durability", "expectedNextOffset"];
 const RECORD_OPTIONS = ["key", "headers", "timestampMs", "appendedMs", "producer", ...APPEND_OPTIONS];
-/** What a record of a batch may have: also what a record that was read has, so that it can be appended again. */
+/** The allowed fields of a record in a batch. Includes those returned by reads, so that such a record can be appended again. */
 const RECORD_FIELDS = [
   ...["value", "key", "headers", "timestampMs", "appendedMs", "producer"],
   ...["offset", "batchRemaining", "isGap", "checksum", "frame", "parts"],

@@ -1,13 +1,13 @@
-// A log's offsets as its callers know them, and the waits for a change. `Tab` of tabs.js and `OwnCalls` of node.js build on it.
+// Tracks a log's last known offsets, and lets callers wait for a change. The base of `Tab` in tabs.js and `OwnCalls` in node.js.
 
 /** @typedef {import("./base.js").Offsets} Offsets */
 
 export class KnownOffsets {
   /** As of the last answer. @type {Offsets} */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
-  /** The log's next offset after each time that it became lower. @type {bigint[]} */
+  /** One entry per time that the log became shorter: its new next offset. @type {bigint[]} */
   ends = [];
-  /** Each ends one wait, with an error if it gets one. @type {Set<(error?: Error) => void>} */
+  /** One callback per waiting caller. Passing an error rejects the wait. @type {Set<(error?: Error) => void>} */
   watchers = new Set();
 
   /** @param {Offsets | undefined} offsets */

@@ -39,7 +39,7 @@ const id = newId();
 let leader;
 /** Whether the user sees the page of this worker. */
 let isVisible = true;
-/** The database by which the browser tells that it deletes the data of this site. It stays empty. */
+/** An empty database, opened only to detect when the browser deletes this site's data. */
 const WATCHED = "proglog";
 /** Opening it would delay a log that is being opened. */
 const WATCHED_AFTER_MS = 300;
@@ -78,8 +78,8 @@ async function lead(call) {
 }
 
 /**
- * Ends the log when the browser deletes the data of this site. The open files then still take records, but they are
- * gone. Of all storage in browsers, only IndexedDB has an event for this.
+ * Ends the log when the browser deletes this site's data. Writes to the open files would still succeed, but be lost. Only IndexedDB has an
+ * event for this.
  *
  * @param {string} name
  */
@@ -90,7 +90,7 @@ function watchSiteData(name) {
     self.postMessage({ failed: sendError(new ProglogError("Closed", message)) });
     self.close();
   };
-  // The data may have been deleted before. The browser then finds no files, or lets this worker look for none.
+  // The data may already be deleted. Looking for the files then finds none, or fails.
   const check = () => hasFiles(name, subject.file).then((isThere) => isThere || end(), end);
   const request = indexedDB.open(WATCHED);
   request.onsuccess = () => {

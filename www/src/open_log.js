@@ -115,7 +115,7 @@ export class OpenLog {
         // Without a producer, only the content tells whether an earlier leader appended the records.
         const isUnknown = sentAt !== undefined && !producer;
         const from = searched.get(sender) ?? sentAt ?? 0n;
-        // If the log ends before, it has lost records that were not durable, and these as well.
+        // If the log ends before `from`, it has lost unsynced records, including these.
         const found = isUnknown && from < this.#log.nextOffset ? appended.findBatch(entries, from) : undefined;
         const offset = found?.offset ?? this.#log.appendEntries(entries, promise, expected);
         if (found && isSynced(call)) this.#log.sync();
@@ -401,7 +401,7 @@ function tryErase(files) {
   try {
     files.directory.erase();
   } catch {
-    // Only a redaction promises this. The next removal or opening tries again.
+    // Ignore errors: only a redaction guarantees erasure. The next removal or opening tries again.
   }
 }
 

@@ -35,7 +35,7 @@ import { Sending, retryMs } from "./sending.js";
  * @typedef {Generator<Step, T, any>} Steps
  */
 
-/** While there is nothing to send, the newest receipt is checked at intervals that grow from the one to the other. */
+/** While idle, the newest receipt is checked at intervals that grow from the minimum to the maximum. */
 const CHECK_MS_MIN = 15_000;
 const CHECK_MS_MAX = 300_000;
 
@@ -96,7 +96,7 @@ export class Pushing {
     this.#shipped = shippedBy(this.#receipts, sources);
     this.#lasts.clear();
     yield* this.#checkReceipts(sources);
-    // The sources before one with a receipt were sent to their ends.
+    // A receipt for a source means that all earlier sources were sent completely.
     const left = sources.slice(Math.max(0, ...this.#receipts.map((receipt) => indexOf(sources, receipt))));
     /** @type {bigint | undefined} */
     let from = left[0]?.from ?? 0n;
@@ -224,7 +224,7 @@ export class Pushing {
     try {
       return !isLoss(yield* this.#confirm(receipt));
     } catch (error) {
-      // No record waits for the server, so it is no error if it cannot be reached.
+      // Nothing is waiting to be sent, so an unreachable server is not an error.
       if (error instanceof Passing) return true;
       throw error;
     }
@@ -258,7 +258,7 @@ export class Pushing {
    */
   *#note(id, first, last) {
     const [receipts, n] = [[...this.#receipts], indexOf(this.#receipts, { id })];
-    // A late request can add records of an old source. Its receipt must not become the newest one by that.
+    // Update in place: a late request for an old source must not make its receipt the newest.
     receipts[n < 0 ? receipts.length : n] = { id, first: receipts[n]?.first ?? first, ...last };
     yield* this.#keep(receipts);
   }
@@ -280,8 +280,7 @@ function call(call, ...args) {
 }
 
 /**
- * Makes a call that sending can do without. The storage may be full until records were sent, and the leader's tab may
- * run an earlier version of the package.
+ * Makes a call that is allowed to fail: the storage may be full, or the leader's tab may run an earlier version of the package.
  *
  * @param {string} name
  * @param {any[]} args

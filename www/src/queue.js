@@ -19,7 +19,7 @@ import { receiveError } from "./error.js";
 /** @typedef {{ kind: "append" | "read" | "change", row: Queued[], sinceMs: number }} Turn */
 
 /**
- * Gets what the leader says besides its answers.
+ * Receives the leader's messages that are not answers to calls.
  *
  * @typedef {object} Listener
  * @property {(news: any) => void} hear gets a message of the leader that answers no call

@@ -45,7 +45,7 @@ const ASKED_MIN = 5;
 /** The log fails if its worker ends this many times within this time. */
 const WORKERS_MAX = 5;
 const WORKERS_MAX_MS = 10_000;
-/** How long after the end of a page another one appends what it kept. */
+/** The delay between a page closing and another page retrying its saved appends. */
 const KEPT_AFTER_MS = 100;
 /** A batch whose size is between these two goes to the tab's own worker in a buffer that the worker hands back. */
 const HANDED_BYTES_MIN = 32 << 10;
@@ -101,7 +101,7 @@ export class Tab extends KnownOffsets {
    * Until then, records need no producer, and are stored just as other programs write them.
    */
   isShared = false;
-  /** Is told what happens without a call. Only replicas need this. @type {import("./queue.js").Listener | undefined} */
+  /** Receives events that are not answers to calls. Only replicas need this. @type {import("./queue.js").Listener | undefined} */
   listener;
 
   /**

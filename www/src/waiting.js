@@ -1,4 +1,4 @@
-// Waits that a signal or a time limit ends, and that leave no listener or timer behind.
+// Waiting functions that end on a signal or a timeout, and clean up their listeners and timers.
 //
 // `AbortSignal.timeout` and `AbortSignal.any` would not do: Node.js 20 may garbage-collect such a signal before it
 // fires, and not all browsers have them.

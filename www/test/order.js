@@ -23,7 +23,7 @@ export function seeded(seed) {
 const text = (record) => record && new TextDecoder().decode(record.value);
 
 /**
- * Closes the log in the end. Returns the calls up to the first whose result is wrong, or none.
+ * Runs random calls, then closes the log. Returns the calls up to the first wrong result, or none if all are right.
  *
  * @param {Log} log an empty log
  * @param {number} seed
@@ -86,7 +86,7 @@ export async function unawaitedCalls(log, seed, steps) {
   let waitsFor;
   for (let step = 0; step < steps; step++) {
     calls[below(3) === 0 ? below(3) : below(calls.length)]?.(Math.max(held.length - below(5), 0), `${step}`);
-    // Let calls meet earlier ones that wait, that are under way, and that were just answered.
+    // Vary the timing, so that earlier calls may be queued, running or just answered.
     if (waitsFor) await waitsFor;
     else if (below(4) === 0) for (let turns = below(8); turns > 0; turns--) await undefined;
     else if (below(12) === 0) await made.at(-1 - below(4))?.result;
@@ -101,8 +101,7 @@ export async function unawaitedCalls(log, seed, steps) {
 }
 
 /**
- * Makes a call while appends keep coming, so that some always wait. Returns how many of the later ones were answered
- * before it.
+ * Makes a call during a continuous flow of appends. Returns how many later appends finished before the call did.
  *
  * @param {Log} log
  * @param {"sync" | "close" | "verify" | "reset"} call

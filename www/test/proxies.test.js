@@ -144,7 +144,7 @@ async function reachesLiveReaders(t, startFront, hasTokens = false) {
   await Promise.all([...paths.map(read), ...paths.map(read), append()]);
 }
 
-// Apart from the thousand readers below, which could delay an append until the long polls have ended.
+// Run separately from the test with a thousand readers, which could delay an append until the long polls time out.
 describe("live routes", { concurrency: 3, timeout: 180_000 }, () => {
   for (const [kind, page] of /** @type {const} */ ([["nginx", "proxies"], ["nginx", "tokens"], ["nginx", "offline"], ["haproxy", "proxies"], ["haproxy", "scaling"], ["varnish", "proxies"]])) {
     const config = documented(kind, page)

@@ -45,7 +45,7 @@ export async function startProxy(kind, config, serverUrl) {
     .replace(/(?<=[:"])8080\b/, new URL(serverUrl).port)
     .replace("/var/cache/proglog", join(directory, "cache"));
   const temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map((it) => `${it}_temp_path ${directory}/${it};`);
-  // Around it stand those of Debian's settings that affect requests.
+  // Wrap the configuration in those Debian defaults that affect requests.
   const { program, args, text } = {
     nginx: {
       program: "nginx",
@@ -87,7 +87,7 @@ export async function startProxy(kind, config, serverUrl) {
 
 let portsTaken = 0;
 
-/** Returns a port below those that the system assigns, so that no server on port 0 takes it before its own does. */
+/** Returns a port below the ephemeral range, so that a server that binds port 0 cannot take it first. */
 export async function freePort() {
   for (;;) {
     const port = 11_000 + ((process.pid * 211 + portsTaken++) % 7000);

@@ -80,7 +80,7 @@ async function assertUncertain(replica, shown, reported = ["mine"]) {
 }
 
 /**
- * Returns a function that makes a change of which the open connections hear nothing.
+ * Returns a function that makes a change without the open connections being notified.
  *
  * @param {import("node:test").TestContext} t
  * @param {(url: string, init: RequestInit) => Promise<void>} before is called before each other request

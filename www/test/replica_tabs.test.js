@@ -1,4 +1,4 @@
-// Tests what only a browser has of the replica: tabs, workers and the origin private file system.
+// Tests the browser-specific parts of the replica: tabs, workers and the origin private file system.
 
 import assert from "node:assert/strict";
 import { join } from "node:path";

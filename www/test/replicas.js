@@ -107,7 +107,7 @@ export function hasRecords(url, { body }) {
 }
 
 /**
- * Lets a function answer in the server's place, or return undefined. Returns a function that ends this.
+ * Intercepts requests with `answer`, which returns a response, or undefined to reach the server. Returns a function that stops this.
  *
  * @param {import("node:test").TestContext} t
  * @param {(url: string, init: RequestInit, real: () => Promise<Response>) => Response | undefined | Promise<Response | undefined>} answer

@@ -350,7 +350,7 @@ test("a page that is frozen gives the log up, and is back when it is awake", IN_
     await first.evaluate(() => /** @type {any} */ (globalThis).log.append("after"));
     assert.equal(await first.evaluate(() => /** @type {any} */ (globalThis).log.role), "follower");
     assert.deepEqual(await values(first), ["before", "meanwhile", "after"]);
-    // As often as somebody presses the buttons back and forward.
+    // Simulate a user who presses back and forward repeatedly.
     for (let n = 0; n < 6; n++) {
       for (const state of /** @type {const} */ (["frozen", "active"])) await session.send("Page.setWebLifecycleState", { state });
     }

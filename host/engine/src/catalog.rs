@@ -16,7 +16,7 @@ pub const FORKS_FILE: &str = "forks.json";
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 /// The least time between two runs of retention by age on an idle stream.
 pub const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// The longest wait for a check. A time to live may be too long for any clock.
+/// The maximum delay of a check, because a very long time to live could overflow a clock.
 pub const CHECK_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The highest life that a server derives for a configuration without lives.
 const DERIVED_LIFE_MAX: u64 = 1_000_000_000;
@@ -32,8 +32,8 @@ pub trait Catalog: Sync {
     fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>>;
     /// Returns the homes of all streams that are forks.
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
-    /// Returns some streams whose checks are due, if possible others than to other servers. Each is returned again until
-    /// it is erased or postponed.
+    /// Returns some streams whose checks are due, preferably different ones for each server. A stream keeps being
+    /// returned until it is erased or postponed.
     fn take_due(&self) -> Result<Vec<Entry>>;
     /// Sets the time until the next check of taken streams, unless their configurations have changed. `None` means never.
     fn postpone(&self, checked: &[(Entry, Option<Duration>)]) -> Result<()>;
@@ -54,7 +54,7 @@ pub trait Catalog: Sync {
     }
     /// Returns the number of all streams.
     fn count(&self) -> Result<u64>;
-    /// Returns what the streams of this owner amount to.
+    /// Returns the total usage of this owner's streams.
     fn totals(&self, owner: &str) -> Result<Totals>;
     /// Refines totals that are based on [noted sizes](crate::home::JoinedHome::note_size): schedules the owner's
     /// unmeasured streams for measuring. With `is_at_limit`, also schedules streams that may have shrunk. Returns
@@ -64,7 +64,7 @@ pub trait Catalog: Sync {
     }
 }
 
-/// Tells a stream that was removed from one whose creation the storage has lost.
+/// Distinguishes a removed stream from a stream whose creation the storage has lost.
 pub struct RemovedName {
     /// No removed stream of this name had a higher [`Keys::life`].
     pub life: u64,

@@ -39,8 +39,8 @@ pub trait Engine: Send + Sync {
         Err(Error::new(ErrorKind::Unsupported, message))
     }
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
-    /// Returns the id that a producer has in the records that are read. It differs from the one that they were appended
-    /// with only on a server, with a user's token.
+    /// Returns a producer's id as stored in records. It differs from `id` only on a server that is accessed with a
+    /// user's token.
     fn stored_producer_id(&self, id: &[u8]) -> Result<Vec<u8>> {
         Ok(id.to_vec())
     }

@@ -130,7 +130,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn watch(&self, _with_streams: bool, _wake: Wake) -> Option<Watching> {
         None
     }
-    /// Returns this home for one of several servers, if it can have several.
+    /// Returns a version of this home that several servers can share, or `None` if that is unsupported.
     fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
         None
     }
@@ -155,8 +155,8 @@ pub trait JoinedHome {
     fn version(&self) -> Result<u64>;
     /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
     fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
-    /// Replaces a file if the files still have this version. A write whose answer was lost, and which another has
-    /// replaced since, counts as a lost race too.
+    /// Replaces a file if the files still have this version. Also reports a lost race if the answer was lost and
+    /// another write has replaced the file since.
     fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
     /// Erases the stream if its files still have this version.
     fn erase_if(&self, version: u64) -> Result<()>;

@@ -51,7 +51,7 @@ pub struct Edition {
 }
 
 impl Edition {
-    /// Returns a number that changes whenever offsets may get other records.
+    /// Returns a number that changes whenever offsets may be reused.
     #[must_use]
     pub fn history(self) -> u64 {
         self.era ^ self.cut
@@ -86,10 +86,10 @@ pub trait JoinedLog: Any {
     fn look(&self) -> Result<Tip>;
     /// Returns the offset after the records that are stored, as far as this server has caught up.
     fn published(&self) -> Offset;
-    /// Advances to the latest end that was seen. Looks first if that is known to be outdated. Returns whether the log
-    /// has ended.
+    /// Advances to the latest known end, querying the storage first if that end is known to be outdated. Returns
+    /// whether the log has ended.
     fn catch_up(&self) -> Result<bool>;
-    /// Lets servers go first that have lost a race earlier. This only prevents starvation.
+    /// Yields to servers that lost an earlier race. Needed only to prevent starvation.
     fn begin_turn(&self);
     /// Returns whether the storage has [`JoinedLog::send_all`], and this log has nothing to catch up with. Never waits.
     fn can_send(&self) -> bool {
@@ -100,11 +100,12 @@ pub trait JoinedLog: Any {
     fn send_all(&self, _logs: &[&dyn JoinedLog]) -> bool {
         false
     }
-    /// Stores the buffered records. Fails unless the log has ended where this server thinks at some time of the turn.
+    /// Stores the buffered records. Fails unless this server's view of the log's end was correct at some point during
+    /// the turn.
     fn confirm(&self) -> Result<()>;
     /// Ends the turn, unless its race was lost.
     fn end_turn(&self);
-    /// Stores a mark. With a `version`, only if that is still the log's.
+    /// Stores a mark. If `version` is given, it must still be the log's current version.
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()>;
     /// Erases the log, but not its files. Unlike [`Mark::End`], this needs no room and has no condition.
     fn erase(&self) -> Result<()>;

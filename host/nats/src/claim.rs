@@ -97,12 +97,13 @@ fn ask(stream: &JetStream) -> Option<Option<Bytes>> {
     stream.cluster.wait(ANSWER_WAIT, asked).flatten()
 }
 
-/// Ends if the silence after a request is explained by a subscriber to a wildcard, as in `nats sub ">"`. NATS reports
-/// that there is no writer only if nobody at all subscribes.
+/// Completes if a request went unanswered because of a wildcard subscriber, such as `nats sub ">"`. Any subscriber
+/// keeps NATS from reporting that there is no writer.
 async fn only_observers_listen(stream: &JetStream) {
     let (client, name) = (&stream.cluster.client, &stream.name);
     sleep(stream.cluster.hedging.delay()).await;
-    // No writer has the first subject. A node answers in order, so it reports that before it answers the second request.
+    // No writer subscribes to the first subject. A node answers in order, so "no responders" would arrive before the
+    // second answer.
     let is_observed = tokio::select! {
         biased;
         _ = client.request(format!("proglog.writer.{}", random()), Bytes::new()) => false,

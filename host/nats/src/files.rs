@@ -122,8 +122,8 @@ impl Files {
         Ok(found)
     }
 
-    /// On a joined server, fails if an outdated leader has reported this as the sequence of a subject. `term` was settled
-    /// before that report. Unless it lasts, only a conditional write can tell, because that needs a majority.
+    /// On a joined server, fails if this sequence was reported by an outdated leader. `term` was settled before the
+    /// report. If the term has changed, checks with a conditional write, which needs a majority.
     fn confirm(
         &self,
         stream: &JetStream,
@@ -262,7 +262,7 @@ impl Files {
     ) -> Result<Vec<(u64, String, Vec<u8>)>> {
         let (filter, mut found) = (format!("*.{}.0", token(file)), Vec::new());
         let next = |found: &[Message]| found.last().map_or(sequence, |it| it.sequence) + 1;
-        // The leader has the last word, because a consumer may end early.
+        // Finish by asking the leader, because a consumer may stop early.
         while let Some(message) = self.ask(|stream| stream.next(next(&found), &filter))? {
             found.push(message);
             if found.len() == READ_SINGLY {

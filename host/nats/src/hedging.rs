@@ -16,7 +16,7 @@ use crate::lock;
 const ATTEMPTS_MAX: usize = 4;
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_millis(200);
-/// How long after a late answer more of them are expected.
+/// After a late answer, a node is suspected of hanging for this long.
 const SUSPICION: Duration = Duration::from_secs(10);
 
 #[derive(Default)]

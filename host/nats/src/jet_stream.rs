@@ -264,7 +264,7 @@ impl JetStream {
         *lock(&self.settled_term)
     }
 
-    /// Returns whether a term that was settled earlier still lasts. All answers in between are then its leader's.
+    /// Returns whether a previously settled term is still current. If so, all answers since then came from its leader.
     pub(super) fn has_led_alone(&self, settled: Option<Term>) -> Result<bool, Fault> {
         let term = self.status()?.term();
         Ok(term.is_some() && term == settled)

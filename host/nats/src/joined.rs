@@ -287,7 +287,7 @@ impl HomeBackend for Joined {
         self.erase_if(self.version()?).map(|()| None)
     }
 
-    /// Undoes a creation. Does nothing in any other home.
+    /// Undoes an unfinished creation. Does nothing unless this home holds a lease.
     fn delete(&self) -> Result<()> {
         let Role::Leased(id, lease) = &self.role else {
             return Ok(());

@@ -32,8 +32,8 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// Returns the producers below `end`, and continues with the `known` ones if it can. The result has a higher end if
-    /// later records are removed already.
+    /// Returns the producers of the records below `end`, resuming from `known` if possible. The result may extend past
+    /// `end` if later records were already removed.
     pub(super) fn below(
         end: Offset,
         mut known: Option<Self>,
@@ -112,7 +112,7 @@ impl Removed {
             ));
             Self::default()
         });
-        // A file beyond the log's end is that of an earlier log with this name.
+        // A file that points beyond the log's end belongs to an earlier log with the same name.
         let is_own =
             this.end <= reader.bounds().last.next || this.end <= reader.refreshed()?.last.next;
         Ok(if is_own { this } else { Self::default() })

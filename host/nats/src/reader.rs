@@ -268,8 +268,8 @@ impl Reader {
         Ok(probed.map_or(last.next, |(_, head)| head.first))
     }
 
-    /// Returns the sequence at which the first block begins whose key is above `value`. The last block's key must be
-    /// above `value`.
+    /// Returns the starting sequence of the first block whose key is above `value`. The last block's key must be above
+    /// `value`.
     pub(super) fn search(&self, key: SearchKey, value: u64) -> Result<u64> {
         Ok(self.find(key, value)?.0)
     }

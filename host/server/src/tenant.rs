@@ -34,7 +34,7 @@ const REQUESTS: usize = 16_384;
 const THREADS: usize = 64;
 /// Each tenant may have this many connections, whatever its share is. A browser opens six.
 const CONNECTIONS_MIN: usize = 8;
-/// Beyond this many refusals a second, a tenant waits for each, because refusals cost processor time too.
+/// Refusals beyond this rate are delayed, because they cost processor time too.
 const REFUSALS_PER_SECOND: u64 = 200;
 const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(500);
 const REST_MAX: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ pub(crate) struct Admission {
     pub(crate) is_crowded: bool,
 }
 
-/// What a request competes for with those of other tenants.
+/// The server capacity that tenants compete for.
 #[derive(Clone, Copy)]
 pub(crate) struct Room {
     /// How many connections the server could still accept.
@@ -152,7 +152,7 @@ impl Tenants {
         let mut all = self.by_key.write().unwrap_or_else(PoisonError::into_inner);
         if all.len() == all.capacity() {
             all.retain(|_, it| Arc::strong_count(it) > 1 || !it.rate.is_rested());
-            // The next sweep comes only after as many new tenants as this one has kept.
+            // Reserve room for as many tenants again, so that sweeps stay rare.
             let kept = all.len();
             all.reserve(kept);
         }
@@ -250,8 +250,8 @@ impl Tenant {
         self.maker.as_deref().unwrap_or(self)
     }
 
-    /// Counts this task's connection for the tenant. Returns whether it did not count before, or `None` if the task has
-    /// no connection.
+    /// Charges this task's connection to the tenant. Returns whether it is newly charged, or `None` if the task has no
+    /// connection.
     fn connect(self: &Arc<Self>) -> Option<bool> {
         let connect = |last: &Arc<Mutex<Option<Connected>>>| {
             let last = &mut *lock(last);

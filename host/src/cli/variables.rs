@@ -69,7 +69,7 @@ pub(crate) fn with_variables(message: &str) -> String {
     named
 }
 
-/// Returns a warning for each variable that a verb does not read, if it resembles one for an option that is not given.
+/// Warns about each unused variable that looks like a misspelling of an option that is not set.
 pub(crate) fn misspelled(verb: &Command) -> Vec<String> {
     let options: Vec<_> = verb
         .get_arguments()
@@ -90,7 +90,8 @@ pub(crate) fn misspelled(verb: &Command) -> Vec<String> {
     unknown.filter_map(warning).collect()
 }
 
-/// Returns whether a name is an option with a slip, with other endings, or with its words reordered, added or cut off.
+/// Returns whether `name` looks like a misspelling of `option`: a typo, different word endings, or reordered, extra or
+/// missing words.
 fn resembles(name: &str, option: &str) -> bool {
     let is_alike = |one: &str, two: &str| {
         one.len().min(two.len()) > 1

@@ -47,7 +47,8 @@ fn compare_random_calls(stores: &[&dyn Store]) {
             let next = native.next_offset().unwrap();
             let offset = Offset(rng.u64((seed << 40).saturating_sub(1)..next.0 + 2));
             let (choice, time_ms) = (rng.u8(..choices), rng.u64(1..step + 2));
-            // Only in a directory does a search still find the time of a redacted record that was ahead of later ones.
+            // Engines differ here: only in a directory does a search still see a redacted record's out-of-order
+            // timestamp.
             let time_ms = if redacts && choice < 10 {
                 step + 1
             } else {

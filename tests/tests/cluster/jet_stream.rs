@@ -1,4 +1,4 @@
-//! The engine copes with JetStream's limits and habits, and asks little of it.
+//! Tests that the engine handles JetStream's limits and quirks, and sends few requests.
 
 use std::{
     collections::HashSet,
@@ -224,7 +224,7 @@ fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
     let server = Served::start(&nodes, "--dir shop");
     let _observer = Observer::of(&nodes, ">");
     let open = || nodes.home("log").open(Mode::Write, Options::new());
-    // A writer that is silent gets a second to answer, so with that wait no attempt could be this fast.
+    // Waiting for a silent writer takes a second, so a faster attempt proves that there was no such wait.
     let is_fast = |work: &dyn Fn()| {
         let began = Instant::now();
         work();

@@ -119,7 +119,7 @@ fn admin_token(store: &dyn Store, directory: &TempDir) -> (String, String) {
 fn readers_are_woken_by_another_servers_appends_summaries_and_deletions(store: &dyn Store) {
     let [a, b] = &join(store, "");
     a.ok("PUT /v1/stream/s", "");
-    // Without a notice, a reader waits ten seconds: longer than one of these reads, and in all than the follower below.
+    // Without a notice, a reader would wait ten seconds, which would time out these reads and the follower below.
     let is_woken = |offset: &u64| {
         let read = format!("GET /v1/records?from={offset}&wait_ms=5000");
         thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Each thing that NATS cannot do, or not with its settings, is a clear error.
+//! Every operation that NATS or its settings do not support gives a clear error.
 
 use std::{
     fs,

@@ -59,7 +59,7 @@ impl Nodes {
         Self::start(1, SYNCED)
     }
 
-    /// Starts a node on which no server hears of another's changes. Only waking may depend on that.
+    /// Starts a node that delivers no change notices. Servers may rely on notices only to wake readers.
     pub(crate) fn deaf() -> Self {
         let user = r#"{user: deaf, password: deaf, permissions: {subscribe: {deny: "proglog.changed.>"}}}"#;
         let users = format!("no_auth_user: deaf\nauthorization {{ users: [{user}] }}");

@@ -1,12 +1,12 @@
-//! A browser's file system, natively: files by number on a disk that fails, is killed and loses power, and what opens
-//! and deletes them between calls.
+//! A native model of a browser's file system: numbered files on a disk with injected failures, kills and power cuts.
+//! Also models the worker that opens and deletes files between calls.
 
 use std::{cell::Cell, io, rc::Rc};
 
 use proglog::{Access, Backend, BackendFile, Error, FaultBackend, FaultFile, Log, Options, Result};
 use proglog_wasm::opfs::{COPIES, Handle, Opfs, data_number};
 
-/// An open file, which writes and reads only a part of what it is asked to.
+/// An open file that does short reads and writes.
 #[derive(Debug)]
 pub(crate) struct FaultHandle {
     file: FaultFile,
@@ -59,7 +59,7 @@ impl Handle for FaultHandle {
         }
         let mut part = self.calls.part(bytes.len());
         if let Some(room) = self.calls.room_bytes.get() {
-            // What the file has already is none of the quota's.
+            // Overwriting existing bytes does not count against the quota.
             let length = self.file.len()?;
             let end_max = length.max(position) + room;
             let fits = usize::try_from(end_max - position).unwrap();
@@ -88,7 +88,7 @@ impl Handle for FaultHandle {
     }
 }
 
-/// What a page's worker does: it has files opened, made and deleted between calls.
+/// Models a page's worker, which opens, creates and deletes files between calls.
 #[derive(Debug)]
 pub(crate) struct Browser {
     pub(crate) disk: FaultBackend,
@@ -116,7 +116,7 @@ impl Browser {
         }
         for number in files.take_unneeded() {
             disk.remove(&number.to_string())?;
-            // Browsers delete without being asked to make it durable.
+            // Browsers make deletions durable without an explicit sync.
             disk.sync_directory()?;
         }
         Ok(Self { disk, files, calls })
@@ -150,7 +150,7 @@ pub(crate) fn read_all(file: &impl BackendFile) -> Vec<u8> {
     bytes
 }
 
-/// A file of the disk, made if it is missing, as durably as if it had been there for long.
+/// Opens a file on the disk. A missing file is created durably.
 fn handle(disk: &FaultBackend, calls: &Calls, name: &str) -> io::Result<FaultHandle> {
     let is_new = disk.get(name).is_none();
     let file = disk.open(name, Access::Create)?;

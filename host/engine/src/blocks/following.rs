@@ -92,7 +92,8 @@ impl<'a, F: Fn() -> Result<bool>> Following<'a, F> {
 
 impl<F: Fn() -> Result<bool>> Subscription for Following<'_, F> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        // A caller that does not wait must get a record that was acknowledged just before, whose notice may be under way.
+        // With a zero timeout, ask the storage: the notice of a record that was just acknowledged may not have arrived
+        // yet.
         let (began, mut must_ask) = (Instant::now(), timeout.is_zero());
         while let Some(frames) = &mut self.frames {
             if self.generation != self.log.generation() {

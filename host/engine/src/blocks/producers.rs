@@ -13,7 +13,7 @@ pub const PRODUCER_WINDOW_FRAMES: u64 = 1_000_000;
 /// The reasons why a search has skipped records.
 #[derive(Default)]
 pub struct Skipped {
-    /// Whether the log's lowest offset has passed the search.
+    /// Whether records were removed before the search reached them.
     pub is_overtaken: bool,
     pub damage: Option<Error>,
 }

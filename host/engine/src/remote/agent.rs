@@ -24,7 +24,7 @@ use crate::Result;
 
 /// Timeout for resolving a name, and again for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may pass no byte. A busy server refuses a request after half of this.
+/// How long a connection may be silent. A busy server refuses a request after half this time.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How a [`RemoteLog`](crate::RemoteLog) connects to its server.

@@ -24,7 +24,7 @@ use crate::{Error, ErrorKind, Result};
 
 /// How long a removal or a compaction may take. They rewrite segments before they answer.
 pub(super) const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long one request waits in all when status 429 asks for that.
+/// The total time that one request may wait because of status 429.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A larger body is sent only once the server has asked for it. Otherwise a refusal would come as a broken connection,
 /// which leaves the outcome unknown.
@@ -204,7 +204,7 @@ impl Connection {
         Error::new(ErrorKind::Io, message).with_refusal(is_unsent(error))
     }
 
-    /// Returns the error for an answer that has a status of success, but not the content that belongs to it.
+    /// Returns the error for a successful status with an unexpected body.
     pub(super) fn foreign(&self, status: StatusCode) -> Error {
         let server = &self.server;
         let message = format!(

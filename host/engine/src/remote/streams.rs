@@ -147,7 +147,8 @@ impl RemoteStream {
         if !answer.headers().contains_key("stream-next-offset") {
             return Err(connection.foreign(answer.status()));
         }
-        // The first release ignores `Stream-Compact`. There, a token that may create a stream may also describe it.
+        // The first release ignores `Stream-Compact`, so verify it with HEAD. In that release, the right to create also
+        // allows HEAD.
         if settings.compacts
             && let Ok(head) = connection.send(Method::HEAD, "stream", "", &[], &[], SILENCE_MAX)
             && !head.headers().contains_key("stream-compact")

@@ -102,7 +102,7 @@ fn poll(connection: &Connection, from: Offset, wanted: &Weak<()>) -> Polled {
             Ok((frames, next)) => return Ok((Frames::new(frames), next.map_or(from, Offset))),
             Err(error) => error,
         };
-        // A limit is no outage: it is waited for as long as the server names it.
+        // Status 429 does not count as an outage, so keep retrying for as long as the server sends it.
         if error.status() == Some(429) {
             failing_since = None;
         }

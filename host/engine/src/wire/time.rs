@@ -18,7 +18,7 @@ pub fn parse_since(text: &str) -> Option<u64> {
         digits if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             let (number, date) = (digits.parse::<u64>().ok()?, calendar_time(digits));
             match (digits.len(), date) {
-                // As milliseconds, 12 digits that look like a date are in 1976, and 14 are after 2500.
+                // Read these as dates: as milliseconds they would mean 1976 (12 digits) or after 2500 (14 digits).
                 (12 | 14, Some(date)) if digits.starts_with("20") => date,
                 (16, _) => return Some(number / 1000),
                 (19, _) => return Some(number / 1_000_000),

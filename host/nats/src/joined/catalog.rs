@@ -44,7 +44,7 @@ struct Progress {
     sequence: u64,
     /// The start time of the last update that dropped erased streams. `None` before the first read.
     pruned: Option<Instant>,
-    /// A log that NATS listed then, and that the copy lacked.
+    /// A log that NATS listed at the last pruning, but that was missing from the local copy.
     missing: Option<String>,
 }
 

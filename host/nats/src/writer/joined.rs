@@ -25,16 +25,17 @@ pub(super) struct Race {
     is_confirmed: bool,
     /// Whether an attempt to publish the buffered blocks has had no answer.
     pub(super) is_in_doubt: bool,
-    /// The term that was settled before the first of those attempts, as long as all of them were refused.
+    /// The settled term before the first attempt to publish. Kept only while every attempt has been refused.
     pub(super) refused_in: Option<Term>,
     /// Whether the stream may end with a part of a batch.
     is_torn: bool,
-    /// The sequencer knows the producers below this offset, and no buffered ones: it could not forget those again.
+    /// The sequencer knows the producers below this offset. Buffered records are excluded, because they could not be
+    /// rolled back.
     remembered: Option<Offset>,
 }
 
 impl Writer {
-    /// Finds the log's end. Begins the log if it is empty, unless it is a stream that is not being created.
+    /// Finds the log's end. Initializes an empty log, but for a stream only during its creation.
     pub(super) fn join(&mut self) -> Result<()> {
         let (is_new, is_pinned) = (self.reader.stream.is_new, self.reader.stream.is_served);
         self.catch_up(!is_new)?;
@@ -163,7 +164,7 @@ impl Writer {
         published
     }
 
-    /// Lets the sequencer know all records that `batch` may repeat.
+    /// Loads into the sequencer all records that `batch` may duplicate.
     pub(super) fn remember_for(&mut self, batch: &[NewRecord<'_>]) -> Result<()> {
         // The sequencer learns only of published records.
         if may_repeat(batch, self.buffered.iter().flat_map(|it| &it.frames)) {

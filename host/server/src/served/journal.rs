@@ -136,7 +136,7 @@ struct Parts {
     active: Option<Active>,
     /// The numbers and sizes of the other parts, oldest first.
     ended: Vec<(u64, u64)>,
-    /// The highest number of a part or an opening so far.
+    /// The last value of the counter that numbers the parts and `Journal::opening`.
     last_number: u64,
     /// The logs that got entries since the last checkpoint began.
     dirty: Vec<Arc<ServedLog>>,

@@ -193,7 +193,7 @@ impl Checkpoint {
         if (is_revised || found.absent_below.is_some()) && !home.is_joined() {
             this.revise();
         }
-        // The file of an earlier version must get the producers that were found below its end.
+        // A file written by an earlier version may lack producers. Rewrite it to include those just found.
         this.is_stale |= seen_below < this.end && !home.is_joined();
         this.advance(next, found, home);
         // A stream checkpoints its replayed records on close. The log at `/` never closes, so count them as unstored.

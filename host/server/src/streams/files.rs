@@ -17,7 +17,7 @@ use crate::{
 
 pub(crate) struct MetadataFile {
     pub(crate) name: &'static str,
-    /// Whether it describes the server's streams as a whole, and so lies only beside the log at `/`.
+    /// Whether the file is server-wide. Such a file exists only beside the log at `/`.
     pub(crate) is_of_server: bool,
     /// Fails if the file with this name is damaged.
     pub(crate) check: fn(&Home, &str) -> Result<()>,

@@ -63,7 +63,7 @@ impl Streams {
 
     /// Removes the directory of a stream that was deleted in the journal.
     fn finish_deletion(&self, home: &Home, id: u64) -> Result<()> {
-        // The stream may leave no remains that account for its removal.
+        // The stream may leave no directory behind to show that it was removed.
         self.settings.clock.forget_removals();
         // A checkpoint that has failed may have left a directory without a whole configuration.
         let config = Config::read_if_whole(home)?;

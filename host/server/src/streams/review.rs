@@ -1,4 +1,4 @@
-//! Brings a tenant's account up to date before it decides about a request: measures its streams, and releases the expired.
+//! Updates a tenant's account before a quota check: measures its streams, and stops counting the expired ones.
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
@@ -27,7 +27,7 @@ impl Streams {
         self.settings.accounts.quotas()
     }
 
-    /// Brings the account of a stream up to date, if that may decide about an append of about this size.
+    /// Updates the account of a stream's owner, if that could affect whether an append of this size is allowed.
     pub(crate) async fn review_for_append(
         self: &Arc<Self>,
         stream: &Stream,
@@ -105,8 +105,8 @@ impl Streams {
         blocking::run(threads, review).await
     }
 
-    /// Stops counting a deleted or expired stream that is kept only until its removal, or for other tenants' forks. Its
-    /// owner could not remove those. Returns whether it is such a stream.
+    /// Stops counting a deleted or expired stream that only awaits removal, or that other tenants' forks keep alive.
+    /// Returns whether the stream is in that state.
     pub(super) fn release_if_pinned(&self, stream: &Stream) -> bool {
         let is_own =
             |fork: &Arc<Stream>| fork.config.owner == stream.config.owner && !fork.is_released();

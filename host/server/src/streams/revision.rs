@@ -28,7 +28,7 @@ impl Revision {
         Ok(())
     }
 
-    /// Returns whether the frames that are left below `end`, the end of the checkpoint, have the sizes that they had then.
+    /// Returns whether the remaining frames below the checkpoint's `end` still have their recorded sizes.
     pub(super) fn matches(&self, engine: &dyn Engine, end: Offset) -> Result<bool> {
         let segments = engine.segments()?;
         Ok(segments.iter().filter(|it| it.base < end).all(|segment| {

@@ -27,8 +27,8 @@ use crate::{
 struct RootPolicy {
     settings: Arc<Settings>,
     checkpoint: Option<Checkpoint>,
-    /// These two show whether the program has cut records that the state includes: the fingerprint of the last record
-    /// before an offset, and the effect of the last producer's append since.
+    /// Used to detect a truncation by the embedding program. `seen` is an offset with the fingerprint of the record
+    /// before it. `appended` is the effect of the latest append by a producer since then.
     seen: (Offset, Option<String>),
     appended: Option<Effect>,
     /// Whether the state must be loaded at each recovery.
@@ -126,8 +126,8 @@ impl Policy for RootPolicy {
             self.age_clock = Some(AgeClock::of_log(offsets, appended_ms, clock.uptime()));
         }
         (self.checkpoint, self.appended) = (None, None);
-        // Keep a file current from the start, so that no later load has much to replay. Skip one that cannot be
-        // opened: an append without a producer needs no metadata, and any other meets the error again.
+        // Keep an existing file current, so that later loads replay little. Skip an unreadable file: appends without a
+        // producer do not need it, and other appends report the error.
         let has_file = matches!(home.backend.read_start(checkpoint::FILE, 0), Ok(Some(_)));
         if self.is_needed || has_file || edition_of(engine).cut != 0 {
             let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, &[])?;
@@ -188,7 +188,7 @@ impl Policy for RootPolicy {
         let Some(checkpoint) = &self.checkpoint else {
             return Ok(());
         };
-        // Plain appends go on in a directory that was replaced, whose metadata files this server must not use.
+        // If the directory was replaced, plain appends continue, but this server must not touch its metadata files.
         if self.settings.home.backend.check_in_charge().is_ok() {
             positions::note_cut(&self.settings.home, end)?;
         }

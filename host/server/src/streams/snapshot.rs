@@ -30,7 +30,7 @@ use crate::{
 
 /// Up to this many streams are synced one by one, which does not wait for other programs' writes.
 pub(crate) const SYNCED_SINGLY_MAX: usize = if cfg!(test) { 1 } else { 8 };
-/// How many threads copy streams that share a sync, and how many copy streams that each wait for their own.
+/// The number of copying threads when streams share one sync, and when each stream syncs separately.
 const THREADS_SHARING: usize = 4;
 const THREADS_SYNCING: usize = 32;
 /// The content of the mark in a directory that had files before.
@@ -88,7 +88,7 @@ pub struct DirectoryCopy {
     disk: Arc<dyn Disk>,
     from: PathBuf,
     to: PathBuf,
-    /// `None` in a directory that had files before. No error removes that.
+    /// `None` if the directory already had files. Such a directory is never removed on error.
     unfinished: Option<Unfinished>,
     _admission: Option<CopyOwner>,
     lacks_streams: bool,
@@ -279,8 +279,8 @@ impl DirectoryCopy {
         Ok((streams, errors))
     }
 
-    /// Copies streams durably. Returns for each one that still exists its damage, or why it was not copied. Fails as a
-    /// whole if the disk is full, or a sync of many streams fails.
+    /// Copies streams durably. For each stream that still exists, returns any damage or copy error. The whole call
+    /// fails if the disk is full or a shared sync fails.
     fn copy_each(
         &self,
         streams: Vec<Home>,

@@ -13,18 +13,18 @@ use crate::{
 
 /// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
 const SPARE_BYTES_MIN: u64 = 1 << 20;
-/// Removed streams give way while less than a quarter of the disk is free beyond the reserve, or than this if it is less.
-/// The journal's needs come on top.
+/// Caps the margin of free space, which is otherwise a quarter of the disk. The files of removed streams are deleted
+/// early to keep this margin beyond the reserve and the journal's needs.
 const MARGIN_MAX: Space = Space {
     bytes: 1 << 30,
     inodes: 100_000,
 };
-/// What a creation makes room for, if it finds the background work behind.
+/// The space that a creation frees itself if the background work has fallen behind.
 const ROOM_TO_CREATE: Space = Space {
     bytes: 1 << 20,
     inodes: 16 * INODES_PER_STREAM,
 };
-/// How many removed streams' files a creation deletes for that. On a disk far below its reserve, it is refused instead.
+/// The maximum number of removed streams that one creation deletes to free space. If that is not enough, it is refused.
 const DELETED_TO_CREATE_MAX: usize = 256;
 
 /// The disk space that is set aside for removals on a full disk.
@@ -54,7 +54,7 @@ impl Streams {
         if self.remains.is_in_doubt() {
             self.remains.sync()?;
         }
-        // A clock that has jumped ahead is doubted for an hour, which a shorter time cannot wait for.
+        // The trusted clock takes an hour to accept a forward jump, so use the wall clock for shorter periods.
         let now_ms = match self.removed_kept < Duration::from_millis(HOUR_MS) {
             true => wall_ms,
             false => clock.now_ms(),
@@ -101,7 +101,8 @@ impl Streams {
         if lock(&self.spare).is_lent {
             // Ignore errors: the background work reports them.
             let _ = self.delete_remains_while(0, |_| !self.has_spare_space(1));
-            // A stream that only the journal had leaves no remains, and the spare space is about to be taken again.
+            // Store the trace while there is space: a stream that existed only in the journal leaves no other sign of
+            // its removal.
             self.store_trace();
         }
         let spare = &mut *lock(&self.spare);

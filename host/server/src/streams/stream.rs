@@ -162,7 +162,7 @@ impl Stream {
             return Ok((bounds, gaps));
         }
         let in_memory = lock(&self.gaps).take();
-        // Ignore errors of the file: the log has all that is in it.
+        // Ignore file errors: the gaps can be rebuilt from the log.
         let stored = || home.read_json(gaps::FILE).ok().flatten().map(Arc::new);
         let mut gaps = in_memory.or_else(stored).unwrap_or_default();
         if gaps.revision != bounds.revision {

@@ -24,7 +24,7 @@ pub(crate) struct Summarize {
     /// The revision in which these records were read.
     pub(crate) revision: Option<u64>,
     pub(crate) keeps_history: bool,
-    /// The answer to an otherwise valid request that its check has not accepted.
+    /// Set if the backend's check did not accept the request. Returned if the request is otherwise valid.
     pub(crate) objection: Option<ServerError>,
 }
 
@@ -58,7 +58,7 @@ impl Stream {
         })
     }
 
-    /// Learns of a summary that another server has stored, and returns the version of the files before that.
+    /// Loads any summary that another server has stored. Returns the files' version from before that load.
     fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
         let version = self.file.home.version()?;
         log.confirm_now(true)?;
@@ -89,7 +89,7 @@ impl Stream {
             Ok(cursor)
         })?;
         if !request.keeps_history {
-            // The records in a segment that the summary divides go with the next summary.
+            // If the summary ends inside a segment, that segment stays until the next summary.
             let remove = |engine: &dyn Engine| {
                 engine.truncate_before(offset)?;
                 begin_segment(engine)
@@ -104,7 +104,7 @@ impl Stream {
         Ok((summary, cursor))
     }
 
-    /// Stores the summary of the stream that this one is a copy of, unless the copy lacks the records around it.
+    /// Stores the original stream's summary in this copy, unless the copy lacks the records around its offset.
     pub(crate) fn adopt_summary(&self, offset: Offset, bytes: &[u8]) -> Outcome<()> {
         let bounds = self.log().inspect(|_, bounds| Ok(bounds))?;
         let is_newer = (bounds.summary.as_ref()).is_none_or(|it| it.offset < Some(offset));

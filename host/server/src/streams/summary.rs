@@ -100,7 +100,8 @@ pub(super) fn remove_leftover(home: &Home) -> Result<()> {
     }
 }
 
-/// Makes the outcome of a write or a withdrawal durable, even if that has failed: a removal syncs the directory.
+/// Makes the outcome of a write or a withdrawal durable, even after a failure. Relies on `remove` to sync the
+/// directory.
 pub(super) fn settle(home: &Home) -> Result<()> {
     (home.backend.path()).map_or(Ok(()), |_| home.backend.remove(LEFTOVER))
 }

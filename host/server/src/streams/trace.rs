@@ -10,10 +10,11 @@ use crate::sha256;
 /// How many removals are remembered by name.
 const REMOVALS_MAX: usize = 1000;
 
-/// Accounts for every stream that was ever removed from a server: by its name, or else by an upper limit of its lives.
+/// Covers every stream ever removed from a server: recent ones by name, the rest by an upper bound on their life
+/// numbers.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Trace {
-    /// No removed stream that is not in `removals` had a later life.
+    /// An upper bound on the life numbers of removed streams that are not in `removals`.
     forgotten_life: u64,
     /// The hash of the name, the last life and the cause of each, oldest first.
     removals: VecDeque<(u64, u64, Cause)>,

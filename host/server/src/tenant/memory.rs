@@ -27,7 +27,7 @@ const REQUEST_BYTES: u64 = 256 << 10;
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 /// How often a waiting request checks whether other tenants have freed memory.
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// A read that needs memory is refused once none of its tenant's responses was sent for this long.
+/// A read that needs memory is refused if its tenant has completed no response for this long.
 const STALL_MAX: Duration = Duration::from_secs(2);
 
 /// The purpose of a pool of memory.
@@ -63,7 +63,7 @@ struct Portion {
     /// Counts the responses that were sent.
     releases: AtomicUsize,
     released: Notify,
-    /// Held by the first of the waiting requests. Has the value of `releases` that they saw last, and since when.
+    /// Locked by the first waiting request. Holds the last observed value of `releases`, and when it changed.
     queue: tokio::sync::Mutex<Option<(usize, Instant)>>,
 }
 

@@ -47,7 +47,8 @@ pub(crate) struct Webhook {
     /// The simulator replaces this.
     pub(crate) transport: Transport,
     connections: Semaphore,
-    /// The memory of the requests that wait here. It is apart from all other pools, so a backend that hangs empties none.
+    /// The memory pool for requests that wait for the backend. It is separate, so a hanging backend cannot drain other
+    /// pools.
     pub(crate) memory: &'static Pool,
     is_failing: AtomicBool,
 }
@@ -96,7 +97,8 @@ impl Webhook {
         request.body(body.into()).map_err(|_| ServerError::Bug)
     }
 
-    /// Sends a request, and parses an answer of at most `bytes_max` bytes. Logs when the backend begins and ends to fail.
+    /// Sends a request, and parses an answer of at most `bytes_max` bytes. Logs when the backend starts failing and
+    /// when it recovers.
     pub(crate) async fn send<T>(
         &self,
         request: Request,

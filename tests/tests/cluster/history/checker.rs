@@ -109,7 +109,7 @@ fn check_lasting(events: &[&Event]) -> Result<(), String> {
         Did::Trim { before } => Some((it.began, before)),
         _ => None,
     }));
-    // The stream ended at or before the first offset when the event began, and at or after the second when it ended.
+    // For each event: an upper bound on the stream's end when it began, and a lower bound when it finished.
     let mut ends = Vec::new();
     for &event in events {
         let wrong = |what: &str| Err(format!("{what}: {event:?}"));
@@ -178,7 +178,7 @@ fn check_lasting(events: &[&Event]) -> Result<(), String> {
 /// A stream's messages and the earliest time of its last use, or `None` if there is no stream.
 type Life = Option<(Vec<u64>, Duration)>;
 
-/// Searches for an order of the events that one stream explains (Wing and Gong's algorithm, with Lowe's cache).
+/// Searches for a valid sequential order of the events (Wing and Gong's algorithm, with Lowe's cache).
 fn check_lives(mut events: Vec<&Event>, expires: bool) -> Result<(), String> {
     let is_read = |value: &u64| {
         let has =

@@ -96,7 +96,7 @@ struct Cursor {
     text: String,
     /// The message before the cursor.
     last: Option<u64>,
-    /// When the read began that has returned the cursor.
+    /// The start time of the read that returned the cursor.
     began: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Clients of three joined servers do the same at the same time.
+//! Clients of three joined servers race to perform the same operation.
 
 use std::{iter, sync::Barrier, thread};
 

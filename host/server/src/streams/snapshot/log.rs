@@ -23,7 +23,7 @@ use crate::{
 /// How often a log is copied if it is truncated, summarized or replaced meanwhile.
 const ATTEMPTS: usize = 10;
 
-/// Gets the error that has shown the copy's disk to be full. Other logs would then fail too.
+/// Holds the first disk-full error of the destination, after which other logs would fail too.
 pub(super) type Full = OnceLock<Error>;
 
 /// A log, and the directory of its copy.
