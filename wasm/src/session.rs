@@ -114,7 +114,7 @@ impl<S: Storage> Session<S> {
         }
     }
 
-    /// Opens a log, and returns its handle, which is at least 1. For the numbers 0 is the default.
+    /// Opens a log, and returns its handle, which is at least 1. A numeric option of 0 selects its default.
     ///
     /// # Errors
     ///

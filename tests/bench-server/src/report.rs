@@ -79,7 +79,7 @@ impl Report<'_> {
             .iter()
             .copied()
             .filter(|it| it.is_proglog() && *it != self.base)
-            // Beside PostgreSQL, the nats engine is a peer.
+            // In the PostgreSQL benchmark, the nats engine is shown only for comparison.
             .filter(|it| self.base != Subject::Postgres || matches!(it, Subject::OnPostgres(_)))
             .collect();
         let mut head = vec![String::new()];

@@ -546,7 +546,7 @@ export class Syncing {
     const copy = this.#copy;
     const { next } = copy;
     const [{ epoch, receipt, revision }, isInDoubt] = [copy.state, this.#isDoubting];
-    // After the answer, an original may arrive late and be removed, which changes only the revision.
+    // Compare the revision too: it is the only sign that a delayed original was stored and then removed after the answer.
     const isSame = () => this.#isLive && copy.state.epoch === epoch && copy.state.revision === revision;
     const last = yield* this.#ask();
     if (!isSame()) return;

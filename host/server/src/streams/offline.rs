@@ -135,7 +135,7 @@ pub fn last_sent(home: &Home, log: &dyn Engine, id: &[u8]) -> Result<Option<Prod
     Ok(load(home, log)?.and_then(|it| it.state.last(&record_sender(id))))
 }
 
-/// Like [`positions::exchange`], but a follower that starts also learns what the log's server knew of removed lines.
+/// Like [`positions::exchange`], but a starting follower also gets the server's positions for removed lines.
 pub fn exchange_positions(
     log: &dyn Engine,
     home: &Home,

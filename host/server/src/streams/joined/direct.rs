@@ -50,7 +50,7 @@ impl DirectStreams {
                 .cloned()
                 .unwrap_or_default();
             details.insert("content_type".to_owned(), json!(config.content_type));
-            // A log's name loses empty parts, and parts that are a dot.
+            // Escape `/` and `.` too, because empty and `.` components are dropped from a log's name.
             let escaped = utf8_percent_encode(&config.name, const { &ESCAPED.add(b'/').add(b'.') });
             ListedStream {
                 name: config.name.clone(),

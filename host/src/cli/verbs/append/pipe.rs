@@ -16,7 +16,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 const BRIEF: Duration = Duration::from_secs(1);
 
 pub(super) struct Pipe {
-    /// The producer by which the server recognizes a batch that it has stored without answering.
+    /// Lets the server deduplicate a batch that is retried after a lost answer.
     pub(super) producer_id: String,
     opened: Instant,
 }
