@@ -96,7 +96,7 @@ pub trait JoinedLog: Any {
         false
     }
     /// Sends the buffered records of logs in this log's storage with one request. Each log must then sync or confirm, which
-    /// returns its outcome. Returns `false` if those calls may have to wait.
+    /// returns its outcome. Returns `false` if the request has failed, and those calls may then have to wait.
     fn send_all(&self, _logs: &[&dyn JoinedLog]) -> bool {
         false
     }

@@ -154,16 +154,11 @@ impl Commits {
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// Tries once to store changes. Each that was not stored has lost a race, whatever the cause: [`Commits::store`] will
-    /// wait or report it. Returns `None` if the outcomes must be [resolved](Commits::resolve).
-    pub(crate) fn try_all(&self, all: &[Arc<Change>]) -> Option<Vec<Result<Head>>> {
+    /// Tries once to store changes. A locked log loses its race, and [`Commits::store`] will wait for it.
+    pub(crate) fn try_all(&self, all: &[Arc<Change>]) -> Result<Vec<Result<Head>>, Fault> {
         let outcome =
             |(change, row): (&Arc<Change>, _)| change.outcome(&row)?.ok_or_else(lost_race);
-        match self.run(all) {
-            Ok(rows) => Some(all.iter().zip(rows).map(outcome).collect()),
-            Err(Fault::Unknown(_)) => None,
-            Err(_) => Some(vec![Err(lost_race()); all.len()]),
-        }
+        Ok(all.iter().zip(self.run(all)?).map(outcome).collect())
     }
 
     fn run(&self, all: &[Arc<Change>]) -> Result<Vec<Row>, Fault> {

@@ -169,7 +169,7 @@ impl Engine for PostgresLog {
     }
 
     fn check(&self) -> Option<Result<()>> {
-        // A server checks each stream that it opens. The opening was check enough.
+        // A server checks each stream that it opens. That first check needs no statement, because opening has just read the head.
         let is_new = std::mem::take(&mut lock(&self.seen).is_new) && self.home.is_stream();
         Some(
             self.check_writable()

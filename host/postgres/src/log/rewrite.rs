@@ -62,7 +62,7 @@ impl PostgresLog {
         cleared.map(drop)
     }
 
-    /// Fails if a stream's offsets may have had other records, and no server has begun a life for that yet.
+    /// Fails after a cut or a possible loss of commits, until a server has begun the stream's next life.
     pub(super) fn check_life(&self, head: &Head) -> Result<()> {
         let binding = self
             .home

@@ -18,7 +18,9 @@ use proglog_engine::{
 };
 
 use super::{PostgresLog, reader::Producers};
-use crate::{block::BLOCK_BYTES_MAX, commit::Change, lookup::Head, value::array};
+use crate::{
+    block::BLOCK_BYTES_MAX, commit::Change, connection::Fault, lookup::Head, value::array,
+};
 
 /// A statement can have 1 GiB, and PostgreSQL copies it several times.
 const BATCH_BYTES_MAX: u64 = 256 << 20;
@@ -311,10 +313,9 @@ impl JoinedLog for PostgresLog {
     }
 
     fn can_send(&self) -> bool {
-        // Whoever holds the writer may be done before the next commit, which asks again.
-        let has_lost =
-            (self.writer.try_lock()).is_ok_and(|it| it.as_ref().is_ok_and(|it| it.has_lost));
-        !has_lost && lock(&self.seen).is_caught_up() && !self.home.database.pool.is_down()
+        (self.writer.try_lock()).is_ok_and(|it| it.as_ref().is_ok_and(Writer::can_send))
+            && lock(&self.seen).is_caught_up()
+            && !self.home.database.pool.is_down()
     }
 
     fn send_all(&self, logs: &[&dyn JoinedLog]) -> bool {
@@ -328,19 +329,18 @@ impl JoinedLog for PostgresLog {
             Some((writer.change(log, mark), writer))
         });
         let (changes, writers): (Vec<_>, Vec<_>) = prepared.unzip();
-        let mut outcomes = self
-            .home
-            .database
-            .commits
-            .try_all(&changes)
-            .map(Vec::into_iter);
+        let commits = &self.home.database.commits;
+        let mut outcomes = commits.try_all(&changes).map(Vec::into_iter);
         for (change, writer) in changes.into_iter().zip(writers) {
-            writer.sent = Some(Box::new((
-                change,
-                outcomes.as_mut().and_then(Iterator::next),
-            )));
+            let outcome = match &mut outcomes {
+                Ok(outcomes) => outcomes.next(),
+                Err(Fault::Unknown(_)) => None,
+                // Nothing was stored. The log's next attempt waits for the cause to pass, or reports it.
+                Err(_) => Some(Err(lost_race())),
+            };
+            writer.sent = Some(Box::new((change, outcome)));
         }
-        outcomes.is_some()
+        outcomes.is_ok()
     }
 
     fn confirm(&self) -> Result<()> {

@@ -60,11 +60,12 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
 pub(super) async fn load(server: &Server, name: &str) -> Outcome<()> {
     let (streams, name) = (Arc::clone(server.streams()?), name.to_owned());
     let load = move || {
-        // Ignore errors of opening: the request tries again.
-        let _ = streams
-            .read_stream(&name)?
-            .map(|it| it.log().inspect(|_, _| Ok(())));
-        Ok(())
+        let stream = streams.read_stream(&name)?;
+        match stream.map(|it| it.log().inspect(|_, _| Ok(()))) {
+            Some(Err(error)) if error.log_kind() == Some(ErrorKind::Unavailable) => Err(error),
+            // After another error, the request opens the stream again.
+            _ => Ok(()),
+        }
     };
     blocking::run(&server.calls, load).await
 }

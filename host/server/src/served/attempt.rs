@@ -13,7 +13,7 @@ use super::{
     writer::Writer,
 };
 use crate::{
-    Outcome, ServerError,
+    ErrorKind, Outcome, ServerError,
     home::{Racing, until_won},
     lock,
     metrics::METRICS,
@@ -79,7 +79,13 @@ impl<'a> Attempt<'a> {
                 (log.view).send_modify(|view| view.failure.clone_from(&writer.failure));
             }
             METRICS.committed(self.began.elapsed(), self.answers.len());
-            log.end_turn(writer, turn, finished)
+            match self.answers.as_slice() {
+                // Confirming the turn would wait for the unavailable storage a second time.
+                [Err(error)] if error.log_kind() == Some(ErrorKind::Unavailable) => {
+                    log.end_turn(writer, turn, Err(error.clone()))
+                }
+                _ => log.end_turn(writer, turn, finished),
+            }
         });
         let writer = self.commit.writer;
         let joined = writer.open.as_ref().and_then(|it| it.engine().joined());

@@ -325,12 +325,10 @@ impl ServedLog {
         };
         if let Some(member) = self.member.as_ref().filter(|_| way != Way::Direct) {
             submit(&member.journal, (Arc::clone(self), job), may_block);
-        } else if let Some(group) = self.group_for(&*job.request) {
-            submit(group, (Arc::clone(self), job), false);
+        } else if self.is_joined() {
+            self.submit_joined(job);
         } else {
-            // A joined commit waits for the network. Keep the runtime thread free, so that more requests can queue
-            // meanwhile.
-            submit(self, job, may_block && !self.is_joined());
+            submit(self, job, may_block);
         }
         async { answered.await.unwrap_or(Err(ServerError::Bug)) }
     }

@@ -1,12 +1,20 @@
 //! Commits the small appends of many joined logs on one thread, with one request to their storage.
 //!
-//! Like the journal, that thread waits for no single log. It passes a request to the log's own queue if the log is busy or
-//! behind, or loses its race. With a thread for each log, `make bench-postgres` has about half the rate on 1,000 streams.
+//! That thread passes a request to the log's own queue if the log is busy, is behind, or loses its race. With a thread for each
+//! log, `make bench-postgres` has about half the rate on 1,000 streams.
 
-use std::{iter, num::NonZero, sync::Arc, thread};
+use std::{
+    iter,
+    num::NonZero,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
+    thread,
+};
 
 use super::{
-    Request, ServedLog,
+    ServedLog,
     attempt::Attempt,
     commit::Job,
     open_logs::OpenLog,
@@ -23,11 +31,21 @@ const GROUPS_MIN: usize = 2;
 /// Each group keeps one processor of the storage busy.
 const GROUPS_MAX: usize = 4;
 
-/// The queue of a group of logs.
 #[derive(Default)]
-pub(crate) struct Group(Queue<(Arc<ServedLog>, Job)>);
+struct Group {
+    queue: Queue<(Arc<ServedLog>, Job)>,
+    /// Set while the logs of a failed commit wait for the storage. Other logs avoid the group meanwhile.
+    is_stalled: AtomicBool,
+}
 
-/// The groups of a server: one for every two processors.
+/// A log's place in a group.
+pub(crate) struct Seat {
+    group: Arc<Group>,
+    /// How many of the log's jobs the group has not yet answered or passed on.
+    jobs: AtomicUsize,
+}
+
+/// The groups of a server.
 pub(crate) struct Groups(Vec<Arc<Group>>);
 
 impl Groups {
@@ -37,19 +55,61 @@ impl Groups {
         Self(iter::repeat_with(Arc::default).take(count).collect())
     }
 
-    pub(crate) fn any(&self) -> Arc<Group> {
+    pub(crate) fn seat(&self) -> Seat {
         let index = usize::from(crate::random().to_le_bytes()[0]);
-        Arc::clone(&self.0[index % self.0.len()])
+        Seat {
+            group: Arc::clone(&self.0[index % self.0.len()]),
+            jobs: AtomicUsize::new(0),
+        }
     }
 }
 
 impl ServedLog {
-    /// Returns the log's group if this request should go there.
-    pub(super) fn group_for(&self, request: &dyn Request) -> Option<&Arc<Group>> {
-        let group = self.joined.as_ref()?.group.as_ref()?;
-        let is_small = request.journal_bytes()? <= APPEND_BYTES_MAX;
-        (is_small && self.view.borrow().open.as_ref()?.can_send()).then_some(group)
+    /// Queues a job of a joined log. It goes to the queue that has the log's earlier jobs, so that they stay in order.
+    pub(super) fn submit_joined(self: &Arc<Self>, job: Job) {
+        let suits = |group: &Group| {
+            !group.is_stalled.load(SeqCst)
+                && self.queue.is_idle()
+                && is_small(&job)
+                && self
+                    .view
+                    .borrow()
+                    .open
+                    .as_ref()
+                    .is_some_and(|it| it.can_send())
+        };
+        // Neither commit runs on this thread, because it waits for the network.
+        match self
+            .seat()
+            .filter(|it| it.jobs.load(SeqCst) > 0 || suits(&it.group))
+        {
+            Some(seat) => {
+                seat.jobs.fetch_add(1, SeqCst);
+                submit(&seat.group, (Arc::clone(self), job), false);
+            }
+            None => submit(self, job, false),
+        }
     }
+
+    /// Takes `count` jobs out of the group, and passes the undecided ones to the log's own queue.
+    fn leave_group(self: &Arc<Self>, count: usize, undecided: impl IntoIterator<Item = Job>) {
+        undecided
+            .into_iter()
+            .for_each(|job| submit(self, job, false));
+        if let Some(seat) = self.seat() {
+            seat.jobs.fetch_sub(count, SeqCst);
+        }
+    }
+
+    fn seat(&self) -> Option<&Seat> {
+        self.joined.as_ref()?.seat.as_ref()
+    }
+}
+
+fn is_small(job: &Job) -> bool {
+    job.request
+        .journal_bytes()
+        .is_some_and(|it| it <= APPEND_BYTES_MAX)
 }
 
 impl OpenLog {
@@ -59,7 +119,7 @@ impl OpenLog {
 }
 
 impl Writer {
-    /// Returns the open log if a commit can begin without asking the storage.
+    /// Returns the open log unless it must first be recovered, followed or maintained.
     fn prepared(&self) -> Option<Arc<OpenLog>> {
         let open = self.open.as_ref()?;
         let is_current = self.generation == Some(open.engine().generation());
@@ -72,7 +132,7 @@ impl Worker for Group {
     type Job = (Arc<ServedLog>, Job);
 
     fn queue(&self) -> &Queue<Self::Job> {
-        &self.0
+        &self.queue
     }
 
     fn carry_out(&self, mut jobs: Vec<Self::Job>) {
@@ -88,23 +148,29 @@ impl Worker for Group {
                 }
                 jobs[logs.len() - 1].push(job);
             }
-            commit(&logs, jobs);
+            commit(&logs, jobs, || {
+                self.is_stalled.store(true, SeqCst);
+                let waiting = rest.by_ref().chain(self.queue.take_waiting());
+                waiting.for_each(|(log, job)| log.leave_group(1, [job]));
+            });
+            self.is_stalled.store(false, SeqCst);
         }
     }
 }
 
-/// Commits the jobs of each log, or passes them on.
-fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>) {
-    let pass_on = |log, jobs: Vec<_>| jobs.into_iter().for_each(|job| submit(log, job, false));
+/// Commits the jobs of each log, or passes them on. Calls `stall` if the storage fails.
+fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>, stall: impl FnOnce()) {
     let (mut members, mut engines) = (Vec::with_capacity(logs.len()), Vec::new());
     for (log, jobs) in logs.iter().zip(jobs) {
-        if let Ok(writer) = log.writer.try_lock()
+        if log.queue.is_idle()
+            && jobs.iter().all(is_small)
+            && let Ok(writer) = log.writer.try_lock()
             && let Some(open) = writer.prepared()
         {
             engines.push(open);
             members.push((log, writer, jobs));
         } else {
-            pass_on(log, jobs);
+            log.leave_group(jobs.len(), jobs);
         }
     }
     let attempts = Vec::from_iter(
@@ -112,9 +178,13 @@ fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>) {
     );
     let begun = engines.iter().zip(&attempts).filter(|it| it.1.has_run());
     let joined = Vec::from_iter(begun.filter_map(|it| it.0.engine().joined()));
-    // After a lost answer, each log asks the storage for its own outcome.
-    let is_answered = joined.first().is_none_or(|it| it.send_all(&joined));
-    let threads = if is_answered { 1 } else { attempts.len() };
+    let threads = if joined.first().is_none_or(|it| it.send_all(&joined)) {
+        1
+    } else {
+        stall();
+        // After a lost answer, each log asks the storage for its own outcome.
+        attempts.len()
+    };
     let finished = blocking::map(attempts, threads, Attempt::finish);
     drop(engines);
     let mut is_over_budget = false;
@@ -124,7 +194,7 @@ fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>) {
             let log = Arc::clone(log);
             blocking::spawn(move || log.maintain(false));
         }
-        pass_on(log, finished.answer(log, jobs));
+        log.leave_group(jobs.len(), finished.answer(log, jobs));
         is_over_budget = log.count_engine_memory();
     }
     if is_over_budget {

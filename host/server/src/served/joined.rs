@@ -24,7 +24,7 @@ use tokio::{
 
 use super::{
     Cursor, ServedLog,
-    group_commit::Group,
+    group_commit::Seat,
     open_logs::OpenLog,
     writer::{Writer, reopened},
 };
@@ -46,7 +46,7 @@ const METADATA: u8 = 2;
 #[derive(Default)]
 pub(crate) struct Peers {
     /// `None` for the log at `/`, whose gRPC streams need their requests to stay in order.
-    pub(super) group: Option<Arc<Group>>,
+    pub(super) seat: Option<Seat>,
     /// The start time and result of the last query to the leader. Locked during a query.
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
     /// The last [shared confirmation](ServedLog::share_confirmation). Held while one runs.
@@ -108,9 +108,9 @@ struct News {
 }
 
 impl Peers {
-    pub(crate) fn new(group: Option<Arc<Group>>, use_step: Option<Duration>) -> Box<Self> {
+    pub(crate) fn new(seat: Option<Seat>, use_step: Option<Duration>) -> Box<Self> {
         let joined = Box::new(Self {
-            group,
+            seat,
             use_step,
             ..Self::default()
         });

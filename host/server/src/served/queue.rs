@@ -111,6 +111,14 @@ impl<J> Default for Queue<J> {
 }
 
 impl<J> Queue<J> {
+    pub(super) fn is_idle(&self) -> bool {
+        !lock(&self.jobs).is_working
+    }
+
+    pub(super) fn take_waiting(&self) -> Vec<J> {
+        mem::take(&mut lock(&self.jobs).waiting)
+    }
+
     /// Adds a job. If the caller must start a worker, returns the last batch.
     fn add(&self, job: J) -> Option<Batch> {
         let mut jobs = lock(&self.jobs);
@@ -150,7 +158,7 @@ impl<J> Queue<J> {
             }
         }
         let _working = Working(self);
-        let waiting = mem::take(&mut lock(&self.jobs).waiting);
+        let waiting = self.take_waiting();
         let (began, count) = (Instant::now(), waiting.len());
         if count > 0 {
             worker.carry_out(waiting);

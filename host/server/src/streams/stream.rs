@@ -106,7 +106,7 @@ impl Stream {
                 let member = journal.map(|it| it.member(*id, name));
                 let (label, resting) = (format!("stream {name:?}"), resting.clone());
                 let step = self.config.expiry.ttl_seconds.map(use_step);
-                let peers = (settings.groups.as_ref()).map(|it| Peers::new(Some(it.any()), step));
+                let peers = (settings.groups.as_ref()).map(|it| Peers::new(Some(it.seat()), step));
                 ServedLog::new(label, policy, None, Some(home), member, resting, peers)
             }
         };

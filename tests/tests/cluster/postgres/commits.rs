@@ -25,6 +25,8 @@ type Trap = Box<dyn FnOnce(Vec<u8>, TcpStream) + Send>;
 struct Relay {
     sent: Mutex<Vec<String>>,
     trap: Mutex<Option<Trap>>,
+    /// A statement with fewer messages is delayed instead of trapped, so that others gather behind it.
+    trapped_messages_min: Mutex<usize>,
 }
 
 impl Relay {
@@ -62,7 +64,16 @@ impl Relay {
         let mut bytes = [0; 65536];
         while let Ok(count @ 1..) = client.read(&mut bytes) {
             let text = String::from_utf8_lossy(&bytes[..count]).into_owned();
-            let trap = self.trap.lock().unwrap().take_if(|_| text.contains(STORE));
+            let are_few =
+                text.matches("message").count() < *self.trapped_messages_min.lock().unwrap();
+            if are_few && text.contains(STORE) {
+                thread::sleep(Duration::from_millis(50));
+            }
+            let trap = self
+                .trap
+                .lock()
+                .unwrap()
+                .take_if(|_| text.contains(STORE) && !are_few);
             if let Some(trap) = trap {
                 receiver.lock().unwrap().take();
                 trap(bytes[..count].to_vec(), server);
@@ -165,12 +176,29 @@ fn an_append_whose_answer_is_lost_is_stored_once() {
     assert_eq!(values(&*log), "f");
 }
 
+/// Loses the answer to the next statement with three messages. Some of its streams lose their race.
+fn lose_shared_answer(
+    relay: &Relay,
+    postgres: Arc<Postgres>,
+    is_delivered: bool,
+    done: mpsc::Sender<()>,
+) {
+    *relay.trapped_messages_min.lock().unwrap() = 3;
+    relay.set_trap(move |statement, server| {
+        postgres.sql("UPDATE proglog.logs SET version = version + 1 WHERE name >= 's3'");
+        if is_delivered {
+            deliver(&postgres, &statement, server);
+        }
+        done.send(()).unwrap();
+    });
+}
+
 #[test]
 fn streams_that_share_a_statement_each_get_their_own_outcome() {
     let postgres = Arc::new(Postgres::shared());
     let (relay, relayed) = Relay::start(&postgres);
     let server = Served::start(&relayed, "--dir shop --postgres-timeout 1h");
-    let paths = Vec::from_iter((0..16).map(|it| format!("/v1/stream/s{it}")));
+    let paths = Vec::from_iter((0..48).map(|it| format!("/v1/stream/s{it}")));
     for path in &paths {
         server.ok(&format!("PUT {path}"), "");
     }
@@ -179,22 +207,7 @@ fn streams_that_share_a_statement_each_get_their_own_outcome() {
         let (shared, was_shared) = mpsc::channel();
         // Which appends meet in a statement depends on timing.
         until(|| {
-            let (again, direct, shared) = (relay.clone(), postgres.clone(), shared.clone());
-            // The other appends gather while the first one waits.
-            relay.set_trap(move |first, server| {
-                deliver(&direct, &first, server);
-                again.set_trap(move |statement, server| {
-                    // Some of them lose their race.
-                    direct.sql("UPDATE proglog.logs SET version = version + 1 WHERE name >= 's5'");
-                    let messages = String::from_utf8_lossy(&statement)
-                        .matches("message")
-                        .count();
-                    let _ = shared.send(messages > 2);
-                    if is_delivered {
-                        deliver(&direct, &statement, server);
-                    }
-                });
-            });
+            lose_shared_answer(&relay, postgres.clone(), is_delivered, shared.clone());
             let message = format!("\"message {}\"", expected.len());
             thread::scope(|scope| {
                 for request in paths.iter().map(|it| format!("POST {it}")) {
@@ -203,7 +216,7 @@ fn streams_that_share_a_statement_each_get_their_own_outcome() {
                 }
             });
             expected.push(message);
-            was_shared.try_iter().any(|it| it)
+            was_shared.try_recv().is_ok()
         });
     }
     let expected = format!("[{}]", expected.join(","));
