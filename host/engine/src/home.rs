@@ -174,5 +174,5 @@ pub fn closed_stream(home: &dyn HomeBackend) -> crate::Error {
     let message = format!(
         "{home} is closed and takes no more messages; append to another stream, or to a fork"
     );
-    crate::Error::new(crate::ErrorKind::Closed, message).with_refusal(true)
+    crate::Error::new(crate::ErrorKind::Refused, message).with_refusal(true)
 }

@@ -82,7 +82,7 @@ export class Codec {
         if (bytes.length > 0) value = kind === "a Uint8Array" ? bytes : kind === "JSON" ? JSON.parse(textOf(bytes)) : textOf(bytes);
         else if (!key) continue;
       } catch {
-        if (sources) this.error ??= new ProglogError("Corrupt", `record ${offset} is not JSON; redact it`);
+        if (sources) this.error ??= new ProglogError("Corrupt", `record ${offset} is not JSON; check type`);
         continue;
       }
       const isMine = !sources || sources.includes(source);

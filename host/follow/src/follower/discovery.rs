@@ -494,11 +494,13 @@ fn originals_of(path: &Path) -> impl Iterator<Item = (PathBuf, Rotation)> {
     originals.collect::<Vec<_>>().into_iter()
 }
 
-/// Returns the paths that result from cutting the file's name at a separator.
+/// Returns the paths that result from cutting the file's name at a separator before a digit.
 fn stems_of(path: &Path) -> impl Iterator<Item = PathBuf> {
     let name = path
         .file_name()
         .and_then(|it| it.to_str())
         .unwrap_or_default();
-    (name.match_indices(SEPARATORS)).map(|(at, _)| path.with_file_name(&name[..at]))
+    name.match_indices(SEPARATORS)
+        .filter(|(at, _)| name.as_bytes().get(at + 1).is_some_and(u8::is_ascii_digit))
+        .map(|(at, _)| path.with_file_name(&name[..at]))
 }

@@ -294,8 +294,10 @@ pub(crate) fn directory_name(name: &str) -> Option<String> {
 /// Returns the [`directory_name`] of a stream, given either that or the stream's name as in a URL.
 pub(crate) fn encoded_name(given: &str) -> String {
     let is_hashed = given.len() == DIRECTORY_BYTES_MAX && given.contains('~');
-    let name = percent_encoding::percent_decode_str(given).decode_utf8_lossy();
-    directory_name(&name)
+    let name = percent_encoding::percent_decode_str(given)
+        .decode_utf8()
+        .ok();
+    name.and_then(|it| directory_name(&it))
         .filter(|_| !is_hashed)
         .unwrap_or_else(|| given.to_owned())
 }

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    path::Path,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
@@ -154,8 +155,16 @@ impl ConfigFile {
 
     /// Fails if the directory was replaced while the log was open, even by a copy of this stream.
     pub(super) fn check_same_directory(&self) -> Result<()> {
+        let is_missing = || {
+            matches!(
+                self.home.backend.path().map(Path::try_exists),
+                Some(Ok(false))
+            )
+        };
         match self.open_inode.load(SeqCst) {
-            open @ 1.. if self.inode() != Some(open) => Err(self.replaced()),
+            open @ 1.. if self.inode().map_or_else(is_missing, |it| it != open) => {
+                Err(self.replaced())
+            }
             _ => Ok(()),
         }
     }

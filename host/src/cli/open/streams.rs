@@ -136,6 +136,6 @@ fn split_stream(log: &str) -> Option<(String, String)> {
     let server = path.strip_suffix(stream)?.strip_suffix("/streams/")?;
     Some((
         format!("{server}{parameters}"),
-        DirectStreams::unescape(stream),
+        DirectStreams::unescape(stream)?,
     ))
 }

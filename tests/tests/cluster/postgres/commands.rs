@@ -60,7 +60,7 @@ fn a_writer_stops_when_a_server_closes_its_stream() {
     let append = || log.append_batch(&[NewRecord::new("1")]);
     append().unwrap();
     server.ask("POST /v1/stream/s", &[("stream-closed", "true")], "");
-    assert_eq!(append().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(append().unwrap_err().kind(), ErrorKind::Refused);
     assert_eq!(server.ask("POST /v1/stream/s", &[], "2").0, 409);
 }
 
@@ -86,6 +86,7 @@ fn streams_are_listed_created_and_deleted_beside_a_server() {
         ("create SHOP/streams/A/b%20c", 4, "different type"),
         ("create SHOP/streams/__ds/a", 2, "reserved"),
         ("create SHOP", 2, "names no stream"),
+        ("delete SHOP/streams/caf%e8", 2, "names no stream"),
         (
             "create SHOP/streams/f --fork SHOP/streams/A/b%20c --before 1",
             0,

@@ -86,7 +86,12 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
                 .or(from.strip_prefix(STREAM_PATH))
             {
                 // In a path, the name is percent-encoded, as in the source's URL.
-                Some(name) => percent_decode_str(name).decode_utf8_lossy().into_owned(),
+                Some(name) => percent_decode_str(name)
+                    .decode_utf8()
+                    .map_err(|_| {
+                        ServerError::invalid("the name of the fork's source is not valid UTF-8")
+                    })?
+                    .into_owned(),
                 None => from.to_owned(),
             },
             cursor: text(headers, &FORK_OFFSET)?.map(parse_cursor).transpose()?,

@@ -24,9 +24,9 @@ impl DirectStreams {
         Ok(Self { server, streams })
     }
 
-    /// Returns the name that a part of a URL stands for.
-    pub fn unescape(name: &str) -> String {
-        percent_decode_str(name).decode_utf8_lossy().into_owned()
+    /// Returns the name that a part of a URL stands for, or `None` if it is not UTF-8.
+    pub fn unescape(name: &str) -> Option<String> {
+        Some(percent_decode_str(name).decode_utf8().ok()?.into_owned())
     }
 
     /// Returns a page like that of `GET /v1/streams`. `url_of` gets each name with escapes.
