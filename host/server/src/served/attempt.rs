@@ -81,7 +81,10 @@ impl<'a> Attempt<'a> {
             METRICS.committed(self.began.elapsed(), self.answers.len());
             match self.answers.as_slice() {
                 // Confirming the turn would wait for the unavailable storage a second time.
-                [Err(error)] if error.log_kind() == Some(ErrorKind::Unavailable) => {
+                [Err(error)]
+                    if !self.commit.is_grouped
+                        && error.log_kind() == Some(ErrorKind::Unavailable) =>
+                {
                     log.end_turn(writer, turn, Err(error.clone()))
                 }
                 _ => log.end_turn(writer, turn, finished),

@@ -148,11 +148,20 @@ impl Worker for Group {
                 }
                 jobs[logs.len() - 1].push(job);
             }
+            // These must not overtake the jobs of their logs in this commit.
+            let mut later = Vec::new();
             commit(&logs, jobs, || {
                 self.is_stalled.store(true, SeqCst);
-                let waiting = rest.by_ref().chain(self.queue.take_waiting());
-                waiting.for_each(|(log, job)| log.leave_group(1, [job]));
+                for (log, job) in rest.by_ref().chain(self.queue.take_waiting()) {
+                    match logs.iter().any(|it| Arc::ptr_eq(it, &log)) {
+                        true => later.push((log, job)),
+                        false => log.leave_group(1, [job]),
+                    }
+                }
             });
+            for (log, job) in later {
+                log.leave_group(1, [job]);
+            }
             self.is_stalled.store(false, SeqCst);
         }
     }
