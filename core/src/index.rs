@@ -64,7 +64,7 @@ pub struct Index<F> {
     /// Mapped memory of the entries that the file had when it was opened. The file is mapped when one of them is first
     /// read.
     views: OnceLock<Option<Views>>,
-    /// The holes among these entries. They are searched when an entry of zeros is first read.
+    /// The holes that the file had when it was opened. Found when an entry of zeros is first read.
     holes: OnceLock<Holes>,
     /// Positions of the entries that were added after the file was opened.
     recent: Positions,
@@ -104,7 +104,7 @@ impl<F: BackendFile> Index<F> {
         let whole = length / ENTRY_BYTES;
         let mut opened = index.leading_entries(whole)?;
         if opened < whole && index.may_have_hole_at(opened)? {
-            // Search again. Holes are filled in only among the opened entries.
+            // Raise `opened` and search again, because reads fill in holes only below `opened`.
             index.opened = whole;
             opened = index.leading_entries(whole)?;
         }

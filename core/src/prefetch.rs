@@ -15,7 +15,7 @@ pub(crate) fn start_of(bytes: &[u8]) {
     }
 }
 
-/// Begins to load as many bytes as `read` has, further on in `bytes`. For a reader that goes through them in order.
+/// Prefetches for a sequential reader: the range `read` of `bytes`, shifted forward by `AHEAD_BYTES`.
 #[inline(always)]
 pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
     let line = |at| at / LINE_BYTES * LINE_BYTES + AHEAD_BYTES;
@@ -26,8 +26,8 @@ pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
     );
 }
 
-/// Begins to load as many bytes as were just `written` before `bytes`, further on. Otherwise each append to a
-/// mapped file waits for its memory, because releasing the lock waits for all writes.
+/// Prefetches for a writer: the `written` bytes that end at index `AHEAD_BYTES`. Otherwise each append to a mapped file
+/// waits for its memory, because releasing the lock waits for all writes.
 #[inline(always)]
 pub(crate) fn for_writing(bytes: &[u8], written: usize) {
     if let Some(ahead) = bytes.get(AHEAD_BYTES.saturating_sub(written)..AHEAD_BYTES) {

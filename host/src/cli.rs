@@ -83,7 +83,7 @@ fn parse() -> Result<Cli, ExitCode> {
         .map_err(|error| usage::report(&error, &command, &args))
 }
 
-/// Does what `serve` needs before its options are parsed: that may fail, or print help.
+/// Sets up the log format, warnings and help of `serve`. Runs before parsing, which may print an error or the help.
 fn prepare_server(command: Command, args: &[String]) -> Command {
     let format = variables::typed("log-format").or(env::var("PROGLOG_LOG_FORMAT").ok());
     if format.is_some_and(|it| it == "json") {

@@ -172,7 +172,7 @@ impl Status {
     }
 }
 
-/// Long work that runs in steps. A log runs each kind once at a time, and no compaction beside a redaction.
+/// Long work that runs in steps. A log runs at most one of each kind at a time, and never compacts during a redaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
 pub enum Work {

@@ -66,7 +66,7 @@ impl Directory {
         self.files.numbered()
     }
 
-    /// Copies such an open file to the data file, and closes it.
+    /// Copies an open file that an earlier version left into the data file, and closes the old file.
     ///
     /// # Errors
     ///

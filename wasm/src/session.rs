@@ -247,7 +247,8 @@ impl<S: Storage> Session<S> {
             .buffers
             .get_mut(drafts)
             .ok_or_else(|| not_a_buffer(drafts))?;
-        // A draft has at least one byte, so counting the drafts is necessary only if there is no room for this many.
+        // The size in bytes is an upper bound on the number of drafts. Count them only if that bound exceeds the offsets
+        // left.
         if require_room(&open.log, drafts.len() as u64).is_err() {
             require_room(&open.log, Drafts::count(drafts))?;
         }
@@ -268,8 +269,8 @@ impl<S: Storage> Session<S> {
         let open = open_log(&self.logs, handle)?;
         let options = open.append_options(promise, -1)?;
         let drafts = bytes_of(drafts, &self.buffers)?;
-        // A page has no native code that makes drafts, and need not load this. Near the highest offset, another export
-        // counts the records.
+        // Decline in a browser, which makes no drafts, to keep its module small. Also decline near the highest offset, so
+        // that the caller uses an export that counts the records.
         if cfg!(target_os = "unknown") || require_room(&open.log, drafts.len() as u64).is_err() {
             return Ok(0);
         }

@@ -1,4 +1,4 @@
-//! Frames, as which records are stored. `FORMAT.md` describes their bytes.
+//! Frames: the stored form of records. `FORMAT.md` describes their bytes.
 //!
 //! Protobuf's wire format is described at <https://protobuf.dev/programming-guides/encoding/>.
 
@@ -190,7 +190,7 @@ impl Layout {
         &frame[LENGTH_BYTES..frame.len() - checksum]
     }
 
-    /// Returns the last offset of the record's batch. Consecutive records belong to one batch if it is the same.
+    /// Returns the last offset of the record's batch. Consecutive records with the same result belong to one batch.
     #[inline]
     pub(crate) fn batch_last(&self) -> Offset {
         Offset(self.offset.0.saturating_add(self.batch_remaining.into()))

@@ -26,7 +26,7 @@ impl Holes {
     ) -> Result<Self, BoxedError> {
         let mut holes = Vec::new();
         let mut chunk = [0; CHUNK];
-        // The last entry that is not zeros, if it is in its place: the number after it, and its position.
+        // `(n + 1, position)` of the last nonzero entry, or `None` if that entry has a wrong offset.
         let mut before = None;
         let mut n = 0;
         while let bytes @ ENTRY.. = read(&mut chunk, n * ENTRY_BYTES)? {

@@ -31,8 +31,8 @@ const SYNCS_AWAKE: u32 = 2;
 const SYNCS_BEFORE_PREPARING: u64 = 8;
 /// The minimum number of bytes to prepare ahead of the records while appends are running.
 const PREPARE_BYTES_MIN: u64 = 64 << 10;
-/// Space is prepared for at most this many syncs like the last. Syncs wait while zeros are written, so small ones would
-/// otherwise wait many times as long as they take.
+/// Limits prepared space to this multiple of the last sync's size. Syncs wait while zeros are written, so more space would
+/// delay small syncs out of proportion.
 const SYNCS_PREPARED: u64 = 2048;
 /// If a sync covers more bytes than this, the worker prepares space only while no records are appended. Writing zeros
 /// between such large syncs would cost more time than it saves.
@@ -296,7 +296,7 @@ impl<B: Backend> Shared<B> {
     ) -> Result<(), BoxedError> {
         let bytes_max = self.backend.prepare_bytes();
         let has_worker = self.worker.can_be_employed();
-        // In a file system, many logs are opened for a single append.
+        // In a file system, prepare space only after several syncs, because many logs are opened for a single append.
         let waits = has_worker || cfg!(target_os = "wasi");
         if bytes_max == 0 || waits && synced.syncs < SYNCS_BEFORE_PREPARING {
             return Ok(());

@@ -185,8 +185,8 @@ fn open_listed<B: Backend>(
         let lowest = sealed.first().copied().unwrap_or(active);
         remove_leftovers(backend, names, lowest..=active)?;
         if !opened.takes_appends && opened.segment.next_offset() == active {
-            // Only bad bytes preceded the torn tail, and a next segment would have the same base. Without that tail they
-            // are a torn tail themselves.
+            // The segment has only bad bytes left, and a next segment would have the same base. Recover again: the bad bytes
+            // now end the store, so they are cut off as a torn tail.
             drop(opened);
             opened = Segment::recover(backend, active, Place::Last, true, options)?;
             report.segments.extend(opened.report.take());

@@ -271,7 +271,7 @@ impl<B: Backend> Log<B> {
         if let Some(removals) = removals_if_unknown()? {
             let found = shared.find_producers().await?;
             let mut writer = shared.writer()?;
-            // An append between two steps may have found them first, and changed them since.
+            // Keep the writer's producers if an append between two steps has loaded them, because they may be newer.
             if writer.producers().is_none() {
                 writer.producers_are(found, removals);
             }

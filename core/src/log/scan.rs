@@ -320,7 +320,7 @@ impl<B: Backend> Log<B> {
     ///
     /// [`Error::Io`].
     pub fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
-        // Look first: a record that is appended during the search must not be skipped.
+        // Read the next offset first, so that a record that is appended during the search is not skipped.
         let next = self.next_offset();
         match self.scan_from_time(timestamp_ms)?.next() {
             Some(Ok(record)) => Ok(record.offset()),

@@ -298,17 +298,17 @@ impl<B: Backend> Subscription<B> {
         }
     }
 
-    /// On a log opened read-only, looks for new records if it is time to. Returns the time of the next look, or `None`
-    /// if this process wakes the subscription itself.
+    /// On a log opened read-only, polls for new records if a poll is due. Returns the time of the next poll, or `None` if
+    /// this process wakes the subscription itself.
     fn look_again(&mut self) -> Result<Option<Instant>> {
         if !self.shared.read_only || self.shared.closed.load(Acquire) {
             return Ok(None);
         }
-        // One subscription looks for all. If it finds something, it wakes the others.
+        // One subscription polls on behalf of all. If it finds a change, it wakes the others.
         let mut looked = self.shared.subscribers.looked();
         let now = Instant::now();
         let wait = self.pace.wait(now);
-        // Look now if it is almost time. Otherwise a caller whose timeout ends at about the same time would wake up
+        // Poll now if the poll is almost due. Otherwise a caller whose timeout ends at about the same time would wake up
         // twice.
         let early = Pace::SHORTEST.min(wait / 2);
         if let Some(due) = looked.map(|looked| looked + wait)
@@ -340,8 +340,8 @@ impl Pace {
     const SHORTEST: Duration = Duration::from_millis(1);
     const LONGEST: Duration = Duration::from_millis(100);
 
-    /// Returns the time from one look to the next. It is an eighth of the time since the last new record, so records
-    /// that come at regular intervals are late by at most an eighth of the interval.
+    /// Returns the time between two polls. It is an eighth of the time since the last new record, so records that come at
+    /// regular intervals are late by at most an eighth of the interval.
     fn wait(&mut self, now: Instant) -> Duration {
         let found = *self.found.get_or_insert(now);
         (now.saturating_duration_since(found) / 8).clamp(Self::SHORTEST, Self::LONGEST)

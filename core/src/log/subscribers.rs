@@ -103,7 +103,7 @@ impl Subscribers {
         }
     }
 
-    /// Locks the time of the last look for changes by another process. A subscription holds this lock while it looks.
+    /// Locks the time of the last poll for changes by another process. A subscription holds this lock while it polls.
     #[cfg(not(target_family = "wasm"))]
     pub(super) fn looked(&self) -> MutexGuard<'_, Option<Instant>> {
         lock(&self.looked)

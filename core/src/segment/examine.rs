@@ -233,7 +233,7 @@ pub(super) fn confirmed_by_index<F: BackendFile>(
             past = middle;
         }
     }
-    // A wrong entry misleads that search. If the last entry is right, it confirms all records, as it does in `at_rest`.
+    // A wrong entry misleads the binary search. If the last entry is right, it confirms all records, as in `at_rest`.
     if inside < index.entries() && ending(store, index, base)?.is_some() {
         inside = index.entries();
     }

@@ -52,7 +52,7 @@ impl<B: Backend> Segment<B> {
         let name = index_name(base);
         let index = match open_file(backend, &name, Access::Create) {
             Err(e) if !e.is_not_yet() => {
-                // A smaller record may still fit into the segment before, where this empty store would hide it.
+                // Remove the empty store. It would hide a smaller record that may still be appended to the previous segment.
                 drop(store);
                 return remove_store(backend, base).and(Err(e));
             }
@@ -263,7 +263,7 @@ impl<B: Backend> Segment<B> {
                     drop(store);
                     return Self::open_store_again(backend, base, options);
                 }
-                // The copy has taken the store's name, so later records would go to a file without one.
+                // Fail, because the copy has already replaced the store. Later records would go to the unlinked file.
                 Err(e) if e.is_of("sync directory") => return Err(e),
                 Err(_) => {}
             }

@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The disk begins to write a new file in parts of this size, while later ones are still copied.
 const BEGUN_BYTES: u64 = 1 << 20;
 
-/// WASI cannot begin such writes. There a new store is synced in parts of this size, so that no step waits for all of it.
+/// WASI cannot start write-back early, so there a new store is synced in parts of this size. That keeps each step short.
 const SYNCED_BYTES: u64 = 8 << 20;
 
 /// Returns why a rewrite removes the record at an offset, or `None` if it stays. With a generic type, each caller would

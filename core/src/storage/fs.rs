@@ -92,7 +92,7 @@ pub enum FileAccess {
 
 /// How many bytes after its records a log fills with zeros in advance, so that a sync writes only records.
 const PREPARE_BYTES: u64 = if cfg!(target_os = "wasi") {
-    // An append waits for the zeros there, because the log has no thread of its own.
+    // Prepare less on WASI: the log has no background thread, so an append waits while the zeros are written.
     256 << 10
 } else {
     64 << 20
@@ -199,7 +199,7 @@ impl FsBackend {
     #[cfg_attr(not(unix), expect(unused_variables))]
     pub fn create_file(path: &Path, mode_max: u32) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        // This follows no link, so root gives away no file but the new one.
+        // `create_new` follows no link, so root cannot change the owner of an existing file.
         options.write(true).create_new(true);
         #[cfg(unix)]
         match Owner::of_new_file(path, mode_max) {

@@ -476,8 +476,8 @@ impl<F: BackendFile> StoreFile<F> {
             *prepared = (start + bytes as u64).max(*prepared);
             *self.next_tail() = Some((first, tail));
             drop(prepared);
-            // Take the page faults only until the writer takes the memory. A writer that is faster than this thread
-            // would otherwise wait for them, and lose a sixth of its speed.
+            // Prefault the pages, but stop once the writer takes the memory. A writer that is faster than this thread would
+            // otherwise wait for the page faults, and lose a sixth of its speed.
             pages.populate_while(old_bytes, || self.next_tail().is_some());
         }
     }

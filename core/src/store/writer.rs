@@ -184,7 +184,7 @@ impl StoreWriter {
         }
     }
 
-    /// Lets the disk begin with the flushed frames, if the last sync was so recent that another one is expected.
+    /// Starts write-back of the flushed frames, if the last sync was so recent that another one is expected.
     fn begin_sync<F: BackendFile>(&mut self, store: &StoreFile<F>) {
         let synced = store.synced();
         let bytes = self.begun.max(synced)..self.written / BEGUN_BYTES * BEGUN_BYTES;

@@ -15,7 +15,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Returns the consecutive sound frames that include an offset. Without damage, those are all.
+    /// Returns the run of sound frames that includes `offset`. For an undamaged block, returns all frames.
     pub(crate) fn frames_around(&self, offset: Offset) -> Result<Vec<Frame>> {
         self.parse().or_else(|error| {
             let sound = self.sound_frames();
@@ -50,7 +50,7 @@ impl Block {
         frames
     }
 
-    /// Returns the frames that have a correct checksum, and ascending offsets within the block's.
+    /// Returns the frames whose checksums are correct, and whose offsets ascend within the block's range.
     fn sound_frames(&self) -> Vec<Frame> {
         let (mut frames, mut sound) = (Frames::new(self.frames.clone()), Vec::<Frame>::new());
         for frame in std::iter::from_fn(|| frames.next_frame()).flatten() {
@@ -87,7 +87,7 @@ pub(crate) fn damaged(offset: Offset, why: &str) -> Error {
     Error::new(ErrorKind::Corrupt, message)
 }
 
-/// Extends the error of a [`damaged`] row for one of its records that cannot be read.
+/// Adds advice to the error of a [`damaged`] row: redact the unreadable record at `offset`.
 pub(crate) fn unreadable(offset: Offset, of_row: &Error) -> Error {
     let message = format!("{of_row}, or give up record {offset} with `proglog redact`");
     Error::new(ErrorKind::Corrupt, message)

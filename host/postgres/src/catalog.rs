@@ -56,7 +56,7 @@ impl Catalog for PostgresHome {
 
     fn take_due(&self) -> Result<Vec<Entry>> {
         const SQL: &str = "SELECT * FROM proglog.entries(proglog.take_due($1, $2, $3))";
-        // This stores the beginning of a new epoch in time.
+        // Called for its side effect: it stores when a new epoch was first seen.
         self.time_since_recovery()?;
         let rows = self.database.query(
             SQL,

@@ -72,7 +72,7 @@ impl Change {
         }
     }
 
-    /// Returns the new head that the change's row of results has, or `None` if the log was locked.
+    /// Reads the new head from the change's result row. Returns `None` if the log was locked.
     fn outcome(&self, row: &Row) -> Result<Option<Head>> {
         match &*row.get::<String>("outcome")? {
             "stored" => Ok(Some(Head {
@@ -125,7 +125,8 @@ impl Commits {
         Self { pool, group }
     }
 
-    /// Stores a change durably, and returns the log's new head. After any error but a lost race, it may be stored too.
+    /// Stores a change durably, and returns the log's new head. After an error other than a lost race, the change may have
+    /// been stored.
     pub(crate) fn store(&self, change: &Arc<Change>) -> Result<Head> {
         let (began, is_large) = (Instant::now(), change.bytes > SHARED_BYTES_MAX);
         while began.elapsed() < self.pool.options.timeout {
@@ -192,8 +193,8 @@ impl Commits {
         })
     }
 
-    /// Finds the outcome of a change whose answer was lost. Its statement may still be on its way, so this first raises the
-    /// version that it expects. That is always a write, whose commit makes an earlier one durable on the standby too.
+    /// Finds the outcome of a change whose answer was lost. Its statement may still arrive, so this first fences it by
+    /// raising the log's version. The fence always writes, so its commit also makes earlier commits durable on the standby.
     pub(crate) fn resolve(&self, change: &Change) -> Result<Head> {
         const FENCE: &str = "
             UPDATE proglog.logs SET version = version + (version = $2)::int WHERE id = $1 AND name IS NOT NULL RETURNING *";
@@ -221,7 +222,7 @@ impl Commits {
                 bytes: before.bytes.wrapping_add(change.bytes),
                 ..*after
             }),
-            // A mark may be repeated.
+            // Report a lost race, so that the caller retries. A change without blocks is always safe to repeat.
             Some((now, _)) if change.blocks.is_empty() || is_intact(now, before.next) => {
                 Err(lost_race())
             }
@@ -232,7 +233,8 @@ impl Commits {
         }
     }
 
-    /// Makes other writers wait for this one's next change, for `time_ms` at most. Does nothing during another's turn.
+    /// Makes other writers wait for the next change of `writer`, for `time_ms` at most. Does nothing during another writer's
+    /// turn.
     pub(crate) fn reserve_turn(&self, log: u64, writer: u64, time_ms: u64) -> Result<()> {
         const SQL: &str = "
             UPDATE proglog.logs SET turn = $2, turn_until_ms = proglog.now_ms() + $3

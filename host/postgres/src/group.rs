@@ -10,7 +10,7 @@ use crate::connection::Fault;
 const REQUESTS_MAX: usize = 256;
 /// While one statement waits for the disk or the network, another can use the processor.
 const LEADERS_MAX: usize = 2;
-/// A statement begins beside another only for this many requests, because each has a fixed cost.
+/// A second concurrent statement needs at least this many requests, because each statement has a fixed cost.
 const OVERLAP_MIN: usize = 32;
 
 pub(crate) struct Group<R, A>(Mutex<Queue<R, A>>);

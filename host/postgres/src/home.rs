@@ -30,7 +30,7 @@ use crate::{
     pool::Transaction,
 };
 
-/// Exists beside the log at `/` unless streams were copied there since a server last started.
+/// A metadata file of the log at `/`. A server creates it at its start, and copying a stream in removes it.
 const JOINED_FILE: &str = "joined";
 /// Exists beside the log at `/` once a server has started.
 const SERVED_FILE: &str = "served";
@@ -61,13 +61,13 @@ enum Role {
     Leased(u64),
 }
 
-/// All that a server needs to open a stream, read in one statement. It is used only until the next statement for the
-/// stream. So the server is in the state that it would have if it had opened the stream at that moment.
+/// A snapshot of all that a server needs to open a stream, read in one statement. The next statement for the stream discards
+/// it, so the server never uses the snapshot after newer data.
 #[derive(Default)]
 struct Preload {
     log: Option<(Head, Vec<Block>)>,
     files: Option<Vec<File>>,
-    /// Counts the statements, so that a preload is dropped if another has overtaken it.
+    /// Counts the stream's statements, so that a preload is dropped if another statement ran meanwhile.
     statements: u64,
 }
 
@@ -207,7 +207,7 @@ impl PostgresHome {
         row.map(|it| Head::of(&it, transaction.epoch())).transpose()
     }
 
-    /// Inserts the row, unless the name is taken. That of a stream is pending, and has an empty log.
+    /// Inserts the log's row, unless the name is taken. A stream's row starts as pending, with an empty log.
     fn insert(&self, id: Option<u64>, stream_id: Option<u64>) -> Result<Option<Head>> {
         const SQL: &str = "
             INSERT INTO proglog.logs (id, stream_id, server, name, is_pending, version)
@@ -220,7 +220,7 @@ impl PostgresHome {
         row.map(|it| Head::of(&it, it.get("epoch")?)).transpose()
     }
 
-    /// Returns the home's own row. Creates that of a log at `/` if it is missing.
+    /// Returns the home's own row. For a log at `/`, creates the row if it is missing.
     fn own_head(&self) -> Result<Head> {
         let mut found = self.find(&Lookup::default())?;
         if found.is_none() && !self.is_stream() {
@@ -416,7 +416,7 @@ impl HomeBackend for PostgresHome {
     }
 
     fn begin(&self, stream_id: u64) -> Result<Arc<dyn HomeBackend>> {
-        // A copy has the stream's id, but is another log.
+        // Give a copy a random log id: it has the original's stream id, but is a different log.
         let id = if self.is_joined() {
             stream_id
         } else {

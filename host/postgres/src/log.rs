@@ -221,7 +221,7 @@ impl Engine for PostgresLog {
         let Ok(mut writer) = std::mem::replace(&mut *lock(&self.writer), closed) else {
             return Ok(());
         };
-        // The program may be about to end.
+        // Send the waiting notices now, because the program may be about to exit.
         if !self.is_joined {
             self.home.database.notices.send();
         }

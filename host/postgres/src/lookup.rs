@@ -13,7 +13,7 @@ use crate::{
     value::{Row, array},
 };
 
-/// A lookup shares its statement with others unless it asks for more bytes of blocks, or of a file.
+/// A lookup that asks for more than this many bytes of blocks or of a file gets its own statement.
 pub(crate) const SMALL_BYTES: u64 = 32 << 10;
 
 /// The key of a log.
@@ -83,7 +83,7 @@ impl Head {
         }
     }
 
-    /// Returns whether an offset means the same record in both.
+    /// Returns whether each offset means the same record under both heads.
     pub(crate) fn has_offsets_of(&self, other: &Self) -> bool {
         (self.epoch, self.cuts) == (other.epoch, other.cuts)
     }

@@ -1,8 +1,8 @@
 //! Announces changes to the programs that follow a log. Notices may be lost, so they only wake their receivers.
 //!
-//! A transaction with `NOTIFY` locks the whole instance while it commits, so a thread sends the notices of many commits
-//! apart from them. Each is a line with the sender, the kind, the server and the stream. Where `LISTEN` does not work,
-//! one query polls all followed logs.
+//! A transaction with `NOTIFY` locks the whole instance while it commits, so a thread sends the notices of many commits in a
+//! separate transaction. Each notice is a line with the sender, the kind, the server and the stream. Where `LISTEN` does not
+//! work, one query polls all followed logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -126,7 +126,7 @@ impl Notices {
             thread::spawn(move || receive(&weak, listener));
             could_listen
         });
-        // A poll covers only the logs that are named.
+        // Watching all streams needs `LISTEN`, because a poll covers only logs that are watched by name.
         if with_streams && !could_listen {
             return None;
         }
@@ -222,7 +222,7 @@ impl Notices {
 
 /// Listens or polls until the database is dropped.
 fn receive(notices: &Weak<Notices>, mut listener: Option<Connection>) {
-    // Attempts to listen become rarer, because a pooler logs each. They begin again after an outage.
+    // Back off between attempts to listen, because a pooler logs each attempt. An outage resets the pause.
     let (mut tried, mut pause) = (Instant::now(), CHECK_EVERY);
     while let Some(notices) = notices.upgrade() {
         if let Some(connection) = &mut listener {

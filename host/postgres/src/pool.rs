@@ -23,7 +23,7 @@ use crate::{
 
 const PAUSE_MIN: Duration = Duration::from_micros(250);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// A firewall may have dropped a connection without notice after this time.
+/// A connection that was idle for this long is not reused, because a firewall may have dropped it silently.
 const IDLE_MAX: Duration = Duration::from_secs(180);
 /// How often each other host is asked whether it was promoted.
 const PROBE_EVERY: Duration = Duration::from_secs(1);

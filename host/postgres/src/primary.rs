@@ -20,7 +20,7 @@ struct Instance {
 }
 
 impl Primary {
-    /// Connects to the instance that was last chosen. If that has ended, asks all hosts. `open` fails for a standby.
+    /// Connects to the instance that was last chosen. If that instance is gone, asks all hosts. `open` fails for a standby.
     pub(crate) fn connect(
         &self,
         hosts: usize,

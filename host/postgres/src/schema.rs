@@ -88,7 +88,7 @@ fn upgrade(connection: &mut Connection) -> Result<(), Fault> {
     connection.execute(
         "SET LOCAL idle_in_transaction_session_timeout = '10s'; SELECT pg_advisory_xact_lock(hashtext('proglog'), 0)",
     )?;
-    // Even with IF NOT EXISTS, the statement needs a right that the owner of an existing schema may lack.
+    // Check first: CREATE SCHEMA IF NOT EXISTS needs a right that the owner of an existing schema may lack.
     if value(
         connection,
         "NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'proglog')",

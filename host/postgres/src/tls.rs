@@ -58,7 +58,7 @@ impl Tls {
             is_checked.then(|| file.map_or_else(|| Ok(authorities().collect()), certificates));
         let verifier = Verifier {
             trusted: trusted.transpose()?,
-            // A public authority signs a certificate for anybody, so only the name proves something.
+            // With public authorities, always check the host name, because anybody can get a certificate from them.
             checks_name: name == "verify-full" || file.is_none(),
             algorithms: crypto().signature_verification_algorithms,
         };
@@ -112,7 +112,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         if let Some(trusted) = &self.trusted {
             let parsed = ParsedCertificate::try_from(certificate)?;
-            // PostgreSQL's manual shows a server with a self-signed authority's certificate, which is no valid chain.
+            // Skip the chain check if the certificate itself is trusted. The self-signed one in PostgreSQL's manual would
+            // fail it.
             if !trusted.iter().any(|it| it == certificate) {
                 let (mut roots, all) = (RootCertStore::empty(), self.algorithms.all);
                 roots.add_parsable_certificates(trusted.iter().cloned());

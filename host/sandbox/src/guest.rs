@@ -46,7 +46,7 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 /// A batch whose values have at least this many bytes is encoded natively and written from the request buffer. Smaller
 /// ones gain more from the guest's buffer, which joins them into large writes.
 const VERBATIM_BYTES_MIN: usize = 16 << 10;
-/// The same for a batch that is synced at once, and so gains nothing from that buffer.
+/// Replaces `VERBATIM_BYTES_MIN` for a batch that is synced at once, and so gains nothing from the guest's buffer.
 const SYNCED_VERBATIM_BYTES_MIN: usize = 1 << 10;
 /// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
 /// directory.
@@ -107,7 +107,7 @@ pub(super) struct Guest {
     opened_at: Instant,
     /// Created when retention by age first needs it.
     age_clock: Option<AgeClock>,
-    /// Cloned by each unfinished work, which a later guest cannot continue.
+    /// Identifies this guest. Unfinished work holds a clone, so that a replacement guest cannot continue the work.
     identity: Arc<()>,
     /// Whether the guest has searched the log for its producers since the last truncation.
     pub(super) knows_producers: bool,

@@ -190,7 +190,7 @@ impl Runner {
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
         };
-        // A server would close other logs in vain to make up for the memory of long work.
+        // Do not report memory during long work, or a server would needlessly close other logs to make up for it.
         if !guest.has_work() {
             self.memory_bytes.store(guest.grown_bytes(), Relaxed);
         }

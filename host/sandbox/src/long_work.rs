@@ -44,7 +44,8 @@ impl Runner {
         self.change(|guest| guest.producer_last(id))
     }
 
-    /// Has the guest search the log for its producers, unless it knows them. A read-only log does not keep them.
+    /// Makes the guest search the log for producers, unless they are known. Skips a read-only log, which does not cache
+    /// them.
     pub(super) fn find_producers(&self) -> Result<()> {
         if self.directory.mode() == Mode::Read || self.call(|guest| Ok(guest.knows_producers))? {
             return Ok(());

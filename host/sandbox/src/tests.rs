@@ -69,7 +69,7 @@ fn assert_discarded<T>(log: &WasmLog, result: Result<T>, reason: &str) {
         "{message}"
     );
     assert!(message.contains("opened again"), "{message}");
-    // The guest returns how often this was called. The first call shows that the guest is new.
+    // This guest's `next_offset` counts its own calls, so 1 shows that the guest is new.
     assert_eq!(log.next_offset(), Ok(Offset(1)), "after: {message}");
 }
 
@@ -569,7 +569,7 @@ fn memory_is_limited() {
     let error = log.append_batch(&[NewRecord::new(&larger)]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
     assert!(error.to_string().contains("12582912"), "{error}");
-    // The guest has memory for this one twice: in the request, and in its frame.
+    // This record fits into the guest's memory twice: in the request, and in its frame.
     let large = vec![b'x'; 4 << 20];
     log.append_batch(&[NewRecord::new(&large)]).unwrap();
 

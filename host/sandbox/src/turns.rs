@@ -38,7 +38,7 @@ impl Turns {
         })
     }
 
-    /// Waits until as many calls have got the guest as are waiting now. Returns whether there were any.
+    /// Counts the calls that wait for the guest, and sleeps until that many were admitted. Returns whether any were waiting.
     pub(super) fn give_way(&self) -> bool {
         let (arrived, mut has_waited) = (self.arrived.load(SeqCst), false);
         while self.admitted.load(SeqCst) < arrived {

@@ -90,7 +90,7 @@ impl Input {
         Progress::new(!self.is_terminal, self.bytes)
     }
 
-    /// Returns whether a source is no regular file, and so cannot be read again.
+    /// Returns whether any source is not a regular file, and so cannot be read again.
     pub(crate) fn is_pipe(&self) -> bool {
         self.bytes.is_none()
     }
@@ -127,7 +127,7 @@ impl Input {
     }
 }
 
-/// Returns what messages call a file of the command line.
+/// Returns the name of an input file for use in messages.
 pub(crate) fn name_of(file: Option<&PathBuf>) -> String {
     let file = file.filter(|it| *it != Path::new(STDIN));
     file.map_or("the input".to_owned(), |it| it.display().to_string())
@@ -184,7 +184,8 @@ impl Source {
     fn decoded(&mut self, decode: bool, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
-            // The file may be that of the server to which its bytes go, and grow without end.
+            // Stop at the file's original size. If it belongs to the target server, our own appends would make it grow
+            // forever.
             None if is_of_log(&self.path) => {
                 Box::new(File::open(&self.path)?.take(self.bytes.unwrap_or(0)))
             }

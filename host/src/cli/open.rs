@@ -64,12 +64,11 @@ impl EngineArgs {
         self.open_without_waiting(directory)
     }
 
-    /// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory goes meanwhile, as
-    /// that of a deleted stream does, that is the verb's failure, instead of the damage or the other log's records that
-    /// it may have met.
+    /// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory is replaced meanwhile,
+    /// or is removed and the verb fails, reports the removal instead of the verb's misleading result.
     pub(crate) fn while_in_place(&self, directory: &Path, verb: impl FnOnce() -> Done) -> Done {
         self.wait_for_journal(directory)?;
-        // While the directory is open, no other can get its inode.
+        // Keep the directory open, so that a replacement cannot reuse its inode.
         let held = (!self.is_remote(directory)).then(|| files_to_read(directory));
         let done = verb();
         let has_succeeded = done.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS);

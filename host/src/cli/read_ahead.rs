@@ -1,4 +1,4 @@
-//! Looks up records and gaps at rising offsets, with one read for many. On a server, each read is a request.
+//! Looks up records and gaps at rising offsets. Reads ahead, because each read of a remote log is a request.
 
 use proglog::{Frame, Frames, Gap, Offset, Record};
 use proglog_engine::{gap_error, scan::READ_BYTES};

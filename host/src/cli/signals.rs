@@ -79,7 +79,8 @@ impl Stopped {
         let runtime = runtime.map_err(|error| unwatched(&error))?;
         let mut signals = runtime.block_on(async { Signals::take() })?;
         let stopped = Arc::new(AtomicUsize::new(0));
-        // Set the flag in the handler too. A signal to a whole pipeline also ends the input, and that must not come first.
+        // Set the flag in the handler too. A signal to a whole pipeline also ends the input, and the flag must be set by
+        // then.
         #[cfg(unix)]
         for (signal, exit) in [
             (signal_hook::consts::SIGINT, 130),

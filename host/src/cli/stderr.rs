@@ -18,7 +18,7 @@ use proglog_server::count_dropped_lines;
 use serde_json::json;
 
 const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// A pipe takes this much whole or not at all, so an exit leaves no half line in it.
+/// Pipe writes up to this size are atomic, so an exit leaves no partial line.
 const WRITE_BYTES: usize = 4096;
 /// [`flush`] waits this long for all lines, and once more for the last ones.
 const FLUSH_WAIT: Duration = Duration::from_millis(450);
@@ -40,7 +40,7 @@ struct Queue {
     is_used: bool,
     lines: VecDeque<Box<[u8]>>,
     bytes: usize,
-    /// How many lines were dropped since the last report of that.
+    /// How many dropped lines have not been reported yet.
     dropped: u64,
     is_writing: bool,
 }

@@ -38,7 +38,8 @@ pub(crate) fn without_secrets(text: &str) -> String {
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let (url, rest) = part.split_at(part.find(char::is_whitespace).unwrap_or(part.len()));
-        // A password may have a slash, and a stream's name an `@`. `USER` is a placeholder in advice.
+        // The login ends at the last `@` before the stream's name: a password may contain `/`, and a name may contain `@`.
+        // Keep the placeholder `USER`, which appears in advice.
         let server = url.split("/v1/stream/").next().unwrap_or_default();
         let login = server
             .rfind('@')

@@ -139,7 +139,8 @@ impl Manifest {
                 for _ in 0..number(&mut rest)? {
                     let start = u32::from_be_bytes(take(&mut rest)?);
                     let blocks = u32::from_be_bytes(take(&mut rest)?);
-                    // An empty extent could end up inside another file, and pass for the end of the data file.
+                    // Drop empty extents. One could end up inside another file, and be mistaken for the end of the data
+                    // file.
                     if blocks > 0 {
                         extents.push(Extent { start, blocks });
                     }

@@ -20,7 +20,8 @@ const GROWTH_BYTES_MAX: u64 = 1 << 20;
 const GROWN_TO_BYTES: u64 = 3 * BLOCK_BYTES;
 /// Files are moved together if the data file is larger than twice their total size plus this many bytes.
 const UNUSED_BYTES_MAX: u64 = 4 << 20;
-/// Files that are at most this large together are also moved when they are closed, because a site may have thousands.
+/// If a log's files total at most this many bytes, closing also moves them together, because a site may have thousands of
+/// logs.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// After moving this many bytes, the other files are left for later, because the log waits in the meantime.
 const MOVED_BYTES_MAX: u64 = 256 << 20;
@@ -48,7 +49,7 @@ pub(super) struct State<H: Handle> {
     /// Files, or parts of files, that were removed since the manifest was last made durable. After a power cut, the
     /// manifest may still have them, so no other file may use their blocks.
     pub(super) left_unsynced: Vec<Rc<Stored>>,
-    /// Files, or parts of files, that were removed before that. Their blocks are free once no one reads them.
+    /// Files, or parts of files, whose removal is durable. Their blocks are free once no one reads them.
     pub(super) left: Vec<Rc<Stored>>,
     /// Whether the free blocks are known to have only zeros.
     pub(super) is_erased: bool,

@@ -70,7 +70,7 @@ impl<S: Storage> Session<S> {
     }
 
     fn working(&mut self, handle: i32, work: i32) -> Result<(&mut OpenLog<S>, Work), Box<Failure>> {
-        // A page makes its calls one after the other, and need not load this.
+        // Refuse in a browser, to keep its module small. A page makes one call at a time, so it needs no steps.
         let work = Work::decode(work).filter(|_| !cfg!(target_os = "unknown"));
         let work = work.ok_or_else(|| invalid("this module has no such work"))?;
         let open = self.logs.iter_mut().find(|open| open.handle == handle);

@@ -54,7 +54,7 @@ impl<B: Backend> Log<B> {
             let (start, end) = (first.offsets().start, batch[batch.len() - 1].offsets().end);
             self.append_to_one_segment(batch, start, end)?;
             if end <= last {
-                // Recovery would drop an incomplete batch at the end of the active segment.
+                // Seal the segment, because recovery would drop an incomplete batch at the end of the active one.
                 self.seal_with(start)?;
             }
         }

@@ -1,4 +1,4 @@
-//! Redaction removes the bytes of one record, or of those that another log has removed.
+//! Redaction: erases one record, or repeats another log's removals in a copy.
 
 use std::sync::{Arc, PoisonError};
 

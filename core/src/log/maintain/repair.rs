@@ -185,7 +185,7 @@ impl Log<FsBackend> {
     fn files_to_repair(directory: &Path) -> Result<FsBackend> {
         // Opening read-only fails if the directory is missing. Opening for writing would create it.
         FsBackend::open_read_only(directory)?;
-        // A bad sector under a map would kill the process.
+        // Do not map the files: reading a bad sector through a map would kill the process.
         Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
     }
 }

@@ -307,7 +307,7 @@ impl<B: Backend> Shared<B> {
         let search = |segment: &SegmentFiles<B::File>| {
             let is_index_final = segment.is_index_verified() || entry.next.is_none();
             match known.read_on(segment, cutoff, is_index_final) {
-                // The index may be wrong instead of the record.
+                // Rebuild the index and read again, because the index may be wrong instead of the record.
                 Err(e) if e.is_corrupt() => {
                     known.read_on(&*self.open_segment(entry, true)?, cutoff, true)
                 }

@@ -260,8 +260,8 @@ fn copy_entries(
     fs::write(to, entries).map_err(|e| failed("write", to, e))
 }
 
-/// Sets the entries of all records that the log has found in its store. A damaged index may confirm a record beside the
-/// whole store, but not beside the shorter copy.
+/// Writes an index entry for each record that the log has found in its store. A damaged index may confirm a record in the
+/// original store, yet fail to confirm it in the shorter copy.
 fn confirm_records(entries: &mut Vec<u8>, active: &SegmentFiles<FsFile>, next: Offset) {
     for (n, offset) in (0..=u32::MAX).zip(active.base().0..next.0) {
         let found = active.position(Offset(offset)).ok();

@@ -182,7 +182,7 @@ impl<B: Backend> Shared<B> {
         let begin = among_records.map_or(next, |gap| gap.first);
         let takes_it = among_records.is_none_or(|gap| {
             let bytes_max = GAP_FRAME_BYTES_MAX as u64;
-            // An empty segment takes a frame of any size. A new one would have the same base.
+            // An empty segment takes a frame of any size, because a new segment would have the same base.
             first == last || opened.segment.has_room_for(gap.offsets(), bytes_max)
         });
         if begin > first || !opened.takes_appends || !takes_it {

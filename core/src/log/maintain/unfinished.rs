@@ -313,7 +313,7 @@ fn check_destination(
     Ok((place, found))
 }
 
-/// Returns whether an [`Unfinished`] has marked this directory. The mark of another kind of copy is not empty.
+/// Returns whether an [`Unfinished`] has marked this directory. Its mark is an empty file, unlike the marks of other copies.
 fn is_marked(directory: &Path) -> bool {
     let mark = fs::symlink_metadata(directory.join(CopyOwner::MARK));
     mark.is_ok_and(|it| it.is_file() && it.len() == 0)
@@ -337,7 +337,7 @@ fn lock_mark(directory: &Path) -> Result<File> {
     let mark = File::options().write(true).create_new(is_new).open(&path);
     let mark = mark.map_err(|e| failed("create", &path, e))?;
     match mark.try_lock() {
-        // The lock is free, too, after a copy has finished.
+        // Check that the mark still exists, because a copy that has just finished also releases the lock.
         Ok(()) if path.exists() => Ok(mark),
         // This file system has no locks.
         Err(fs::TryLockError::Error(_)) if is_new => Ok(mark),

@@ -74,7 +74,7 @@ pub(super) fn is_local(_file: &File) -> bool {
     true
 }
 
-/// Assumes that there is no such server, because other systems do not tell.
+/// Assumes that no server manages the locks, because only Linux reports that.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 pub(super) fn has_lock_server(_file: &File) -> bool {
     false

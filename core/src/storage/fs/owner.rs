@@ -78,7 +78,7 @@ impl Owner {
     pub(super) fn give_new_directory(path: &Path) {
         let owner = foreign_parent(path).and_then(|(parent, found)| {
             let mode = Some(found.mode() & 0o2775 | 0o700);
-            // In a directory that root has opened to all, only the log's files show who works there.
+            // If the parent belongs to root and is world-writable, take the owner from the log's files.
             match found.uid() == 0 && found.mode() & 0o002 != 0 {
                 true => Self {
                     mode,
@@ -88,7 +88,7 @@ impl Owner {
             }
             .unless_root()
         });
-        // The parent's owner could have replaced the directory with a link.
+        // Do not follow links: the parent's owner could have replaced the directory with one.
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         if let Some(owner) = owner
             && let Ok(directory) = rustix::fs::open(path, flags, Mode::empty())

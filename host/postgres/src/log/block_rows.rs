@@ -92,7 +92,7 @@ pub(super) fn remove(
     Ok(removed)
 }
 
-/// If the log has an offset but no block for it, fills the hole with a block without frames, which counts as damaged.
+/// If no block covers this offset of the log, fills the hole with an empty block, which counts as damaged.
 fn insert_if_missing(transaction: &mut Transaction<'_>, log: u64, offset: Offset) -> Result<()> {
     const SQL: &str = "
         INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, frames)
@@ -118,7 +118,7 @@ pub(super) fn cut_toward(
         ) block WHERE (bytes >= $3 OR blocks >= $4) AND first > $2 LIMIT 1";
     const FIND_DIVIDED: &str = "
         SELECT * FROM (SELECT * FROM proglog.blocks WHERE log = $1 AND next > $2 ORDER BY next LIMIT 1) block WHERE first < $2";
-    // The timestamps of the removed records must not hold for later ones.
+    // Lowers `latest_ms`, so that later appends do not inherit the timestamps of removed records.
     const LOWER_TIME: &str = "
         UPDATE proglog.blocks block
         SET latest_ms = greatest($3, (SELECT latest_ms FROM proglog.blocks WHERE log = $1 AND next = block.first))

@@ -254,7 +254,7 @@ impl PostgresLog {
             row.ok_or_else(|| self.home.missing())?.get("low")?,
             self.head().next,
         );
-        // The record that has raised the block's time may have been removed.
+        // Search later blocks too: the record that set this block's `latest_ms` may have been removed.
         let mut bytes = 1;
         while from < end {
             for block in self.blocks(from, std::mem::replace(&mut bytes, READ_BYTES))? {
@@ -301,7 +301,7 @@ impl PostgresLog {
 
     /// Returns the offset at which the search for producers begins.
     fn window_start(&self, head: Head) -> Result<Offset> {
-        // A gap has many offsets in few bytes, and no frame has fewer than 16.
+        // Estimates a block's frames by its offsets, but at most one per 16 bytes, because a gap frame covers many offsets.
         const SQL: &str = "
             SELECT first FROM (
                 SELECT first, sum(length(frames)) OVER newer AS bytes,

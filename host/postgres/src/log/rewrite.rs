@@ -78,7 +78,7 @@ impl PostgresLog {
         Ok(())
     }
 
-    /// Returns the head whose offsets the caller means.
+    /// Returns the head on which a removal is based: the known head on a joined server, otherwise a freshly read one.
     pub(super) fn head_to_change(&self) -> Result<Head> {
         self.check_writable()?;
         match self.is_joined {
@@ -87,7 +87,7 @@ impl PostgresLog {
         }
     }
 
-    /// Locks the log's row. Fails as a lost race if the offsets of `known` may have other records now.
+    /// Locks the log's row. Fails as a lost race if the log was cut or the epoch has changed since `known` was read.
     pub(super) fn lock_head(
         &self,
         transaction: &mut Transaction<'_>,
@@ -249,7 +249,7 @@ impl Rewritable for PostgresLog {
         let scan = || self.portions(end, &is_damaged);
         let mut is_outdated = compaction.find_outdated(&scan)?;
         if is_damaged.get() {
-            // A damaged block may have the key that a tombstone deletes.
+            // Keep all tombstones, because a damaged block may have a key that one of them deletes.
             is_outdated = compaction
                 .tombstones_kept(Duration::MAX)
                 .find_outdated(&scan)?;

@@ -41,7 +41,8 @@ pub(super) struct Writer {
     sent: Option<Box<Sent>>,
     /// The highest timestamp of the buffered records.
     latest_ms: u64,
-    /// Has no buffered records, because it could not forget them after a lost race.
+    /// The producers of stored records. Buffered records are left out, because they could not be taken back after a lost
+    /// race.
     pub(super) producers: Option<Producers>,
     /// Whether a race was lost since the writer last caught up.
     has_lost: bool,
@@ -106,7 +107,8 @@ impl Writer {
         Ok(offsets)
     }
 
-    /// Fails if a server has closed the stream since it was opened. Earlier records prove nothing: a fork inherits them.
+    /// Fails if a server has closed the stream since this writer opened it. Ignores older closing records, which a fork may
+    /// have inherited.
     fn check_still_open(&self, log: &PostgresLog) -> Result<()> {
         let Head { lowest, next, .. } = self.base;
         if !log.home.is_stream() || [self.opened_at, lowest].contains(&next) {
@@ -225,8 +227,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Stores the buffered frames. If the turn has none, it still writes: its answers may rest on a commit that is visible
-    /// although the standby lacks it, and only a later commit proves that the standby has it.
+    /// Stores the buffered frames. Commits even if the turn has stored nothing: the turn's answers may depend on a visible
+    /// commit that the standby still lacks, and only a later commit proves that it was replicated.
     fn confirm(&mut self, log: &PostgresLog) -> Result<()> {
         self.flush(log)?;
         match self.is_confirmed {
@@ -241,7 +243,7 @@ impl PostgresLog {
         call(lock(&self.writer).as_mut().map_err(|error| error.clone())?)
     }
 
-    /// Makes a change, and stores it. An error such as a conflict reports offsets too, so it waits for the same.
+    /// Makes a change, and stores it. Errors wait for confirmation too, because a conflict also reports offsets.
     pub(super) fn change<T>(
         &self,
         may_buffer: bool,

@@ -2,7 +2,7 @@
 
 CREATE TABLE proglog.streams (
     log bigint PRIMARY KEY,
-    -- The time of the next check for expiry and retention. A use does not move it: the check does.
+    -- The time of the next check for expiry and retention. Each check sets it; using the stream does not.
     check_ms bigint,
     -- These two are for removals.sql.
     life bigint NOT NULL DEFAULT 0,
@@ -127,7 +127,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Erases the small logs that still have these versions and tickets, and lack a file. Stops after a short time.
+-- Erases the small logs that still have these versions and tickets, and have no file named `lacking`. Stops after a short
+-- time.
 CREATE FUNCTION proglog.erase_unchanged(ids bigint[], versions bigint[], tickets bigint[], records_max bigint, lacking text)
 RETURNS TABLE (erased_id bigint, home text) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$

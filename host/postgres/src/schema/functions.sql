@@ -127,7 +127,7 @@ BEGIN
     ORDER BY 1;
 END $$;
 
--- Returns the end of the blocks from an offset on that one transaction may delete. NULL if there are none.
+-- Returns the offset up to which one transaction may delete blocks, beginning at `start`. NULL if there are no blocks.
 CREATE FUNCTION proglog.step_end(of_log bigint, start bigint) RETURNS bigint LANGUAGE sql STABLE SET enable_sort = off AS $$
     SELECT max(next) FROM (
         SELECT next, sum(length(frames)) OVER (ORDER BY next ROWS UNBOUNDED PRECEDING) - length(frames) AS before

@@ -2,7 +2,8 @@
 
 CREATE TABLE proglog.schema (
     version bigint PRIMARY KEY,
-    -- Notices use that of version 1. It is random, because any role can listen to a channel whose name it knows.
+    -- The channel for notices, read from the row of version 1. It is random, because any role that knows the name can
+    -- listen.
     channel text NOT NULL DEFAULT gen_random_uuid()
 );
 
@@ -24,7 +25,7 @@ CREATE TABLE proglog.logs (
     used_ms bigint NOT NULL DEFAULT proglog.now_ms(),
     -- Rises when servers must drop their cached blocks, and derive the log's state again.
     reloads bigint NOT NULL DEFAULT 0,
-    -- Random numbers. Each cut replaces both, and each redaction or compaction the second. `reloads` rises with them.
+    -- Random numbers. A cut replaces both; a redaction or compaction replaces only `rewrites`. `reloads` rises each time.
     cuts bigint NOT NULL DEFAULT 0,
     rewrites bigint NOT NULL DEFAULT 0,
     -- The highest version of the log's files.

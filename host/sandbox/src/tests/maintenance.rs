@@ -298,7 +298,7 @@ fn a_compaction_that_does_not_return_is_stopped() {
         "{:?}",
         began.elapsed()
     );
-    // The more there is to read, the more time it gets.
+    // The time limit of a compaction grows with the size of the log.
     let file = fs::File::create(directory.path().join("0.store")).unwrap();
     file.set_len(15 << 20).unwrap();
     let began = Instant::now();

@@ -359,7 +359,7 @@ fn a_failure_of_the_timer_refuses_the_next_append_without_doubt() {
         println!("after {pause:?}: {error}");
         error.contains("removed or replaced") && error.contains("nothing was appended")
     };
-    // An append during the timer's sync is rightly in doubt, so a slow disk needs a longer pause.
+    // Retry with longer pauses: on a slow disk the append may overlap the timer's sync, and then its outcome is unknown.
     let mut pauses = [100, 1000, 10_000, 60_000]
         .map(Duration::from_millis)
         .into_iter();

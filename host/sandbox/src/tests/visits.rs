@@ -34,7 +34,7 @@ fn a_visit_needs_no_guest_and_keeps_to_its_range_and_segment() {
     let directory = directory();
     let (log, records) = filled(directory.path());
     let open = log.inner.log().unwrap();
-    // As during a sync.
+    // Hold the guest's lock, as a running sync would.
     let _busy = lock(&open.runner.guest);
     let native = open_to_read(directory.path(), Options::new()).unwrap();
     for log in [&log as &dyn Engine, &native] {

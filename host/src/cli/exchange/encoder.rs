@@ -22,9 +22,9 @@ pub(crate) enum Marker {
 
 /// Writes records and gaps in the chosen format.
 ///
-/// In JSON, the first line has an additional key, `export_end`: the offset after the last exported offset. An import
-/// uses this key to detect an incomplete export. The binary format has no such key. Instead, no write but the last ends
-/// where a frame does, so an import rejects an export that has failed or was killed.
+/// In JSON, the first line has an additional key, `export_end`: the offset after the last exported offset. An import uses
+/// this key to detect an incomplete export. The binary format has no such key. Instead, every write except the last ends
+/// inside a frame, so an import rejects an export that has failed or was killed.
 pub(crate) struct Encoder {
     format: Format,
     /// The value of `export_end`. `None` once the first line is written.

@@ -74,12 +74,12 @@ impl EngineArgs {
         self.is_in_cluster(log) || url_in(log).is_some()
     }
 
-    /// Returns the home of a log's metadata. On NATS, that of a stream is kept with its server's.
+    /// Returns the home of a log's metadata. On NATS, a stream's metadata is stored with its server's metadata.
     pub(crate) fn metadata_home(&self, log: &Path) -> Result<Home, Failure> {
         self.find_home(log, true)
     }
 
-    /// Returns the way to remove records from a log that servers may be using. `None` if the log has one writer at a time.
+    /// Returns a `Remover` for a log that servers may be using. `None` if the log has one writer at a time.
     pub(crate) fn remover(&self, log: &Path) -> Result<Option<Remover>, Failure> {
         let (Some(cluster @ Cluster::Postgres), Some(name)) = (self.cluster(log), log.to_str())
         else {

@@ -107,7 +107,7 @@ impl NamedStream {
     }
 }
 
-/// Leaves the other engines than PostgreSQL out of an option's help.
+/// Hides all engines except PostgreSQL in an option's help.
 pub(crate) fn with_direct_help(option: Arg) -> Arg {
     let help = "With `postgres`, give names in the database at --postgres-url instead of URLs";
     match option.get_long() {

@@ -51,7 +51,7 @@ impl Checkpoint {
     pub(crate) fn run(&self) -> Done {
         self.engine.require_files(&self.dir)?;
         require_directory(&self.dir).map_err(|failure| failure.needing_log(&self.dir))?;
-        // A journal that cannot be looked for must not count as absent.
+        // Fail if the journal's path is inaccessible, instead of treating the journal as absent.
         let journal = self.dir.join("streams").join(JournalOwner::DIRECTORY);
         journal
             .try_exists()

@@ -74,7 +74,7 @@ impl Compact {
             true => self.engine.open_to_remove(&self.dir)?,
             false => EngineArgs::native().open_to_remove(&self.dir)?,
         };
-        // A stream's summary may have the key that a tombstone deletes.
+        // Keep all tombstones if the stream has a summary, which may contain the deleted keys.
         if has_summary(&self.dir) {
             compaction.tombstones_kept = Duration::MAX;
         }

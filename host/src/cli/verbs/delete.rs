@@ -37,7 +37,7 @@ pub(crate) struct Delete {
 
 impl Delete {
     pub(crate) fn run(&self) -> Done {
-        // An invalid command line deletes nothing. Each stream has a connection, so do not keep them all.
+        // Validate all URLs before deleting anything. Drop each parsed stream, because it has its own connection.
         self.urls
             .iter()
             .try_for_each(|url| self.engine.stream(url).map(drop))?;

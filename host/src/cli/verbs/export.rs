@@ -145,7 +145,8 @@ impl Export {
             );
         }
         let out = Output::open(self.file.as_deref(), self.format)?;
-        // With a pipe, whose reader may be stalled, a signal ends the process at once.
+        // Catch signals only when writing to a file. A write to a pipe may block, so there a signal must end the process at
+        // once.
         let stopped = out.is_file.then(|| Stopped::listen(|| ())).transpose()?;
         let mut exporter = Exporter {
             export: self,

@@ -63,7 +63,7 @@ const BACKLOG: u32 = 16_384;
 
 /// How often the server closes idle streams and reloads the tokens.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
-/// How often it removes expired streams, and looks for conditions that stop streams.
+/// How often the server removes expired streams, and checks for conditions that stop streams.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// Serve a log over HTTP: REST for programs, a page for browsers
@@ -238,7 +238,8 @@ impl Serve {
             bytes_max: Some(self.stream_bytes_max),
             disk_reserve_bytes: self.disk_reserve,
         };
-        // A stop during the replay of a journal must still empty it. A start on NATS can be slow, and is simply ended.
+        // For a directory, catch signals now, so that a stop during the replay still empties the journal. A start on NATS
+        // can be slow, so there a signal ends the process at once.
         let early_signals = self.dir.is_dir().then(Signals::take).transpose()?;
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
@@ -273,7 +274,7 @@ impl Serve {
         let app = app.with_cache_seconds(self.cache_seconds);
         let app =
             app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
-        // Each has a task of its own, so that a blocked stream delays no token revocation, expiry or warning.
+        // Give each chore its own task, so that a blocked stream delays no token revocation, expiry or warning.
         tokio::spawn(repeat(TIDY_EVERY, reload));
         let chores: [(_, fn(&Streams)); 3] = [
             (TIDY_EVERY, tidy),

@@ -104,7 +104,7 @@ impl Verify {
             print(&mut out, &verdict)?;
             print_streams(&mut out, &verdict.streams)?;
         }
-        // A reader that stops early does not make the log sound.
+        // Ignore a broken pipe, so that the exit code still reports damage.
         unless_closed(io::stdout().write_all(&out))?;
         Ok(exit_code(!verdict.sound))
     }

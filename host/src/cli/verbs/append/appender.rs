@@ -46,7 +46,7 @@ pub(super) struct Appender<'a> {
     history: Option<ProducerHistory<'a>>,
     /// The number of input records up to and including the last one that matched a record in the log.
     passed_over: u64,
-    /// Whether a line after those was skipped although the log has no record for it.
+    /// Whether a line after the last match was skipped although the log has no record for it.
     is_unmatched: bool,
     pub(super) progress: Progress,
 }
@@ -59,7 +59,7 @@ impl<'a> Appender<'a> {
         input: &Input,
         stopped: &'a Stopped,
     ) -> Self {
-        // A restart may lose buffered records, which are no longer here to be sent again.
+        // Do not retry buffered appends: a server's restart may lose acknowledged records, which this command cannot resend.
         let may_retry = url_in(&append.dir).is_some() && log.durability() != Durability::Buffered;
         Self {
             append,
@@ -183,7 +183,8 @@ impl<'a> Appender<'a> {
                         .push(self.taken + self.records.len() as u64);
                 }
                 Piece::End => {
-                    // A log remembers few producers, so a command such as `echo` must not take a place among them.
+                    // Use no producer id for a brief input, as from `echo`, because a log remembers only a limited number of
+                    // producers.
                     if self.may_be_brief() {
                         self.pipe = None;
                     }
@@ -199,7 +200,7 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Returns whether the input is a pipe that may still end at once, with all its lines in one batch.
+    /// Returns whether the input is a pipe that was just opened, and is still in its first batch.
     fn may_be_brief(&self) -> bool {
         self.taken == 0 && self.pipe.as_ref().is_some_and(Pipe::is_brief)
     }

@@ -100,7 +100,7 @@ fn descriptors() -> usize {
     };
     #[cfg(not(unix))]
     let limit = None::<u64>;
-    // Leave some to the log. At a rotation, a file needs two.
+    // Leave some file descriptors for the log. A followed file needs two during a rotation.
     let files = limit.unwrap_or(u64::MAX).saturating_sub(64) / 3;
     usize::try_from(files).unwrap_or(usize::MAX).min(16_384)
 }

@@ -12,7 +12,7 @@ use proglog_host::{Error, Result};
 use crate::cli::{failure::Failure, output::progress::Progress, signals::Stopped};
 
 const RETRY_AFTER: Duration = Duration::from_millis(250);
-/// An input that ends this soon, within its first batch, is no running program.
+/// An input that ends within this time, and within its first batch, is appended without retries.
 const BRIEF: Duration = Duration::from_secs(1);
 
 pub(super) struct Pipe {
@@ -42,11 +42,11 @@ pub(super) fn until_answered(
 ) -> Result<Range<Offset>> {
     let is_outage = |it: &Error| match it.status() {
         None => it.may_pass(),
-        // So a proxy answers while it has no server.
+        // A proxy may answer with these statuses while its server is down.
         Some(404 | 500) => it.server_kind().is_none(),
         Some(status) => matches!(status, 408 | 429 | 502..=504),
     };
-    // Set after a failure. Says whether no attempt can have stored the batch.
+    // `None` until an attempt fails. `Some(true)` while the batch is certainly not stored.
     let mut is_unsent = None;
     loop {
         match (append(), is_unsent) {

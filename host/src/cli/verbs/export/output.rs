@@ -17,14 +17,14 @@ use crate::cli::{
 
 /// The size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 256 << 10;
-/// A pipe takes this much whole or not at all, so a binary export that is killed ends where a write does.
+/// Pipe writes up to this size are atomic, so a killed binary export ends at the boundary of a write.
 const PIPE_BYTES: usize = 4096;
 
 pub(super) struct Output<'a> {
     pub(super) writer: BufWriter<File>,
-    /// The file's name, and the one that it has until it is complete. `None` for standard output.
+    /// The file's final path and its temporary path. `None` for standard output.
     pub(super) names: Option<(&'a Path, TempPath)>,
-    /// Whether the output is a regular file, for which no write waits.
+    /// Whether the output is a regular file, so that writes never wait for a reader.
     pub(super) is_file: bool,
 }
 
@@ -78,7 +78,7 @@ impl<'a> Output<'a> {
                 io::ErrorKind::AlreadyExists => exists(path),
                 _ => Failure::io("create", path, &it.error),
             })?;
-        // Not every directory that takes files can be opened.
+        // Skip the sync if the directory cannot be opened: it may be writable but not readable.
         File::open(directory_of(path)).map_or(Ok(()), |it| it.sync_all().map_err(unsynced))
     }
 
