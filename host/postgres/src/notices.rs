@@ -27,10 +27,7 @@ use crate::{
     value::array,
 };
 
-/// The pause between two statements with notices. It grows with their number, to leave a busy database more time.
-const PAUSE_PER_NOTICE: Duration = Duration::from_micros(250);
-const PAUSE_MIN: Duration = Duration::from_millis(4);
-const PAUSE_MAX: Duration = Duration::from_millis(10);
+const SEND_EVERY: Duration = Duration::from_millis(4);
 /// PostgreSQL's limit.
 const PAYLOAD_BYTES_MAX: usize = 7999;
 const POLL_EVERY: Duration = Duration::from_millis(25);
@@ -80,8 +77,8 @@ impl Notices {
         let weak = Arc::downgrade(&notices);
         thread::spawn(move || {
             for () in woken {
-                let sent = weak.upgrade().map_or(0, |it| it.send());
-                thread::sleep((PAUSE_PER_NOTICE * sent).clamp(PAUSE_MIN, PAUSE_MAX));
+                weak.upgrade().inspect(|it| it.send());
+                thread::sleep(SEND_EVERY);
             }
         });
         notices
@@ -93,11 +90,10 @@ impl Notices {
         let _ = self.wake_sender.try_send(());
     }
 
-    /// Sends the announced notices now, and returns their number.
-    pub(crate) fn send(&self) -> u32 {
+    /// Sends the announced notices now.
+    pub(crate) fn send(&self) {
         let (_sending, mut payloads) = (lock(&self.sending), Vec::<String>::new());
         let unsent = mem::take(&mut *lock(&self.unsent));
-        let count = u32::try_from(unsent.len()).unwrap_or(u32::MAX);
         for (Place { server, name }, member, is_metadata) in unsent {
             let line = format!("{member:x}\t{}\t{server}\t{name}\n", u8::from(is_metadata));
             match payloads.last_mut() {
@@ -110,7 +106,6 @@ impl Notices {
             // Ignore errors: receivers also ask from time to time.
             let _ = self.pool.attempt(|it, _| it.query(sql, &[&payloads]));
         }
-        count
     }
 
     pub(crate) fn watch(

@@ -1,7 +1,7 @@
 //! Commits the small appends of many joined logs on one thread, with one request to their storage.
 //!
 //! That thread passes a request to the log's own queue if the log is busy, is behind, or loses its race. With a thread for each
-//! log, `make bench-postgres` has about half the rate on 1,000 streams.
+//! log, the server needed about twice the processor time for 1,000 streams in `make bench-postgres`.
 
 use std::{
     iter,
