@@ -129,7 +129,7 @@ def main():
                     run = runs[subject] = Run(root / "runs" / str(number), options.port + number)
                     shipper(run, options.proglog, root / str(files) / "*.log", options.lines, has_server)
                     rates[subject].append(options.lines / run.seconds)
-                    # Spare the next shipper the write-back of this one's output.
+                    # Delete the output, so that its write-back does not slow down the next shipper.
                     (run.work / "out").unlink(missing_ok=True)
             time.sleep(4)
             before = {subject: run.shipper_ns() for subject, run in runs.items()}

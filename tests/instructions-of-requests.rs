@@ -45,7 +45,7 @@ fn main() -> Result<()> {
     let (.., counted) = found.ok_or("unknown scenario")?;
     let mut connection = BufReader::new(TcpStream::connect(serve(directory.as_ref())?)?);
     ask(&mut connection, &request("PUT", &batch))?;
-    // One more request belongs to the preparation, because the first one opens the stream.
+    // Send one extra request as part of the preparation, because the first request opens the stream.
     (0..=count.parse::<u32>()?).try_for_each(|_| ask(&mut connection, counted))
 }
 

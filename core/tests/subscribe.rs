@@ -748,7 +748,7 @@ mod stream {
         assert_eq!(reading.join().unwrap(), Offset(1));
     }
 
-    /// If a read finds that a writer has changed the log, it takes in all changes. This must wake the stream too.
+    /// A read that finds the log changed by a writer refreshes the log. That refresh must wake the stream too.
     #[test]
     fn a_stream_of_a_log_opened_read_only_wakes_when_a_read_finds_more() {
         let directory = TempDir::new().unwrap();

@@ -60,7 +60,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     firsts.iter().flat_map(seed).collect()
 }
 
-/// Takes a number: a byte for a small one, or a mark and eight bytes.
+/// Consumes a number: a single byte, or the marker `0xfe` and eight bytes.
 fn number(bytes: &mut &[u8]) -> i64 {
     match bytes.split_off_first().copied().unwrap_or(0) {
         0xff => -1,

@@ -40,7 +40,7 @@ pub(crate) fn check(input: &[u8]) {
     check_recovery(&files);
 }
 
-/// Frames are given back as they are, also by a log that has accepted them.
+/// Checks that a log which accepts these frames returns them unchanged.
 fn check_copy(bytes: &[u8]) {
     let (mut frames, mut parsed) = (Frames::new(bytes.to_vec()), Vec::new());
     while let Some(Ok(frame)) = frames.next_frame() {
@@ -63,7 +63,7 @@ fn check_copy(bytes: &[u8]) {
     }
 }
 
-/// No bytes after the acknowledged records cost one of them.
+/// Checks that no acknowledged record is lost, whatever bytes follow the last one.
 fn check_torn(tail: &[u8]) {
     let files = sample_log();
     let log = Log::open_read_only_on(files.clone(), options()).unwrap();

@@ -38,7 +38,7 @@ pub(crate) fn has_any(bytes: &[u8], words: &[&str]) -> bool {
     (words.iter()).any(|word| memmem::find(&bytes, word.as_bytes()).is_some())
 }
 
-/// With the flag [`SEAL`], corrects the checksums of these frames. No mutation would find them by itself.
+/// With the flag [`SEAL`], corrects the frames' checksums, which random mutation would never get right.
 pub(crate) fn sealed(flags: u8, frames: &[u8]) -> Vec<u8> {
     let mut sealed = frames.to_vec();
     let mut rest = &mut sealed[..];

@@ -10,7 +10,7 @@ use crate::{
     server::{ID, Server, sample_directory, sample_records},
 };
 
-/// The flag that makes the last part bytes after the journal's last entry.
+/// The flag that appends the input's last part to the journal as a torn tail.
 const TORN: u8 = 2;
 
 fn entry(kind: char, name: &str, value: &[u8]) -> Vec<u8> {
@@ -62,8 +62,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Whatever follows them in the journal, a stream's acknowledged entries are replayed, or the journal is refused and
-/// kept. Streams keep their records, and have the same ones after another restart.
+/// Checks that acknowledged entries are replayed whatever follows them, unless the server refuses the journal and keeps
+/// it. Streams must keep their records, and have the same ones after another restart.
 pub(crate) fn check(input: &[u8]) {
     let (flags, mut parts) = split(input);
     let root = sample_directory();

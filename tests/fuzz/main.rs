@@ -20,7 +20,7 @@ mod requests;
 mod server;
 mod tokens;
 
-/// The command line, so that the fuzzer sees its coverage.
+/// Compiles the command line into this binary, so that the fuzzer sees its coverage.
 #[cfg(fuzzing)]
 #[path = "../../host/src"]
 #[allow(dead_code)]

@@ -46,7 +46,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         generation: u64::MAX - 1,
         ..current.clone()
     };
-    // `check` adds the checksum.
+    // Strip the checksum, because `check` adds it again.
     let [current, first_version, last] = [current, first_version, last].map(|manifest| {
         let mut bytes = manifest.encode();
         bytes.truncate(bytes.iter().rposition(|&it| it != 0).unwrap() + 1 - 8);
@@ -67,7 +67,7 @@ fn copy_of(flags: u8, bytes: &[u8]) -> Vec<u8> {
     [bytes, if flags & SEAL == 0 { &[] } else { &checksum }].concat()
 }
 
-/// A manifest survives a round trip. In a directory that opens, a new file changes no other, and lasts.
+/// Checks that a manifest survives a round trip, and that a new file persists without changing other files.
 pub(crate) fn check(input: &[u8]) {
     let (flags, parts) = split(input);
     let copies = [1, 2, 3].map(|at| {
@@ -150,7 +150,7 @@ impl Sparse {
     }
 }
 
-/// Returns a position's block, and its place in that.
+/// Returns the number of the block that contains a position, and the position within that block.
 fn block_of(position: u64) -> (u64, usize) {
     let bytes = BLOCK_BYTES as u64;
     (position / bytes, usize::try_from(position % bytes).unwrap())

@@ -105,12 +105,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds.iter().map(|it| join(0, it)).chain(encoded).collect()
 }
 
-/// No request is the server's fault. A read or a refused request changes no record, an acknowledged message can be read,
-/// and a restart changes nothing.
+/// Checks that no request causes an internal server error, reads and refused requests change no record, acknowledged
+/// messages can be read, and a restart changes nothing.
 pub(crate) fn check(input: &[u8]) {
     let root = sample_directory();
     let server = Server::start(root.path(), Default::default()).unwrap();
-    // Records may leave at any moment if a stream has an expiry or a retention.
+    // Expiry and retention may remove records at any moment.
     let is_lasting = !has_any(input, &["stream-ttl", "stream-expires", "stream-retain"]);
     let mut contents = server.contents();
     for request in split(input).1 {

@@ -29,7 +29,7 @@ use crate::input::{halves, has_any};
 /// The id of the stream `s` in [`sample_directory`].
 pub(crate) const ID: u64 = 0x1234;
 const RECORD_BYTES_MAX: u64 = 10_000;
-/// How long a live read is given.
+/// How long to wait for a live read.
 const LIVE: Duration = Duration::from_millis(3);
 
 pub(crate) struct Server {
@@ -110,7 +110,7 @@ impl Server {
                 body,
             };
         };
-        // A query may spell its words with escapes.
+        // Percent-encoding could hide `live` or `wait`, so treat any query with `%` as live.
         let is_live = has_any(halves(target, "?").1, &["live", "wait", "%"]);
         match is_live && matches!(method, b"GET" | b"HEAD") || has_any(target, &["/v1/follow"]) {
             true => {

@@ -23,7 +23,7 @@ use crate::{
 
 /// The flag for a provider with a shared secret instead of the JWKS.
 const SHARED: u8 = 1;
-/// The flag that has the JWT make the short-lived token, instead of the file's token.
+/// The flag that issues the short-lived token with the JWT instead of the file's token.
 const USER_MAKES: u8 = 2;
 
 const FILE_TOKEN: &str = "the-token-of-the-file";
@@ -87,7 +87,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A token reads only what its line or its claims grant, and a short-lived one only what its maker reads.
+/// Checks that a token reads only what its line or claims grant, and a short-lived token no more than its issuer.
 pub(crate) fn check(input: &[u8]) {
     let Some([of_file, of_jwt, of_made]) = readable(input) else {
         return;

@@ -14,5 +14,5 @@ def lines(values: list[bytes]) -> bytes:
 
 
 schemathesis.openapi.media_type("application/x-ndjson", st.lists(st.binary()).map(lines))
-# Frames are made by a log only. An empty body has none.
+# Only a log can produce valid frames, so send an empty body, which is zero frames.
 schemathesis.openapi.media_type("application/octet-stream", st.just(b""))

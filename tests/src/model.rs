@@ -388,8 +388,7 @@ impl Model {
             .last()
             .is_some_and(|last| last.fields.batch_remaining > 0)
         {
-            // The next append goes to a new segment. So recovery does not take this batch, which was truncated on
-            // purpose, for one that a crash cut off.
+            // Start a new segment, so that recovery does not mistake the deliberately truncated batch for a torn tail.
             self.segments.push(Segment::new(next));
         }
         self.find_latest();

@@ -137,7 +137,7 @@ fn build() -> PathBuf {
         "--profile",
         profile,
     ]);
-    // With an example, cargo chooses the same features as for the tests, and compiles no dependency again.
+    // Build an example too, so that cargo picks the same features as for the tests and recompiles no dependency.
     cargo
         .args(["--example", "npm", "--target-dir"])
         .arg(target)

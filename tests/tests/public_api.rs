@@ -100,7 +100,7 @@ fn merged(crates: &[&str]) -> Value {
             *ids.entry(identity).or_insert(next)
         };
         for (id, mut item) in own_index {
-            // Left out here, because rustdoc would also leave out what the host exports from a hidden module.
+            // Filter hidden items here. rustdoc's filter would also drop the host's re-exports from hidden modules.
             let is_hidden = item["attrs"].to_string().contains("doc(hidden)");
             if item["crate_id"] == 0 && !is_hidden {
                 renumber(&mut item, false, &mut new_id);
@@ -155,7 +155,7 @@ fn documentation() -> &'static Path {
         let cargo = || {
             let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
             cargo.current_dir(ROOT);
-            // The build script of ring watches these, so it would be compiled again, with all that depends on it.
+            // Unset these variables: ring's build script watches them, so ring and its dependents would be rebuilt.
             let is_of_this_test =
                 |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
             for (name, _) in

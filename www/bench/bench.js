@@ -23,7 +23,7 @@ import { measureAll, measureFirst, median } from "./rounds.js";
 
 /** @typedef {import("./rounds.js").Row} Row */
 
-/** The row, the other subject, and how many times as many proglog should do. */
+/** Each goal has a row, a subject to compare with, and the minimum ratio of proglog's rate to that subject's. */
 const GOALS = /** @type {const} */ ([
   ["append, 100 B", "floor", 0.9],
   ["append, 1 KiB", "floor", 0.9],

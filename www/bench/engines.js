@@ -100,7 +100,7 @@ async function deleteFloor(name) {
 }
 
 const ENTRY_BYTES = 12;
-/** The indexed floor keeps its entries in the first part of its file, and begins there again when that is full. */
+/** The indexed floor writes its entries to a ring buffer of this size at the start of its file. */
 const INDEX_BYTES = 1 << 20;
 const ZEROS_AHEAD_BYTES = 1 << 20;
 

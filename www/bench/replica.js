@@ -98,7 +98,7 @@ async function measureRows(call, { rounds, backlog, records, edits, keystrokes }
   await call("post", "full", records);
   const letters = await call("makeDocument", "large", keystrokes);
   const count = (/** @type {number} */ number) => number.toLocaleString("en");
-  /** The subject `proglog` returns a time for each title. The goal is for the first. */
+  /** The subject `proglog` returns one time for each title. The goal applies to the first title. */
   const comparisons = [
     {
       titles: [`a backlog of ${count(backlog)} records reaches the server`, "… and is confirmed on the device"],

@@ -156,7 +156,7 @@ test("Yjs: summaries come by themselves, and a token without that right still wo
   await becomes(() => bob.provider.summarize(), true);
   const { summary, nextOffset } = await removals("summary");
   assert.ok(summary.bytes < 1000);
-  // No device has taken a summary for a loss.
+  // No device has mistaken the summarized records for lost ones and sent them again.
   assert.deepEqual([summary.offset, nextOffset], [20, 20]);
 });
 
@@ -164,7 +164,7 @@ for (const [where, offset, left] of /** @type {const} */ ([["in the middle", 1, 
   test(`Yjs: a redaction ${where} leaves every document and the server, and keeps what was typed after it`, async () => {
     const name = `redacted${offset}`;
     const [ann, bob] = [await openDoc(name, "ann"), await openDoc(name, "bob")];
-    // Its stack keeps deleted content in the document.
+    // The undo stack keeps deleted content in the document.
     new Y.UndoManager(bob.text, { trackedOrigins: new Set([bob.provider]) });
     const words = ["one ", "SECRET ", "three"].map((word, n) => (n === offset ? `${name}-private ` : word));
     for (const word of words) {
@@ -222,7 +222,7 @@ test("Yjs: what a cut or a restore takes comes back from a device that is not it
   await becomes(() => `${bob.text}`, "kept, lost");
   await ann.provider.destroy();
 
-  // This cut takes only a deletion, which no state vector shows.
+  // This cut removes only a Yjs deletion, which state vectors do not reflect.
   await request("DELETE", "records/lost?after=1");
   await becomes(async () => (await removals("lost")).nextOffset, 3);
   const eve = await openDoc("lost", "eve");
@@ -249,7 +249,7 @@ test("Yjs: devices converge after random edits, partitions, reloads, summaries, 
       const { text, provider, replica } = devices[n] ?? assert.fail();
       const { lowestOffset, nextOffset } = await removals(name);
       const offset = lowestOffset + below(nextOffset - lowestOffset);
-      // A summary and a removal may make each other fail.
+      // Ignore errors of summaries and removals, because they can conflict with each other.
       if (action < 8) text.insert(below(text.length + 1), `<${step}>`);
       else if (action < 11) text.length > 2 && text.delete(below(text.length - 2), 2);
       else if (action < 12) provider.disconnect();

@@ -39,7 +39,8 @@ test("readers wait through a model's silence and an outage, but not for a dead b
   const { chat, run } = await new App({ timeoutSeconds: 3 }).ask();
   await until(async () => (await messages(run.stream)).at(-1).type === "alive");
 
-  // The outage is longer than the timeout, and only the reader comes back. From its third connection on, time passes again.
+  // Simulate an outage longer than the timeout, after which only the reader reconnects. From its third connection on,
+  // each connection advances the clock.
   let [isDown, reads] = [true, 0];
   intercept(t, (url) => {
     if (url.endsWith("follow") && ++reads > 2 && !isDown) advance(4000);
@@ -83,7 +84,7 @@ test("a stop aborts the model while the server is down, and does not end the nex
   Object.defineProperty(app, "answers", { value: app.answers });
   const { chat, run } = await app.ask();
   let isDown = true;
-  // Only the stop's request fails, so that a question could overtake it.
+  // Fail only the request that stopping makes, so that a new question could overtake it.
   intercept(t, (url) => (isDown && url.endsWith("?last=1") ? new Response("", { status: 502 }) : undefined));
   const stopped = app.transport.stop(app.id);
   await until(() => run.signal.aborted && chat.status === "ready");
@@ -274,7 +275,10 @@ class App {
   }
 }
 
-/** Stops the clock by which writers and readers give up. Returns a function that advances it. @param {import("node:test").TestContext} t */
+/**
+ * Freezes the clock for read and write timeouts. Returns a function that advances it.
+ * @param {import("node:test").TestContext} t
+ */
 function stopClock(t) {
   let nowMs = performance.now();
   t.mock.method(performance, "now", () => nowMs);

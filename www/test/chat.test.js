@@ -66,7 +66,7 @@ async function tryChat(t, language) {
     await Promise.all([page.reload(), tab.goto(app.url), app.release(1)]);
     for (const each of [page, tab]) await shows(each, "streaming", "<b>hi</b>", "1 2 ");
 
-    // The pages' tokens are older than this one.
+    // Wait until a new token expires. The pages' tokens are older, so they have expired too.
     const grant = await (await app.call("GET", "alice")).json();
     await until(async () => (await read(grant)).status === 401);
     await app.release(1);

@@ -227,7 +227,7 @@ describe("backends and clients", () => {
   });
 
   test("requests that wait for a backend leave memory for other streams", async () => {
-    // Each of these appends needs the whole pool of large ones.
+    // Each append with this body needs the whole memory budget for large appends.
     const [stream, other, body] = [await create(), await create("", "plain"), JSON.stringify("x".repeat(900_000))];
     // On a loaded machine, the check may run out of time first.
     for (let attempt = 0, status = 0; status !== 204; assert.ok(++attempt < 6, "the other stream waits for the check")) {
@@ -303,7 +303,7 @@ describe("backends and clients", () => {
     mkdirSync(directory);
     const request = "req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=backend -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false";
     execFileSync("openssl", request.split(" "), { cwd: directory, stdio: "ignore" });
-    // It replaces the secrets, so the other backend accepts nothing any more.
+    // Starting this backend replaces the secrets, so the first backend now rejects all requests.
     const secure = await Backend.start(scratch.path, { key: readFileSync(join(directory, "key")), cert: readFileSync(join(directory, "cert")) });
     t.after(() => secure.stop());
     for (const status of [503, 201]) {

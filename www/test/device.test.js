@@ -113,7 +113,7 @@ test("an append is stored although a rebase adds a record before it reaches the 
   let appended;
   /** @type {NonNullable<import("../src/replica.js").Options["rebase"]>} */
   const rebase = (pending) => {
-    // The append waits in its tab, as it does behind an earlier one.
+    // Delay the append in its tab, as if it were queued behind an earlier one.
     t.mock.method(Queue.prototype, "append", /** @this {Queue} @param {any} append */ async function (append) {
       await replica.settled();
       return real.call(this, append);
@@ -249,7 +249,7 @@ test("a device counts and sends the records of earlier visits, each with the tok
   const listed = (await device.replicas()).map(({ url, pending, isConnected }) => [nameOf(url), pending, isConnected]);
   assert.deepEqual(listed.sort(), [...names.map((name) => [name, 0, true]), ["visit/held", 1, false]]);
 
-  // An open replica without a token gets that of the device.
+  // A replica that is opened without a token uses the device's token.
   const held = await open("visit/held", "visit", { token: undefined });
   void held.append("more");
   await device.settled();
@@ -553,7 +553,7 @@ test("a stream is created again after a restore, but not after a deletion", asyn
   };
   const removed = await Promise.all(["deleted", "final", "revived", "lasting"].map(write));
   for (const name of ["deleted", "final", "revived", "lasting"]) await ask("DELETE", `stream/gone/${name}`);
-  // Only the trace of the deletions is left.
+  // Purge the deleted streams' files, so that the server knows only that deletions happened.
   await restart(() => {}, "--keep-removed", "0s");
   await until(() => !readdirSync(join(scratch.path, "server/streams")).some((name) => name.startsWith(".removed")));
   await backUp();
@@ -583,7 +583,7 @@ test("a stream is created again on an emptied server, but not on one that cannot
 test("closed replicas create their streams again on an emptied server, and send what is pending", async (t) => {
   const [now, visit] = [await open("emptied/now", "emptied"), await open("emptied/visit", "emptied visit")];
   for (const replica of [now, visit]) await replica.append("lost").then(() => replica.settled());
-  // This one keeps the directory open, so that the closed replica goes on trying.
+  // Keep the directory open with another replica, so that the closed replica keeps retrying.
   await open("emptied/index", "emptied");
   await visit.close();
   await saveOffline(t, "emptied/visit", "emptied visit");

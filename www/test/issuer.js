@@ -51,8 +51,8 @@ const ENTRA = { sub: "Xq3_mT-9vKc", oid: UUID, tid: "TENANT_ID", nbf: 1, scp: "l
 const ENTRA_KEY = { alg: undefined, x5t: "dGh1bWI", x5c: ["Y2VydA=="], cloud_instance_name: "microsoftonline.com" };
 
 /**
- * For each provider: the path of its keys, their further members, a token, other forms of that token, and the prefixes of
- * its user's teams. The words in capitals are those of the manual.
+ * For each provider: the path of its keys, extra fields of each key, a token, variants of that token, and the prefixes
+ * of its user's teams. Words in capitals are the manual's placeholders.
  *
  * @type {Record<string, { path: string, key?: Json, header?: Json, claims: Json, variants?: Json[], teams: string[] }>}
  */

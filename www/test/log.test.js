@@ -58,7 +58,7 @@ test("batches of up to megabytes come back whole, also from a buffer that is use
   for (const bytes of [2000, 10_000, 50_000, 250_000, 1_250_000]) {
     const batches = [
       [new Uint8Array(bytes).fill(0xff), "", "k".repeat(bytes)],
-      // These two are written to the buffer of the first. The last outgrows it, because "ä" has two bytes.
+      // The next two batches reuse the first one's buffer. The last outgrows it, because "ä" has two bytes.
       [new Uint8Array(bytes - 9).fill(1), "", "k".repeat(bytes)],
       ["ä".repeat(bytes - 9), "", "k".repeat(bytes)],
     ];

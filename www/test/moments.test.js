@@ -68,7 +68,7 @@ test("an append is made once if its page is frozen meanwhile", async () => {
     await open(page, `frozen ${bytes}`);
     await page.evaluate((bytes) => {
       const shown = /** @type {any} */ (globalThis);
-      // All have the same content and time.
+      // All three appends have the same value and timestamp.
       const value = new Uint8Array(bytes);
       shown.appended = Promise.all([value, value, value].map((value) => shown.log.append(value, { timestampMs: 7 })));
     }, bytes);
@@ -129,7 +129,7 @@ test("a power cut loses nothing that was acknowledged, whatever names the browse
   const page = await cut.newPage();
   await open(page, "old");
   await append(page, "old");
-  // Chromium keeps the names of files in these logs, and never syncs them.
+  // Chromium stores file names in its own `.log` files, which it never syncs.
   await new Promise((resolve) => setTimeout(resolve, 1500));
   const logs = join(profile, "Default", "File System");
   const files = readdirSync(logs, { recursive: true, encoding: "utf8" }).filter((file) => file.endsWith(".log"));

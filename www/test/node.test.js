@@ -515,7 +515,7 @@ test("it is shipped to a server by one at a time: the next goes on where the one
     while (!told.includes(what)) await pause(5);
   };
   await log.append("one");
-  // Those that wait know the progress, too.
+  // Calls of `syncTo` that are waiting for their turn report progress too.
   for (const name of ["first", "waits", "second"]) await shipped(`${name} 1`);
   waits.until.abort();
   await waits.ended;

@@ -106,7 +106,7 @@ test("the manual's app opens and changes offline, agrees afterwards, logs out, a
   await ann.waitForSelector("text=offline, 2 to send");
   await shows(bob, "ul", "milk (ann)tea (not sent yet)");
 
-  // Bob comes back later, and only the backend knows that the tea is Ann's by then.
+  // Bob stays away until Ann owns the item "tea", so only the backend can detect his conflict.
   await bob.goto("about:blank");
   await preview();
   await shows(ann, "ul", "tea (ann)");

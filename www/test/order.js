@@ -62,7 +62,7 @@ export async function unawaitedCalls(log, seed, steps) {
       const first = log.subscribe(isAtEnd ? { from: "end" } : {}).next();
       expect("append", held.push({ value }) - 1, log.append(value));
       expect("subscribe", isAtEnd ? value : left()[0], first.then(({ value }) => text(value ?? undefined)));
-      // The subscription reads again when it learns of the record. Keep that until then.
+      // The subscription reads the record only after a notification. Wait, so that no call removes it first.
       waitsFor = first.catch(() => {});
     },
     (at) => {

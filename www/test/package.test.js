@@ -125,7 +125,7 @@ test("no file of the browser has the bytes of a removed record", async () => {
       });
       for (const value of ["first", "private-4711", "x".repeat(5000), "last"]) await log.append(value, { key: "k" });
       await remove(log);
-      // The bytes must be gone when the call returns, without a closing.
+      // Kill the worker: the bytes must be gone once the call returns, even if the log is never closed.
       worker?.terminate();
       const root = await (await navigator.storage.getDirectory()).getDirectoryHandle("proglog");
       for await (const entry of (await root.getDirectoryHandle(`log-${name}`)).values()) {

@@ -33,7 +33,7 @@ export class Server {
 
   /** The server's URL, with a slash at the end. */
   url = "";
-  /** The same, unless {@link Server.serveFiles} was called. */
+  /** The URL of `proglog serve` itself. It equals `url` unless {@link Server.serveFiles} was called. */
   ownUrl = "";
 
   /**
@@ -68,7 +68,7 @@ export class Server {
     this.#exited = once(this.#process, "exit");
   }
 
-  /** Puts dev.js in front of the server, so that `url` has the page of the files, and not the program's own. */
+  /** Puts dev.js in front of the server, so that `url` serves the page's source files instead of the embedded page. */
   async serveFiles() {
     const dev = spawn(process.execPath, [fileURLToPath(new URL("../dev.js", import.meta.url))], {
       env: { ...process.env, PROGLOG_URL: this.ownUrl, PORT: "0" },

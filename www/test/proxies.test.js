@@ -125,7 +125,7 @@ async function reachesLiveReaders(t, startFront, hasTokens = false) {
     const body = path === "follow" ? { list: [{ stream: "ann/a", offset: "now" }] } : undefined;
     const ask = () => send(body ? "POST" : "GET", url + path, body, headers);
     if (!events.includes(path)) {
-      // A long poll must not need a second request. `wait_ms` is too short for that on a busy machine.
+      // A long poll must succeed at once. Repeat only `wait_ms` requests, which may time out on a busy machine.
       let text = "";
       do text = await (await ask()).text();
       while (!text && !polls.includes(path));
@@ -243,14 +243,14 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       const before = await counts();
       await send("POST", stream, ["news"]);
       deepEqual(new Set(await bodies), new Set(['["news"]']));
-      // The append and the first request for metrics count too.
+      // Subtract the append and the first request for metrics.
       const reached = (await counts()) - before - 2;
       t.diagnostic(`${reached} of ${readers} long polls reached the server`);
       equal(reached, 1);
     });
   }
 
-  // Without its bypass, nginx has only the server's headers to go by.
+  // Remove the cache bypass for authorized requests, so that nginx relies on the server's headers alone.
   const trusting = documented("nginx").replace("$http_authorization", "");
   for (const [kind, config] of /** @type {const} */ ([["nginx", trusting], ["varnish", documented("varnish")]])) {
     test(`a second user gets nothing of a guarded stream from the cache of ${kind}`, async (t) => {
@@ -293,7 +293,7 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
     const server = await startServer(t, ["--tokens", file, "--descriptors-max", "128"], scratch);
     await send("PUT", `${server.url}v1/stream/ann/a`, undefined, ann);
     const statuses = new Set();
-    // The server takes 64 connections.
+    // Exceed the server's limit of 64 connections.
     for (let n = 0; n < 80; n++) {
       const session = connect(server.url).on("error", () => {});
       t.after(() => session.destroy());
@@ -370,7 +370,7 @@ test("the manual's balancer sends requests to each server in turn, even while th
   }
   const url = await through(t, "haproxy", config, { url: "http://127.0.0.1:8080" });
   await Promise.all(checked);
-  // On a loaded machine a check may fail, until the next one.
+  // Retry: on a loaded machine, a failed health check may mark the server as down until the next check.
   for (let attempt = 0; ; attempt++) {
     const answers = [];
     while (answers.length < 3) answers.push(await (await send("POST", `${url}v1/stream/s`)).text());

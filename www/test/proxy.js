@@ -12,7 +12,7 @@ import { Scratch } from "./program.js";
 
 /** @typedef {"nginx" | "haproxy" | "varnish"} Kind */
 
-/** The least that makes each proxy pass requests on, with the same addresses as in the manual. */
+/** The minimal configuration that makes each proxy forward requests, with the same addresses as in the manual. */
 export const BARE = {
   nginx: "server { listen 80; location / { proxy_pass http://127.0.0.1:8080; } }",
   haproxy: "listen web\n bind :80\n server proglog 127.0.0.1:8080\n",

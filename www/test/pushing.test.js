@@ -13,7 +13,7 @@ import { seeded } from "./order.js";
 
 const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 1000);
-/** The steps of a run in which anything may happen. Then the machine has to catch up. */
+/** The number of steps with faults in a run. After them, the state machine has to catch up. */
 const TROUBLED_STEPS = 400;
 
 /** The calls of `OpenLog` that the machine makes. The frames of a record are its JSON, padded with spaces. */
@@ -183,7 +183,7 @@ function run(seed) {
     resume = () => (result instanceof Passing ? steps.throw(result) : steps.next(result));
     if (value.do === "call") {
       result = /** @type {any} */ (device)[value.call](...value.args);
-      // The progress that follows is about the records that the log has now.
+      // The next progress report refers to the records that the log has now, so check them here.
       if (value.call === "shipment" && /** @type {any} */ (result)?.isLast === false) {
         for (const { value: sent } of device.records.slice(device.lowest, Number(value.args[1]))) {
           assert.ok(arrived.has(sent), `${sent} counts as sent, but never arrived`);
@@ -226,7 +226,7 @@ test("each record arrives once and in order, or its loss is reported, whatever h
       throw new Error(`PROGLOG_SEED=${seed}: ${cause}`, { cause });
     }
   }
-  // Here a late request once made an old source's receipt the newest.
+  // Regression seed: a delayed request made the receipt of an old source count as the newest.
   run(12_942);
   assert.ok(gaps >= Math.floor(SEEDS / 20), `${gaps}`);
 });

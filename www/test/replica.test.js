@@ -65,7 +65,8 @@ async function pushUnanswered(t, replica) {
 }
 
 /**
- * Connects a replica to a stream whose summary has its record "mine". That must be reported, and never be shown or sent.
+ * Connects a replica to a stream whose summary includes its record "mine". Checks that the record is reported, and
+ * never shown or sent.
  *
  * @param {Awaited<ReturnType<typeof open>>} replica
  * @param {string[]} shown
@@ -229,7 +230,7 @@ test("a reducer that throws and a record that is not of the type stop nothing", 
 
 test("a record with invalid JSON is reported until it is redacted, also after reopening", async () => {
   await ask("PUT", "stream/invalid", [1]);
-  // The server refuses such records, but the library knows no types.
+  // The server refuses invalid JSON, so append it through the library, which ignores content types.
   await server.stop();
   const log = await Log.open(join(scratch.path, "server/streams/invalid"));
   await log.appendBatch(["{", "2", "}"]);
@@ -439,7 +440,7 @@ test("a stream that is made again from an export gets no record twice", async ()
   await replica.settled();
   await disconnect(replica);
   const id = await replica.append(3);
-  // This has only the id of a pending record.
+  // Append a record that has the pending record's id, but a different value.
   const base64 = (/** @type {string} */ text) => Buffer.from(text).toString("base64");
   await ask("POST", "records/export", { value: base64("9"), headers: [{ name: "replica-id", value: base64(id) }] });
   await restoreAsFork("export");
@@ -665,7 +666,7 @@ test("a record that was rebased twice stays pending after a cut among those befo
   const rebase = t.mock.fn((/** @type {any[]} */ pending) => pending);
   const replica = await open("behind", "behind", { online: false, rebase, resend: true });
   for (const value of ["kept", "cut", "waits"]) await replica.append(value);
-  // Without space for the last record, the others go one by one.
+  // The server has no space for the last record, so the replica sends the others one by one.
   const makeSpace = intercept(t, (url, init) => {
     return hasRecords(url, init) && Buffer.from(/** @type {Uint8Array} */ (init.body)).includes("waits") ? new Response("{}", { status: 507 }) : undefined;
   });
@@ -799,7 +800,7 @@ test("a new leader gives a subscriber a confirmed record before it answers the r
   await hub.close();
   [hub, isSilent, news] = [new Hub(storage), true, []];
   await hub.perform("attach", [target, { id: "replica", isOnline: true }, "leader"], post);
-  // Its view is of an earlier epoch, so it is held back while the replica catches up.
+  // This subscriber's view is from an earlier epoch, so it gets no changes while the replica catches up.
   await hub.perform("attach", [target, { id: "subscriber", view: { epoch: 0, next: 0, sent: 0 } }, "leader"], post);
   const confirmed = () => news.flatMap(({ changes }) => changes?.frames ?? []).flatMap(recordsIn).map(({ id }) => id);
   assert.deepEqual(confirmed(), []);

@@ -21,7 +21,7 @@ const WWW = fileURLToPath(new URL("..", import.meta.url));
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
 const tokens = makeTokens(join(scratch, "tokens"));
 
-/** Each with its file, the text that is replaced, the replacement, and the failure that must be found. */
+/** Each bug has a file, the text to replace, its replacement, and the failure that the search must find. */
 const BUGS = /** @type {const} */ ([
   ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
   ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],

@@ -379,7 +379,7 @@ test("a server that refuses is told of, one that fails is asked again, and nothi
       abort.abort();
       return shipping;
     });
-    // Count in the page: the server may still receive a request that was made before.
+    // Count requests in the page, because the server may still receive one that was sent before the abort.
     const fetched = await page.evaluate(async () => {
       let fetched = 0;
       const { fetch } = globalThis;

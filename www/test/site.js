@@ -204,7 +204,7 @@ export async function serve(directory = WWW, headers = {}) {
     const path = normalize(new URL(url, "http://localhost").pathname);
     for (const [name, value] of Object.entries(headers)) response.setHeader(name, value);
     if (path === "/") return response.setHeader("content-type", "text/html").end("<!doctype html><title>proglog</title>");
-    // A test starts many workers, and each would fetch and compile the whole package again.
+    // Allow caching, or each of a test's many workers would fetch and compile the whole package again.
     if (directory === WWW && process.env["NODE_TEST_CONTEXT"]) response.setHeader("cache-control", "max-age=3600");
     try {
       const bytes = readFileSync(join(directory, path));

@@ -27,7 +27,7 @@ test("three servers on PostgreSQL follow the protocol behind HAProxy", async (t)
  */
 async function runSuite(t, engine) {
   const scratch = new Scratch();
-  // The suite asks as a page of this site would.
+  // The suite sends its requests with this origin.
   const args = ["--engine", engine, "--allow-origin", "https://example.com"];
   const nats = engine === "nats" ? await startNats(scratch.path) : undefined;
   t.after(() => nats?.stop());

@@ -110,7 +110,7 @@ async function recordsAt(url) {
 const valuesAt = async (url) => (await recordsAt(url)).map(({ value }) => atob(value)).join("");
 
 /**
- * Ends the package's waits of this length at once.
+ * Makes the package's timers of `ms` milliseconds fire at once.
  *
  * @param {import("node:test").TestContext} context
  * @param {number} ms
@@ -145,7 +145,7 @@ test("a server that is restored from a backup gets its records again, or the los
     assert.equal(await valuesAt(url), "abcd");
     await log.close();
   }
-  // This one learns of it after a reload.
+  // The log `retained` detects the loss only after it is reopened.
   const log = await Log.open(retained.path);
   await assert.rejects(log.syncTo(retained.url), { kind: "Gap", message: /offsets 1 to 2/ });
   await new Syncing(log, retained.url).send("d");
@@ -164,7 +164,7 @@ test("a stream that is cut or created again is noticed, also while there is noth
   assert.equal(await valuesAt(url), "abc");
   await syncing.stop();
 
-  // The next check comes once the stream is there again.
+  // Hold back the next check until the stream has been recreated.
   const { fetch } = globalThis;
   const created = once(process, "created");
   context.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ request) => {

@@ -132,7 +132,7 @@ test("five tabs append while the leader's is closed again and again: each record
   const pages = [];
   const start = async (/** @type {number} */ n) => {
     const page = await site.newPage();
-    // A takeover must wait for no timer of the package. So stop those that repeat a hello.
+    // Disable the timers that repeat the hello message, because a takeover must not depend on them.
     await page.evaluate(() => void Object.assign(globalThis, { setInterval: () => 0 }));
     await open(page, name);
     pages[n] = page;
@@ -282,7 +282,7 @@ test("a worker opens a log as a tab does, and leaves it when it is ended", async
 test("a new log whose files are slow to appear is not taken for a deleted one", async () => {
   const page = await site.newPage();
   const offset = await page.evaluate(async () => {
-    // The files are created once the worker has looked for them, or after a second if it does not look.
+    // Delay creating the files until the worker has tried to open them, or for a second at most.
     const slow = `
       const { getFileHandle } = FileSystemDirectoryHandle.prototype;
       const looked = Promise.withResolvers();
@@ -393,7 +393,7 @@ test("a leader that does not answer is told of in time, and its calls are done o
   assert.equal(append[0], "Unavailable");
   assert.match(append[1], /has not answered for 10 s.*"append" may or may not have been done/);
   assert.equal(/** @type {any} */ (opening)[0], "Unavailable");
-  // The calls behind it do not each wait that long again.
+  // The calls queued behind the append fail with it, instead of each waiting another 10 s.
   assert.deepEqual(new Set(queued.map(([kind]) => kind)), new Set(["Unavailable"]));
   assert.match(queued.at(-1)[1], /nothing was done/);
   // Later calls wait for the leader, too. When its worker ends, the append is sent to the next leader. The truncation

@@ -37,8 +37,8 @@ pub(crate) fn check(
     stops_again(disk, workload, found, chance)
 }
 
-/// If a store begins with a gap that starts before the segment's base, the segment's index must have an entry for the
-/// gap. So the offsets are not used again even if the gap frame is lost.
+/// If a store begins with a gap that starts before the segment's base, checks that the index has an entry for the gap.
+/// That entry prevents reuse of the offsets if the gap frame is lost.
 fn gaps_are_vouched_for(disk: &Disk) -> Result<(), String> {
     let files = disk.files();
     for (name, store) in &files {
@@ -70,8 +70,7 @@ fn opens_as_by_a_scan(disk: &Disk, workload: Workload) -> Result<(), String> {
         return Ok(());
     };
     let name = format!("{last}.index");
-    // A byte is added to the index below. Skip an empty index, because the byte would show that the earlier segments
-    // were sealed.
+    // Skip an empty index: the byte added below would make the earlier segments count as sealed.
     let is_begun = files.get(&name).is_some_and(|index| !index.is_empty());
     if !is_begun || was_scanned(&open(&disk.killed(), workload)?, last) {
         return Ok(());
@@ -113,8 +112,8 @@ fn was_scanned(log: &Log<Disk>, last: u64) -> bool {
     scanned.last().is_some_and(|segment| segment.base.0 == last)
 }
 
-/// Opens the log for the first time after the stop. It must hold the beginning of what was appended, in whole batches,
-/// with every promised record and without damage.
+/// Opens the log for the first time after the stop. It must hold a prefix of the appended records, in whole batches,
+/// with every record that was promised to be durable, and without damage.
 fn opens(disk: &Disk, workload: Workload, stopped: &Stopped, how: How) -> Result<Held, String> {
     let log = open(disk, workload)?;
     let found = held_by(&log)?;

@@ -183,7 +183,7 @@ impl Held {
         key.is_some_and(|key| later.into_iter().any(|later| key_of(later) == key))
     }
 
-    /// Returns whether a compaction of this log, or of its beginning, may result in `found`.
+    /// Returns whether compacting this log, or a prefix of it, may result in `found`.
     fn may_become(&self, found: &Self) -> bool {
         let beginning = &self.values[(found.lowest - self.lowest) as usize..];
         let skipped = self.values.len() - beginning.len();
@@ -245,7 +245,7 @@ impl Held {
             Step::Redact(offset) => {
                 self.values[(offset - self.lowest) as usize] = None;
                 self.redacted.push(*offset);
-                // The log still counts a redacted batch as the producer's last one, and need not keep those before it.
+                // A redacted batch still counts as its producer's last, so the log need not keep earlier batches.
                 let redacted = self
                     .sent
                     .iter()
@@ -296,7 +296,7 @@ impl Stopped {
             && self.held.cut.iter().any(|batch| batch.contains(&next))
     }
 
-    /// Returns whether the log may hold `found` after the stop. All records below offset `kept` were promised.
+    /// Returns whether the log may hold `found` after the stop. All records below offset `kept` must survive.
     pub(crate) fn may_hold(&self, found: &Held, kept: u64) -> bool {
         let mut most = self.held.clone();
         let mut lowest_max = most.lowest;

@@ -65,7 +65,7 @@ fn short_workloads_survive_every_stop() {
 
 #[test]
 fn workloads_of_three_steps_survive_every_stop() {
-    // There are 1,728 of them. One round tries every 17th, and 17 rounds try all.
+    // One round tries every 17th workload, and 17 rounds try them all.
     let rounds = usize::try_from(number("PROGLOG_CRASH_ROUNDS", 1)).expect("a small number");
     let every = (17 / rounds.max(1)).max(1);
     sound(Workload::short(3).step_by(every), 10_000);

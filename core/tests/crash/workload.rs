@@ -252,7 +252,7 @@ fn apply(log: &Log<Disk>, step: &Step, sending: Option<&Sent>) -> proglog::Resul
             let compaction = Compaction::new().tombstones_kept(Duration::ZERO);
             let compacted = log.compact(&compaction)?;
             match compacted.left_alone.first() {
-                // A segment is left alone if the disk is full or fails.
+                // Compaction skips a segment if the disk is full or fails. Treat that as a failed step.
                 Some(left) => Err(Error::InvalidArgument(format!("{left:?}"))),
                 None => Ok(()),
             }

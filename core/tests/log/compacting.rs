@@ -215,7 +215,7 @@ fn readers_see_each_record_that_stays_once_and_in_order() -> Result<()> {
 
 /// Returns a log with small segments and five keys. Each key has twelve records.
 ///
-/// The function of the moment is called just before the log creates a certain `.rewritten` file.
+/// The returned `Moment` counts each `.rewritten` file just before the log creates it.
 fn with_moment() -> Result<(MemoryBackend, Moment, Arc<Log<Hooked>>)> {
     let (files, moment) = (MemoryBackend::new(), Moment::default());
     let passing = moment.clone();

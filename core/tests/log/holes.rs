@@ -1,4 +1,4 @@
-//! The entries of long gaps take no disk space, and count like all others.
+//! The index entries of long gaps are file holes: they take no disk space, but work like other entries.
 #![cfg(target_os = "linux")]
 
 use std::{
@@ -15,7 +15,8 @@ use tempfile::TempDir;
 
 /// The number of offsets in the first segment.
 const OFFSETS: u64 = 60_000;
-/// The gaps before these have a hole, the smallest hole, just no hole, and a hole again.
+/// Offsets that survive compaction. Their preceding gaps leave a hole in the index, except the third, which is just too
+/// short. The second leaves the smallest possible hole.
 const KEPT: [u64; 4] = [9_000, 10_028, 11_055, 50_000];
 
 fn open(path: &Path, access: FileAccess) -> Log {

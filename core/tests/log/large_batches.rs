@@ -40,7 +40,7 @@ fn every_record_is_read_wherever_the_parts_end() {
             log.append_batch_with(&batch, rng.choice(durabilities).unwrap())
                 .unwrap();
             values.extend(batch);
-            // The file then has zeros in the place of frames that are still in the buffer.
+            // Reserving writes zeros to the file where the frames that are still buffered will go.
             log.reserve(rng.u64(..100_000)).unwrap();
             assert_has(&log, &values);
         }

@@ -1,4 +1,4 @@
-//! What a program may expect of a log. The files are one program, because each would compile the log again.
+//! Tests of the log's behaviour. They form one binary, because each further binary would compile the log again.
 
 mod at_rest;
 mod compacting;

@@ -547,8 +547,8 @@ fn no_crash_gives_their_offsets_again() -> Result<()> {
     Ok(())
 }
 
-/// Returns the files of a log as a reader sees them, and whether a writer has changed the log with `change`. It does so
-/// after a certain number of the reader's file operations.
+/// Returns a reader's view of a log's files, and the `Moment` that triggers `change`. A writer runs `change`
+/// after a given number of the reader's file operations.
 fn beside(
     files: MemoryBackend,
     operations: u64,

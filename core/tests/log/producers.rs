@@ -203,7 +203,7 @@ fn the_producers_are_remembered_that_appended_last() -> Result<()> {
     for id in &ids[..1024] {
         log.append(record(id, 9))?;
     }
-    // The first producer appends once more. Now the second one is the one that has not appended for the longest time.
+    // The first producer appends once more, which makes the second one the least recently used.
     log.append(record(&ids[0], 10))?;
     log.append(record(&ids[1024], 9))?;
     for _ in 0..2 {
@@ -305,7 +305,7 @@ fn what_is_known_after_opening_is_what_was_known_before() -> Result<()> {
         for (id, log) in ids.iter().flat_map(|&id| [(id, &log), (id, &again)]) {
             let of_it: Vec<_> = sent.iter().rev().filter(|sent| sent.0 == id).collect();
             for (n, (_, sequences, offsets)) in of_it.iter().take(16).enumerate() {
-                // No append gets this offset. So if the log does not recognise a batch, it refuses the batch.
+                // Expect an impossible offset, so that the log refuses any batch that it does not recognise as a retry.
                 let nowhere = AppendOptions::new().expected_next_offset(Offset(u64::MAX));
                 match log.append_batch_with(batch(id, sequences), nowhere) {
                     Ok(found) => assert_eq!(&found, offsets, "{seed}"),

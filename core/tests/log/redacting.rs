@@ -32,7 +32,7 @@ fn no_file_has_the_record_and_all_others_stay() -> Result<()> {
                 true => SECRET.to_vec(),
                 false => format!("record {n} is public").into_bytes(),
             };
-            // Some are alone, and some in batches.
+            // Mix single records and batches.
             for first in (0..20).step_by(4) {
                 log.append(&value(first))?;
                 log.append_batch((first + 1..first + 4).map(value).collect::<Vec<_>>().iter())?;

@@ -36,7 +36,7 @@ struct Watcher {
     held: Mutex<Option<Held>>,
 }
 
-/// Where a sync says that it has begun, and waits until it may go on.
+/// The channels on which a blocked sync signals that it has begun, and waits to be released.
 #[derive(Debug)]
 struct Held(Sender<()>, Mutex<Receiver<()>>);
 

@@ -143,7 +143,7 @@ fn import(log: &Log<impl Backend>, appended_ms: u64) -> Result<Offset> {
 fn no_record_is_removed_before_its_own_time() -> Result<()> {
     let retention = Retention::new().age_max(HOUR);
     let (old_ms, wrong_ms) = (THEN_MS - 900 * DAY_MS, THEN_MS * 2);
-    // One young record at each place of three segments. The others are old, have no time, or have a wrong one.
+    // Try a recent record at each offset of three segments. The others are old, or have a missing or wrong time.
     for young in 0..25 {
         for others in [[old_ms; 2], [old_ms, 0], [old_ms, wrong_ms]] {
             for young_ms in [THEN_MS - 1000, THEN_MS + 1000] {
@@ -177,7 +177,7 @@ fn a_time_in_the_future_counts_once_it_is_near() -> Result<()> {
     for appended_ms in [THEN_MS, THEN_MS + 10 * DAY_MS, DAY_MS] {
         import(&log, appended_ms)?;
     }
-    // The clock goes forth and back, so results that the log has cached do not apply.
+    // Move the clock back and forth, so that the log's cached results do not apply.
     for (day, from) in [(0, 0), (5, 3), (10, 0), (11, 3), (0, 0)] {
         let now_ms = Some(THEN_MS + day * DAY_MS);
         assert_eq!(
@@ -189,7 +189,7 @@ fn a_time_in_the_future_counts_once_it_is_near() -> Result<()> {
     Ok(())
 }
 
-/// After reopening, the log expects the time of its last record, and doubts the clock.
+/// A reopened log distrusts the clock if it is far ahead of the time of the last record.
 #[test]
 fn imported_records_do_not_age_others_while_the_clock_is_doubted() -> Result<()> {
     let files = MemoryBackend::new();

@@ -283,7 +283,7 @@ fn an_unfinished_copy_is_refused_and_then_replaced() {
         }
     }
     append(&log, &["b"]);
-    // The mark is no licence to remove what somebody has put there since.
+    // Even in a directory that is marked as unfinished, a snapshot must not remove files that a user has added.
     let photo = copy.join("2026.jpg");
     fs::write(&photo, "").unwrap();
     let refused = log.snapshot(&copy).unwrap_err().to_string();

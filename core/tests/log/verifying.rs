@@ -154,7 +154,7 @@ fn nothing_is_damaged_beside_a_writer_that_truncates() {
     assert!(looked > 3 && segments > looked, "{looked}, {segments}");
 }
 
-/// Tries up to four right or wrong index entries, beside every beginning of a batch, with and without prepared space.
+/// Combines up to four right or wrong index entries with every prefix of a batch, with and without prepared space.
 #[test]
 fn reads_and_verification_agree_whatever_the_index_says_of_a_torn_batch() {
     let log = Log::open_on(MemoryBackend::new(), Options::new()).unwrap();

@@ -59,13 +59,13 @@ fn idle_subscriptions_on_a_log_opened_read_only_use_little() {
                 thread::spawn(move || subscription.next_timeout(Duration::from_secs(4)))
             })
             .collect();
-        // A waiting subscription looks for new records less and less often. Wait until the intervals no longer grow.
+        // A waiting subscription polls less and less often. Wait until the interval no longer grows.
         thread::sleep(Duration::from_millis(1500));
         let before = processor_time();
         thread::sleep(Duration::from_secs(2));
         let used = processor_time() - before;
         println!("{count} idle subscriptions beside a writer: {used:?} of the processor in 2 s");
-        // One subscription looks for records on behalf of all. It wakes the others only if there are new ones.
+        // One subscription polls on behalf of all. It wakes the others only if there are new records.
         assert!(used < Duration::from_millis(50), "{used:?}");
         for thread in waiting {
             assert!(matches!(thread.join().unwrap(), Ok(Next::NotYet)));

@@ -83,20 +83,20 @@ fn each_line_is_appended_once_through_rotations(engine: &str) {
     resume();
     assert_eq!(resume(), b"appended nothing\n");
     assert_eq!(log.all(&[]), b"1\n2\n");
-    // Renamed, with more written to both.
+    // Rotate by renaming, then write to both the old file and the new one.
     fs::rename(&file, path("access.log.1")).unwrap();
     add(&path("access.log.1"), " is whole\n4");
     fs::write(&file, "5\n").unwrap();
     resume();
     assert_eq!(log.all(&[]), b"1\n2\nthree is whole\n4\n5\n");
-    // Copied and emptied.
+    // Rotate by copying and truncating.
     add(&file, "6\n");
     fs::rename(path("access.log.1"), path("access.log.2")).unwrap();
     fs::copy(&file, path("access.log.1")).unwrap();
     fs::write(&file, "7\n").unwrap();
     resume();
     assert_eq!(log.all(&[]), b"1\n2\nthree is whole\n4\n5\n6\n7\n");
-    // Rotated twice, and compressed.
+    // Rotate twice, and compress both rotated files.
     add(&file, "8\n");
     for (part, text) in [
         ("access.log-20261230.gz", "7\n8\n"),
@@ -144,7 +144,7 @@ fn a_part_is_known_once_it_is_compressed(engine: &str) {
     fs::rename(&file, path("f.log.1")).unwrap();
     fs::write(&file, "").unwrap();
     assert_eq!(follower.line(), "1\n");
-    // A program may keep writing to the old part until its first write to the new one.
+    // A program may keep writing to the rotated file until its first write to the new file.
     thread::sleep(Duration::from_millis(1200));
     add(&path("f.log.1"), "3\n");
     assert_eq!(follower.line(), "2\n");
@@ -186,11 +186,11 @@ fn names_tell_the_order_of_parts(engine: &str) {
     fs::write(path("f.log.1"), "2\n").unwrap();
     fs::write(&file, "3\n").unwrap();
     thread::sleep(Duration::from_millis(20));
-    // This one is older, but was compressed last.
+    // `f.log.2.gz` has the oldest lines, but the latest modification time.
     fs::write(path("f.log.2.gz"), gzip(b"1\n")).unwrap();
     resume();
     assert_eq!(log.all(&[]), b"1\n2\n3\n");
-    // A link that leads to another file each day.
+    // Follow a symbolic link that points to a different file each day.
     let log = NewLog::new(engine);
     let link = log.path().join("current");
     let day = |day: &str| log.path().join(format!("app-{day}.log"));
@@ -236,7 +236,7 @@ fn no_line_is_lost_or_doubled_by_kills(engine: &str) {
     let path = |name: &str| log.path().join(name);
     let file = path("access.log");
     fs::write(&file, "0 first\n").unwrap();
-    // A file that is new to the log is appended from its beginning, without its older parts.
+    // A file that is new to the log is appended from its beginning. Its earlier rotations are ignored.
     printed(log.verb("append", &[&file, &"--resume"]), b"");
     let is_over = AtomicBool::new(false);
     let lines = thread::scope(|scope| {
@@ -372,7 +372,7 @@ fn misleading_names_and_copies_double_no_line() {
         let log = NewLog::new("native");
         let (file, path) = (log.path().join("f.log"), |name: &str| log.path().join(name));
         let resume = || printed(log.verb("append", &[&file, &"--resume"]), b"");
-        // The times of files are coarse.
+        // File timestamps are coarse, so sleep to make them differ.
         let tick = || thread::sleep(Duration::from_millis(30));
         add(&path("f.log.old"), "old\n");
         tick();
@@ -419,7 +419,7 @@ fn compressed_utf_16_is_converted_and_utf_32_is_refused() {
 #[test]
 fn other_forms_of_zstd_and_bzip2_are_recognized() {
     let log = NewLog::new("native");
-    // A frame to skip, as pzstd writes it, and one with the text "a\n" in a raw block.
+    // A skippable frame, as pzstd writes it, then a frame with the text "a\n" in a raw block.
     let zstd = b"\x50\x2a\x4d\x18\x01\0\0\0x\x28\xb5\x2f\xfd\x20\x02\x11\0\0a\n";
     log.append(&["--decompress"], zstd);
     let (_, told) = failed(log.verb("append", &[&"--decompress"]), b"BZh11AY&SY");
@@ -460,7 +460,7 @@ fn a_file_that_is_rotated_before_its_server_starts_loses_no_line() {
         &[&url, &file, &"--follow", &"--acks"],
     ));
     assert!(follower.error_line().contains("trying again"));
-    // The times of files are coarse.
+    // File timestamps are coarse, so sleep to make them differ.
     thread::sleep(Duration::from_millis(30));
     fs::rename(&file, path("a.log.2")).unwrap();
     add(&path("a.log.1"), "1\n");

@@ -25,7 +25,7 @@ use crate::{
     served::Site,
 };
 
-/// A log, and a directory for the files that it gets.
+/// A log, and a directory for its input files.
 struct Files {
     log: NewLog,
     file: PathBuf,
@@ -96,7 +96,7 @@ fn wait_for(follower: &mut Running, offset: u64) {
     while follower.line().trim_end().parse::<u64>().unwrap() < offset {}
 }
 
-/// Waits until files get later times.
+/// Sleeps long enough for the next file to get a later timestamp.
 fn tick() {
     thread::sleep(Duration::from_millis(30));
 }
@@ -164,7 +164,7 @@ fn without_a_position_whole_lines_come_again_with_a_note() {
     files.remove_records();
     fs::remove_file(files.log.dir.join("positions.json")).unwrap();
     assert!(files.resume().contains("are appended again"));
-    // A position is not used in another file.
+    // The stored position must not be applied to a different file with the same name.
     fs::write(&files.file, "fresh-1\nfresh-2\n").unwrap();
     assert!(files.resume().contains("was not found beside"));
     assert_eq!(files.lines(), "1 2 fresh-1 fresh-2");
@@ -692,7 +692,7 @@ fn a_redacted_line_comes_again_only_with_a_note() {
                 files.log.verb("truncate", &[&"--after", &"1"]),
                 b"",
             )),
-            // As in an imported log.
+            // An imported log has no `positions.json` either.
             false => fs::remove_file(files.log.dir.join("positions.json")).unwrap(),
         }
         assert!(files.resume().contains("even redacted ones"), "{is_cut}");
@@ -785,7 +785,7 @@ fn renamecopy_loses_and_repeats_no_part() {
 
 #[test]
 fn a_part_of_any_name_comes_or_gets_a_note() {
-    // The part with the position, and the one after it. `../` is out of the follower's sight.
+    // Each pair names the rotated file with the stored position, and its successor. The follower cannot see `../`.
     let names = [
         ["app.log.1", "app.log.saved"],
         ["app.log.1", "yesterday"],

@@ -1,4 +1,4 @@
-//! Commands that read a server's directory while its streams come and go.
+//! Commands that read a server's directory while streams are created and deleted.
 
 use std::{ffi::OsStr, fs::File, io::Write, process::Command};
 

@@ -122,7 +122,7 @@ fn command(line: &str, url: &str, variables: &[(&str, &str)]) -> Command {
     command
 }
 
-/// Runs an append that must fail with exit code 4. Returns its error, and the message in that.
+/// Runs an append that must fail with exit code 4. Returns the JSON error and its message.
 fn refused(url: &str, variables: &[(&str, &str)], input: &[u8]) -> (Value, String) {
     let (code, error) = failed(command("append --json", url, variables), input);
     assert_eq!(code, 4, "{error}");
@@ -295,7 +295,7 @@ fn no_message_has_a_secret() {
         command.current_dir(root.path());
         let output = run(command, b"{\"offset\":0,\"value\":\"\"}\n");
         let shown = stderr(&output) + &String::from_utf8_lossy(&output.stdout);
-        // The second is the login in base64.
+        // The second string is the user name and password in base64.
         let is_secret = shown.contains("hunter2") || shown.contains("dTpodW50ZXIy");
         assert!(!shown.is_empty() && !is_secret, "{line} {url}: {shown}");
         shown

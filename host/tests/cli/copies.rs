@@ -70,7 +70,7 @@ fn assert_refused(site: &Site, copy: &Path) {
     }
 }
 
-/// Starts the stopped server on a copy, and returns what it has of these streams.
+/// Starts the stopped server on a copy, and returns the contents of these streams.
 fn served_from<const N: usize>(site: &mut Site, copy: &Path, streams: [&str; N]) -> [String; N] {
     let original = std::mem::replace(&mut site.dir, copy.to_owned());
     site.start();
@@ -92,11 +92,11 @@ fn an_interrupted_copy_is_refused_until_it_is_made_again(engine: &str) {
         let copy = site.beside(verb);
         let mut left = copy.with_extension("unfinished");
         if exists {
-            // As on a new file system.
+            // Make the destination look like the root of a new file system.
             fs::create_dir_all(copy.join("lost+found")).unwrap();
             left.clone_from(&copy);
         }
-        // The command waits at this pipe.
+        // A named pipe blocks the command midway.
         assert!(
             Command::new("mkfifo")
                 .arg(&pipe)
@@ -147,7 +147,7 @@ fn a_copy_that_lacks_a_stream_is_refused(engine: &str) {
     fs::remove_file(whole.join("proglog.unfinished")).unwrap();
     assert_eq!(served_from(&mut site, &whole, ["a"]), ["[1,2]"]);
 
-    // A further attempt keeps nothing of the first.
+    // A second attempt removes everything that the first one left.
     let other = site.beside("other");
     fs::create_dir(&other).unwrap();
     assert!(streams.join("streams/a").exists());
@@ -192,7 +192,7 @@ fn the_copy_of_one_stream_can_be_restored(engine: &str) {
         .unwrap();
     site.end(Signal::TERM);
     for copy in ["snapshot", "repair", "upgrade", "mirror"] {
-        // Another server, which has never had the fork's source.
+        // Switch to a new server, which has never had the fork's source.
         site.dir = site.beside(&format!("server-of-{copy}"));
         fs::create_dir_all(site.dir.join("streams")).unwrap();
         fs::rename(site.beside(copy), site.dir.join("streams/s")).unwrap();
@@ -215,7 +215,7 @@ fn no_reader_is_beyond_the_copied_end(engine: &str) {
         site.ok(&format!("PUT /v1/readers/{reader}"), r#"{"offset":3}"#);
     }
     site.end(Signal::TERM);
-    // The logs end below their readers, as when a reader moves on after the records were copied.
+    // Truncate the logs below their readers' offsets, as if the readers had advanced after the records were copied.
     for log in [site.dir.clone(), site.file("s", "")] {
         let log = proglog::Log::open(log, Options::new()).unwrap();
         log.truncate_after(proglog::Offset(0)).unwrap();

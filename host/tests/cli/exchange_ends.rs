@@ -126,7 +126,7 @@ fn each_export_says_where_it_ends(engine: &str) {
     assert!(exit == Some(0) && told.contains("is empty"), "{told}");
 }
 
-/// The copy of an emptied log gives out the same offsets as the log.
+/// The copy of an emptied log has the same next offset as the original.
 fn an_emptied_log_is_copied(engine: &str) {
     let log = NewLog::new(engine);
     log.append(&[], b"a\nb\n");

@@ -213,7 +213,7 @@ fn exit_codes(help: &str) -> Vec<(u8, &str)> {
         .collect()
 }
 
-/// The command has done its work by then and cannot be repeated, so its report goes to standard error instead.
+/// If standard output fails, the report goes to standard error, because the finished command cannot be repeated.
 #[cfg(target_os = "linux")]
 fn a_report_that_standard_output_does_not_take_is_reported(engine: &str) {
     let on_full = |verb: &str, args: &[&dyn AsRef<OsStr>]| {

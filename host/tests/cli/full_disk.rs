@@ -38,7 +38,7 @@ fn check(engine: &str, log: &Path, output: &Output) -> u64 {
     assert_eq!(summary["last"].as_u64(), last, "{}", stderr(output));
     assert_eq!(summary["records"], next, "{}", stderr(output));
     if let Some(last) = last {
-        // Not an offset that was given up.
+        // The last reported offset must hold a readable record.
         printed(proglog(engine, "read", &[&log, &last.to_string()]), b"");
     }
     next

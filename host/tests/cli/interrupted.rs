@@ -306,7 +306,7 @@ fn no_verb_succeeds_when_it_is_denied_an_input() {
                 .iter()
                 .for_each(|it| fs::set_permissions(it, Permissions::from_mode(0o0)).unwrap());
             // Root bypasses permissions, so run as another user. That user may lack access to the program's path, so
-            // use a descriptor.
+            // pass the program as standard input and execute that descriptor.
             let mut command = command("/proc/self/fd/0", line, &root);
             if geteuid().is_root() {
                 command.uid(65534).gid(65534);

@@ -137,7 +137,7 @@ pub(crate) fn mirror(from: &Path, to: &Path) -> Mirror {
 fn readers_wait_for_a_running_server(engine: &str) {
     let Frozen { site, old, new } = Frozen::new(engine);
     let (old_dir, new_dir) = (site.file(&old, ""), site.file(&new, ""));
-    // These need no checkpoint.
+    // These two commands do not have to wait for a checkpoint.
     assert_eq!(
         site.run("tail", &[&site.file("quiet", "")]),
         (0, "\"alone\"\n".to_owned())
@@ -389,7 +389,7 @@ fn after_damage(engine: &str, damage: impl Fn(&Frozen), check: impl Fn(&Frozen, 
 }
 
 fn records_of_a_foreign_writer_are_kept_beside_those_of_the_journal(engine: &str) {
-    // An older program does not know the journal.
+    // Hide the journal during the append, to simulate an older version that ignores it.
     let append = |Frozen { site, old, .. }: &Frozen| {
         let (journal, hidden) = (site.file(".journal", ""), site.beside("hidden"));
         fs::rename(&journal, &hidden).unwrap();
@@ -422,7 +422,7 @@ fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {
     });
 }
 
-/// Returns the store of the journal that has the creation of the stream `new`, ignoring twins.
+/// Returns the journal's store that records the creation of the stream `new`, not its redundant copy (the twin).
 fn store_with_creation(Frozen { site, new, .. }: &Frozen) -> PathBuf {
     let stores = files_with(&site.file(".journal", ""), &format!("\"{new}\"")).into_iter();
     stores
@@ -610,7 +610,7 @@ fn a_carried_creation_stays_in_two_files(engine: &str) {
     let obstacle = frozen.site.dir.join("streams").join(&frozen.new);
     fs::write(&obstacle, "").unwrap();
     frozen.site.served().0.signal(Signal::CONT);
-    // Each checkpoint of the stop carries the stream forward.
+    // Each checkpoint during the shutdown fails to write the stream, and keeps it in the journal.
     frozen.site.end(Signal::TERM);
     fs::remove_file(obstacle).unwrap();
     fs::remove_file(store_with_creation(&frozen)).unwrap();
@@ -639,7 +639,7 @@ fn no_copy_has_a_stream_that_only_the_journal_has_deleted(engine: &str) {
     };
     assert_refused(&site, 5);
 
-    // This start cannot finish the deletion.
+    // Replace the configuration with a directory, so that the next start cannot finish the deletion.
     fs::rename(&config, &kept).unwrap();
     fs::create_dir(&config).unwrap();
     site.start();
@@ -679,7 +679,7 @@ fn few_new_streams_need_no_journal(engine: &str) {
 fn a_stream_that_hangs_stops_no_checkpoint(engine: &str) {
     let frozen = Frozen::new(engine);
     let Frozen { site, old, .. } = &frozen;
-    // After the failed write, the server opens the stream again. It then waits for a pipe that nobody writes to.
+    // After the failed write, the server reopens the stream. Make `stream.json` a pipe, so that reopening hangs.
     let mend = break_store(site, old);
     let (config, kept) = (site.file(old, "stream.json"), site.beside("config"));
     fs::rename(&config, &kept).unwrap();

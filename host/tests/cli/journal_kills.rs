@@ -52,7 +52,7 @@ fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
     }
     assert_eq!(site.metric("damage_found_total"), 0);
 
-    // A stop leaves plain logs.
+    // A clean shutdown leaves only the streams' logs, and no journal.
     let logged = site.end(Signal::TERM);
     assert!(
         logged.lines().all(|it| it.contains("replayed the journal")),

@@ -1,4 +1,4 @@
-//! `proglog repair` gives up damaged records, reports them and keeps their bytes. The rest of the log is sound
+//! `proglog repair` marks damaged records as lost, reports them and saves their bytes. The rest of the log is sound
 //! afterwards.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};

@@ -143,7 +143,7 @@ fn messages_can_be_removed_on_a_full_disk(engine: &str) {
         assert_eq!(site.produce("a", &producer.to_string(), 0, &message), 200);
     }
     fs::write(site.beside("filler"), vec![0; 16 << 20]).unwrap_err();
-    // A removal that frees nothing must not give the spare space away.
+    // A removal that frees nothing must leave the server's spare disk space allocated.
     site.ok("DELETE /v1/records/a?before=0", "");
     fs::write(site.beside("more"), vec![0; 16 << 20]).unwrap_err();
     assert_eq!(site.append("a", "1"), 507);

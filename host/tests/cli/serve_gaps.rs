@@ -61,7 +61,7 @@ fn counts_leave_out_what_is_no_message(engine: &str) {
         site.read(&format!("s?last={}", u64::MAX))
             .starts_with("[0,")
     );
-    // The tombstone is a record. The closure follows without being counted.
+    // The tombstone counts towards `last`. The close marker is returned too, but does not count.
     assert_eq!(offsets(&site, "/s?last=3"), [2, FAR, FAR + 2, FAR + 3]);
     assert_eq!(
         site.run("tail", &[&site.url("s"), &"-n3"]),

@@ -121,7 +121,7 @@ fn an_invalid_jwt_opens_no_route() {
         ("another key", Key::new("new").token(json!({}))),
         ("changed claims", changed.join(".")),
     ];
-    // Take the routes from the server, so that none is forgotten.
+    // Take the routes from the server's OpenAPI document, so that the test misses none.
     let (_, document) = server.server.get("/openapi.json", "");
     let mut all: Vec<_> = routes()
         .map(|it| (it.0.to_owned(), it.1.to_owned()))

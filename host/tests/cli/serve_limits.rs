@@ -154,7 +154,7 @@ fn bytes_are_counted_across_removals_and_restarts() {
         site.end(signal);
         site.start();
         let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
-        // The first request after a start must know the sizes too, whichever route it takes.
+        // The size limit must apply to the first request after a restart too, on any route.
         if signal == Signal::TERM {
             assert_eq!(
                 head(&b.begin("POST /v1/producers/YQ/0", &length, frames)).0,
@@ -198,7 +198,7 @@ fn bytes_are_counted_across_removals_and_restarts() {
 fn a_tenant_over_its_rate_is_told_how_long_to_wait() {
     let site = site(&["--token-rate-max", "1"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
-    // This counts as over 200 requests.
+    // The rate limit counts a body of this size as over 200 requests.
     assert_eq!(a.status("PUT /v1/stream/s", &text(15_000_000)), 201);
     let refused = a.ask("POST /v1/stream/s", &[], &text(1_000_000));
     assert_refused(&refused, 429, "--token-rate-max");

@@ -1,4 +1,4 @@
-//! Streams come and go without using up the disk, and the operator is told what stops them.
+//! Creating and deleting streams does not use up the disk, and the server reports whatever blocks either.
 
 use std::{
     fs,
@@ -103,7 +103,7 @@ fn expired_streams_do_not_use_up_the_inodes(engine: &str) {
     until(|| {
         let mut statuses = names.by_ref().map(|it| site.send(&it, &[], "1").status());
         assert_eq!(statuses.find(|&it| it != 201), Some(507));
-        // The journal gives its inodes back.
+        // Emptying the journal frees inodes, so repeat until the journal is empty and inodes are still short.
         site.metric("journal_bytes") == 0 && site.health("readyz") == (200, json!(["inodes_full"]))
     });
     assert_eq!(site.metric("removed_streams"), 0);
@@ -119,7 +119,7 @@ fn a_stream_can_be_deleted_when_no_inode_is_free(engine: &str) {
     let _ = (0..).try_for_each(|it| fs::write(site.beside(&format!("filler{it}")), ""));
     assert_eq!(site.append("a", "2"), 507);
     assert_eq!(site.read("a"), "[1]");
-    // This one needs a new `stream.json`, because it has a fork.
+    // Deleting `a` has to write a new `stream.json`, because `a` has a fork.
     site.ok("DELETE /v1/stream/a", "");
     site.ok("DELETE /v1/stream/f", "");
     until(|| site.removed().is_empty());
@@ -166,7 +166,7 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
     for name in &names {
         site.create(name, &[("stream-ttl", "2")], "1");
     }
-    // The server's time goes on while it is stopped, but its background work does not.
+    // Suspend the server, so that time passes without its background work running.
     site.served().0.signal(Signal::STOP);
     thread::sleep(Duration::from_millis(2100));
     site.served().0.signal(Signal::TERM);
@@ -229,7 +229,7 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
     assert_eq!(site.append("s", "2"), 507);
     assert_eq!(site.health("healthz"), (200, json!(["disk_full"])));
     assert_eq!(site.metric(metric), 1);
-    // A balancer keeps the server even after the log at `/` has failed.
+    // `readyz` still succeeds after the log at `/` has failed, so a load balancer keeps using the server.
     let record = format!(r#"{{"record":"{}"}}"#, "eHh4".repeat(1 << 20));
     assert!(site.send("POST /", &[], &record).status() >= 500);
     assert_eq!(

@@ -21,7 +21,7 @@ on_both_engines!(
     a_copy_of_the_root_log_knows_the_producers_of_removed_records,
 );
 
-/// The routes of a stream and of the log at `/` end with these.
+/// The route suffixes for a stream and for the log at `/`.
 const LOGS: [&str; 2] = ["/s", ""];
 
 /// Appends a batch of the producer `till` with these sequences, and returns the status and the first offset.
@@ -104,7 +104,7 @@ fn a_damaged_message_does_not_double_the_others_of_its_request(engine: &str) {
         site.create(stream, &[], "");
         assert_eq!(site.produce(stream, "p", 0, request), 200);
     }
-    // Another record takes the offset of the request's last one. The cut has undone the request.
+    // Cut off the request's last record, which undoes the request, and reuse its offset for another record.
     site.ok("DELETE /v1/records/cut?after=1", "");
     site.append("cut", r#""three""#);
     for stream in ["whole", "cut"] {
@@ -174,7 +174,7 @@ fn an_export_from_an_offset_carries_the_senders_of_earlier_records() {
     assert_eq!(ordered("copy"), 409);
     assert_eq!(site.read("copy"), "[3]");
 
-    // A directory that has the earlier records forgets nothing.
+    // If the destination already has the earlier records, the import reports nothing as left out.
     assert_eq!(site.run("export", &[&source, &start, &"--to=2"]).0, 0);
     assert_eq!(site.run("import", &[&plain, &start]).0, 0);
     let (code, said) = site.run("import", &[&plain, &rest, &"--append"]);

@@ -1,4 +1,4 @@
-//! A stream's producers and closure follow from its requests, whatever happens to their records.
+//! A stream's producer state and closed state survive whatever happens to the records that set them.
 
 use rustix::process::Signal;
 

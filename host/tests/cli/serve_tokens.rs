@@ -1,4 +1,4 @@
-//! Who may do what on a server with tokens: each route with each kind of token.
+//! Tests authorization: each route with each kind of token.
 
 use std::{
     fs,
@@ -310,7 +310,7 @@ fn a_changed_tokens_file_is_told_once_and_its_valid_lines_count() {
     let reload = || server.tokens.reload().unwrap_or_default();
     assert_eq!(reload(), "");
 
-    // One token is taken back while another line is invalid.
+    // Revoke one token while another line of the file is invalid.
     let line = serde_json::to_string(&token("read", &["/"])).unwrap();
     fs::write(&file, format!("{line}\nadmin")).unwrap();
     let told = reload();
@@ -338,7 +338,7 @@ fn a_browser_gets_the_page_and_can_log_in_with_a_token() {
     let get = |path, headers: &[(&str, &str)], body| {
         server.server.call(request("GET", path, headers, body))
     };
-    // `me:read`
+    // The login is `me:read` in base64.
     let (html, login) = (
         ("accept", "text/html"),
         ("authorization", "Basic bWU6cmVhZA=="),
@@ -348,7 +348,7 @@ fn a_browser_gets_the_page_and_can_log_in_with_a_token() {
         assert_eq!(status, StatusCode::OK);
         assert_eq!(headers["content-type"], "text/html; charset=utf-8");
     }
-    // Records still need the right, whatever the client accepts.
+    // Reading records still needs the `read` right, whatever the `Accept` header says.
     for (path, body) in [("/?offset=0", ""), ("/", r#"{"offset":0}"#)] {
         assert_eq!(get(path, &[html], body).0, StatusCode::UNAUTHORIZED);
         assert_eq!(get(path, &[html, login], body).0, StatusCode::FORBIDDEN);

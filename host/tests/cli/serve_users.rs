@@ -396,7 +396,7 @@ fn a_short_lived_token_survives_a_restart_and_ends_with_its_maker() {
     let (code, told) = users.site.run("verify", &[&dir]);
     assert!(code == 0 && !told.contains("signing-key"), "{told}");
 
-    // The tokens file alone is not enough, and a damaged key is replaced.
+    // The server replaces a damaged signing key. That invalidates issued tokens, though the tokens file is unchanged.
     fs::write(&key_file, "{").unwrap();
     users.site.start();
     assert_eq!(users.read(&tokens[0]), 401);
@@ -580,7 +580,7 @@ fn a_producer_belongs_to_its_user() {
             .status()
     };
     let jwt = |users: &Users, user| users.key.token(json!({"sub": user}));
-    // Each of these would be fenced by the one before, if they shared the producer.
+    // If these users shared one producer, each would be fenced by the previous one.
     let all = [
         of(&users, "al"),
         of(&users, "bo"),
@@ -624,7 +624,7 @@ fn a_producer_belongs_to_its_user() {
     assert_eq!(produce(&users, bo, stored, "10"), 200);
     assert_eq!(produce(&users, al, "p", "9"), 204);
 
-    // The same for the producers of records.
+    // Producer ids in records are separate for each user too.
     let record =
         |sequence| json!({"value": "MQ==", "producer": {"id": "cA==", "sequence": sequence}});
     for (token, sequence) in [(al, 9), (bo, 5), (&users.ops, 1), (al, 10)] {
@@ -683,7 +683,7 @@ fn each_user_has_her_own_positions_of_followed_files() {
     resume(&al, b"1\n");
     resume(&al, b"1\n2\n");
     resume(&bo, b"1\n2\n");
-    // The records alone restore a position.
+    // With `positions.json` damaged, the position is recovered from the records.
     users.site.cut_short("app%2fchat", "positions.json");
     resume(&al, b"1\n2\n3\n");
     let messages = users.json(&al, "GET /v1/stream/app/chat", "");
@@ -752,7 +752,7 @@ fn a_named_reader_belongs_to_its_user() {
     };
     assert_eq!(readers(&al), [&*name]);
     assert_eq!(users.status(&bo, &format!("DELETE {path}"), ""), 204);
-    // The tokens of the file see all readers, and can remove them.
+    // Tokens from the tokens file can list and remove all users' readers.
     let stored = readers(&users.backend);
     assert_eq!(stored.len(), 2);
     let forget = format!("DELETE /v1/readers/{}/app/chat", stored[1]);

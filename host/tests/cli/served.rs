@@ -91,7 +91,7 @@ impl Answer {
 
 pub(crate) const JSON: (&str, &str) = ("content-type", "application/json");
 
-/// Returns an offset of any life.
+/// Formats a protocol offset that is valid for any incarnation of a stream.
 pub(crate) fn at(offset: u64) -> String {
     format!("{:016}_{offset:016}", 0)
 }

@@ -87,7 +87,7 @@ fn the_report_has_each_segment(engine: &str) {
     }
 }
 
-/// A copy to a full disk can have empty files before whole ones.
+/// Copying a log to a full disk can leave some files empty although later ones are complete.
 fn an_incomplete_copy_is_noted(engine: &str) {
     let log = log(engine);
     for name in ["6.store", "6.index", "7.index", "8.index"] {

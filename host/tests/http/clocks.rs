@@ -1,4 +1,4 @@
-//! Streams age and expire by one clock, which is not trusted when it jumps ahead.
+//! Retention and expiry use the same clock, which the server distrusts when it jumps ahead.
 
 use std::{
     sync::{
@@ -109,7 +109,7 @@ fn busy_streams_age_and_a_clock_that_jumps_ahead_is_doubted_for_an_hour() {
         assert!((1..=20).contains(&timed.lowest("busy")));
         timed.streams.close().unwrap();
 
-        // The first release wrote no such file.
+        // Simulate a directory of the first release, which wrote no `clock.json`.
         if kind == EngineKind::Native {
             std::fs::remove_file(directory.path().join("clock.json")).unwrap();
         }

@@ -284,7 +284,7 @@ fn a_receipt_tells_a_loss_from_a_removal(engine: &str) {
         let path = format!("/producers/{id}/records");
         server.call_json(request("POST", &path, &headers, frames))
     };
-    // The log forgets a redacted record, but it must not be sent again.
+    // A redacted record must still count as known, so that resending it appends nothing.
     server.engine.redact(Offset(2)).unwrap();
     assert_eq!(after("YQ", frames(&source, 2)).1["known"], 1);
     assert_eq!(records(&server).len(), 3);
@@ -296,7 +296,7 @@ fn a_receipt_tells_a_loss_from_a_removal(engine: &str) {
             assert_eq!(status, StatusCode::CONFLICT);
             assert_eq!(answer["kind"], "producer_gap");
         }
-        // In the end another record has the offset.
+        // Append unrelated records, so that one of them eventually reuses the removed offset.
         server.post(r#"{"record":{"value":""}}"#);
     }
     // The cut has left the first record of the batch.
@@ -326,7 +326,7 @@ fn a_batch_arrives_in_parts_and_is_appended_whole() {
         (2, 120_000, 60_000),
         (2, 60_000, 120_000),
         (2, 0, 120_000),
-        // Parts of other frames are not mixed in.
+        // A part of a different upload is not added to the bytes received so far.
         (7, 120_000, 0),
     ] {
         let expected = (StatusCode::ACCEPTED, json!({ "received": received }));

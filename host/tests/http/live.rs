@@ -81,7 +81,7 @@ impl Live {
         self.server.call(request("GET", path, &[], "")).2
     }
 
-    /// Begins a request that must wait. It does not go on until its future is polled again.
+    /// Starts a request that must block. It makes no progress until its future is polled again.
     fn begin(&self, path: &str, accept: &str) -> Pin<Box<dyn Future<Output = Bytes>>> {
         let request = request("GET", path, &[("accept", accept)], "");
         let answer = self.server.app.clone().oneshot(request);
@@ -116,7 +116,7 @@ fn readers_that_wait_together_get_the_same_bytes(engine: &str) {
     let poll = live.append("0");
     let leaving = live.begin(&poll, "*/*");
     let readers = ["*/*", "*/*", "application/x-ndjson"].map(|accept| live.begin(&poll, accept));
-    // The others must not depend on the reader that began their round.
+    // Drop the reader that started the shared read. The other readers must not depend on it.
     drop(leaving);
     assert_eq!(live.waiting(), 3);
     live.append("1");
@@ -124,7 +124,7 @@ fn readers_that_wait_together_get_the_same_bytes(engine: &str) {
     assert_eq!([&*first, &*second, &*lines], [&b"[1]"[..], b"[1]", b"1\n"]);
     assert_eq!(first.as_ptr(), second.as_ptr());
     assert_eq!(live.waiting(), 0);
-    // The task that has read for them may hold its result for a moment longer.
+    // Retry, because the task that did the shared read may hold its result a moment longer.
     let is_read_again = |_| {
         std::thread::sleep(Duration::from_millis(10));
         live.get(&poll).as_ptr() != first.as_ptr()
@@ -148,7 +148,7 @@ fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
         for number in 0..40 {
             live.append(&json!([message(number)]).to_string());
         }
-        // Other tests displace lingering chunks, so try more than once.
+        // Other tests may evict the cached chunk, so try more than once.
         let shared = (0..100).find_map(|_| {
             let earlier = live.get(&part);
             live.append(&json!([message(40)]).to_string());
@@ -178,7 +178,7 @@ fn a_shared_read_is_not_given_to_later_readers_once_it_is_outdated(engine: &str)
     for (removal, appended, expected) in changes {
         let live = Live::new(engine);
         let poll = live.append("0");
-        // Readers that are not polled keep their round alive, with its result.
+        // Readers that are not polled keep the result of their shared read alive.
         let [slow, _slower] = [(); 2].map(|()| live.begin(&poll, "*/*"));
         live.append("[1,2]");
         assert_eq!(live.get(&poll), "[1,2]");

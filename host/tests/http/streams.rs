@@ -1,4 +1,4 @@
-//! What requests can do with any log of a server: whole records, readers with names, retention, and removal.
+//! Tests the requests that work on any log of a server: whole records, named readers, retention and removal.
 
 use std::{
     path::Path,
@@ -86,7 +86,7 @@ impl Logs {
         serde_json::from_str(&answer).unwrap_or(Value::Null)
     }
 
-    /// Returns the values of records, as the records' own route has them.
+    /// Returns the values of the records, as `/v1/records` reports them.
     fn values(&self, path: &str) -> Vec<Value> {
         let (status, lines) = self.ask("GET", path, &[("accept", "application/x-ndjson")], "");
         assert_eq!(status, 200, "{lines}");
@@ -529,7 +529,7 @@ fn json_streams_take_and_give_lines() {
     );
     // An empty value deletes its key, and does not count as a message.
     logs.json("POST", "/v1/records/s", "{\"value\":\"\",\"key\":\"aw==\"}");
-    // The second is a string that is not UTF-8.
+    // The second value decodes to a JSON string that is not valid UTF-8.
     for value in ["aGk=", "Iv8i"] {
         let posted = format!("\"{value}\"");
         assert_eq!(logs.ask("POST", "/v1/records/s", &[], &posted).0, 409);
@@ -577,7 +577,7 @@ fn reading_goes_on_after_a_segment(engine: &str) {
     for message in ["a ", "b ", "c "] {
         logs.ask("POST", "/v1/stream/s", &[TEXT], message);
     }
-    // This begins a segment.
+    // The redaction starts a new segment.
     logs.json("DELETE", "/v1/records/s?offset=0", "");
     for message in ["d ", "e "] {
         logs.ask("POST", "/v1/stream/s", &[TEXT], message);
@@ -624,13 +624,13 @@ fn metrics_count_and_time_the_appends_of_all_logs(engine: &str) {
         "commit_seconds_count",
     ];
     let before = counts.map(value);
-    // An append is timed just after its answer, so the last of each log may be missing.
+    // An append's duration is recorded just after its response, so the metrics may lack each log's last append.
     for _ in 0..3 {
         assert_eq!(logs.ask("POST", "/v1/stream/a", &text, "x").0, 204);
         let written = logs.ask("POST", "/v1/records?durability=written", &[], "\"eA==\"");
         assert_eq!(written.0, 200);
     }
-    // The other tests of this process count too.
+    // Check only a lower bound, because other tests in this process add to the same metrics.
     for (name, before) in counts.into_iter().zip(before) {
         assert!(value(name) >= before + 4, "{name}");
     }

@@ -1,4 +1,4 @@
-//! What a replica needs of a stream: its revision, gaps and summary, conditional pushes, and compaction by itself.
+//! Tests the stream features that replicas need: revisions, gaps, summaries, conditional pushes, automatic compaction.
 
 use std::{collections::BTreeSet, fs, future::poll_fn, path::PathBuf, pin::Pin, time::Duration};
 
@@ -243,7 +243,7 @@ fn the_revision_changes_with_removals_and_only_with_them(engine: &str) {
     logs.json("POST", "/v1/records/a?skip_to=10000", "");
     expect(&mut logs, json!([[3, 4, 4], [92, 9999, 3]]));
 
-    // Another program redacts records of one size, before and after a restore.
+    // Restore the same backup twice. Each time, redact a different record of the same size without the server.
     let backup = files(&logs.home());
     for offset in [50, 51] {
         logs.streams.close().unwrap();

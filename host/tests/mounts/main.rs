@@ -161,13 +161,13 @@ fn a_stream_on_a_disk_that_hangs_holds_up_no_other(engine: &str) {
     std::os::unix::fs::symlink(mounted.path(), &slow).unwrap();
 
     let (server, url) = serve();
-    // While the disk is fast, the server has its threads wait for it.
+    // Begin with fast appends, so that the server decides to let its threads block on this disk.
     for _ in 0..3 {
         assert!(append(format!("{url}/slow")).success());
     }
     fs::write(folder.path().join(HOLD), "").unwrap();
     let to_slow = format!("{url}/slow");
-    // More than the calls that one stream may make at the same time.
+    // Start more appends than one stream may run concurrently.
     let waiting: Vec<_> = (0..20)
         .map(|_| {
             let log = to_slow.clone();

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const CONNECTIONS: usize = 16;
 const FRAME_BYTES: usize = 290;
 const VALUE_BYTES: usize = 256;
-/// A piece stays in the processor's cache.
+/// Small enough to stay in the processor's cache.
 const PIECE_BYTES: usize = 340 * FRAME_BYTES;
 const PIECES: usize = 750;
 const TIME: Duration = Duration::from_secs(3);

@@ -1,5 +1,5 @@
-//! Runs many chats at full speed through a kill and two restarts, and prints what the server needs in each tenth.
-//! Linux only.
+//! Runs many chats at full speed through a kill and two restarts. Prints the server's resource use for each tenth of
+//! the run. Linux only.
 //!
 //! Arguments: the program, a new directory on a file system of its own, the number of chats, and any further options of
 //! `proglog serve`. Fails if a request fails while the server is up, or if a stop does.

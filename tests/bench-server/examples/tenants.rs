@@ -22,7 +22,7 @@ const JWTS: [&str; 2] = [
     "eyJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJpIiwiYXVkIjoiYSIsInN1YiI6ImdyZWVkeSIsImV4cCI6NDEwMjQ0NDgwMH0.AjgPpTS1kZ027qCopZShYfJ-aOg01UZUqU51LCv_vvQ",
     "eyJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJpIiwiYXVkIjoiYSIsInN1YiI6Im1vZGVzdCIsImV4cCI6NDEwMjQ0NDgwMH0.xCMGUz6vhdxWy7fmKaM6s-VFulgH8oRFInP5XoiMHIU",
 ];
-/// Limits whose defaults would take too long to reach. All others keep theirs.
+/// Lower values for the limits whose defaults would take too long to reach.
 const LIMITS: [(&str, &str); 3] = [("streams", "1000"), ("forks", "50"), ("bytes", "128M")];
 const BUDGET_MIB: u64 = 1024;
 const PHASE: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ struct Tenant {
     token: String,
 }
 
-/// A connection, and whether the server has said that it closes it.
+/// A connection, and whether the server has announced that it will close it.
 struct Connection<'a>(&'a Tenant, BufReader<TcpStream>, bool);
 
 impl Tenant {
@@ -76,7 +76,7 @@ impl Connection<'_> {
             .write_all(&[head.as_bytes(), body].concat())
     }
 
-    /// Reads an answer, but not the body of events. Returns its status.
+    /// Reads a response and returns its status. Leaves the body of an event stream unread.
     fn status(&mut self) -> Result<u16> {
         let mut lines = (&mut self.1).lines();
         let status = lines.next().context("no answer")??[9..12].parse()?;

@@ -8,7 +8,7 @@ use crate::{
     wire::{Body, Connection},
 };
 
-/// The tables and the append that an application would write by itself, for offsets without holes.
+/// The baseline: the tables and the append that an application would write itself to get consecutive offsets.
 const BARE_TABLES: &str = "
     CREATE TABLE IF NOT EXISTS streams (id bigint PRIMARY KEY, next bigint NOT NULL DEFAULT 0);
     CREATE TABLE IF NOT EXISTS messages (stream bigint, number bigint, value bytea NOT NULL, PRIMARY KEY (stream, number))";
@@ -20,7 +20,7 @@ const BARE_APPEND: &str = "
 pub enum Client {
     Http(Connection),
     Redis(Connection),
-    /// All streams are subjects of one stream of JetStream, which is how NATS is meant to hold many.
+    /// Each stream is a subject in one shared JetStream stream, which is the usual way to hold many in NATS.
     Nats(jetstream::Context, Box<jetstream::stream::Stream>),
     /// Each append is one prepared statement, and so one transaction and one round trip.
     Postgres(tokio_postgres::Client, tokio_postgres::Statement),

@@ -33,7 +33,7 @@ const MESSAGE: Body<'_> = (BYTES, &[b'x'; MESSAGE_BYTES]);
 /// Occurs once in each JSON message, and nowhere else in events.
 const MARK: u8 = b'#';
 const BATCH_MESSAGES: usize = 100;
-/// The length of the streams that readers catch up with, together: 64 MB.
+/// The total number of batches in the streams that catch-up readers read: 64 MB.
 const CATCH_UP_BATCHES: usize = 2500;
 const HANGING_CHECKS: usize = 500;
 const EVENTS_A_SECOND: u32 = 50;
@@ -41,7 +41,7 @@ const EVENTS_A_SECOND: u32 = 50;
 const TIME: Duration = Duration::from_secs(3);
 /// Covers three checkpoints of the peer, which makes one every 3 s.
 const THREE_CHECKPOINTS: Duration = Duration::from_secs(10);
-/// Ends the wait for a journal that does not turn over. The report shows how often it did.
+/// The longest wait for the journal to turn over. The report shows the number of turnovers reached.
 const TURNOVERS_TIME_MAX: Duration = Duration::from_secs(90);
 
 /// The clients' workload. Each waits for its answer before its next request.
@@ -51,7 +51,7 @@ pub enum Work {
     Append {
         streams: usize,
     },
-    /// The same; then proglog is killed under that load and started again, and then started on the idle streams.
+    /// Like `Append`, then kills and restarts proglog under that load, then restarts it with idle streams.
     AppendAndRestart {
         streams: usize,
     },
@@ -316,7 +316,7 @@ impl Load<'_> {
         Ok(tally.end(self.server.processor_seconds()? - before))
     }
 
-    /// Takes long enough for most of the chats to be removed meanwhile.
+    /// Runs long enough for most chats to be removed during the measurement.
     async fn chats(&self) -> Result<Figures> {
         self.settle().await?;
         let (mut clients, next) = (Vec::new(), Cell::new(0));
@@ -357,7 +357,7 @@ impl Load<'_> {
         }
         let request = async |(reader, read): &mut (Reader, usize)| {
             let bytes = reader.next().await?;
-            // An answer has one bracket more than it has separators.
+            // Count each message plus one byte. A JSON array's commas and brackets take one byte more than that.
             *read += bytes - 1;
             if reader.http.head.is_up_to_date {
                 let expected = batches * (batch.len() - 1);
@@ -586,6 +586,6 @@ fn json_batch() -> String {
 }
 
 fn random(below: usize) -> usize {
-    // Each `RandomState` has other keys.
+    // Each `RandomState` has different keys, so the hash is a random number.
     RandomState::new().hash_one(()) as usize % below
 }

@@ -1,4 +1,4 @@
-//! Measures the server beside its peers, on Linux, with messages that are durable at their answer.
+//! Compares the server with its peers on Linux. Each message is durable when it is acknowledged.
 //!
 //! `docs/benchmarks.md` describes the method, and `--help` the arguments.
 

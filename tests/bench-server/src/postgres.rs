@@ -42,7 +42,7 @@ impl Postgres {
             .trim_end()
             .split_once(' ')
             .context("PostgreSQL did not start")?;
-        // The script falls back to /tmp, which may be another disk than the other subjects have.
+        // The script may fall back to /tmp. Refuse that, because all subjects must use the same disk.
         ensure!(
             Path::new(directory).starts_with(&parent),
             "PostgreSQL cannot use {}: give --dir a short path that every user may enter",
@@ -89,7 +89,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // This first closes the script's input, which ends it.
+        // `wait` first closes the script's input, which makes the script exit.
         let _ = self.script.wait();
     }
 }

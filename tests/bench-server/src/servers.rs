@@ -28,7 +28,7 @@ pub const JOURNAL_BYTES: &str = "proglog_journal_bytes";
 /// The `--memory-max` of servers on PostgreSQL.
 pub const MEMORY_MIB_MAX: f64 = 256.0;
 
-/// The measured quantity.
+/// A server configuration to measure.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     Wasm,
@@ -42,9 +42,9 @@ pub enum Subject {
     /// The crate `durable-streams`.
     Peer,
     Redis,
-    /// JetStream with a client of its own, and this many replicas.
+    /// JetStream used directly, without proglog, with this many replicas.
     Nats(u16),
-    /// PostgreSQL with a client of its own.
+    /// PostgreSQL used directly, without proglog.
     Postgres,
 }
 
@@ -214,12 +214,12 @@ impl Server {
         Ok(())
     }
 
-    /// No row has both a backend and NATS.
+    /// Reuses the NATS port, because no row has both a backend and NATS.
     pub fn backend_port(&self) -> u16 {
         self.nats_port()
     }
 
-    /// Returns the port of a server, counting them in a circle. Joined servers use those of the nodes that they lack.
+    /// Returns a server's port; `server` wraps around. Extra joined servers borrow the ports of unused NATS nodes.
     pub fn port_of(&self, server: usize) -> u16 {
         self.port + [0, 8, 9][server % self.subject.servers()]
     }
@@ -326,7 +326,7 @@ impl Server {
         servers.chain([self.node_seconds()]).sum()
     }
 
-    /// Returns the part of that time which NATS or PostgreSQL has used.
+    /// Returns the processor time that NATS or PostgreSQL alone has used.
     pub fn node_seconds(&self) -> Result<f64> {
         let nodes = self.nodes.iter().map(|it| Ok(it.0.id()));
         let ids = nodes.chain(self.databases.iter().map(Postgres::postmaster));
@@ -384,7 +384,7 @@ pub struct Process(Child);
 
 impl Process {
     async fn start(command: &mut Command, port: u16, directory: &Path) -> Result<Self> {
-        // The load must not reach another program.
+        // Check that the port is free, so that the load cannot reach another program.
         TcpListener::bind(("127.0.0.1", port))
             .with_context(|| format!("port {port} is in use: choose another with --port"))?;
         let output = File::options()
@@ -434,7 +434,7 @@ struct Directory(PathBuf);
 
 impl Directory {
     fn create(path: PathBuf) -> Result<Self> {
-        // An interrupted run leaves it behind.
+        // Remove any directory left by an interrupted run.
         let _ = fs::remove_dir_all(&path);
         fs::create_dir_all(&path)?;
         Ok(Self(path))

@@ -22,7 +22,7 @@ pub enum Figure {
     P99Ms,
     /// The subject's processor time for a unit.
     ProcessorUs,
-    /// The parts of that time in proglog and in NATS or PostgreSQL.
+    /// The shares of `ProcessorUs` spent in proglog, and in NATS or PostgreSQL.
     ServerUs,
     NodeUs,
     /// Units a second if each stream's requests go to one server.
@@ -58,8 +58,8 @@ impl Tally {
         }
     }
 
-    /// Lets each client repeat `request`, which returns its units of work, or `None` if no work is left. Ends when all
-    /// clients have ended, which they also do once `until` has.
+    /// Lets each client repeat `request`, which returns its units of work, or `None` if no work is left. A client also
+    /// stops once `until` completes. Returns when all clients have stopped.
     pub async fn drive<C>(
         &self,
         clients: &mut [C],

@@ -389,7 +389,7 @@ fn syncs() -> Vec<Row> {
     ]
 }
 
-/// Adds the floors that show how many records syncs of eight records allow, if no thread has to wake another.
+/// Adds the floors that sync eight records at a time on one thread, without the cost of waking other threads.
 fn with_eights(mut row: Row) -> Row {
     let eights =
         [SYNC_EIGHTS_GROWING, SYNC_EIGHTS_ZEROS_AHEAD, SYNC_EIGHTS].map(|kind| Contender {

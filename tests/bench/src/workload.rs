@@ -26,7 +26,7 @@ const MIB: u64 = 1 << 20;
 /// How many records of 1 KiB with a timestamp fill one of proglog's segments of 64 MiB.
 const SEGMENT_RECORDS: u64 = 63_000;
 
-/// The measured quantity.
+/// The operation to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
     Append {

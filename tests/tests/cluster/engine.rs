@@ -87,7 +87,7 @@ fn compare_random_calls(stores: &[&dyn Store]) {
                 && redacts
                 && found.kind() == ErrorKind::Gap
             {
-                // A redaction merges the adjacent gaps in a segment, but in PostgreSQL only those beside the record.
+                // Gaps may differ: a redaction merges adjacent ones segment-wide, in PostgreSQL only at the record.
                 let [found, expected] = [found, expected].map(ToString::to_string);
                 assert_eq!(found.split(';').next(), expected.split(';').next());
                 continue;

@@ -151,7 +151,7 @@ fn a_leader_with_damaged_messages_hides_no_stream_and_no_record() {
     server.ok("POST /v1/stream/s", r#""the last one""#);
     drop(server);
     for log in ["files.shop", "shop/streams/s"] {
-        // A leader has all messages.
+        // Make node 2 the leader, to be sure that it has all messages.
         nodes.make_leader(log, 2);
     }
     nodes.0[2].stop();
@@ -218,7 +218,7 @@ fn every_acknowledged_append_is_there_once_whatever_one_node_does() {
 #[test]
 fn without_a_majority_appends_fail_and_then_go_on_by_themselves() {
     let mut nodes = Nodes::start(3, SYNCED);
-    // The first stream of a new cluster can take longer than the server below waits.
+    // Create the log now: a new cluster's first stream can take longer than the timeout of the server below.
     nodes.home("log").open(Mode::Write, Options::new()).unwrap();
     let server = Served::start(&nodes, "--dir log --nats-timeout 3s");
     wait_until("the stream exists", || {
@@ -308,7 +308,7 @@ fn a_batch_that_a_full_node_stores_in_part_does_not_count() {
     );
 }
 
-/// An append that fails drops those that wait for the same sync.
+/// A failed append also discards the other appends that wait for the same sync.
 #[test]
 fn a_full_stream_acknowledges_only_the_appends_that_it_has() {
     let nodes = Nodes::start(1, SYNCED);

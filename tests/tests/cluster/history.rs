@@ -41,7 +41,7 @@ use crate::{
 const WRITERS: u64 = 5;
 /// How many requests each working server must answer during a fault, and each server after it.
 const ANSWERS_BETWEEN: u64 = 40;
-/// The first server gives up early, so that clients also meet status 503.
+/// The first server has a short timeout, so that clients also get status 503.
 const TIMEOUTS_SECONDS: [u64; 3] = [2, 150, 150];
 
 /// The number of a server or a node, and its fault.
@@ -98,7 +98,7 @@ impl<'a> Cluster<'a> {
             if caused.is_err() {
                 let ended = self.servers.iter_mut().map(|it| it.process.ended());
                 println!("the servers' exit statuses: {:?}", Vec::from_iter(ended));
-                // This also ends the clients' retries.
+                // Recording a failure also stops the clients' retries.
                 load.surprises
                     .lock()
                     .unwrap()

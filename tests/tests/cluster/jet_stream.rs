@@ -51,7 +51,7 @@ fn a_record_in_several_messages_is_kept_whole_by_truncation_and_is_damaged_if_on
         log.append_batch(&[NewRecord::new(&value(offset))]).unwrap();
     }
     log.truncate_before(Offset(2)).unwrap();
-    // Each record has three messages, and the log began with an empty one.
+    // These are NATS sequence numbers. The log starts with one empty message, then has three for each record.
     for lost in [11, 15] {
         let deleted = nodes.api("MSG.DELETE", "log", &json!({"seq": lost}));
         assert_eq!(deleted["success"], true);
@@ -180,7 +180,7 @@ fn replicas_answer_while_a_node_hangs_and_creation_names_a_node_that_is_away() {
         log.scan(Offset(0)).count() as u64,
         log.next_offset().unwrap().0
     );
-    // A third of the requests go to the node that hangs. The leader is the last resort.
+    // A third of the requests go to the hung node, but only a few may fall back to the leader.
     let given_up = of_leader.subjects().len();
     assert!(given_up < 50, "{given_up}");
 

@@ -119,7 +119,7 @@ fn admin_token(store: &dyn Store, directory: &TempDir) -> (String, String) {
 fn readers_are_woken_by_another_servers_appends_summaries_and_deletions(store: &dyn Store) {
     let [a, b] = &join(store, "");
     a.ok("PUT /v1/stream/s", "");
-    // Without a notice, a reader would wait ten seconds, which would time out these reads and the follower below.
+    // Without a change notice, a reader polls after ten seconds, which would time out these reads and the follower.
     let is_woken = |offset: &u64| {
         let read = format!("GET /v1/records?from={offset}&wait_ms=5000");
         thread::scope(|scope| {
@@ -202,7 +202,7 @@ fn a_use_on_any_server_extends_the_time_to_live(store: &dyn Store) {
         }
         let _follower = b.lines("/v1/stream/followed?offset=-1&live=sse");
         while Instant::now() < until {
-            // HEAD is no use.
+            // HEAD does not count as a use, so it does not extend the stream's life.
             let (head, before) = (a.status("HEAD /v1/stream/read"), Instant::now());
             if (head, b.status("GET /v1/stream/read")) != (200, 200) {
                 assert!(used.elapsed() >= ttl);
@@ -213,7 +213,7 @@ fn a_use_on_any_server_extends_the_time_to_live(store: &dyn Store) {
         }
         (a.status("HEAD /v1/stream/followed") == 200).then_some(used)
     };
-    // A stalled machine lets the streams expire.
+    // Retry, because the streams may expire early if the machine stalls.
     let used = (0..10).find_map(|_| use_for_a_while()).unwrap();
     wait_until("the stream expires", || {
         a.status("HEAD /v1/stream/read") == 404
@@ -437,7 +437,7 @@ fn a_creation_takes_a_few_requests() {
     (0..100).for_each(|it| drop(first.ok(&format!("PUT /v1/stream/{it}"), "")));
     // In the background the server asks for new configurations, and may read each.
     let background = 100 + 8 * (2 + began.elapsed().as_secs());
-    // Three publishes come on top of these.
+    // Each creation also makes three publishes, which are not counted here.
     let calls = observer.subjects().len() as u64;
     assert!(calls <= 3 * 100 + background, "{calls}");
 }

@@ -1,4 +1,4 @@
-//! `proglog mirror`, there and back. PROGLOG_MIRROR_RECORDS is the number of records in the largest log.
+//! Tests `proglog mirror` in both directions. PROGLOG_MIRROR_RECORDS is the number of records in the largest log.
 
 use std::{fs, io::Read, path::Path, process::Command, thread, time::Duration};
 
@@ -40,7 +40,7 @@ pub(crate) fn succeeds(mut command: Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Also looks into an unfinished copy.
+/// Returns a log's next offset, even if the log is an unfinished copy.
 fn next_offset(home: &Home) -> Offset {
     let _admitted = CopyOwner::new(home.to_string());
     let log = home.open(Mode::Read, Options::new());
@@ -56,7 +56,7 @@ fn write_varied(directory: &Path) {
     let (mut rng, headers) = (Rng::with_seed(19), [Header::new("trace", "4bf9")]);
     let records = seeds::variable("MIRROR", "RECORDS").unwrap_or(250_000);
     let mut written = 0;
-    // The compaction removes some of them.
+    // Write extra records, because the compaction removes some.
     while written < records + records / 100 * 3 {
         let count = [1, 1, 2, 30, 8192][rng.usize(..5)];
         let key = |n: u64| {

@@ -205,7 +205,7 @@ impl Node {
         self.directory.path().join("store")
     }
 
-    /// Returns whether the node takes direct reads of some stream. A follower begins to, a while after the leader.
+    /// Returns whether the node serves direct reads of any stream. Followers start serving later than the leader.
     pub(crate) fn answers_reads(&self) -> bool {
         let subscriptions = self.ask("subsz?subs=1&limit=100000").to_string();
         subscriptions.contains("$JS.API.DIRECT.GET.proglog")

@@ -148,7 +148,7 @@ impl Script {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         // The script must outlive a kill of this process group, to clean up.
         command.process_group(0);
-        // No test cuts the power, and syncs of a thousand files would delay all other tests.
+        // Prefer a directory in memory: no test cuts the power, and syncing a thousand files would delay other tests.
         if statvfs(IN_MEMORY).is_ok_and(|it| it.f_bavail * it.f_frsize > 4 << 30) {
             command.env("TMPDIR", IN_MEMORY);
         }

@@ -107,7 +107,7 @@ fn a_cluster_is_refused_if_a_node_is_unchecked_or_the_files_have_too_few_replica
         told.contains("num_replicas 1") && told.contains("proglog-files-log"),
         "{told}"
     );
-    // A port of the node that is not its monitoring port.
+    // Give the leader's client port in place of its monitoring port.
     let (mut monitors, leader) = (nodes.options().monitors, nodes.leader("log"));
     monitors[leader] = nodes
         .url()

@@ -86,7 +86,7 @@ impl Store for Nodes {
 
     fn log_count(&self) -> u64 {
         let names = self.request("$JS.API.STREAM.NAMES", "", b"{}");
-        // One more stream has the server's files.
+        // Do not count the JetStream stream that holds the server's metadata files.
         names["total"].as_u64().unwrap() - 1
     }
 
@@ -100,7 +100,7 @@ impl Postgres {
         Self::shared()
     }
 
-    /// No notice passes PgBouncer.
+    /// Connects through PgBouncer, which does not forward change notices.
     pub(crate) fn deaf() -> Self {
         Self::shared().pooled()
     }

@@ -19,7 +19,7 @@ fn a_summary_replaces_history_and_survives_a_kill(store: &dyn Store) {
     server.ok("PUT /v1/stream/a", "");
     assert_eq!(server.produce("a", "p", 0, "0"), 200);
     server.ok("POST /v1/stream/a", "1");
-    // This takes several messages of NATS.
+    // A summary of this size spans several NATS messages.
     let (state, revision) = ("s".repeat(3 << 20), removals(&server)["revision"].clone());
     let revision = revision.as_str().unwrap();
     server.ok(

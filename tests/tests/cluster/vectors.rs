@@ -77,7 +77,7 @@ fn run(name: &str, vector: &Vector, subject: &Remote) -> &'static str {
     outcome
 }
 
-/// Returns whether one list of records is a beginning of the other, and neither is empty.
+/// Returns whether one list of records is a prefix of the other, and neither is empty.
 fn is_prefix(a: Option<&serde_json::Value>, b: Option<&serde_json::Value>) -> bool {
     let [a, b] = [a, b].map(|it| it?.as_array().filter(|it| !it.is_empty()));
     a.zip(b)

@@ -21,9 +21,9 @@ pub(crate) type Pages = BTreeMap<u64, Arc<[u8; PAGE_BYTES]>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) enum Operation {
     Read,
-    /// Writes pages that the new file system did not use. They hold mostly the content of files.
+    /// Writes pages that `mkfs` left unused. They hold mostly the content of files.
     WriteFiles,
-    /// Writes pages that the new file system used for its journal and its tables.
+    /// Writes pages that `mkfs` used for the file system's journal and tables.
     WriteTables,
     Flush,
 }
@@ -37,7 +37,7 @@ pub(crate) enum Failure {
     Torn,
     /// This operation and all later ones of its kind fail with an I/O error.
     UntilHealed,
-    /// This operation and all later ones of its kind fail because the disk is full. It has less space than it promised.
+    /// This operation and all later ones of its kind fail with `ENOSPC`, as on a thinly provisioned disk.
     NoSpace,
     /// No operation fails, but the file system has only `after` free pages left.
     Full,
@@ -79,7 +79,7 @@ struct State {
     /// For each page that was written since the last flush, its content at that flush. `None` is a page that had never
     /// been written.
     unflushed: BTreeMap<u64, Option<Arc<[u8; PAGE_BYTES]>>>,
-    /// The content of the new file system.
+    /// The content of the disk right after formatting.
     new: Pages,
     counts: Counts,
     fault: Option<Fault>,
@@ -152,7 +152,7 @@ impl Disk {
         self.state().pages.clone()
     }
 
-    /// Remembers the content of the disk as that of the new file system, and returns it.
+    /// Saves and returns the content of the freshly formatted disk.
     pub(crate) fn formatted(&self) -> Pages {
         let mut state = self.state();
         state.new = state.pages.clone();

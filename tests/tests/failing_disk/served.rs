@@ -16,7 +16,7 @@ use fuser::{
 
 use crate::disk::Disk;
 
-/// A disk that is served as a file. Dropping it ends that.
+/// A disk that is served as a file until this value is dropped.
 pub(crate) struct Served {
     pub(crate) path: PathBuf,
     _session: BackgroundSession,

@@ -218,7 +218,7 @@ struct Server {
 impl Server {
     fn start(machine: &Machine, native: bool) -> Result<Self, String> {
         let mut command = proglog();
-        // The memory decides the size of the journal, for which the small disk must have room.
+        // Set a low memory limit: it determines the size of the journal, which must fit on the small disk.
         command.args("serve --listen 127.0.0.1:0 --disk-reserve 0 --memory-max 32M".split(' '));
         command.args(["--engine", if native { "native" } else { "wasm" }]);
         let mut process = Running::start(command.arg("--dir").arg(machine.directory()));

@@ -37,7 +37,7 @@ fn are_stored_and_refused_as_in_memory(subject: &dyn Subject) {
         (&large, any),
         (&too_large, any),
         (&keyed, any),
-        // These are older than the records before them.
+        // This batch's timestamps are older than those of the records before it.
         (&plain, any),
         (&produced, any),
         (&produced, any),

@@ -353,7 +353,7 @@ fn follow(access: FileAccess) {
     let writer = Log::open(directory.path(), options.clone()).unwrap();
     append(&writer, 0..1, Durability::Synced);
     let ended = AtomicBool::new(false);
-    // All records below this offset are with the operating system.
+    // All records below this offset were written to the operating system, but perhaps not synced.
     let written = AtomicU64::new(1);
     let end = Instant::now() + Duration::from_secs(seconds);
     thread::scope(|scope| {

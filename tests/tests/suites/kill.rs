@@ -67,7 +67,7 @@ fn kill_again_and_again(engine: &str) {
 struct Killed {
     /// All records below this offset were acknowledged.
     acknowledged: u64,
-    /// The program got no line from this number on.
+    /// The number of the first line that was not sent to the program.
     fed: u64,
 }
 

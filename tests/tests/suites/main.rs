@@ -1,4 +1,4 @@
-//! What the log does, beyond the scripts that every implementation must pass.
+//! Tests of the log's behaviour that the shared vectors do not cover.
 
 mod bit_flips;
 mod book;

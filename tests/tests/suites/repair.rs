@@ -67,7 +67,7 @@ fn what_is_intact_stays_and_what_is_lost_is_told() {
     seeds::for_each("REPAIR", 1000, |rng| round(rng, &mut met.borrow_mut()));
     let met = met.into_inner();
     println!("{met:?}");
-    // These bounds are close to the counts of the default seeds. Others miss them by chance.
+    // Check the bounds only with the default seeds. They are so tight that other seeds can miss them by chance.
     if met.directories >= 900 && seeds::variable::<u64>("REPAIR", "SEED").is_none() {
         let claimed = met.count(&[Of::Claimed, Of::CutOut, Of::UncheckedAlone, Of::GapNotFirst]);
         let unsure = [Of::UncheckedValue, Of::CutShort, Of::TornTail, Of::Unsealed];

@@ -110,7 +110,7 @@ fn round_trip(input: &Path, options: &[&str]) {
         ];
         for read in reads {
             let output = program::run([read, &engine].concat()).stdout;
-            // Do not use `assert_eq!`, which would print both.
+            // Do not use `assert_eq!`, which would print both large values.
             assert!(
                 output == bytes,
                 "{read:?} returned {} bytes that are not the {} bytes of the input",

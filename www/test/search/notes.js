@@ -17,7 +17,7 @@ export class Notes {
   #below;
   #host;
   #open;
-  /** By value. @type {Map<string, Written>} */
+  /** The appended records, by value. @type {Map<string, Written>} */
   #written = new Map();
   /** The values that the server lost in a restore. @type {Set<string>} */
   #lost = new Set();
@@ -52,7 +52,7 @@ export class Notes {
       note.append(value).then(() => (written.isSaved = true), () => {});
       if (closes) void note.close();
     };
-    // It fails if the disk is full.
+    // Opening the replica fails if the disk is full.
     replica.then(use, () => opened.get(stream) === replica && opened.delete(stream));
     return `${value} in ${stream}${closes ? ", closed" : ""}`;
   }

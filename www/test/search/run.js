@@ -37,7 +37,7 @@ import { Clock, Device, Host, Network } from "./world.js";
 
 const DEVICES = 5;
 const STEPS = 85;
-/** How often the clock advances, by up to 10 s, while only notes are unsent and no message is on its way. */
+/** The maximum number of clock advances (up to 10 s each) while only notes are unsent and no message is in flight. */
 const WAITS_MAX = 200;
 /** A timeout in real time. Only a failing run reaches it. */
 const CONVERGED_WITHIN_MS = Number(process.env["PROGLOG_CONVERGED_WITHIN_MS"] ?? 120_000);
@@ -126,7 +126,7 @@ export class Run {
     return this.#host.ask(`stream/${name}`, { method: "PUT", headers: { "content-type": "application/json", "stream-compact": "key" } });
   }
 
-  /** Lets the messages take one step. Returns whether there were any. */
+  /** Advances the messages in flight by one step. Returns whether there were any. */
   async #round() {
     this.#clock.advance(20);
     let isBusy = await this.#network.deliver();
@@ -220,7 +220,7 @@ export class Run {
       };
       replica.watch((names, entry) => [...names, nameOf(entry)], /** @type {string[]} */ ([]), render, { fromSummary: namesIn });
     };
-    // It fails if the disk is full.
+    // Opening the replica fails if the disk is full.
     opened.then(subscribe).catch(() => this.#pages.delete(page) && (page.kill(), this.#open(device)));
   }
 
@@ -343,7 +343,7 @@ export class Run {
     // A truncation that withdraws a summary also loses the records that survived only in that summary.
     const isCut = gone === this.#lost && before.summary && !after.summary;
     for (const name of missing) (isCut && before.summarized.includes(name) ? this.#removed : gone).add(name);
-    // A device that began at a summary has to download its records again.
+    // If the summary has changed, devices that started from it must download the summarized records again.
     for (const name of [...missing, ...(before.summary?.id === after.summary?.id ? [] : before.summarized)]) this.#excused.add(name);
     this.story.push(`  gone: ${missing}; summary ${before.summary?.offset} -> ${after.summary?.offset}; end ${before.next} -> ${after.next}`);
   }
@@ -390,7 +390,7 @@ export class Run {
     if (this.#hasOneHistory) assert.deepEqual(batches.filter((name) => isKept(name) && !page.confirmed?.includes(name)), [], `a batch is torn ${where}`);
   }
 
-  /** Ends all trouble, and waits until every tab shows what the server has. */
+  /** Ends all faults, and waits until every tab shows the server's records. */
   async #heal() {
     this.story.push("all is well");
     this.#network.isTroubled = this.#checks.isTroubled = false;
@@ -432,7 +432,7 @@ export class Run {
   }
 
   /**
-   * Lets the world run until there is a result.
+   * Runs the simulation until `result` settles.
    *
    * @template T
    * @param {Promise<T>} result
@@ -476,7 +476,7 @@ export class Run {
       const [reported, hasReportWithoutRecord] = [refused.map(nameOf), refused.some(({ id }) => id.startsWith("lost-"))];
       for (const [name, { device, batch, ids }] of this.#written) {
         if (device !== n || !ids || names.includes(name) || this.#removed.has(name)) continue;
-        // One that a redaction may have removed is reported without its value.
+        // A record that may have been redacted is reported without its value.
         const isErased = refused.some(({ id, reason }) => id === (ids[batch.indexOf(name)] ?? id) && /may have lost|lost or redacted/.test(reason.message));
         assert.ok(reported.includes(name) || isErased || (hasReportWithoutRecord && this.#lost.has(name)), `${name} of device ${n} is lost without a report`);
       }

@@ -1,5 +1,5 @@
-// The surroundings of the replicas in the seeded search: a clock, a network to a real server, and devices whose workers
-// can be killed between any two calls of the file system.
+// The simulated environment of the seeded search: a clock, a network to a real server, and devices whose workers can be
+// killed between any two file system calls.
 
 import { execFileSync } from "node:child_process";
 import { cpSync, rmSync } from "node:fs";
@@ -221,7 +221,7 @@ export class Network {
     Object.assign(globalThis, { fetch: (/** @type {URL} */ url, /** @type {any} */ init) => this.#fetch(url, init) });
   }
 
-  /** Delivers most of what is on its way. Returns whether there was anything. */
+  /** Delivers most of the requests and responses in flight. Returns whether there were any. */
   async deliver() {
     let isBusy = false;
     for (const one of this.#travelling.splice(0)) {
@@ -320,14 +320,14 @@ export class Network {
   async #follow(device, { body, ...request }, signal) {
     const follow = { device, body: new Body(), pieces: /** @type {(Uint8Array | Error | undefined)[]} */ ([]) };
     this.#follows.add(follow);
-    // The last streams meet the limit of live readers. The real server would report that only after a second.
+    // Sometimes fake the live-reader limit for the last streams. The real server would take a second to report it.
     for (const { stream } of this.#happens(5) ? body.list.splice(this.#below(body.list.length)) : []) {
       follow.pieces.push(Buffer.from(`event: stream\ndata:${JSON.stringify({ stream, status: 429, error: "too many live readers" })}\n\n`));
     }
     if (body.list.length === 0) return follow.body;
     const answer = await this.#host.begin("follow", { ...request, body: JSON.stringify(body) });
     let rest = "";
-    // Whole events, so that `interrupt` can add one.
+    // Forward only whole events, so that `interrupt` can insert one between them.
     answer.on("data", (piece) => {
       const events = (rest + piece).split("\n\n");
       rest = events.pop() ?? "";
@@ -529,7 +529,7 @@ class Tab {
     return messages.length > 0;
   }
 
-  /** Turns to a new worker. @param {boolean} areLastWordsHeard */
+  /** Switches to a new worker, and resends unanswered calls. @param {boolean} areLastWordsHeard */
   follow(areLastWordsHeard) {
     if (areLastWordsHeard) this.receive();
     [this.inbox, this.post] = [[], this.#newPost()];

@@ -221,7 +221,7 @@ pub(crate) fn base64(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// Parses lines of JSON. Removes the key `export_end`, which only `cli_exchange_ends` checks.
+/// Parses lines of JSON. Removes the key `export_end`, which only `cli/exchange_ends.rs` checks.
 pub(crate) fn json_lines(text: &[u8]) -> Vec<Value> {
     let lines = text.split_inclusive(|&byte| byte == b'\n');
     lines

@@ -21,7 +21,7 @@ pub(super) struct Event {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Did {
-    /// `expected` is the offset in `If-Match`, and `offset` that of the message if the answer has told it.
+    /// `expected` is the offset in `If-Match`. `offset` is the message's offset, if the response had it.
     Append {
         value: u64,
         expected: Option<u64>,
@@ -101,7 +101,7 @@ fn offsets_of(events: &[&Event]) -> Result<HashMap<u64, u64>, String> {
     Ok(offsets)
 }
 
-/// The order of the messages is the only possible order of the requests, so no search is needed.
+/// Checks a stream that is never removed. Its message order fixes the request order, so no search is needed.
 fn check_lasting(events: &[&Event]) -> Result<(), String> {
     let offsets = offsets_of(events)?;
     let mut unsent: HashSet<_> = offsets.keys().collect();
@@ -185,7 +185,7 @@ fn check_lives(mut events: Vec<&Event>, expires: bool) -> Result<(), String> {
             |it: &&Event| matches!(&it.did, Did::Read { values, .. } if values.contains(value));
         events.iter().any(has)
     };
-    // An append that nobody has seen changes no answer.
+    // Ignore appends with an unknown outcome whose value nobody read: they cannot affect any response.
     let is_idle = |it: &Event| matches!(&it.did, Did::Append { value, .. } if !it.is_certain() && !is_read(value));
     events = events.iter().copied().filter(|it| !is_idle(it)).collect();
     assert!(events.len() <= 128);

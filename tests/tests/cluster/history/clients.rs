@@ -27,7 +27,7 @@ const CALM_ATTEMPTS_MAX: usize = 6;
 /// The state that all clients share.
 pub(super) struct Load {
     pub(super) history: Mutex<Vec<Event>>,
-    /// Answers that no history may have.
+    /// Unexpected responses, which are errors in any history.
     pub(super) surprises: Mutex<Vec<String>>,
     /// How many requests each server has answered.
     pub(super) answers: [AtomicU64; 3],
@@ -142,7 +142,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Uses a stream that all use, or the client's own.
+    /// Sends a request to a shared stream, or to the client's own.
     pub(super) fn use_lasting(&mut self) {
         let own = own_stream(self.id);
         let stream = [SHARED[0], SHARED[0], SHARED[1], &own][self.rng.usize(..4)];
@@ -318,7 +318,7 @@ impl<'a> Client<'a> {
                 continue;
             }
             if let (410, Some(from)) = (answer.status, from) {
-                // This says that a read from the beginning would start after `from`.
+                // Record the 410 as an empty read from the beginning that ends after `from`.
                 let did = Did::Read {
                     from: None,
                     values: Vec::new(),
@@ -369,7 +369,7 @@ impl<'a> Client<'a> {
         let ((value, body), began) = (self.message(), self.now());
         let headers = [headers, &[("if-none-match", "*")]].concat();
         let line = format!("PUT /v1/stream/{stream}");
-        // A deleted stream keeps its name while it has forks. Only streams with an odd number get any.
+        // A deleted stream keeps its name while it has forks. Only odd-numbered streams are forked.
         let ok: &[u16] =
             match stream.starts_with("churn") && stream.ends_with(['1', '3', '5', '7', '9']) {
                 true => &[201, 412, 409],
@@ -400,7 +400,7 @@ impl<'a> Client<'a> {
         });
     }
 
-    /// A fork is a read of its source, whose result outlasts the source.
+    /// Forks a stream. The history records the fork's content as a read of the source.
     fn fork(&mut self, source: &str) {
         let (fork, began) = (format!("/v1/stream/fork-{}", self.value()), self.now());
         let headers = [("stream-forked-from", &*format!("/v1/stream/{source}"))];
@@ -460,7 +460,7 @@ impl<'a> Client<'a> {
         });
     }
 
-    /// Sends a request to one server after the other until one answers. Returns `None` after a surprise.
+    /// Tries one server after another until one answers. Returns `None` after an unexpected response.
     fn insist(&mut self, call: Call<'_>, ok: &[u16]) -> Option<Answer> {
         let (is_calm, mut attempts) = (self.load.is_calm.load(SeqCst), 0);
         while !self.load.has_surprises() {
@@ -562,7 +562,7 @@ impl<'a> Client<'a> {
 }
 
 impl Answer {
-    /// By accepting a cursor, a server confirms that `last` is the message before it.
+    /// Converts the response to a read that includes `last`: accepting a cursor confirms the message before it.
     fn read(&self, from: Option<u64>, last: Option<u64>) -> Did {
         Did::Read {
             from: from.map(|it| it - u64::from(last.is_some())),

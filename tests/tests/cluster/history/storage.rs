@@ -15,7 +15,7 @@ use crate::{
 pub(super) enum Fault {
     Killed,
     Stopped,
-    /// A node is cut off from the other nodes only. Its servers still reach it, and must not believe it.
+    /// The node is partitioned from the other nodes. Servers still reach it, and must not trust its stale data.
     CutOff,
 }
 
@@ -66,7 +66,7 @@ impl RoutedNodes {
                 urls.push(relay.url());
                 routes.push(([from, to], relay));
             }
-            // Nobody may learn of a way around the relays.
+            // Advertise a dead address, so that no node or client can bypass the relays.
             format!("routes: {urls:?}, no_advertise: true, advertise: \"127.0.0.1:{nowhere}\"")
         });
         Self { nodes, routes }
@@ -155,7 +155,7 @@ impl Storage for Postgres {
             self.control("crash");
         } else {
             self.control("pause");
-            // Longer than the first server waits.
+            // Sleep longer than the first server's timeout.
             thread::sleep(Duration::from_millis(2500));
         }
     }

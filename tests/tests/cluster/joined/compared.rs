@@ -124,7 +124,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
     let line = match kind {
         0..=5 => {
             maybe(3, "stream-forked-from", &format!("/v1/stream/{source}"));
-            // No stream gets so large: servers enforce retention at different times.
+            // Use a limit that no stream reaches, because the servers enforce retention at different times.
             maybe(5, "stream-retain-bytes", "100000");
             maybe(9, "stream-fork-offset", &cursor);
             maybe(9, "if-none-match", "*");

@@ -93,7 +93,7 @@ fn appends(servers: &[Served]) {
         assert_eq!(offsets, vec![json!({"offset": round}); CLIENTS]);
     }
     assert_eq!(servers[1].json("GET /v1/stream/s", ""), json!(expected));
-    // Each append is answered with its own offset, however the race for the others in its commit ends.
+    // Each append must get its own offset back, whether the other appends in its commit win or lose their race.
     let append = |at: usize, it: &Served| {
         let path = format!(
             "POST /v1/stream/s?durability={}",
@@ -261,7 +261,7 @@ fn lifecycle(servers: &[Served]) {
                 it.ok(&format!("DELETE /v1/stream/l{at}"), "");
             }
         });
-        // Either the deletion or an append finds the end that it expects.
+        // A deletion races with appends. All expect the same end of the stream, so only one can succeed.
         for deleter in 0..CLIENTS {
             servers[0].ok("PUT /v1/stream/l", "");
             let end = servers[0].end("l").unwrap();

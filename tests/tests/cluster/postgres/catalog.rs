@@ -1,4 +1,4 @@
-//! The catalog in PostgreSQL: what a server reads beside many streams, and the work on streams that no request names.
+//! Tests the catalog in PostgreSQL: how much a server reads with many streams, and background work on idle streams.
 
 use std::{ops::ControlFlow, thread};
 
@@ -166,7 +166,7 @@ fn another_server_enforces_retention_and_finishes_what_was_abandoned() {
         postgres.sql(logs) == "lasting|2\nretained|0\nsource|1"
     });
     assert_eq!(server.ask("GET /v1/stream/source", &[], "").0, 410);
-    // A copy does not know the reads of its original.
+    // The copied stream must not expire, because the copy cannot know when the original was last read.
     assert_eq!(copy.ok("GET /v1/stream/brief", ""), "[1,1]");
 }
 

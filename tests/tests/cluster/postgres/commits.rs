@@ -20,7 +20,7 @@ const LOOK_UP: &str = "proglog.look_up($1";
 /// Gets a commit's statement and its connection to PostgreSQL. The client is cut off when this returns.
 type Trap = Box<dyn FnOnce(Vec<u8>, TcpStream) + Send>;
 
-/// Stands between the engine and PostgreSQL.
+/// A TCP proxy between the engine and PostgreSQL.
 #[derive(Default)]
 struct Relay {
     sent: Mutex<Vec<String>>,
@@ -160,7 +160,7 @@ fn an_append_whose_answer_is_lost_is_stored_once() {
     assert_eq!(append(&*log, "b"), Ok(1));
     assert_eq!(values(&*log), "abc");
 
-    // The statement arrives after it was found missing, and just before the second attempt.
+    // Deliver the statement late: after the engine has found it uncommitted, and just before the retry.
     let (again, direct) = (relay.clone(), postgres.clone());
     relay.set_trap(move |late, its_server| {
         again.set_trap(move |_, _| deliver(&direct, &late, its_server))
@@ -205,7 +205,7 @@ fn streams_that_share_a_statement_each_get_their_own_outcome() {
     let mut expected = Vec::new();
     for is_delivered in [true, false] {
         let (shared, was_shared) = mpsc::channel();
-        // Which appends meet in a statement depends on timing.
+        // Retry, because timing decides which appends share a statement.
         until(|| {
             lose_shared_answer(&relay, postgres.clone(), is_delivered, shared.clone());
             let message = format!("\"message {}\"", expected.len());
@@ -296,7 +296,7 @@ fn an_append_takes_one_statement_and_a_cold_stream_one_more() {
     let [creator, server] = [&postgres, &relayed].map(|it| Served::start(it, "--dir shop"));
     creator.ok("PUT /v1/stream/plain", "");
     creator.ask("PUT /v1/stream/expiring", &[("stream-ttl", "86400")], "");
-    // The expiry must be checked once.
+    // A stream with a TTL needs one more lookup, to check its expiry.
     for (stream, lookups) in [("plain", 1), ("expiring", 2)] {
         (0..5).for_each(|it| assert_eq!(creator.produce(stream, "p", it, "0"), 200));
         let cost = |it| {
@@ -314,7 +314,7 @@ fn a_commit_reads_no_other_logs_and_updates_no_index() {
     open(&postgres, "log");
     let store = "SELECT outcome FROM proglog.check_epoch(NULL) epoch, proglog.logs, proglog.store(epoch, ARRAY[epoch], ARRAY[id], \
         ARRAY[version], '{use}', '{1}', '{1}', '{1}', '{1}', '{1}', '{}', '{}', '{}', '{}', '{}', '{}') WHERE server = 'log'";
-    // The plans are made while the table has one row.
+    // PostgreSQL plans the queries while the table has only one row.
     let answer = postgres.sql(&format!(
         "ANALYZE proglog.logs; {store}; INSERT INTO proglog.logs (id, server) SELECT i, i FROM generate_series(1, 1000) i;
         SET enable_seqscan = off; {store};

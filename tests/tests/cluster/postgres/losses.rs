@@ -17,7 +17,7 @@ fn read_from_end(server: &Served, stream: &str) -> String {
     )
 }
 
-/// Returns whether a follower is told that a missing stream, of which it has this cursor, was lost and not removed.
+/// Follows a missing stream from this cursor. Returns whether the server reports it as lost rather than deleted.
 fn is_lost(server: &Served, stream: &str, cursor: &str) -> bool {
     let request = json!({"streams": {stream: cursor}}).to_string();
     let events = server.ok("POST /v1/follow", &request);

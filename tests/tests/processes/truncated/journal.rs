@@ -19,7 +19,7 @@ pub(crate) enum Entry {
     RemovalBegins { before: u64 },
     /// The writer has removed these segments. This is the new lowest offset.
     RemovalEnds { lowest: u64 },
-    /// All records below this offset are with the operating system.
+    /// All records below this offset were written to the operating system, but perhaps not synced.
     Written { next: u64 },
     /// All records below this offset are on stable storage.
     Synced { next: u64 },

@@ -88,8 +88,8 @@ impl Writer<'_> {
         log
     }
 
-    /// Begins a new generation after a start. If the last writer was killed, only records may be missing that were not
-    /// written yet or were being removed.
+    /// Begins a new generation after a start. If the last writer was killed, the only records that may be missing are
+    /// those that it had not written yet or was removing.
     fn is_anew(&mut self, log: &dyn Engine) {
         let next = log.next_offset().unwrap().0;
         let told = self.journal.read();
