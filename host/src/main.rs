@@ -4,8 +4,7 @@ mod cli;
 
 use std::process::ExitCode;
 
-/// A request allocates on one thread and frees on another, which costs the system's allocator a tenth of the server's
-/// time.
+/// Requests allocate on one thread and free on another, which takes 10% of the server's time with the system allocator.
 #[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

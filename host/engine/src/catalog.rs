@@ -14,39 +14,40 @@ use crate::{Result, home::HomeBackend, wire::time_of};
 pub const FORKS_FILE: &str = "forks.json";
 /// After this time without progress, a creation, a removal or a check counts as abandoned.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
-/// The least time between two runs of retention by age on an idle stream.
+/// The minimum interval between two runs of age-based retention on an idle stream.
 pub const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
 /// The maximum delay of a check, because a very long time to live could overflow a clock.
 pub const CHECK_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// The highest life that a server derives for a configuration without lives.
+/// The highest life number that a server derives for a configuration that lists no lives.
 const DERIVED_LIFE_MAX: u64 = 1_000_000_000;
 
 /// An index of a server's streams: by name, by owner, and by the time of their next *check* for expiry and retention.
-/// The storage derives it from each [`CONFIG_FILE`](crate::home::CONFIG_FILE), whichever program writes that.
+/// The storage derives it from each [`CONFIG_FILE`](crate::home::CONFIG_FILE), whichever program writes the file.
 pub trait Catalog: Sync {
-    /// Makes [`Catalog::list`] show all creations and deletions so far, if it answers from a copy.
+    /// Updates any cached copy of the catalog, so that [`Catalog::list`] shows all creations and deletions so far.
     fn refresh(&self) -> Result<()> {
         Ok(())
     }
-    /// Returns the first `count` streams whose names are in this range, sorted by their bytes.
+    /// Returns the first `count` streams whose names are in this range, in bytewise order.
     fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>>;
     /// Returns the homes of all streams that are forks.
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
     /// Returns some streams whose checks are due, preferably different ones for each server. A stream keeps being
     /// returned until it is erased or postponed.
     fn take_due(&self) -> Result<Vec<Entry>>;
-    /// Sets the time until the next check of taken streams, unless their configurations have changed. `None` means never.
+    /// Sets the time until the next check of streams from [`Catalog::take_due`], unless their configurations have
+    /// changed. `None` means never.
     fn postpone(&self, checked: &[(Entry, Option<Duration>)]) -> Result<()>;
-    /// Erases taken streams together, if their logs have not changed and they have no [`FORKS_FILE`]. Returns the
-    /// streams that the caller must remove one by one.
+    /// Erases streams from [`Catalog::take_due`] in bulk, if their logs have not changed and they have no
+    /// [`FORKS_FILE`]. Returns the streams that the caller must remove one by one.
     fn erase_unchanged(&self, expired: Vec<Entry>) -> Result<Vec<Entry>> {
         Ok(expired)
     }
-    /// Returns `None` unless the storage remembers removals.
+    /// Looks up the removed streams of this name. Always `None` if the storage does not track removals.
     fn removed(&self, _name: &str) -> Result<Option<RemovedName>> {
         Ok(None)
     }
-    /// Erases what abandoned creations and removals have left. This may take long.
+    /// Erases the leftovers of abandoned creations and removals. May be slow.
     fn erase_abandoned(&self) -> Result<()>;
     /// Returns the time since the storage was last restarted, promoted or restored, if it can tell.
     fn time_since_recovery(&self) -> Result<Duration> {
@@ -68,7 +69,7 @@ pub trait Catalog: Sync {
 pub struct RemovedName {
     /// No removed stream of this name had a higher [`Keys::life`].
     pub life: u64,
-    /// Whether the last one is known to have been deleted on request.
+    /// Whether the last stream of this name is known to have been deleted on request.
     pub was_deleted: bool,
 }
 
@@ -78,10 +79,10 @@ pub struct Entry {
     /// The [`Keys::name`].
     pub name: String,
     pub config: Vec<u8>,
-    /// Lets the storage recognize that the configuration has changed since.
+    /// An opaque value that lets the storage detect a configuration change since this entry was read.
     pub ticket: u64,
     pub is_due: bool,
-    /// `None` if only opening the log can tell.
+    /// `None` if the state is unknown without opening the log.
     pub log: Option<LogState>,
 }
 
@@ -113,13 +114,13 @@ pub struct Keys {
     /// The number of the latest life, or an upper limit if the configuration does not give it.
     pub life: u64,
     pub expires: bool,
-    /// The [binding](crate::joined::Edition::binding) in which that life began. `None` until a joined server uses the stream.
+    /// The latest life's [binding](crate::joined::Edition::binding). `None` until a joined server uses the stream.
     pub binding: Option<u64>,
     /// The time from the write of the configuration to the first check. `None` if the stream needs none.
     pub check_in: Option<Duration>,
 }
 
-/// The members of a configuration that decide its keys.
+/// The configuration fields from which [`Keys`] are derived.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Indexed {

@@ -46,11 +46,11 @@ pub trait Engine: Send + Sync {
     }
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
-    /// Lends verified records with consecutive offsets to `visit`, from the start of `offsets`, until it returns `false`.
-    /// This is the fastest way to read many records. `offsets` must lie within the log, and `bytes_hint` is the size
-    /// of the frames that the caller expects to take.
+    /// Lends verified records with consecutive offsets to `visit`, from the start of `offsets`, until it returns
+    /// `false`. This is the fastest way to read many records. `offsets` must lie within the log, and `bytes_hint` is
+    /// the size of the frames that the caller expects to take.
     ///
-    /// The engine may stop before any record, even the first: at a gap, at damage, or where it has no fast way.
+    /// The engine may stop before any record, even the first: at a gap, at damage, or where it has no fast path.
     /// [`Engine::read_batch`] continues from there, and reports any error.
     fn visit_records(
         &self,
@@ -239,7 +239,7 @@ pub struct Copies {
         skip_serializing_if = "Not::not"
     )]
     pub is_summary_withdrawn: bool,
-    /// Whether that summary had replaced records. Their state is then lost, until an application stores it again.
+    /// Whether the withdrawn summary had replaced records. If so, their state is lost until an application restores it.
     #[serde(rename = "history_gone", default, skip_serializing_if = "Not::not")]
     pub is_history_gone: bool,
 }

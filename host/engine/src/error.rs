@@ -18,7 +18,7 @@ pub struct Error {
     answer: Option<Box<Answer>>,
 }
 
-/// What an HTTP server said about a request that failed.
+/// The details of an HTTP error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Answer {
     status: u16,
@@ -157,7 +157,7 @@ impl Error {
     pub fn may_pass(&self) -> bool {
         match (self.status(), self.server_kind()) {
             (Some(401 | 403 | 407), _) => false,
-            // While a server restarts, its proxy can answer with anything.
+            // Retry any status that is not from proglog: a proxy may return anything while the server restarts.
             (Some(408 | 429 | 503), _) | (Some(_), None) => true,
             _ => self.kind.leaves_outcome_unknown(),
         }

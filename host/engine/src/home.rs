@@ -13,8 +13,8 @@ pub const CONFIG_FILE: &str = "stream.json";
 /// A stream's summary, which may be far larger than its other files.
 pub const SUMMARY_FILE: &str = "summary";
 
-/// Receives the display name of a home that has changed, and whether the change was to more than its records. It must not
-/// block.
+/// A callback that receives a changed home's display name, and whether anything besides its records changed. The
+/// callback must not block.
 pub type Wake = Box<dyn Fn(&str, bool) + Send + Sync>;
 /// Ends [`HomeBackend::watch`] when it is dropped.
 pub type Watching = Box<dyn Send + Sync>;
@@ -64,7 +64,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn take_over(&self) -> Result<()>;
     /// Fails if another server has taken over this home, or if the server's directory was moved or replaced.
     fn check_in_charge(&self) -> Result<()>;
-    /// Fails if a mirror must not write here. Only a home without a lock for its writer needs this.
+    /// Fails if a mirror must not write here. Only homes without a writer lock need this check.
     fn check_may_mirror(&self) -> Result<()> {
         Ok(())
     }
@@ -92,7 +92,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn snapshot_to(&self, _copy: &dyn HomeBackend) -> Option<Result<()>> {
         None
     }
-    /// Tells the user of something that this storage cannot do.
+    /// Warns the user about a limitation of this storage.
     fn warn(&self, _message: &str) {}
     /// Returns whether the logs here can be cut, redacted and compacted.
     fn can_rewrite(&self) -> bool {
@@ -115,7 +115,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     /// call [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>>;
 
-    /// Moves the new stream to its place, if it was built in another.
+    /// Moves the new stream to its final location, if it was built elsewhere.
     fn finish(&self, _id: u64) -> Result<()> {
         Ok(())
     }
@@ -140,20 +140,20 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     }
 }
 
-/// The home of a log of joined servers. Its metadata files have one version together.
+/// The home of a log that several (joined) servers share. One version number covers all its metadata files.
 pub trait JoinedHome {
-    /// Joins the servers of this home. If it was a single server's until now, first calls `prepare`.
+    /// Joins the servers that share this home. Calls `prepare` first if a single server owned the home until now.
     fn join(&self, prepare: &dyn Fn() -> Result<()>) -> Result<()>;
     /// Returns a number that changes whenever joined servers take over from a single one, or the storage may have lost
     /// commits.
     fn era(&self) -> u64;
-    /// Returns this home for the stream with this id only. It never creates a log, and never changes the files of a
-    /// later stream of the same name.
+    /// Returns a view of this home that is pinned to one stream id. The view never creates a log, and never changes the
+    /// files of a later stream of the same name.
     fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
     /// Returns the version of the files. Fails with [`NotFound`](crate::ErrorKind::NotFound) if the home is pinned to a stream
     /// that is gone.
     fn version(&self) -> Result<u64>;
-    /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
+    /// Returns a file's version if it is higher than `version`. Otherwise the file is not downloaded.
     fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
     /// Replaces a file if the files still have this version. Also reports a lost race if the answer was lost and
     /// another write has replaced the file since.
@@ -163,9 +163,9 @@ pub trait JoinedHome {
     /// Extends the lease of the home that [`HomeBackend::begin`] has returned. The log in that home has the stream's id as
     /// its [identity](crate::joined::JoinedLog::identity).
     fn renew(&self) -> Result<()>;
-    /// Returns the catalog of the streams, in a server's own home.
+    /// Returns the catalog of streams. Call this on the server's home, not on a stream's.
     fn catalog(&self) -> &dyn Catalog;
-    /// Notes the size of this stream, for a catalog that cannot ask the storage for it. Must not block.
+    /// Records this stream's size, for a catalog that cannot query sizes from the storage. Must not block.
     fn note_size(&self, _bytes: u64) {}
 }
 

@@ -109,7 +109,7 @@ pub fn short_lived_token(
 /// Fails if the server forbids an import into the stream at `url`, which does not exist yet. Creates nothing.
 pub fn check_import(url: &str, access: &RemoteAccess) -> Result<()> {
     let connection = Connection::new(Address::parse(url)?, access)?;
-    // This request needs the same right as an import, and the server checks that before it looks for the stream.
+    // Probe with a request that needs the same right as an import. The server checks rights before existence.
     match connection.change(Method::POST, "effects", b"[]") {
         Err(error) if error.server_kind() == Some("forbidden") => Err(error),
         _ => Ok(()),

@@ -6,7 +6,7 @@ use proglog::{Offset, Record};
 
 /// How many bytes are read at a time. They stay in the processor's cache while they are verified and copied.
 const PIECE_BYTES: usize = 96 << 10;
-/// The size of the first piece for each record that is wanted. A live reader mostly wants one small record.
+/// The size of the first read, per requested record. A live reader usually wants one small record.
 const PIECE_BYTES_MIN: usize = 4 << 10;
 /// A visit stops before a larger frame, so that a damaged length cannot take much memory.
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -16,7 +16,7 @@ const LENGTH_BYTES: usize = 8;
 pub struct Piece {
     /// The record at whose frame the piece begins.
     pub from: Offset,
-    /// The distance of that frame from the visit's first, in bytes.
+    /// The distance in bytes from the visit's first frame to the frame of `from`.
     pub distance: u64,
     pub bytes_max: usize,
 }
@@ -48,7 +48,7 @@ pub fn visit_pieces(
             }
             (rest, piece.from) = (&rest[record.frame().len()..], piece.from.next());
         }
-        // Continue only if the piece ends within a frame, and the store does not.
+        // Continue only if the piece ends mid-frame and the store may have more bytes.
         let is_cut = |&frame_bytes: &usize| frame_bytes > rest.len() && bytes == piece.bytes_max;
         let Some(frame_bytes) = frame_bytes(rest).filter(is_cut) else {
             return;
@@ -58,8 +58,8 @@ pub fn visit_pieces(
     }
 }
 
-/// Returns the size of the frame that begins with `head`, or the size of its length if that is incomplete. Returns
-/// `None` above [`FRAME_BYTES_MAX`].
+/// Returns the size of the frame that begins with `head`, or the size of a length prefix if the prefix is incomplete.
+/// Returns `None` above [`FRAME_BYTES_MAX`].
 fn frame_bytes(head: &[u8]) -> Option<usize> {
     let length = head.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
     let bytes = usize::try_from(length).ok()?.checked_add(LENGTH_BYTES)?;

@@ -21,7 +21,7 @@ pub fn without_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
 }
 
-/// Returns why a stream of JSON cannot have a value. An empty value is a tombstone, not a message.
+/// Checks that a value is valid in a JSON stream. An empty value is allowed, because it is a tombstone.
 #[doc(hidden)]
 pub fn check_json(value: &[u8]) -> Result<(), String> {
     match str::from_utf8(value).map_err(|error| error.to_string())? {

@@ -297,7 +297,7 @@ mod tests {
         let big: Vec<u8> = big.into_iter().flat_map(u16::to_be_bytes).collect();
         assert_eq!(decoded(&big), (Some(Coding::Utf16Be), text.into()));
         assert_eq!(decoded(b"\xff\xfe"), (Some(Coding::Utf16Le), Vec::new()));
-        // Half a character, and half a unit.
+        // Truncated input: half a surrogate pair, then half a code unit.
         let cut = "a\u{fffd}\u{fffd}";
         assert_eq!(
             decoded(b"\xff\xfea\0\x3e\xd8b"),

@@ -6,7 +6,7 @@ use crate::{lines::Format, listing::Listings};
 
 pub(crate) struct Context {
     pub(crate) format: Format,
-    /// How long a rotated part must be unchanged to count as complete. A program writes to it until it reopens the file.
+    /// How long a rotated part must be unchanged to count as complete. Its writer may not have reopened the path yet.
     pub(crate) quiet: Duration,
     /// The paths of all followed files, in their real directories.
     pub(crate) followed: HashSet<PathBuf>,

@@ -22,7 +22,7 @@ use crate::{
     settings::Settings,
 };
 
-/// At least this many batches are sent to a server concurrently, to share syncs. Fewer are sent in order.
+/// The minimum number of batches to send concurrently, so that the server can share syncs. Fewer go one by one.
 const CONCURRENT_BATCHES_MIN: usize = 16;
 const THREADS: usize = 8;
 /// The most positions in one request.
@@ -40,7 +40,7 @@ pub struct Destination {
 pub(crate) type Outcome = Option<Result<Range<Offset>>>;
 
 impl Destination {
-    /// Stores positions, and gets others: see [`positions::exchange`].
+    /// Stores and fetches file positions: see [`positions::exchange`].
     pub(crate) fn exchange(&self, request: FollowerRequest) -> Result<Response> {
         let (log, now_ms) = (&*self.log, now_ns() / 1_000_000);
         if let Some(home) = &self.home {
@@ -70,7 +70,7 @@ impl Destination {
                         format!("the server's positions are invalid: {error}"),
                     )
                 })?,
-                // An older server stores no positions, so only its records have them.
+                // An older server stores no positions, so recover them from its records.
                 None if request.is_loading => {
                     return positions::exchange(log, None, request, now_ms);
                 }
@@ -103,7 +103,7 @@ impl Destination {
         let mut outcomes = map_on_threads(batches, threads, |(file, batch)| {
             let append = || append_one(log, settings, file, batch, options);
             let outcome = (!has_failed.load(Relaxed)).then(append)?;
-            // A full stream may still have room for a smaller batch.
+            // Keep sending if the stream is full: a smaller batch may still fit.
             let is_full = |it: &Error| it.status() == Some(507) && it.is_refusal();
             let is_of_log = |it: &Error| !is_of_file(it) && !is_full(it);
             has_failed.fetch_or(outcome.as_ref().is_err_and(is_of_log), Relaxed);
@@ -116,7 +116,7 @@ impl Destination {
         outcomes
     }
 
-    /// Makes durable what was appended in this [generation](Engine::generation) of the log.
+    /// Syncs the log. Fails if its [generation](Engine::generation) has changed, because appends may then be lost.
     fn sync(&self, generation: u64) -> Result<()> {
         self.log.sync()?;
         let message = "the log failed and was opened again";
@@ -127,7 +127,7 @@ impl Destination {
     }
 }
 
-/// Returns whether an error concerns only the batch that got it.
+/// Returns whether an error affects only one file's batch, and not the whole log.
 pub(crate) fn is_of_file(error: &Error) -> bool {
     matches!(
         error.kind(),
@@ -147,7 +147,7 @@ fn append_one(
     if let Some(name) = settings.path_header {
         common.push(Header::new(name, path_text(&file.path)));
     }
-    // Only the first line can be a piece.
+    // Only a batch's first record can be a piece of a long line.
     let [first, last] = [0, lines.len() - 1].map(|at| {
         let mut headers = common.clone();
         if let Some(piece) = lines[at].piece {

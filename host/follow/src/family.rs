@@ -23,7 +23,7 @@ use crate::{
 /// The candidates for the parts of one file, at one moment.
 pub(crate) struct Family {
     pub(crate) current: Option<Part>,
-    /// The others, sorted by path. Only the marked file may have an unrelated name.
+    /// All candidates except `current`, sorted by path. Only the marked file may have an unrelated name.
     pub(crate) parts: Vec<Part>,
     /// The directories of the file, of its link's target, and of its former target.
     directories: Vec<PathBuf>,
@@ -63,7 +63,7 @@ impl Family {
             }
         }
         let (mut parts, mut directories_of_others) = (Vec::new(), Vec::new());
-        // A file may be renamed or removed meanwhile, or be a directory.
+        // Skip entries that are directories, or that were renamed or removed since the listing.
         let mut add = |path: PathBuf, rotation| {
             let found = Part::readable_at(&path);
             let is_other = context.followed.contains(&path) && former != Some(&path);
@@ -190,7 +190,7 @@ impl Family {
         }
         let found = match renamed {
             Some(renamed) if renamed.part.rotation.is_some() => Some(sure(renamed)),
-            // An editor's backup has the inode, and its replacement may have been rotated since.
+            // The inode may belong to an editor's backup. Prefer the edited file if it was rotated since.
             Some(renamed) => match self.find_copy(current.is_some())? {
                 Some(copy) if copy.part.begins_with(&renamed)? => Some(copy),
                 _ => Some(sure(renamed)),
@@ -241,7 +241,7 @@ impl Family {
         }
         while let Some(copy) = order::take_earliest(&mut copies, &self.parts) {
             if let Some(copy) = self.open_if_marked(copy)? {
-                // The copy may be newer than what is known of the current file.
+                // Refresh the current file's size, because the copy may be newer than the cached metadata.
                 let current = current.part.open().and_then(OpenPart::refreshed)?;
                 if !current.begins_with(&copy)? {
                     return Ok(Some(copy));
@@ -260,12 +260,12 @@ impl Family {
             let Some(rotation) = part.rotation.as_ref().filter(|it| !it.is_too_high()) else {
                 return false;
             };
-            // A few equal lines prove little: another program may have written them.
+            // A short mark also needs a plausible name, because another program may have written the same lines.
             let is_named = !is_in_current
                 || self.is_expected(rotation)
                 || part.is_compressed()
                 || rotation.style == Style::Sibling;
-            // An earlier part may have the same long beginning as the current file.
+            // Exclude an earlier part that merely shares a long prefix with the current file.
             let is_earlier =
                 is_in_current && !mark.is_short() && part.modified_ns < mark.modified_ns;
             name::is_readable(&part.name())
@@ -327,8 +327,8 @@ impl Family {
         rotation.scheme() == self.mark.scheme && !rotation.is_too_high()
     }
 
-    /// Decides between two files with the marked content: returns whether the current one continues the other, as after
-    /// rsync or an editor, or merely begins with the same lines.
+    /// Returns whether `current` continues `other`, as after rsync or an editor has replaced the file. Both have the
+    /// marked content, so `false` means that they merely begin with the same lines.
     fn is_backup(&self, other: &OpenPart, current: &OpenPart) -> io::Result<bool> {
         let is_backup = match &other.part.rotation {
             None => true,
@@ -390,13 +390,14 @@ impl Family {
                 skipped.retain(|it| order::follows(next, it, &self.parts));
                 return Ok(Some(next));
             }
-            // While logrotate has a temporary part, a copy of that is expected.
+            // Report the skipped copy, unless a temporary part of logrotate explains it.
             skipped.extend(Some(next).filter(|_| !self.parts.iter().any(Part::is_temporary)));
         }
         Ok(self.current.as_ref())
     }
 
-    /// Excludes the subdirectories that belong to other programs, or in which the marked part was not found.
+    /// Returns whether `part` is in a plausible directory: one of `directories`, or one named like the directory of
+    /// `last`. Without `last`, excludes only other programs' subdirectories.
     fn is_near(&self, part: &Part, last: Option<&Part>) -> bool {
         let shape = |it: &Part| Some(name::shape(&it.path.parent()?.to_string_lossy()));
         let is_in = |all: &[PathBuf]| all.iter().any(|it| part.path.parent() == Some(it));
@@ -457,7 +458,7 @@ impl Family {
             .parts
             .iter()
             .filter(|it| (!is_of_scheme || it.is_temporary()) && !is_named_like(it));
-        // A copy is younger than its original. At equal times, the name decides.
+        // An original is older than its copy. On a tie, `part` is no copy if its name fits the rotation scheme.
         let is_older = |it: &&Part| {
             part.is_created_since(it.created_ns + u64::from(is_of_scheme))
                 && (part.modified_ns >= it.created_ns || it.has_copied_time())

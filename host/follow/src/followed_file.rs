@@ -27,13 +27,13 @@ pub(crate) struct FollowedFile {
     /// The resolved path at the last read, if it differs from `path`.
     target: Option<PathBuf>,
     pub(crate) former: FormerTargets,
-    /// Whether the position must be stored before the next append, because no record will have `former`.
+    /// Whether the position must be stored before the next append, because records do not carry `former`.
     pub(crate) must_store: bool,
     /// The [identity](directory_of) of the file's directory at the last read.
     directory: u64,
     part_number: u64,
     pub(crate) mark: Mark,
-    /// `false` if only the log's lines can identify the part.
+    /// `false` if the part can be identified only by comparing it with the log's last lines.
     has_mark: bool,
     has_tried_lines: bool,
     /// The offset of the last record.
@@ -44,7 +44,7 @@ pub(crate) struct FollowedFile {
     pub(crate) is_changed: bool,
     /// The part that the position belongs to, while it is open.
     pub(crate) part: Option<OpenPart>,
-    /// Whether that part was deleted, and read to its end.
+    /// Whether the marked part was deleted and has been read to its end.
     pub(crate) is_drained: bool,
     /// The rotated parts read since the last read of the current file. They are never read again, whatever their times
     /// suggest.
@@ -55,16 +55,16 @@ pub(crate) struct FollowedFile {
     is_restored: bool,
     /// Whether the file has not been read since its position was restored. Any rotation may have happened meanwhile.
     is_unread: bool,
-    /// The [undated copies](super::family::Family::undated_copies) that the next batch must name.
+    /// The [undated copies](super::family::Family::undated_copies) that the next batch must report.
     undated: Vec<PathBuf>,
     /// Notes that are held back until the empty current file gets a line.
     pub(crate) pending_notes: Vec<String>,
     lost_since: Option<Instant>,
-    /// What the files looked like when everything was read.
+    /// A snapshot of the files' metadata, taken when all their lines had been read.
     ended: Option<Stamp>,
     /// The files whose changes must wake the follower.
     pub(crate) watched: Vec<Part>,
-    /// Limits that the log's refusals have revealed.
+    /// Size limits, lowered when the log refuses a batch as too large.
     batch_bytes_max: usize,
     line_bytes_max: usize,
 }
@@ -91,12 +91,12 @@ pub(crate) struct Batch {
     part_number: u64,
     /// The part with the lines, if it is a new one.
     pub(crate) part: Option<OpenPart>,
-    /// Its metadata, which stays if the part is closed.
+    /// The new part's metadata, which is kept even if `part` is closed.
     first_of: Option<Part>,
-    /// The part before that new one, if it could still grow.
+    /// The part before the new part, if it could still grow.
     previous: Option<Part>,
     is_of_current: bool,
-    /// Whether the lines continue a former target.
+    /// Whether the lines continue a former target of the link, which was switched back.
     is_return: bool,
     pub(crate) notes: Vec<String>,
 }
@@ -143,7 +143,7 @@ impl FollowedFile {
         self
     }
 
-    /// Takes over the position that the log has.
+    /// Adopts the position that is stored in the log.
     pub(crate) fn restore(&mut self, stored: &FilePosition) {
         let position;
         let was_started = self.sequence() > 0;

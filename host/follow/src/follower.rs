@@ -25,7 +25,7 @@ use crate::{
     watcher::{Events, Watcher},
 };
 
-/// How long lines gather after a wake-up, so that a busy writer does not cause a sync for each.
+/// How long to collect lines after a wake-up, so that a busy writer does not cause one sync per line.
 pub(crate) const GATHER: Duration = Duration::from_millis(20);
 /// The poll interval for files that cannot be watched, and its increase per file.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -74,7 +74,7 @@ pub(crate) struct Follower<'a> {
 #[derive(Default)]
 struct Turn {
     file: FollowedFile,
-    /// Whether only a pattern names the file.
+    /// Whether the file only matches a pattern, and is not listed explicitly.
     is_matched: bool,
     due: Option<Instant>,
     is_suspended: bool,
@@ -152,7 +152,7 @@ impl<'a> Follower<'a> {
         let mut by_id: HashMap<_, _> = files.into_iter().map(|it| (it.id.clone(), it)).collect();
         for turn in &mut self.files {
             let stored = by_id.remove(&turn.file.id).unwrap_or_default();
-            // Only this follower knows whether one of its batches went unanswered.
+            // Adopt the stored doubt only if one of this follower's own batches went unanswered.
             turn.file.is_in_doubt |= stored.is_in_doubt && turn.is_unanswered;
             if stored.sequence != turn.file.sequence() {
                 turn.file.restore(&stored);
@@ -265,7 +265,7 @@ impl<'a> Follower<'a> {
                 Ok(Step::Missing { has_part }) => {
                     self.has_missing |= !was_missing;
                     turn.missing = Some(has_part);
-                    // A deleted directory causes no event while another program has a file in it open.
+                    // Keep polling: deleting a directory causes no event while a file in it is open.
                     watcher.is_some().then(|| poll + MISSING_INTERVAL)
                 }
                 Err(Trouble::File(error)) => {
@@ -276,12 +276,12 @@ impl<'a> Follower<'a> {
             };
             let turn = &mut self.files[at];
             turn.due = due;
-            // `--resume` does not stay for the next line.
+            // Release the pending notes under `--resume`, which does not wait for another line.
             let pending = turn.file.pending_notes.drain(..);
             self.notes
                 .extend(pending.filter(|_| due.is_none() && !self.settings.is_following));
             if !turn.has_descriptor {
-                // Decompressing a part again for each batch would take too long.
+                // Keep a decompressed part open, because decompressing it for each batch would be too slow.
                 let is_kept = batch.is_some();
                 turn.file.part.take_if(|it| !is_kept || !it.is_decompressed);
                 let next = batch.as_mut().and_then(|it| {
@@ -314,7 +314,7 @@ impl<'a> Follower<'a> {
             return Ok(());
         }
         let before: Vec<_> = self.files.iter().map(|it| it.file.sequence()).collect();
-        // Only a server lets another program change the log.
+        // Check only a remote log for a cut: no other program can change a local log while it is locked.
         if self.settings.is_remote && !self.has_backlog && self.is_cut(to)? {
             self.load(to)?;
         }
@@ -327,7 +327,7 @@ impl<'a> Follower<'a> {
             let Turn {
                 file, conflicts, ..
             } = &mut self.files[at];
-            // Loading the positions resolves a conflict, unless its records are gone.
+            // After a conflict, ask for the last sequence. Reloading positions misses it if its record was removed.
             let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
             let batch = match last.transpose()?.flatten() {
                 Some(last) if last.offset < to.log.lowest_offset()? => {
@@ -419,7 +419,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Sets a file aside after a failure. Returns when to try it again.
+    /// Suspends a file after a failure. Returns when to retry it.
     fn suspend(&mut self, at: usize, failure: Error) -> Option<Instant> {
         let turn = &mut self.files[at];
         turn.is_suspended = true;
@@ -434,7 +434,7 @@ impl<'a> Follower<'a> {
         Some(Instant::now() + RETRY_AFTER)
     }
 
-    /// Keeps the first failure for the end of `--resume`, and notes the others.
+    /// Saves the first failure as the result of `--resume`. Reports later failures as notes.
     fn fail(&mut self, failure: Error) {
         match self.failure {
             Some(_) => self.notes.push(failure.to_string()),

@@ -93,7 +93,7 @@ impl LastLines {
             if rest.is_some_and(|rest| rest.is_empty() || rest == [delimiter]) {
                 continue;
             }
-            // A stream of JSON has the value without the space after it.
+            // Compare again without trailing whitespace, which a JSON stream trims from values.
             let start = start.saturating_sub(SPACE_BYTES_MAX);
             let spaced = part.read(start, end - start)?;
             if line.is_empty() || !spaced.trim_ascii_end().ends_with(line) {

@@ -1,5 +1,5 @@
 //! Appends each line of growing files to a log once: `proglog append --follow` and `--resume`. This crate is internal
-//! to the command line. It does not parse, join or filter lines, and is not meant to learn that.
+//! to the command line. Parsing, joining and filtering lines are non-goals.
 //!
 //! # The promise
 //!
@@ -9,10 +9,10 @@
 //!
 //! # Positions
 //!
-//! A followed path is a sequence of *parts*, one for each rotation. Its records have a producer, whose sequence is the
-//! number of the part and the byte after the line. So a position is atomic with its lines, the log refuses lines that
-//! it has, and the machine with the files keeps no state. Only an acknowledged batch moves a position, so every step can
-//! be repeated.
+//! A followed path is a sequence of *parts*, one for each rotation. Its records have a producer, whose sequence encodes
+//! the part number and the byte position after the line. So a position is stored atomically with its lines, the log
+//! refuses duplicates, and the machine with the files keeps no state. Only an acknowledged batch moves a position, so
+//! every step can be repeated.
 //!
 //! The last record of a batch has a *mark*: hashes of the part's first kilobyte and of the kilobyte before the position,
 //! its inode, and its times. A position is used only in a file whose content fits the mark.
@@ -28,7 +28,7 @@
 //!    rotations, also compressed and in subdirectories.
 //! 4. Choose the next part. The marked part's name reveals the naming scheme; names and times give the order. A name
 //!    only makes a file a candidate: it may be a backup, or another program's file.
-//! 5. Account for the way from one part to the other. No list of names is complete, so whatever does not fit gets a
+//! 5. Check that no part was skipped between the two. No list of naming schemes is complete, so each anomaly gets a
 //!    note: a marked part that is gone, an unused counter, a time in which another file had the path, or a file of any
 //!    name that was written between the two.
 //! 6. Read the lines, and list the directory again. If it has changed, a rotation was under way: begin again.

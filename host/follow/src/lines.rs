@@ -1,4 +1,4 @@
-//! Reads the next batch of records from a part. No content can stop a file: long lines are split, holes are skipped,
+//! Reads the next batch of records from a part. No content blocks progress: long lines are split, holes are skipped,
 //! and text for a JSON stream is quoted.
 
 use std::{fmt::Write, io, ops::Range};
@@ -11,7 +11,7 @@ use crate::part::OpenPart;
 pub(crate) const PIECE_HEADER: &str = "line-piece";
 /// The size of the pieces of a long line, in bytes.
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// This many zeros at the start of a line are a hole. Text in UTF-16 or UTF-32 has fewer in a row.
+/// The minimum run of zero bytes that counts as a hole at the start of a line. UTF-16 and UTF-32 have shorter runs.
 const HOLE_BYTES_MIN: usize = 16;
 /// The minimum size of a hole within a line, or at the start of a file whose delimiter is zero.
 const LONG_HOLE_BYTES_MIN: usize = 512;
@@ -22,7 +22,7 @@ pub(crate) struct Format {
     pub(crate) delimiter: u8,
     pub(crate) keeps_delimiter: bool,
     pub(crate) is_json: bool,
-    /// Whether an empty record has a meaning in a JSON stream: it deletes the key.
+    /// Whether records have a key. If so, an empty record in a JSON stream is a tombstone.
     pub(crate) has_key: bool,
     /// The stored size of a record without its value, in bytes.
     pub(crate) overhead_bytes: usize,
@@ -51,7 +51,7 @@ pub(crate) struct Lines {
     pub(crate) are_last: bool,
     /// Whether an unfinished line follows. Set only if there are no records.
     pub(crate) has_rest: bool,
-    /// Whether the part ends with a hole, as files do that are written through a memory map.
+    /// Whether the part ends with a hole, which is typical of files written through a memory map.
     pub(crate) ends_in_hole: bool,
     pub(crate) changes: Vec<Change>,
 }
@@ -102,7 +102,7 @@ impl Lines {
                 return Ok(this);
             };
             if part.read(this.position, 1)? != [0] {
-                // The hole is being filled.
+                // The writer is filling the hole, so retry instead of skipping it.
                 return Err(io::ErrorKind::Interrupted.into());
             }
             this.changes.push(Change::Skipped(this.position..text));

@@ -1,4 +1,4 @@
-//! Lists directories, once for all the files in them.
+//! Caches directory listings, so that all followed files in a directory share one.
 
 use std::{
     cell::OnceCell,
@@ -67,7 +67,7 @@ impl Listing {
     }
 }
 
-/// Returns `None` if the directory is missing, or has changed so recently that the next change may get the same time.
+/// Returns `None` if the directory is missing, or changed so recently that another change could keep the same mtime.
 pub(crate) fn version(directory: &Path) -> Option<Version> {
     const SECOND_NS: u64 = 1_000_000_000;
     let found = fs::metadata(directory).ok()?;

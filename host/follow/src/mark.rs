@@ -28,10 +28,10 @@ pub(crate) struct Mark {
     pub(crate) position: u64,
     head: u64,
     tail: u64,
-    /// Without the device, whose number may change at a reboot.
+    /// The device number is not stored, because it may change at a reboot.
     pub(crate) inode: u64,
     created_ns: u64,
-    /// A time at or before which the last line was written.
+    /// An upper bound on the time when the last line was written.
     pub(crate) modified_ns: u64,
     /// A time at which this part or an earlier one was the current file. All later parts were created since then,
     /// except that file itself, which may have been truncated.
@@ -39,7 +39,7 @@ pub(crate) struct Mark {
     current_created_ns: u64,
     /// The hash of the naming scheme under which a part was last found, or 0.
     pub(crate) scheme: u64,
-    /// The `head` of the previous part, with the number of bytes that it covers in the bits of [`PREVIOUS_BYTES`].
+    /// The previous part's `head` hash. The bits in the mask [`PREVIOUS_BYTES`] hold the number of hashed bytes.
     previous: u64,
 }
 
@@ -172,7 +172,7 @@ impl Mark {
         part.is_created_since(self.current_ns) || self.was_current(part)
     }
 
-    /// Returns whether a file was already at the followed path when that was last read.
+    /// Returns whether `part` was the current file when the followed path was last read.
     pub(crate) fn was_current(&self, part: &Part) -> bool {
         part.created_ns == self.current_created_ns
     }
@@ -199,7 +199,7 @@ impl Mark {
         matches!(window, Ok(Some(_)))
     }
 
-    /// Returns the bytes before the position if the part has the marked ones.
+    /// Returns the part's bytes that the mark covers, or `None` if their hashes do not match.
     pub(crate) fn window_in(&self, part: &OpenPart, delimiter: u8) -> io::Result<Option<Window>> {
         let window = Window::read(part, self.position, delimiter)?;
         let is_same = (hash(&window.head), hash(&window.tail)) == (self.head, self.tail);
@@ -212,7 +212,7 @@ impl Window {
         let bytes = position.min(WINDOW_BYTES);
         let read = |from: u64| {
             let mut read = part.read(from, bytes)?;
-            // The first release counted a delimiter after a last line that has none.
+            // Add a missing final delimiter, because positions stored by the first release count it.
             if from + bytes == part.part.bytes + 1 {
                 read.push(delimiter);
             }

@@ -40,7 +40,7 @@ enum Stop {
 struct World<'a> {
     random: Rng,
     root: &'a Path,
-    /// Each start takes one of these.
+    /// Each start of the follower uses one of these settings.
     settings: &'a [Settings<'a>; 3],
     writers: Vec<Writer>,
     follower: Option<(Follower<'a>, Destination)>,
@@ -48,7 +48,7 @@ struct World<'a> {
     has_orphans: bool,
     /// Whether retention has removed lines whose positions only the running follower has.
     is_exposed: bool,
-    /// Whether retention has removed such lines, and no follower knows of them.
+    /// Whether retention has removed lines whose positions are now lost, so that they may be appended again.
     may_repeat: bool,
     /// The records below this offset are in the writers' lists.
     seen: Offset,
@@ -187,7 +187,7 @@ impl<'a> World<'a> {
             48..53 => writer.replace(random),
             53..55 => writer.destroy(random),
             55..58 if writer.can_move() => {
-                // Only the stored position says where a file was.
+                // Store the positions before the move, because only they record a file's old path.
                 self.catch_up();
                 match self.random.bool() {
                     true => self.stop(true),
@@ -296,7 +296,7 @@ fn run(seed: u64) {
         history: Vec::new(),
     };
     let result = catch_unwind(AssertUnwindSafe(|| {
-        // Parts from before the first run are left out.
+        // Run once before any rotation, because the follower skips parts rotated before its first run.
         world.round(Stop::Nowhere);
         world.stop(true);
         writer::tick();

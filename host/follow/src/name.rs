@@ -9,7 +9,7 @@ const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
 pub(crate) const TEMPORARY: &str = ".tmp";
 pub(crate) const SEPARATORS: [char; 3] = ['.', '-', '_'];
-/// A higher number is more likely a port or a process id than a counter.
+/// The highest rotation counter. A higher number is more likely a port or a process id.
 const COUNTER_MAX: u64 = 999;
 
 /// The text that rotation has added to a file's name.
@@ -31,7 +31,7 @@ pub(crate) enum Style {
     Infix,
     /// `app-7.log`, beside a link that leads to `app-8.log`.
     Sibling,
-    /// Nowhere: the path led to this file before a link was switched.
+    /// The name is unchanged: this file is a former target of the followed link.
     Former,
 }
 
@@ -144,7 +144,7 @@ impl Rotation {
         matches!(self.kind, Kind::Sortable | Kind::Date)
     }
 
-    /// Identifies the naming scheme. Marks store this, so add new styles and kinds at the end.
+    /// Hashes the naming scheme. Marks store the hash, so add new `Style` and `Kind` variants only at the end.
     pub(crate) fn scheme(&self) -> u64 {
         hash(format!("{}{}{}", self.style as u8, self.kind as u8, self.shape).as_bytes())
     }

@@ -8,7 +8,7 @@ use crate::{
     part::Part,
 };
 
-/// Compression times that are closer than this may be in any order, and some programs round times by as much.
+/// The tolerance for comparing file times. Parts may be compressed out of order, and some programs round times.
 const SLACK_NS: u64 = 2_000_000_000;
 /// The largest step between two counters of a series. While logrotate renames the parts, one counter is missing.
 const STEP_MAX: u64 = 3;

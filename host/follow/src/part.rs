@@ -87,7 +87,7 @@ impl Part {
         name::without_compression(&self.name()) != self.name()
     }
 
-    /// Returns whether logrotate's `renamecopy` is about to copy this part, the newest, to its lasting name.
+    /// Returns whether logrotate's `renamecopy` is about to copy this part, the newest, to its final name.
     pub(crate) fn is_temporary(&self) -> bool {
         self.rotation.is_some() && self.name().ends_with(name::TEMPORARY)
     }
@@ -250,7 +250,7 @@ fn changed_ns(found: &fs::Metadata) -> u64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(ns)
 }
 
-/// Other systems do not record a renaming, so it may have been just now.
+/// These platforms do not record when a file was renamed, so assume that it was just now.
 #[cfg(not(unix))]
 fn changed_ns(_: &fs::Metadata) -> u64 {
     now_ns()

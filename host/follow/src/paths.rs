@@ -26,7 +26,7 @@ pub(crate) fn in_real_directory(path: &Path) -> PathBuf {
     resolved.map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name))
 }
 
-/// Returns a path without links, as far as it exists.
+/// Resolves the symbolic links in a path, as far as the path exists.
 pub(crate) fn real_path(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| in_real_directory(path))
 }

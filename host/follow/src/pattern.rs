@@ -25,7 +25,7 @@ pub(crate) struct Argument {
     pub(crate) path: PathBuf,
     /// The directory before the first wildcard.
     base: PathBuf,
-    /// The components from there on. Empty for a file.
+    /// The path components after `base`. Empty if the argument is not a pattern.
     rest: Vec<Wildcard>,
 }
 

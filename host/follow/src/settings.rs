@@ -36,7 +36,7 @@ pub struct Settings<'a> {
     pub delimiter: u8,
     /// Whether that byte stays in the record.
     pub keeps_delimiter: bool,
-    /// Whether the log is the directory of a stream that takes only JSON. A server says that itself.
+    /// Whether the log is the directory of a JSON-only stream. For a URL, the server reports this instead.
     pub is_json: bool,
     /// An upper bound on the stored size of `record`.
     pub overhead_bytes: u64,

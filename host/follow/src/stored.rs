@@ -20,11 +20,11 @@ use crate::{
 pub(crate) struct StoredPositions {
     /// The machine's name in the log.
     pub(crate) origin: String,
-    /// Its name if the log were opened the other way: by URL instead of by directory, or vice versa.
+    /// The machine's name if the log were opened the other way: by URL instead of by directory, or vice versa.
     other_origin: Option<String>,
     by_id: HashMap<String, (FilePosition, Option<Mark>)>,
     ids_by_path: HashMap<String, Vec<String>>,
-    /// Includes those of followed files.
+    /// All known producer ids, including those of followed files.
     ids: HashSet<String>,
 }
 
@@ -141,7 +141,7 @@ impl StoredPositions {
             .values()
             .filter_map(|(position, mark)| Some((position, mark.as_ref()?)));
         let is_namesake = |it: &FilePosition| Path::new(&it.path).file_name() == name;
-        // Without a creation time, an inode may belong to another file by now.
+        // Require a creation time or a long mark, because the inode may have been reused.
         let is_same = |mark: &Mark, part: &Part| {
             mark.is_of(part) && (part.created_ns > 0 || !mark.is_short())
         };

@@ -81,14 +81,14 @@ mod system {
         }
 
         fn remove(&self, watch: i32) {
-            // This fails if the file was deleted, which removes the watch too.
+            // Ignore errors: deleting a file has already removed its watch.
             let _ = self
                 .inotify
                 .as_ref()
                 .map(|it| inotify::remove_watch(it, watch));
         }
 
-        /// Returns whether all changes of a file since the previous call are reported.
+        /// Watches a file. Returns whether events cover all its changes since the previous call.
         pub(crate) fn watch_file(&mut self, part: &Part) -> bool {
             if self.watches.contains_key(&part.identity) {
                 return true;
@@ -131,7 +131,7 @@ mod system {
                             known.is_some_and(|it| it.contains(&None) || it.is_superset(&names));
                         directories.entry(watch).or_default().extend(names);
                     }
-                    // The watch of its parent reports when it appears, unless it has vanished just now.
+                    // The parent's watch covers a missing directory, unless the directory existed during the search.
                     Err(Errno::NOENT | Errno::NOTDIR) => {
                         is_complete &= !names.contains(&Some(OsString::new()))
                     }
@@ -171,7 +171,7 @@ mod system {
             wait(&mut [woken, PollFd::new(inotify, PollFlags::IN)], time);
             let mut buffer = [MaybeUninit::uninit(); 16 << 10];
             let mut reader = inotify::Reader::new(inotify, &mut buffer);
-            // Busy writers must not keep this loop running.
+            // Limit the number of events, so that busy writers cannot keep this loop running forever.
             let mut left = 20_000_u32;
             while (left > 0 || !reader.is_buffer_empty())
                 && let Ok(event) = reader.next()
@@ -191,7 +191,7 @@ mod system {
                     && let Some(file) = self.files.remove(&watch)
                 {
                     self.watches.remove(&file);
-                    // A new file may have reused the inode, and been wrongly considered watched.
+                    // Force a search: a new file may have reused the inode, and been wrongly considered watched.
                     events.has_moves = true;
                 }
             }
@@ -200,7 +200,7 @@ mod system {
     }
 
     fn wait(sources: &mut [PollFd<'_>], time: Duration) {
-        // After an interruption, the caller waits again.
+        // Ignore errors such as EINTR: the caller waits again.
         let _ = poll(sources, Timespec::try_from(time).ok().as_ref());
     }
 }

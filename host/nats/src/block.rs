@@ -18,7 +18,7 @@ pub(super) const BATCH_MESSAGES_MAX: u64 = 1000;
 /// The versions of the header: for a whole block, and for a part of one.
 const WHOLE: u64 = 1;
 const PART: u64 = 2;
-/// The header's ninth number has this many random bits. Those above them are [`Head::reloads`].
+/// The number of random low bits in the header's ninth field. The higher bits hold [`Head::reloads`].
 const RANDOM_BITS: u32 = 48;
 
 #[derive(Clone)]
@@ -47,7 +47,7 @@ pub(super) struct Head {
     pub(super) appended_ms: u64,
     /// How many more messages of the same batch follow. Readers see this block only once the whole batch is stored.
     pub(super) following: u64,
-    /// Whether a joined server has deleted the log with this empty block. None of them publishes after it.
+    /// Whether this empty block marks the log as deleted. No joined server publishes after it.
     pub(super) is_end: bool,
     /// Changes with each block that makes joined servers read the log's metadata again.
     pub(super) reloads: u16,

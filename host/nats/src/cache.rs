@@ -16,7 +16,7 @@ use crate::{
 
 /// The approximate memory that a block takes besides its frames.
 const ENTRY_BYTES: u64 = 320;
-/// A block is cached only if at least this many of its size would fit.
+/// A block is cached only if it takes at most 1/`BLOCKS_MIN` of the cache.
 const BLOCKS_MIN: u64 = 16;
 
 pub(super) struct BlockCache {

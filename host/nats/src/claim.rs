@@ -14,10 +14,10 @@ use super::{NatsCluster, cluster::Fault, jet_stream::JetStream};
 use crate::{Error, ErrorKind, random};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// Replaces [`ANSWER_WAIT`] while somebody watches the subjects, because silence is then the usual case.
+/// Replaces [`ANSWER_WAIT`] while a wildcard subscriber exists, because requests for unclaimed logs then time out.
 const OBSERVED_WAIT: Duration = Duration::from_millis(250);
 
-/// The reply of a joined server. That of any other writer is empty.
+/// A joined server's reply to a claim request. Other writers send an empty reply.
 const JOINED: &[u8] = b"joined";
 
 /// The right to write to a log. Dropping the claim releases it.
@@ -35,7 +35,7 @@ impl Claim {
         ask(stream).flatten().is_some_and(|it| it == JOINED)
     }
 
-    /// Claims a log: on a joined server for all of them, otherwise for this writer alone.
+    /// Claims a log. Joined servers share their claim; any other writer's claim is exclusive.
     pub(super) fn take(stream: &JetStream) -> Result<Self, Fault> {
         let own: &[u8] = stream.cluster.member.map_or(b"", |_| JOINED);
         let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
@@ -83,7 +83,7 @@ fn subject(stream: &JetStream) -> String {
     format!("proglog.writer.{}", stream.name)
 }
 
-/// Returns the reply of the log's writer, `Some(None)` if there is no writer, and `None` after silence.
+/// Returns the reply of the log's writer, `Some(None)` if there is no writer, and `None` on a timeout.
 fn ask(stream: &JetStream) -> Option<Option<Bytes>> {
     let asked = async {
         tokio::select! {
@@ -102,8 +102,8 @@ fn ask(stream: &JetStream) -> Option<Option<Bytes>> {
 async fn only_observers_listen(stream: &JetStream) {
     let (client, name) = (&stream.cluster.client, &stream.name);
     sleep(stream.cluster.hedging.delay()).await;
-    // No writer subscribes to the first subject. A node answers in order, so "no responders" would arrive before the
-    // second answer.
+    // Probe a random subject, which only a wildcard subscriber can match. A node answers in order, so without such a
+    // subscriber, "no responders" arrives before the stream info.
     let is_observed = tokio::select! {
         biased;
         _ = client.request(format!("proglog.writer.{}", random()), Bytes::new()) => false,

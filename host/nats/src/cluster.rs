@@ -84,7 +84,7 @@ const NOT_STORED: u32 = 10077;
 const TOO_LARGE: &[u32] = &[10054, 10199];
 const NOT_CLUSTERED: u32 = 10074;
 
-/// The reason of a [`Fault::Transient`] whose request nobody has received.
+/// The message of a [`Fault::Transient`] if no subscriber received the request.
 pub(super) const NO_RESPONDERS: &str = "no leader answers";
 
 impl NatsCluster {

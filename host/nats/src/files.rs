@@ -22,7 +22,7 @@ use crate::{Error, ErrorKind, Result, random};
 pub(super) const OWNER: (&str, &str) = ("/", "server");
 /// The file that is written to [confirm](Files::confirm) a read.
 const CONFIRMATION: (&str, &str) = ("//", "read");
-/// After this many changed files, a consumer reads the others at once.
+/// How many changed files are read one by one before a consumer fetches the rest in bulk.
 const READ_SINGLY: usize = 4;
 
 pub(super) struct Files {
@@ -77,7 +77,7 @@ impl Files {
         Ok(self.stream.get())
     }
 
-    /// Repeats a question to the stream until it is answered. Returns the default if no file was written yet.
+    /// Runs a query on the stream, with retries. Returns the default if no file was written yet.
     fn ask<T: Default>(&self, ask: impl Fn(&JetStream) -> Result<T, Fault>) -> Result<T> {
         let answer = self.stream()?.map(|it| self.cluster.retry(|| ask(it)));
         answer.unwrap_or_else(|| Ok(T::default()))
@@ -87,7 +87,7 @@ impl Files {
         self.read_start(log, file, usize::MAX)
     }
 
-    /// Reads the parts of a file that have its first `bytes` bytes.
+    /// Reads enough parts of a file to cover its first `bytes` bytes.
     pub(super) fn read_start(
         &self,
         log: &str,
@@ -122,8 +122,8 @@ impl Files {
         Ok(found)
     }
 
-    /// On a joined server, fails if this sequence was reported by an outdated leader. `term` was settled before the
-    /// report. If the term has changed, checks with a conditional write, which needs a majority.
+    /// On a joined server, fails if `sequence` was read from a stale leader. `term` is the settled term from before
+    /// that read. If the term has changed, verifies `sequence` with a conditional write, which needs a majority.
     fn confirm(
         &self,
         stream: &JetStream,
@@ -138,7 +138,7 @@ impl Files {
         match publish_if(stream, &messages, subject, sequence) {
             Err(fault) if fault.is(WRONG_SEQUENCE) => Err(changing(subject)),
             Err(Fault::Api(error)) => match Error::from(error) {
-                // NATS checks the condition first.
+                // `Full` still confirms the sequence, because NATS checks the condition before the space.
                 error if error.kind() == ErrorKind::Full => Ok(()),
                 error => Err(error.into()),
             },
@@ -209,7 +209,7 @@ impl Files {
             let (term, later) = (stream.settled_term(), stream.next(sequence + 1, &subject)?);
             let later = later.map(|it| it.sequence);
             match self.confirm(stream, term, &subject, later.unwrap_or(sequence)) {
-                // The file may also be older than `sequence`.
+                // Confirmation also fails if the file is older than `sequence`, so read its actual sequence.
                 Err(Fault::Transient(_)) => {
                     let found = self.only(stream, &subject)?;
                     Ok(found.map(|it| it.sequence).filter(|&it| it > sequence))
@@ -231,14 +231,14 @@ impl Files {
         let Some(last) = messages.last_mut() else {
             return Ok(version);
         };
-        // This number identifies the write after a lost answer or a wrong refusal.
+        // Add a nonce, to recognize this write after a lost response or a refusal by a stale leader.
         last.header += &format!(" {}", random());
         let last = last.clone();
         let written =
             self.cluster.retry(
                 || match publish_if(stream, &messages, &all_of(log), version) {
                     Err(fault) if fault.is(WRONG_SEQUENCE) => {
-                        // An outdated leader may have refused what its successor has stored.
+                        // Check whether the write was stored anyway: the refusal may come from a stale leader.
                         if stream.last(&all_of(log))?.map_or(0, |it| it.sequence) == version {
                             return Err(changing(file));
                         }
@@ -254,7 +254,7 @@ impl Files {
         Ok(written)
     }
 
-    /// Returns the files of this name that have higher sequences, oldest first, each with its sequence and its log.
+    /// Returns the files of this name written after `sequence`, oldest first, each with its sequence and its log.
     pub(super) fn all_after(
         &self,
         sequence: u64,
@@ -283,7 +283,7 @@ impl Files {
     /// Removes the parts that a longer version of a file has left behind. The present one has `count` parts, the last at
     /// this sequence.
     fn remove_old_parts(&self, log: &str, file: &str, count: usize, sequence: u64) {
-        // Only a summary is large enough to be worth a request at each write.
+        // Purge only for a summary: other files are too small to justify an extra request per write.
         if file == SUMMARY_FILE
             && let Some(stream) = self.stream.get()
         {

@@ -33,10 +33,10 @@ const HEADER: &str = "Proglog";
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// A replica counts as running if the leader heard from it within this time. Replicas respond every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(1500);
-/// Replicas elect another leader after four seconds of silence at the earliest.
+/// How long leadership is certain after contact with a majority. An election needs at least four seconds of silence.
 const LEADS_FOR: Duration = Duration::from_secs(3);
 const READ_MESSAGES_MAX: u64 = 4096;
-/// The size of a stream that is not a log, in an account that requires sizes. A lower `bytes_max` replaces it.
+/// The cap on `bytes_max` for a stream that is not a log, in an account that requires size limits.
 const RESERVED_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) struct JetStream {
@@ -51,8 +51,8 @@ pub(super) struct JetStream {
     settled_term: Mutex<Option<Term>>,
 }
 
-/// Identifies a leader's time in office. It is *settled* once all replicas follow that leader. Until then an earlier one
-/// that was stopped or cut off can still answer requests, and answers do not name their sender.
+/// A leader's Raft term. It is *settled* once all replicas follow that leader. Until then a paused or partitioned
+/// former leader can still answer requests, and responses do not identify their sender.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Term {
     OfOnlyReplica,
@@ -138,7 +138,7 @@ pub(super) fn token(text: &str) -> String {
 /// Returns the number for a new stream that several clients may create at once. It is random, except among joined
 /// servers: NATS may accept two streams with the same subjects if they have different names and arrive together.
 pub(super) fn number_for(cluster: &NatsCluster, prefix: &str) -> u64 {
-    // This is the hash FNV-1a.
+    // FNV-1a hash.
     let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     (cluster.member).map_or_else(random, |_| prefix.bytes().fold(0xcbf2_9ce4_8422_2325, add))
 }
@@ -183,7 +183,7 @@ impl JetStream {
                     Err(Fault::Transient("the account requires a size".to_owned()))
                 }
                 Err(Fault::Api(error)) => match error.of_creation(&config) {
-                    // The nodes of a cluster that has just started may not know each other yet.
+                    // Retry: the nodes of a cluster that has just started may not know each other yet.
                     error if error.kind() == ErrorKind::Unavailable => {
                         Err(Fault::Transient(refusal.insert(error).to_string()))
                     }
@@ -245,7 +245,7 @@ impl JetStream {
         // Without a leader, the answer comes from a replica, which may be stale.
         let why = match &status.cluster {
             Some(Replicas { leader: None, .. }) => "the stream has no leader",
-            // A leader that is cut off goes on answering, while other servers already write through its successor.
+            // A partitioned leader keeps answering, while other servers already write through its successor.
             Some(replicas) if self.cluster.member.is_some() && !replicas.follow_their_leader() => {
                 "the stream's leader has no majority"
             }
@@ -373,7 +373,7 @@ impl JetStream {
         let (client, hedging) = (&self.cluster.client, &self.cluster.hedging);
         let ask = || async {
             let mut request = Request::new().timeout(None);
-            // An inbox of its own is slower, but the shared one never frees a request that stays unanswered.
+            // Use a slower, dedicated inbox if a node may hang: the shared inbox leaks unanswered requests.
             if hedging.suspects_a_node() {
                 request = request.inbox(client.new_inbox());
             }
@@ -410,8 +410,8 @@ impl JetStream {
         messages
     }
 
-    /// Reads the messages from `sequence` on that match `filter`, through a temporary consumer. Returns only the first
-    /// of them if its replica is behind, or after any failure.
+    /// Reads the messages from `sequence` on that match `filter`, through a temporary consumer. May stop early if the
+    /// consumer's replica is behind, or after any failure.
     pub(super) fn consume(&self, sequence: u64, filter: &str) -> Vec<Message> {
         let (cluster, mut messages) = (&self.cluster, Vec::new());
         let inbox = cluster.client.new_inbox();
@@ -430,8 +430,8 @@ impl JetStream {
             let sent = created["delivered"]["consumer_seq"].as_u64()?;
             for number in 1..=sent + created["num_pending"].as_u64()? {
                 let message = cluster.wait(REPLICA_WAIT, delivered.next())??;
-                // The subject for acknowledgements has the sequences in the stream and in the consumer. Its longer form
-                // has a domain and an account before them.
+                // Parse the stream and consumer sequences from the acknowledgement subject. In the subject's longer
+                // form, a domain and an account precede them.
                 let tokens = Vec::from_iter(message.reply.as_ref()?.split('.'));
                 let at = if tokens.len() == 9 { 5 } else { 7 };
                 let parse = |at: usize| tokens.get(at)?.parse::<u64>().ok();

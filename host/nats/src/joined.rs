@@ -1,9 +1,10 @@
 //! The homes of joined servers: any number of them create, change and erase the same streams.
 //!
 //! Every write of a log's metadata is conditional on the *version* of all its files: the sequence of their last
-//! message. Whoever has written the placeholder [`DISCARDED`] in place of `stream.json` holds a *lease* on the name, and
-//! may create or delete its log. Another server can always take the lease by writing the placeholder again: the version
-//! changes, so the former holder can no longer finish. Waiting before that only spares a creation that is running.
+//! message. Whoever has written the placeholder [`DISCARDED`] in place of `stream.json` holds a *lease* on the name,
+//! and may create or delete its log. Another server can always take the lease by writing the placeholder again: the
+//! version changes, so the former holder can no longer finish. Servers wait before taking a lease only to let a running
+//! creation finish.
 
 mod catalog;
 
@@ -48,7 +49,7 @@ pub(super) struct Joined {
 #[derive(Default)]
 struct Membership {
     era: OnceLock<u64>,
-    /// Keeps single writers from the log at `/`.
+    /// Locks writers that are not joined out of the log at `/`.
     claim: OnceLock<Claim>,
     index: catalog::Index,
 }
@@ -125,10 +126,10 @@ impl Joined {
         (self.files()).write_if(&self.home.name, CONFIG_FILE, DISCARDED, version)
     }
 
-    /// Deletes the log, for the holder of the lease with this version.
+    /// Deletes the log. `lease` is the version of the caller's lease.
     fn clear(&self, lease: u64) -> Result<()> {
         if let Some(stream) = self.home.find()? {
-            // A later holder of the lease may have created this stream.
+            // Check the lease first, because a later lease holder may have created this stream.
             if self.changed_after(CONFIG_FILE, lease)?.is_some() {
                 return Err(lost_race());
             }
@@ -296,7 +297,7 @@ impl HomeBackend for Joined {
             Err(error) if is_lost_race(&error) => {}
             erased => return erased,
         }
-        // The lease is gone. Its next holder may have missed this log.
+        // The lease was lost. Delete the log created under it, because the next holder may have missed that log.
         match self.home.find()?.filter(|it| it.number() == *id) {
             Some(own) if !self.has_stream(*id)? => own.delete(),
             _ => Ok(()),

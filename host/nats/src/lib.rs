@@ -119,7 +119,7 @@ impl NatsHome {
         }
     }
 
-    /// Opens the log in this stream. It finds its metadata files through `home`, and so keeps that home's claim.
+    /// Opens the log in this stream. The log holds `home` to access its metadata, which keeps the home's claim alive.
     fn open_stream(
         &self,
         stream: JetStream,
@@ -148,7 +148,7 @@ impl NatsHome {
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 
-    /// Fails if this is a stream of joined servers that are running. They claim only their log at `/`.
+    /// Fails if this stream belongs to running joined servers. Checks their log at `/`, the only one they claim.
     fn check_not_shared(&self) -> Result<()> {
         for (at, _) in self.name.match_indices(&format!("/{STREAMS}/")) {
             let root = self.beside(self.name[..at].to_owned()).find()?;

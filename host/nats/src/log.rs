@@ -58,7 +58,7 @@ impl NatsLog {
     ) -> Result<Option<Self>> {
         let member = reader.stream.cluster.member.filter(|_| mode == Mode::Write);
         let turns = member.map(|member| Turns::new(&reader.stream, member));
-        // A buffered record may still lose its offset to another server's.
+        // Joined servers must not acknowledge buffered records, because another server may still take their offsets.
         if member.is_some() && options.durability == Durability::Buffered {
             options.durability = Durability::Synced;
         }
@@ -324,7 +324,7 @@ impl Engine for NatsLog {
     fn lowest_offset(&self) -> Result<Offset> {
         let lowest = self.reader.bounds().first.first;
         Ok(match self.turns {
-            // Other servers may have removed records that this one has not seen yet.
+            // Clamp to the known end: other servers may have removed records that this server has not seen yet.
             Some(_) => lowest.min(self.published()),
             None => lowest,
         })

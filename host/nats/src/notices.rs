@@ -11,13 +11,13 @@ use crate::{
     jet_stream::{JetStream, token},
 };
 
-/// Sending only queues a message, so it takes this long only while no node can be reached.
+/// The timeout for sending a notice. Sending only queues it, so this expires only if no node is reachable.
 const SEND_WAIT: Duration = Duration::from_millis(100);
 const SUBSCRIBE_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Notice {
-    /// The log's stream has this sequence.
+    /// The log's stream was published up to this sequence.
     Published(u64),
     /// Records were removed, a metadata file has changed, or the log was erased.
     Metadata,

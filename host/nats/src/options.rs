@@ -27,7 +27,7 @@ pub struct NatsOptions {
     pub timeout: Duration,
     /// The memory for records that were recently appended or read, shared by all logs of a connection. 64 MiB by default.
     pub cache_bytes: u64,
-    /// Reports damage that fails no call.
+    /// A callback for damage that does not cause any call to fail.
     #[doc(hidden)]
     pub warn: fn(&str),
 }

@@ -1,6 +1,6 @@
 //! Finds the producers of a log's records.
 //!
-//! A server remembers those of removed records itself. Earlier versions have stored them in [`FILE`], which is only read.
+//! The server tracks the producers of removed records. Earlier versions stored them in [`FILE`], now only read.
 
 use std::ops::Range;
 
@@ -55,7 +55,7 @@ impl Producers {
         }
     }
 
-    /// Returns the producers at the start of the search: those of the removed records, if it reaches back to them.
+    /// Returns the initial state of a search. Includes the producers of removed records if the window reaches them.
     fn at_start(reader: &Reader, options: &Options) -> Result<Self> {
         let last = reader.bounds().last;
         let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
@@ -67,7 +67,7 @@ impl Producers {
         )?);
         let mut first = reader.bounds().first;
         if start > first.first {
-            // The search also passes over blocks that were removed without this reader's knowledge.
+            // Refresh the bounds: `start` may be higher only because another process has removed blocks.
             first = reader.refreshed()?.first;
         }
         let removed = match start <= first.first && first.position() > 0 {
@@ -80,7 +80,7 @@ impl Producers {
         })
     }
 
-    /// Passes the sound records of whole blocks to the sequencer. Returns `false` if some were removed meanwhile.
+    /// Passes the undamaged records of whole blocks to the sequencer. Returns `false` if some were removed meanwhile.
     fn read(&mut self, reader: &Reader, offsets: Range<Offset>) -> Result<bool> {
         let end = offsets.end;
         let read = |from| {
@@ -99,7 +99,7 @@ impl Producers {
 }
 
 impl Removed {
-    /// Reads [`FILE`]. A damaged one is reported and left out: the log still has the producers of its own records.
+    /// Reads [`FILE`]. If it is damaged, warns and ignores it: only the producers of removed records are lost.
     fn read(reader: &Reader) -> Result<Self> {
         let Some(content) = reader.home.read(FILE)? else {
             return Ok(Self::default());

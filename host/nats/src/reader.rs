@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{Error, ErrorKind, HomeBackend, Result, scan::READ_BYTES};
 
-/// How many heads of the latest reads are kept, so that a scan continues without a search.
+/// How many block heads from recent reads are cached, so that a scan continues without a search.
 const LANDMARKS_MAX: usize = 256;
-/// How many heads that searches have met are kept: 640 KiB at most.
+/// How many block heads from searches are cached. They take at most 640 KiB.
 const INDEX_MAX: usize = 8192;
 
 pub(super) struct Reader {
@@ -34,7 +34,7 @@ pub(super) struct Reader {
 struct Seen {
     bounds: Bounds,
     landmarks: VecDeque<Head>,
-    /// Sorted by sequence. Grows only where interpolation misses, so a log with even blocks needs none.
+    /// Sorted by sequence. Grows only where interpolation search misses, so uniform blocks need no entries.
     index: Vec<Head>,
     /// The blocks that were last read or published. Readers at the end of the log share them.
     recent: Arc<[Block]>,
@@ -375,7 +375,7 @@ impl Seen {
         self.recent = Arc::clone(blocks);
     }
 
-    /// Returns the closest known heads whose keys are at most `value`, and above it. The log's bounds are the default.
+    /// Returns the closest known heads with `low <= value < high` by key. Falls back to the log's bounds.
     fn around(&self, key: SearchKey, value: u64) -> (Head, Head) {
         let (mut low, mut high) = (self.bounds.first, self.bounds.last);
         let above = self.index.partition_point(|it| key.of(it) <= value);

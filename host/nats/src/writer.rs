@@ -296,7 +296,7 @@ impl Writer {
             Ok(_) | Err(Fault::Api(_)) => {}
             Err(fault) => return Err(fault),
         }
-        // An outdated leader may have sent a refusal, while its successor has stored the messages.
+        // Check what was stored: a stale leader may have refused messages that its successor accepted.
         let is_ours = |found: &Message| self.sent.iter().any(|it| it.header == found.header);
         let last = self.end().sequence;
         match stream.next(after + 1, ">")? {
@@ -307,7 +307,8 @@ impl Writer {
                     block.head.sequence += found.sequence - after;
                 }
             }
-            // If retention has removed the message after `after`, only the refusals can show that it was not ours.
+            // Another server won. If retention has removed message `after + 1`, that is certain only if the sole leader
+            // refused every attempt.
             Some(found)
                 if !is_ours(&found)
                     && self.race.is_some()
@@ -350,7 +351,7 @@ impl Writer {
             None => self.counters.next.store(0, SeqCst),
         }
         self.counters.buffered_bytes.store(0, SeqCst);
-        // After a lost race, the caller knows exactly which records are missing.
+        // Keep the generation after a lost race, because the caller knows exactly which records were dropped.
         (self.counters.generation).fetch_add(u64::from(!self.has_lost()), SeqCst);
     }
 

@@ -15,7 +15,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Returns the run of sound frames that includes `offset`. For an undamaged block, returns all frames.
+    /// Returns the run of undamaged frames that includes `offset`. For an undamaged block, returns all frames.
     pub(crate) fn frames_around(&self, offset: Offset) -> Result<Vec<Frame>> {
         self.parse().or_else(|error| {
             let sound = self.sound_frames();
@@ -26,7 +26,7 @@ impl Block {
         })
     }
 
-    /// Returns the sound frames, with gaps in place of the damage. Damaged offsets other than `redacted` count as lost.
+    /// Returns the intact frames, with gaps in place of damage. Damaged offsets other than `redacted` count as lost.
     pub(crate) fn salvage(&self, redacted: Offset) -> Vec<Frame> {
         let gaps = |first: Offset, next: Offset| {
             let [start, end] = [redacted, redacted.next()].map(|it| it.max(first).min(next));

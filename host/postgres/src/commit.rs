@@ -23,7 +23,7 @@ use crate::{
     value::{Row, array},
 };
 
-/// A larger change has a statement of its own.
+/// The size limit for a change that shares a statement with others. A larger change runs alone.
 const SHARED_BYTES_MAX: u64 = 128 << 10;
 /// The pauses before a log that was locked is tried again.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
@@ -155,7 +155,7 @@ impl Commits {
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// Tries once to store changes. A locked log loses its race, and [`Commits::store`] will wait for it.
+    /// Tries once to store changes. Reports a locked log as a lost race; only [`Commits::store`] waits for locks.
     pub(crate) fn try_all(&self, all: &[Arc<Change>]) -> Result<Vec<Result<Head>>, Fault> {
         let outcome =
             |(change, row): (&Arc<Change>, _)| change.outcome(&row)?.ok_or_else(lost_race);

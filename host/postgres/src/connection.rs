@@ -48,7 +48,7 @@ pub(crate) struct Connection {
 pub(crate) enum Fault {
     /// Nothing was changed, and a later attempt may succeed.
     Transient(String),
-    /// Nothing was changed, because the database is in this epoch now.
+    /// Nothing was changed, because the database has moved to a new epoch, which this variant holds.
     Epoch(u64),
     /// The statement may have been committed, or may still be.
     Unknown(String),
@@ -111,7 +111,7 @@ impl Connection {
         pollster::block_on(unconstrained(poll)).is_ok()
     }
 
-    /// Passes on the payloads of notifications for some time. Fails unless the connection answers meanwhile.
+    /// Passes notification payloads to `notified` for `time`. Fails if the connection is unresponsive.
     pub(crate) fn listen(
         &mut self,
         time: Duration,
@@ -141,7 +141,7 @@ impl Connection {
         let cancel = async move {
             // Ignore errors: the host may be gone.
             let _ = timeout(CANCEL_WAIT, self.client.cancel_token().cancel_query(tls)).await;
-            // A pooler passes the request on only while its client is connected.
+            // Disconnect only now: a pooler forwards a cancel request only while its client is connected.
             drop(self.client);
             let _ = timeout(CANCEL_WAIT, self.wire).await;
         };
@@ -233,7 +233,7 @@ impl Fault {
                 Self::Setup(ErrorKind::Refused, format!("{why}; {advice}"))
             }
             ("53100", _) => fail(ErrorKind::Full),
-            // The host may have become a standby, so the connection must go.
+            // The host may have become a standby. `Unknown` makes the pool discard the connection.
             ("55000" | "25006", _) | (_, "08") => Self::Unknown(why),
             // Parts of the schema are missing during a restore.
             ("3F000" | "42P01" | "42883" | "42704", _) => Self::Transient(format!(
@@ -283,7 +283,7 @@ impl From<Error> for Fault {
     }
 }
 
-/// Leaves out the details of a database's error, because they may quote records.
+/// Formats an error. Omits PostgreSQL's detail field, which may quote records.
 pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), error.source()) {
         (Some(error), _) => error.message().to_owned(),

@@ -1,4 +1,4 @@
-//! Erases logs. A log vanishes when it loses its name. Its blocks then go in steps, so that no transaction is long.
+//! Erases logs. Clearing a log's name hides it. Its blocks are then deleted in steps, to keep transactions short.
 
 use proglog_engine::{Result, catalog::ABANDONED_AFTER};
 
@@ -31,7 +31,7 @@ impl PostgresDatabase {
         &self,
         mut choose: impl FnMut(&mut Transaction<'_>) -> Result<Option<u64>>,
     ) -> Result<bool> {
-        // A restore may bring the log back between two steps.
+        // Check in each step that the log still has no name, because a database restore may bring it back.
         const LOCK: &str = "SELECT FROM proglog.logs WHERE id = $1 AND name IS NULL FOR UPDATE";
         let begun = self.transaction(|it| {
             choose(it)?

@@ -1,4 +1,4 @@
-//! Writes the metadata files of a log. Each write is conditional, so one that arrives late replaces no newer file.
+//! Writes the metadata files of a log. Each write is conditional, so a delayed write cannot replace a newer file.
 
 use proglog_engine::{Result, catalog::Keys, home::CONFIG_FILE};
 

@@ -8,7 +8,7 @@ use tokio::{sync::oneshot, task::coop::unconstrained};
 use crate::connection::Fault;
 
 const REQUESTS_MAX: usize = 256;
-/// While one statement waits for the disk or the network, another can use the processor.
+/// Two statements may run at once, so that one can use the CPU while the other waits for I/O.
 const LEADERS_MAX: usize = 2;
 /// A second concurrent statement needs at least this many requests, because each statement has a fixed cost.
 const OVERLAP_MIN: usize = 32;
@@ -76,7 +76,7 @@ impl<R, A> Group<R, A> {
                 .ok_or_else(unanswered)
         };
         for other in others {
-            // This cannot fail, because the thread waits.
+            // Sending cannot fail, because the receiving thread is still waiting.
             let _ = other.send(Wakeup::Answer(next()));
         }
         next()
@@ -89,7 +89,7 @@ impl<R, A> Queue<R, A> {
     }
 }
 
-/// Passes the lead on when it is dropped, even by a panic.
+/// A guard that hands leadership to a waiting thread when dropped, even during a panic.
 struct Lead<'a, R, A>(&'a Group<R, A>);
 
 impl<R, A> Drop for Lead<'_, R, A> {

@@ -1,7 +1,7 @@
 //! The home of a log: its row, which its files and blocks belong to.
 //!
-//! A stream is built in a *pending* row, which is a lease on its name. Another server can always erase that row, and then
-//! the builder can no longer finish. Waiting before that only spares a creation that is running.
+//! A stream is built in a *pending* row, which is a lease on its name. Another server can always erase that row, and
+//! then the builder can no longer finish. Servers wait before erasing only to let a running creation finish.
 
 use std::{
     fmt,
@@ -45,7 +45,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(10);
 pub(crate) struct PostgresHome {
     pub(crate) database: PostgresDatabase,
     pub(crate) place: Place,
-    /// A random number of the joined server that uses this home, or 0.
+    /// The random id of the joined server that uses this home, or 0.
     member: u64,
     role: Role,
     preload: Arc<Mutex<Preload>>,
@@ -97,7 +97,7 @@ pub fn home(database: &PostgresDatabase, name: &str) -> Result<Arc<dyn HomeBacke
         role: Role::Named,
         preload: Arc::default(),
     };
-    // A name that the database's encoding lacks must fail here, and not in a statement that other logs share.
+    // Check now that the database can encode the name, so that it cannot fail a statement shared with other logs.
     if !name.is_ascii() {
         database.query("SELECT $1", &[&name])?;
     }
@@ -230,7 +230,7 @@ impl PostgresHome {
         Ok(found.ok_or_else(|| self.missing())?.head)
     }
 
-    /// Begins the log at an offset, unless it has begun.
+    /// Sets the log's initial offset, unless the log is already initialized.
     fn start_log(&self, first: Offset) -> Result<(Head, Vec<Block>)> {
         const SQL: &str = "
             UPDATE proglog.logs SET version = version + 1, lowest = $2, next = $2 WHERE id = $1 AND version = is_pending::int";
@@ -268,7 +268,7 @@ impl PostgresHome {
         erased
     }
 
-    /// Waits until no stream is being built under this name, or erases one that makes no progress. Fails if one exists.
+    /// Waits for a pending creation under this name, and erases it if it stalls. Fails if the stream exists.
     fn clear_name(&self) -> Result<()> {
         let (began, database) = (Instant::now(), &self.database);
         while let Some(Found { head, now_ms, .. }) =
@@ -288,7 +288,7 @@ impl PostgresHome {
     }
 }
 
-/// Returns a file's content, or `None` if less than its first `bytes` bytes were read.
+/// Returns a file's start, `Some(None)` if it does not exist, or `None` if too little was fetched to cover `bytes`.
 fn start_of(files: &[File], name: &str, bytes: u64) -> Option<Option<Vec<u8>>> {
     let Some(file) = files.iter().find(|it| it.name == name) else {
         return Some(None);
@@ -357,7 +357,7 @@ impl HomeBackend for PostgresHome {
                 .files
                 .as_ref()
                 .map(|it| start_of(it, file, bytes)),
-            // A server reads the configuration before it pins the home and opens the log.
+            // Preload the log too, because a server opens it right after reading the configuration.
             Role::Named if file == CONFIG_FILE && self.is_joined() && self.is_stream() => {
                 let Some(found) = self.load()? else {
                     return Ok(None);
@@ -447,7 +447,7 @@ impl HomeBackend for PostgresHome {
         self.erase_where(|it| self.owns(it)).map(|_| None)
     }
 
-    /// Undoes a creation. Does nothing in any other home.
+    /// Undoes an unfinished creation. Does nothing unless this home owns the pending row.
     fn delete(&self) -> Result<()> {
         self.erase_where(|it| it.is_pending && self.owns(it))
             .map(drop)

@@ -4,7 +4,7 @@
 //! changes of many logs. No state is kept in a session, so a pooler may stand in between.
 //!
 //! An *epoch* is a time in which the database cannot have lost a commit. It ends with each restart, promotion or
-//! restore. Every statement checks it, and a change that rests on an earlier epoch loses its race.
+//! restore. Every statement checks it, and a change that is based on an earlier epoch loses its race.
 
 mod address;
 mod block;

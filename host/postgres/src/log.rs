@@ -28,9 +28,9 @@ pub(crate) struct PostgresLog {
     pub(crate) home: PostgresHome,
     pub(crate) id: u64,
     pub(crate) options: Options,
-    /// Whether the caller handles lost races. Otherwise the log repeats its changes itself, and buffers nothing.
+    /// Whether the caller handles lost races. Otherwise the log retries its changes itself, and buffers nothing.
     is_joined: bool,
-    /// The writer, or the error that writes return if the log is read-only or closed. Taken before `seen`.
+    /// The writer, or the error that writes return if the log is read-only or closed. Lock it before `seen`.
     writer: Mutex<Result<Writer>>,
     seen: Mutex<Seen>,
 }

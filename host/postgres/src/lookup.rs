@@ -97,7 +97,7 @@ impl Head {
 /// The parts of a log that are wanted besides its row.
 #[derive(Clone, Default)]
 pub(crate) struct Lookup {
-    /// An offset in the first block. `None` for the last 32 offsets.
+    /// An offset in the first block to fetch. `None` fetches the blocks with the last 32 offsets.
     pub(crate) start: Option<Offset>,
     pub(crate) block_bytes: u64,
     /// Whether the blocks must reach `block_bytes`, instead of staying below that size.

@@ -86,7 +86,7 @@ impl Notices {
 
     pub(crate) fn announce(&self, place: &Place, member: u64, is_metadata: bool) {
         lock(&self.unsent).insert((place.clone(), member, is_metadata));
-        // Ignore errors: one waiting signal is enough.
+        // Ignore a full channel: one pending wake-up is enough.
         let _ = self.wake_sender.try_send(());
     }
 
@@ -103,7 +103,7 @@ impl Notices {
         }
         if !payloads.is_empty() {
             let sql = "SELECT count(pg_notify(channel, payload)) FROM unnest($1) payload, proglog.schema WHERE version = 1";
-            // Ignore errors: receivers also ask from time to time.
+            // Ignore errors: receivers also poll periodically.
             let _ = self.pool.attempt(|it, _| it.query(sql, &[&payloads]));
         }
     }
@@ -138,7 +138,7 @@ impl Notices {
         Some(Box::new(Watch(Arc::clone(self), key)))
     }
 
-    /// Returns a connection that listens, unless it leads to a pooler. A pooler refuses or drops an unknown option.
+    /// Opens a `LISTEN` connection, or returns `None` behind a pooler, which rejects or drops the custom option.
     fn listener(&self) -> Option<Connection> {
         let mut connection = self.pool.connect(Some("-c proglog.listens=on")).ok()?;
         let sql = "SELECT WHERE current_setting('proglog.listens', true) = 'on'";
@@ -231,7 +231,7 @@ fn receive(notices: &Weak<Notices>, mut listener: Option<Connection>) {
         if tried.elapsed() >= pause {
             (listener, tried, pause) = (notices.listener(), Instant::now(), pause * 4);
         }
-        // This also finds the changes that a new listener has missed.
+        // Poll after connecting too, to find the changes that the new listener has missed.
         let began = Instant::now();
         if notices.poll().is_err() {
             (listener, pause) = (None, CHECK_EVERY);

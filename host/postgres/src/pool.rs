@@ -1,4 +1,4 @@
-//! The connections to the primary, and the rules for repeating a statement.
+//! The connections to the primary, and the rules for retrying a statement.
 
 use std::{
     sync::{
@@ -43,7 +43,7 @@ pub(crate) struct Pool {
 #[derive(Default)]
 struct Idle {
     connections: Vec<(Connection, Instant)>,
-    /// Rises when all connections are dropped, so that those in use do not come back.
+    /// Incremented when all connections are dropped, so that those in use are not returned to the pool.
     generation: u64,
 }
 
@@ -173,7 +173,7 @@ impl Pool {
                 self.drop_connections();
             }
             Err(Fault::Epoch(epoch)) => self.set_epoch(*epoch),
-            // A role's corrected settings apply only to new connections.
+            // Reconnect, because an operator's fix to the role's settings applies only to new connections.
             Err(Fault::Setup(..)) => self.drop_connections(),
             _ => {
                 let mut idle = lock(&self.idle);
@@ -263,7 +263,7 @@ impl Pool {
         })
     }
 
-    /// Like [`Pool::query`], in one round trip. The statement must check the epoch, which it gets before `params`.
+    /// Like [`Pool::query`], in one round trip. The statement must check the epoch, which is passed as `$1`.
     pub(crate) fn commit(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
         let run = |it: &mut Connection, epoch: u64| {
             it.query(sql, &[&[&epoch as &dyn Param], params].concat())
@@ -293,8 +293,8 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn query(&mut self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
-        // The timeouts keep a server that is stopped or cut off from blocking the others. The other settings keep plans
-        // on the indexes while a table has no statistics, as after a restore.
+        // The timeouts keep a paused or disconnected server from blocking the others. The other settings make the
+        // planner use indexes even if a table has no statistics, as after a restore.
         let begin = (!std::mem::replace(&mut self.has_begun, true)).then(|| {
             format!(
                 "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'; \

@@ -12,7 +12,7 @@ pub(crate) struct Primary(Mutex<Instance>);
 
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Instance {
-    /// The index in the URL.
+    /// The host's index in the URL's list of hosts.
     host: usize,
     /// Eight hexadecimal digits.
     timeline: String,
@@ -35,7 +35,7 @@ impl Primary {
             match open(host).and_then(|mut it| Ok((Instance::of(host, &mut it)?, it))) {
                 Ok((instance, connection)) if instance == last => return Ok(connection),
                 Ok(found) => writable.push(found),
-                // No statement of the caller was sent.
+                // Safe to retry, because none of the caller's statements was sent.
                 Err(Fault::Unknown(why)) => faults.push(Fault::Transient(why)),
                 Err(fault) => faults.push(fault),
             }
@@ -49,7 +49,7 @@ impl Primary {
             return Err(faults.swap_remove(lasting.unwrap_or(0)));
         };
         let mut last = lock(&self.0);
-        // On the same host, a lower timeline comes from a restore.
+        // Accept a lower timeline only on the same host, where it means that a backup was restored.
         if instance.timeline < last.timeline && instance.host != last.host {
             let why = "only a former primary accepts writes; start the newer one, or restart this program to use the former";
             return Err(Fault::Setup(ErrorKind::Unavailable, why.to_owned()));

@@ -8,7 +8,7 @@ use crate::{
     value::Column,
 };
 
-/// The scripts that lead from each version of the schema to the next. Never change one that was released.
+/// The migration scripts, grouped by schema version. Never change a released script.
 const UPGRADES: &[&[&str]] = &[&[
     include_str!("schema/clock.sql"),
     include_str!("schema/tables.sql"),
@@ -84,7 +84,7 @@ fn version(connection: &mut Connection) -> Result<usize, Fault> {
 }
 
 fn upgrade(connection: &mut Connection) -> Result<(), Fault> {
-    // Servers that start together take turns. This lock ends with the transaction, so it works behind a pooler.
+    // Serialize concurrent upgrades. The lock ends with the transaction, so it works behind a pooler.
     connection.execute(
         "SET LOCAL idle_in_transaction_session_timeout = '10s'; SELECT pg_advisory_xact_lock(hashtext('proglog'), 0)",
     )?;

@@ -40,7 +40,7 @@ pub(super) struct Runner {
     pub(super) directory: GuestDir,
     opener: GuestOpener,
     options: Options,
-    /// The growth of the guest's memory, as of its last call that was not made during long work.
+    /// How much the guest's memory has grown. Not updated during long work, such as a compaction.
     pub(super) memory_bytes: AtomicU64,
     /// The error that poisoned the guest's log.
     pub(super) poison: OnceLock<Error>,

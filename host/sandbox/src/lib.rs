@@ -193,7 +193,7 @@ impl Engine for WasmLog {
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
-        // Skip a failed log, because its files may hold records that it has given up.
+        // Skip a failed log, because its files may hold records that it has discarded.
         if let Ok(log) = self.inner.writable() {
             let directory = &log.runner.directory;
             log.store_reader

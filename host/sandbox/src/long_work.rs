@@ -1,4 +1,4 @@
-//! Runs a guest's long work in steps, and lets waiting calls in between.
+//! Runs a guest's long work, such as compaction, in steps, and yields to waiting calls between them.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Mode, Result};
 
-/// How long work goes on before it lets waiting calls in, so that it advances in a busy log too.
+/// How long work runs before it yields to waiting calls. Guarantees progress on a busy log.
 const SLICE: Duration = Duration::from_millis(1);
 
 impl Runner {

@@ -17,11 +17,11 @@ use proglog_engine::{lock, visit::visit_pieces};
 
 use super::directory::GuestDir;
 
-/// An index entry is a `u32`, the offset minus the base, and a `u64`, the position.
+/// The size of an index entry: a `u32` offset relative to the base, and a `u64` position.
 const ENTRY_BYTES: usize = 12;
 
-/// How many more reads may begin in this process. Each has up to two files open, so together they take at most a
-/// thirty-second of the descriptors.
+/// The free permits for concurrent reads in this process. Each read opens up to two files, so all reads together use at
+/// most 1/32 of the file descriptors.
 static READS_FREE: LazyLock<AtomicU64> = LazyLock::new(|| {
     #[cfg(unix)]
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
@@ -31,7 +31,7 @@ static READS_FREE: LazyLock<AtomicU64> = LazyLock::new(|| {
     AtomicU64::new(descriptors.unwrap_or(u64::MAX) / 64)
 });
 
-/// One of [`READS_FREE`], returned on drop.
+/// A permit from [`READS_FREE`], released on drop.
 struct Slot(());
 
 impl Slot {
@@ -99,8 +99,8 @@ fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u
     let read = index.read_at(&mut entry, u64::from(number) * ENTRY_BYTES as u64);
     let (found, position) = entry.split_first_chunk()?;
     (read.ok()? == entry.len() && u32::from_be_bytes(*found) == number).then_some(())?;
-    // A rewrite replaces the index first, and then the store. The two belong together if no new store was waiting after
-    // the index was opened, and the index still has its name after the store was opened.
+    // A rewrite replaces the index first, then the store. So the two match if no `store.rewritten` existed after the
+    // index was opened, and the index was not yet replaced after the store was opened.
     let is_rewritten =
         !open("store.rewritten").is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
     let store = open("store").ok()?;

@@ -360,7 +360,7 @@ fn the_timer_syncs_buffered_and_written_records() {
         assert!(began.elapsed() >= interval, "{:?}", began.elapsed());
     }
 
-    // If the guest breaks during such a sync, the next append returns the error.
+    // If the guest breaks during a timer's sync, the next append returns the error.
     let records = [NewRecord::new("x")];
     log.append_batch_with(&records, Durability::Buffered.into())
         .unwrap();

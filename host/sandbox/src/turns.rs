@@ -14,20 +14,20 @@ use proglog_engine::lock;
 /// How often work checks whether the waiting calls have begun.
 const POLL_EVERY: Duration = Duration::from_micros(100);
 
-/// Decides whose turn it is to call the guest. Take the mutexes before the guest's.
+/// Decides whose turn it is to call the guest. Lock these mutexes before the guest's mutex.
 #[derive(Default)]
 pub(super) struct Turns {
     /// Held during a compaction or a redaction.
     pub(super) rewriting: Mutex<()>,
     pub(super) verifying: Mutex<()>,
     pub(super) finding_producers: Mutex<()>,
-    /// How many calls have had to wait for the guest, and how many of them have got it.
+    /// How many calls have had to wait for the guest's lock, and how many of them have acquired it.
     arrived: AtomicU64,
     admitted: AtomicU64,
 }
 
 impl Turns {
-    /// Locks the guest. A mutex is not fair, so a call that has to wait is counted.
+    /// Locks the guest. Counts waiting calls so that long work can yield to them, because the mutex is not fair.
     pub(super) fn lock<'a, T>(&self, guest: &'a Mutex<T>) -> MutexGuard<'a, T> {
         guest.try_lock().unwrap_or_else(|poisoned_or_busy| {
             drop(poisoned_or_busy);

@@ -41,7 +41,7 @@ pub(crate) struct Failure {
     /// The value of the `kind` field when the error is printed as JSON.
     pub(crate) kind: &'static str,
     pub(crate) message: String,
-    /// The error of the log or its server, which has further keys for the JSON.
+    /// The underlying error from the log or its server. It supplies extra fields for the JSON output.
     cause: Option<Box<Error>>,
 }
 
@@ -121,7 +121,7 @@ impl Failure {
         self.cause.as_ref().is_some_and(|it| it.may_pass())
     }
 
-    /// Says at the start of the message what could not be done.
+    /// Prefixes the message with "could not `action`".
     pub(crate) fn while_trying(mut self, action: &str) -> Self {
         self.message = format!("could not {action}: {}", self.message);
         self
@@ -154,7 +154,7 @@ impl Failure {
             }
             line.to_string()
         } else {
-            // File names may contain line breaks and control characters.
+            // Escape the message, because file names may contain line breaks and control characters.
             line_of("ERROR", &visible_line(&message))
         };
         if self.exit != 0 {

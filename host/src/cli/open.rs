@@ -161,7 +161,7 @@ impl EngineArgs {
             return Ok((Destination { log, home: None }, is_json));
         }
         let (log, home) = self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
-        // If the storage has lost commits, a stream must begin a life before its offsets are used again.
+        // Call `remover` for its side effect: after lost commits, it begins a new life before offsets are reused.
         if self.is_stream_in_cluster(directory) {
             self.remover(directory)?;
         }

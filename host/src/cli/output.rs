@@ -61,7 +61,7 @@ pub(crate) fn print_result(
     }
 }
 
-/// Returns a line of JSON without control characters. JSON allows those from U+007F on, but terminals act on them.
+/// Returns a line of JSON with all control characters escaped. JSON allows DEL and C1, but terminals act on them.
 pub(crate) fn json_line(value: &impl Serialize) -> io::Result<String> {
     let mut line = String::new();
     for character in serde_json::to_string(value)?.chars() {

@@ -20,7 +20,7 @@ impl ReadAhead {
         }
     }
 
-    /// Returns the gap that has an offset, like [`Engine::locate`].
+    /// Returns the gap that contains `offset`, like [`Engine::locate`].
     pub(crate) fn gap(&mut self, log: &dyn Engine, offset: Offset) -> Result<Option<Gap>> {
         match self.frame_at(log, offset) {
             Some(Frame::Gap(gap)) => Ok(Some(*gap)),

@@ -71,7 +71,7 @@ impl Stopped {
     /// Starts to listen for signals. The first signal sets the code that [`Stopped::exit`] returns, then calls `wake`.
     /// A second signal ends the process.
     pub(crate) fn listen(wake: impl FnOnce() + Send + 'static) -> Result<Self, Failure> {
-        // The fuzzer runs thousands of commands in one process, and each would leave its thread behind.
+        // Skip the signal thread: the fuzzer runs thousands of commands in one process, and each would leak one.
         if cfg!(fuzzing) {
             return Ok(Self(Arc::default()));
         }

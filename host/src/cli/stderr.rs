@@ -1,5 +1,5 @@
-//! Standard error. A command waits for its reader, but a server must not: its lines go through a queue, which drops
-//! the oldest when it is full. So the last lines, which say why the server ended, are never the ones to go.
+//! Writes to standard error. A command may block on a slow reader, but a server must not, so a server queues its lines.
+//! A full queue drops its oldest lines, which preserves the final ones that say why the server exited.
 
 use std::{
     collections::VecDeque,
@@ -20,7 +20,7 @@ use serde_json::json;
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// Pipe writes up to this size are atomic, so an exit leaves no partial line.
 const WRITE_BYTES: usize = 4096;
-/// [`flush`] waits this long for all lines, and once more for the last ones.
+/// How long [`flush`] waits for the whole queue, and then again for only its newest lines.
 const FLUSH_WAIT: Duration = Duration::from_millis(450);
 /// The pause after a write to a full pipe that is in non-blocking mode.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
@@ -101,7 +101,7 @@ pub(crate) fn use_json() {
     IS_JSON.store(true, Relaxed);
 }
 
-/// Returns the line for a message, in the format of a server's log if that is JSON.
+/// Formats a message as a line: JSON after [`use_json`], otherwise text.
 pub(crate) fn line_of(level: &str, message: &str) -> String {
     let now = || humantime::format_rfc3339_micros(SystemTime::now()).to_string();
     match IS_JSON.load(Relaxed) {
@@ -122,7 +122,7 @@ pub(crate) fn use_queue(report: impl Fn(u64) -> String + Send + 'static) -> io::
     Ok(())
 }
 
-/// Waits for the queued lines to be written, for less than a second. If the reader is slow, it gets only the last.
+/// Waits less than a second for the queue to drain. If the reader is slow, drops all but the newest lines.
 pub(crate) fn flush() {
     let wait = |queue: MutexGuard<'static, Queue>| {
         let is_busy = |it: &mut Queue| it.is_writing || !it.lines.is_empty();
@@ -150,7 +150,7 @@ fn write_queued(report: &dyn Fn(u64) -> String) {
         let written = write_waiting(&batch);
         queue = lock(&QUEUE);
         queue.is_writing = false;
-        // Standard error may be a file on a full disk.
+        // Count the lines as dropped if the write failed, for example on a full disk.
         if written.is_err() {
             queue.dropped += dropped + lines;
             count_dropped_lines(lines);

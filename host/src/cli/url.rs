@@ -1,4 +1,4 @@
-//! Tells the URL of a log from the path of a directory.
+//! Distinguishes a log's URL from a directory path.
 
 use std::path::Path;
 

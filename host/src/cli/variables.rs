@@ -1,4 +1,4 @@
-//! Finds the environment variables that a message must name.
+//! Finds the environment variables behind options, so that errors and warnings can mention them.
 
 use std::env;
 
@@ -32,7 +32,7 @@ pub(crate) fn typed(option: &str) -> Option<String> {
     Some(words.next().unwrap_or_default().to_owned())
 }
 
-/// Returns the name, the option and the value of each variable with the prefix, unless the command line overrides it.
+/// Returns the name, option and value of each `PROGLOG_` variable that the command line does not override.
 fn in_force() -> impl Iterator<Item = (String, String, String)> {
     env::vars_os().filter_map(|(name, value)| {
         let name = name.into_string().ok()?;
@@ -47,7 +47,7 @@ fn in_force() -> impl Iterator<Item = (String, String, String)> {
     })
 }
 
-/// Adds to an error the variables whose options or values it mentions.
+/// Extends an error message with the environment variables that set the options or values it mentions.
 pub(crate) fn with_variables(message: &str) -> String {
     let words = || {
         message

@@ -13,9 +13,9 @@ use crate::{
     scan::READ_BYTES,
 };
 
-/// How often the storage is asked without a notice, because notices can be lost.
+/// How often to poll the storage even without a change notice, because notices can be lost.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval after a failure, and for a writer's own buffered records, which no notice announces.
+/// The poll interval after a failure, and for a writer's own buffered records, which no notice announces.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Asks for the log's end when a notice announces a change. It waits while the storage is unavailable.
@@ -27,13 +27,13 @@ pub struct Following<'a, F> {
     next: Offset,
     /// `None` after an error.
     frames: Option<Frames>,
-    /// The last record that was returned, and the generation in which it and `frames` were checked.
+    /// The last record returned. This record and `frames` were last validated in `generation`.
     last: Option<Record>,
     generation: u64,
     watch: Option<Watching>,
     wake: SyncSender<()>,
     woken: Receiver<()>,
-    /// When to ask the storage next.
+    /// When to poll the storage next.
     due: Instant,
 }
 
@@ -58,7 +58,7 @@ impl<'a, F: Fn() -> Result<bool>> Following<'a, F> {
     fn read(&mut self, must_ask: bool) -> Result<Frames> {
         if self.watch.is_none() {
             let wake = self.wake.clone();
-            // Ignore errors: one waiting signal is enough.
+            // Ignore a full channel: one pending wake-up is enough.
             let receive = move |_: &str, _| wake.try_send(()).unwrap_or(());
             self.watch = self.home.watch(false, Box::new(receive));
         }
@@ -73,7 +73,7 @@ impl<'a, F: Fn() -> Result<bool>> Following<'a, F> {
         if self.generation == self.log.generation() {
             return Ok(frames);
         }
-        // The log may have been cut, and may have grown again.
+        // The log may have been cut and then grown again, so check that the last returned record is unchanged.
         let generation = self.log.generation();
         if let Some(last) = &self.last {
             match self.log.read(last.offset()) {

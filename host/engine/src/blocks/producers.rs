@@ -18,8 +18,8 @@ pub struct Skipped {
     pub damage: Option<Error>,
 }
 
-/// Passes the sound records within `offsets` to a sequencer. `read` returns some records from an offset on, and the offset
-/// after them.
+/// Passes the undamaged records within `offsets` to a sequencer. `read` returns some records from an offset on, and the
+/// offset after them.
 pub fn find_producers(
     sequencer: &mut Sequencer,
     offsets: Range<Offset>,

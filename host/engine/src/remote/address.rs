@@ -22,7 +22,7 @@ pub(super) struct Address {
 
 impl Address {
     pub(super) fn parse(url: &str) -> Result<Self> {
-        // Leave the URL out of the message: if it is invalid, nothing says where its password ends.
+        // Omit the URL from the message: a password cannot be reliably stripped from an invalid URL.
         Self::split(url).ok_or_else(|| not_of_a_log("the argument"))
     }
 
@@ -47,7 +47,7 @@ impl Address {
             && !url.contains(char::is_whitespace)
             && !host.contains(['?', '#'])
             && !path.contains(['?', '#'])
-            // This is the end of a password that has a slash.
+            // Reject `@` in the prefix: it suggests a password with an unescaped slash.
             && !prefix.contains('@');
         let encoded = |login: &str| {
             let colon = if login.contains(':') { "" } else { ":" };

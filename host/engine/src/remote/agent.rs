@@ -1,4 +1,4 @@
-//! The HTTP client of all blocking requests. It chooses its proxy and its authorities as curl does.
+//! The HTTP client for all blocking requests. Chooses the proxy and the certificate authorities as curl does.
 
 use std::{env, fmt, io, path::PathBuf, time::Duration};
 #[cfg(feature = "tls")]
@@ -114,11 +114,11 @@ pub(super) fn is_unsent(error: &ureq::Error) -> bool {
 #[error("{0}")]
 struct Unconnected(String);
 
-/// The way to a server.
+/// How to reach a server: directly or through a proxy.
 #[derive(Clone, Debug)]
 struct Route {
     proxy: Option<Proxy>,
-    /// Whether the proxy gets plain requests. ureq would ask it for a tunnel, which most allow only to port 443.
+    /// Whether to send plain HTTP to the proxy. ureq would use CONNECT, which most proxies allow only to port 443.
     forwards: bool,
 }
 
@@ -226,7 +226,7 @@ fn tls(access: &RemoteAccess, is_needed: bool) -> Result<ureq::tls::TlsConfig> {
 /// Returns the system's certificate authorities, and the built-in ones.
 #[cfg(feature = "tls")]
 pub fn authorities() -> impl Iterator<Item = rustls::pki_types::CertificateDer<'static>> {
-    // These are from SSL_CERT_FILE and SSL_CERT_DIR if one is set. Unreadable files are left out.
+    // SSL_CERT_FILE and SSL_CERT_DIR override the system's certificates. Unreadable files are skipped.
     let system = rustls_native_certs::load_native_certs().certs.into_iter();
     system.chain(webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().cloned())
 }

@@ -1,4 +1,4 @@
-//! Sends requests for one log, and tells the answers of a proglog server from all others.
+//! Sends the requests for one log, and detects responses that are not from a proglog server.
 
 use std::{
     fmt,
@@ -26,8 +26,8 @@ use crate::{Error, ErrorKind, Result};
 pub(super) const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The total time that one request may wait because of status 429.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A larger body is sent only once the server has asked for it. Otherwise a refusal would come as a broken connection,
-/// which leaves the outcome unknown.
+/// A larger body is sent only after `100 Continue`. Otherwise a refusal would show up as a broken connection, which
+/// leaves the outcome unknown.
 const UNASKED_BYTES_MAX: usize = 64 << 10;
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// Enough for the list of a million segments.
@@ -67,7 +67,7 @@ impl Connection {
         })
     }
 
-    /// Returns a connection whose reads fail if the stream was deleted and created again since the first of them.
+    /// Returns a connection whose reads fail if the stream is deleted and recreated after the first read.
     pub(super) fn to_one_stream(&self) -> Self {
         Self {
             stream_id: Some(Arc::default()),
@@ -89,7 +89,7 @@ impl Connection {
     ) -> Result<T> {
         let mut answer = self.ask(method, route, query, body)?;
         let status = answer.status();
-        // Parse while reading, so that another server's endless body ends at its first byte.
+        // Parse while reading, so that an endless non-JSON body fails at its first byte.
         let body = BufReader::new(answer.body_mut().as_reader().take(JSON_BYTES_MAX));
         serde_json::from_reader(body).map_err(|error| match error.is_io() {
             true => self.unanswered(&io::Error::from(error).into()),
@@ -145,7 +145,7 @@ impl Connection {
         self.send(method, route, query, &headers, body, silence_max)
     }
 
-    /// Returns an answer with a status of success. Its body is not read yet.
+    /// Sends a request, and returns the successful response with its body unread.
     pub(super) fn send(
         &self,
         method: Method,
@@ -191,7 +191,7 @@ impl Connection {
     fn error_in(&self, answer: Response<Body>) -> Error {
         let (head, body) = answer.into_parts();
         let mut bytes = Vec::new();
-        // Ignore a body that breaks off: the status still says what happened.
+        // Ignore a truncated body: the status is enough to report the error.
         let _ = (body.into_reader().take(ERROR_BYTES_MAX)).read_to_end(&mut bytes);
         let secret = (self.authorization.as_ref()).map(|it| String::from_utf8_lossy(it.as_bytes()));
         let secret = secret.as_ref().and_then(|it| Some(it.split_once(' ')?.1));

@@ -1,4 +1,4 @@
-//! Converts an answer without a status of success to an [`Error`].
+//! Converts an unsuccessful HTTP response to an [`Error`].
 
 use std::time::{Duration, SystemTime};
 
@@ -27,9 +27,9 @@ const KINDS: [ErrorKind; 15] = [
     ErrorKind::Full,
     ErrorKind::Unsupported,
 ];
-/// How much of another program's text a message repeats.
+/// The maximum number of characters that an error message quotes from a response.
 const QUOTED_CHARS_MAX: usize = 1000;
-/// A shorter secret is not looked for in messages, where it would match ordinary words.
+/// Shorter secrets are not masked in messages, because they would match ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 
 /// An error of a proglog server.
@@ -58,7 +58,7 @@ impl ErrorBody {
     }
 }
 
-/// `secret` is the credential that the request had.
+/// Builds the error for a response. `secret` is the request's credential, which is masked in the message.
 pub(super) fn problem(server: &str, head: &Parts, body: &[u8], secret: Option<&str>) -> Error {
     let status = head.status;
     let body: Option<ErrorBody> = serde_json::from_slice(body).ok();
@@ -110,9 +110,9 @@ fn is_refusal(status: StatusCode, server_kind: Option<&str>) -> bool {
     match (status.as_u16(), server_kind) {
         (300..=499 | 501 | 505 | 511, _) => true,
         (503, Some("busy" | "stopping" | "locked" | "closed")) => true,
-        // NATS reports `full` after it may have stored a part.
+        // With `full`, NATS may already have stored part of the request.
         (507, Some(kind)) => kind != "full",
-        // This includes a proxy's 502, 503 and 504, which may follow a request that it has passed on.
+        // A proxy's 502, 503 or 504 guarantees nothing either: the proxy may have forwarded the request.
         _ => false,
     }
 }
@@ -121,7 +121,7 @@ fn is_refusal(status: StatusCode, server_kind: Option<&str>) -> bool {
 fn advice(head: &Parts) -> String {
     let advice = match (head.status.as_u16(), text(head, &header::LOCATION)) {
         (300..=399, Some(location)) => {
-            // A query may have a token.
+            // Strip the query, which may contain a token.
             let location = location.split(['?', '#']).next().unwrap_or_default();
             let (scheme, rest) = location.split_at(location.find("//").map_or(0, |at| at + 2));
             let login = rest.split('/').next().and_then(|it| it.rfind('@'));

@@ -38,7 +38,7 @@ impl Proxy {
         }
         let found = match scheme {
             "https" => first(&["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"]),
-            // Not `HTTP_PROXY`: a CGI program gets that from a request's header `Proxy`.
+            // Ignore `HTTP_PROXY`: under CGI, a client can set it through the `Proxy` request header.
             _ => first(&["http_proxy", "all_proxy", "ALL_PROXY"]),
         };
         let Some((variable, value)) = found else {
@@ -67,7 +67,7 @@ fn parse(value: &str) -> Option<ureq::Proxy> {
         .unwrap_or(("http", value.trim()));
     let authority = rest.trim_end_matches('/');
     if authority.contains('/') && authority.contains('@') {
-        // The slash may be in a password, whose start would then be shown as the host.
+        // Reject the URL: if the slash is in a password, messages would show the password's start as the host.
         return None;
     }
     let authority = authority.split('/').next()?;
@@ -83,7 +83,7 @@ fn parse(value: &str) -> Option<ureq::Proxy> {
     }
 }
 
-/// Returns whether `NO_PROXY` has this host: as a name, a domain above it, an address, or a range such as `10.0.0.0/8`.
+/// Returns whether `NO_PROXY` matches this host by name, parent domain, address, or a range such as `10.0.0.0/8`.
 fn is_exempt(host: &str, list: &str) -> bool {
     let host = host.trim_matches(['[', ']', '.']).to_ascii_lowercase();
     let mut entries = list.split([',', ' ', '\t']).filter(|it| !it.is_empty());
@@ -103,13 +103,13 @@ fn is_in_range(address: IpAddr, range: &str) -> bool {
     range.parse() == Ok(address) || range.parse().is_ok_and(|it: IpNet| it.contains(&address))
 }
 
-/// A connection to a proxy. It gives each request the whole URL as its target (RFC 9112, section 3.2.2), and the
-/// proxy's login.
+/// A connection to a proxy. Rewrites each request target to absolute form (RFC 9112, section 3.2.2), and adds the
+/// proxy's credentials.
 pub(super) struct Forwarded {
     connection: Box<dyn Transport>,
     /// The server's URL without a path.
     origin: String,
-    /// The line of the header `Proxy-Authorization`, or nothing.
+    /// The `Proxy-Authorization` header line. Empty without credentials.
     login: String,
     /// Whether the next output begins a request.
     is_idle: bool,
@@ -158,7 +158,7 @@ impl Transport for Forwarded {
         self.connection.await_input(timeout)
     }
 
-    /// ureq asks this between two requests, and at no other time.
+    /// Also marks a request boundary, because ureq calls this method only between requests.
     fn is_open(&mut self) -> bool {
         self.is_idle = true;
         self.connection.is_open()

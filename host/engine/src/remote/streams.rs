@@ -80,7 +80,7 @@ impl StreamList {
         if page.next.as_deref().is_some_and(|next| next <= after) {
             return Err(lacking("page after the previous one"));
         }
-        // The first release ignores the query.
+        // Filter here too, because a server of the first release ignores the query.
         (page.streams).retain(|it| it.name.starts_with(prefix) && *it.name > *after);
         for stream in &mut page.streams {
             let name = utf8_percent_encode(&stream.name, ESCAPED);
@@ -138,7 +138,7 @@ impl RemoteStream {
     /// Creates the stream. Returns `false` if it exists with these settings.
     pub fn create(&self, settings: &StreamSettings) -> Result<bool> {
         let (connection, headers) = (&self.connection, self.headers_for(settings)?);
-        // A fork copies records before it answers.
+        // Allow a fork more time, because the server copies records before it responds.
         let silence_max = match settings.forked_from {
             Some(_) => REWRITE_TIMEOUT,
             None => SILENCE_MAX,

@@ -19,22 +19,22 @@ use crate::{
 
 /// How long a request waits for new records.
 const WAIT_MS: u64 = 5000;
-/// How long its connection may be silent before another one is tried.
+/// How long a long poll's connection may be silent before the client reconnects.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How long requests may fail before the subscription does.
+/// How long requests may keep failing before the subscription gives up.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// The time between two attempts, unless the server asks for more.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Frames, and the offset to continue at if there are none.
+/// The frames received, and the offset to continue at if the response had no frames.
 type Polled = Result<(Frames, Offset)>;
 
 pub(super) struct RemoteSubscription {
     connection: Connection,
     next: Offset,
     frames: Frames,
-    /// Receives the result of the pending request, which runs on its own thread. That stops retrying once the `Arc` is
-    /// dropped.
+    /// Receives the result of the pending request, which runs on its own thread. The thread stops retrying once the
+    /// `Arc` is dropped.
     pending: Option<(Receiver<Polled>, Arc<()>)>,
     ended: bool,
 }

@@ -31,7 +31,7 @@ macro_rules! record_fields {
             value: $value,
             headers: Option<Vec<Nested<HeaderFields<$export>, $export>>>,
             producer: Option<Nested<ProducerFields<$export>, $export>>,
-            /// Only the header counts.
+            /// Accepted but ignored: the author comes from the `:user` header.
             #[serde(rename = "user")]
             _user: Option<de::IgnoredAny>,
             $(pub $field: Option<$type>,)*
@@ -231,7 +231,7 @@ fn decode<E: de::Error>(text: &str, is_strict: bool) -> Result<Vec<u8>, E> {
     );
     let decoded = match is_strict {
         true => STANDARD.decode(text),
-        // Line breaks are rare, and the search for them takes longer than decoding.
+        // Strip line breaks only after a failure: they are rare, and searching for them is slower than decoding.
         false => (GO_STANDARD.decode(text))
             .or_else(|_| GO_STANDARD.decode(text.replace(['\r', '\n'], ""))),
     };

@@ -54,7 +54,7 @@ pub struct RecordView<'a> {
     headers: Vec<HeaderView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     producer: Option<ProducerView<'a>>,
-    /// Repeats a header as text.
+    /// The value of the `:user` header, as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     user: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]

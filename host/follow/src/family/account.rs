@@ -23,7 +23,7 @@ impl Family {
                 .as_ref()
                 .is_some_and(|it| it.is_dated() && it.style != Style::Sibling)
         };
-        // A copy was created when its lines ended, not when they began.
+        // Trust only an original's creation time: a copy is created after its last line was written.
         let is_original =
             is_current || !next.is_compressed() && next.changed_ns > next.created_ns + RECREATED_NS;
         let makes_way = |it: &Part| {

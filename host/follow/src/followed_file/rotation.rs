@@ -81,7 +81,7 @@ impl FollowedFile {
         loop {
             let mut skipped = Vec::new();
             let next = family.after(last, &passed, &mut skipped)?;
-            // The parts of the old target come first.
+            // Finish the parts of the link's old target before resuming the target that it was switched back to.
             let is_left = next.is_none_or(|it| family.is_current(it) || !self.is_beside_target(it));
             let resumed = former.take_if(|_| is_left || self.sequence() == 0);
             let next = resumed.as_ref().map(|it| &it.0).or(next);
@@ -160,7 +160,7 @@ impl FollowedFile {
                 self.is_changed |= self.must_store;
             }
             batch.is_return = resumed.is_some();
-            // A link's former target is continued if the link returns to it.
+            // Do not track late lines after a link switch: they are read if the link is switched back.
             let open = (self.part.as_ref()).filter(|it| !it.is_decompressed && !is_switched);
             batch.previous = last.zip(open).map(|(last, open)| Part {
                 bytes: open.part.bytes,
@@ -201,7 +201,7 @@ impl FollowedFile {
             if let Read::Batch(batch) = self.read(part, self.mark, true, current, context)? {
                 return Ok(Step::Batch(batch));
             }
-            // Let the file system free the space.
+            // Close the deleted part, so that the file system can free its space.
             (self.part, self.is_drained) = (None, true);
         }
         if let Some(current) =

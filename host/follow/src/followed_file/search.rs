@@ -51,7 +51,7 @@ impl FollowedFile {
     ) -> Result<(Family, Option<Found>), Trouble> {
         let mut family = self.family(context, false)?;
         let mut found = family.find()?;
-        // A replacement or an editor's backup may hide that the part was rotated into a subdirectory.
+        // Search subdirectories too if the match may be only a replacement or an editor's backup.
         let is_unsure = |found: &Found| {
             let part = &found.part.part;
             part.rotation.is_none() && !(family.is_current(part) && self.mark.is_of(part))
@@ -71,7 +71,7 @@ impl FollowedFile {
                 let lines = LastLines::read(log, &self.id, self.part_number, offset);
                 let lines = lines.map_err(Trouble::Log)?;
                 if let Some(mark) = lines.find(&family, context.format.delimiter)? {
-                    // Sequences must increase.
+                    // If the position has changed, start a new part number so that sequences keep increasing.
                     self.part_number += u64::from(mark.position != self.mark.position);
                     (self.mark, self.has_mark, self.is_changed) = (mark, true, true);
                 } else if let Some(appended_ns) = lines.appended_ns.filter(|_| !self.has_mark) {
@@ -88,7 +88,7 @@ impl FollowedFile {
         }
     }
 
-    /// Returns the mark of the file that the path leads to, if that was read as a former target.
+    /// Returns the saved mark of the link's current target, if the link pointed there before.
     pub(super) fn former_mark(&self) -> Option<Mark> {
         match self.sequence() {
             _ if self.former.0.is_empty() => None,

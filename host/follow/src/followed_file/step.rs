@@ -1,4 +1,4 @@
-//! Reads the next lines of the part that has the position.
+//! Reads the next lines of the marked part.
 
 use std::{fs, io, path::PathBuf};
 
@@ -14,7 +14,7 @@ use crate::{
     part::{Identity, OpenPart, Part, nanoseconds},
 };
 
-/// How often a step begins again at once because files were renamed or truncated during it.
+/// The maximum number of immediate attempts at a step, if files are renamed or truncated while it runs.
 const ATTEMPTS: usize = 6;
 
 #[derive(PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl FollowedFile {
         }
         self.watched = current.iter().cloned().collect();
         let mut rest = None;
-        // At position 0, the current file may have been copied and truncated unnoticed.
+        // Skip this fast path for the current file at position 0, where a copy and truncation would go unnoticed.
         if let Some(part) = &self.part
             && (!is_marked || self.mark.position > 0)
         {
@@ -130,7 +130,7 @@ impl FollowedFile {
         Step::Ended { must_poll }
     }
 
-    /// Returns `None` if a change could go unnoticed.
+    /// Returns a stamp for detecting changes to the files, or `None` if a stamp could miss a change.
     fn stamp(&self, current: Option<&Part>, is_marked: bool) -> Option<Stamp> {
         let directory = match is_marked {
             true => None,
@@ -168,7 +168,7 @@ impl FollowedFile {
         if lines.records.is_empty() {
             return Ok(Read::End(lines));
         }
-        // The file may have been truncated and written again since the first comparison.
+        // Check the content again: the file may have been truncated and rewritten during the read.
         let window = Window::read(part, lines.end(), format.delimiter)?;
         if !lines.agree_with(&window.tail) || mark.window_in(part, format.delimiter)?.is_none() {
             return Ok(Read::Changed);

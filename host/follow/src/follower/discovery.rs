@@ -25,7 +25,7 @@ use crate::{
     stored::Likeness,
 };
 
-/// A path that is not followed yet, and whether only a pattern names it.
+/// A path that is not followed yet, and whether it came only from a pattern.
 type Candidate = (PathBuf, bool);
 /// The original of a rotated part or a backup, and the rotation (`None` for a backup).
 type Whole = (PathBuf, Option<Rotation>);
@@ -142,7 +142,7 @@ impl Follower<'_> {
 
     /// If a matched path is named like a rotated part or a backup, returns the original file.
     fn whole_by_name(&self, path: &Path, named: &HashSet<PathBuf>) -> Option<Whole> {
-        // During a rotation, the file itself may be missing.
+        // Accept a stored path too, because the original may be missing during a rotation.
         let is_known =
             |path: &PathBuf| named.contains(path) || self.stored.knows(path) && !path.exists();
         let whole = originals_near(path).find(|it| it.1.is_likely() && is_known(&it.0));
@@ -154,7 +154,7 @@ impl Follower<'_> {
         })
     }
 
-    /// Names each match that is not followed, unless it is certainly a rotated part.
+    /// Reports each matching file that is not followed, unless it is certainly a rotated part.
     fn note_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
         let files = self.files.iter().filter(|_| !left_out.is_empty());
         let marks: HashMap<_, _> = files
@@ -200,7 +200,7 @@ impl Follower<'_> {
         true
     }
 
-    /// Tells each file whose link was switched how far its new target was read under another name.
+    /// For each switched link, looks up how far its new target was already read under another path.
     fn recall_targets(&mut self, to: &Destination) -> Result<()> {
         for at in 0..self.files.len() {
             let Some(target) = self.files[at].file.new_target() else {
@@ -250,7 +250,7 @@ impl Follower<'_> {
     ) -> Result<bool> {
         for (position, is_own) in self.stored.at_path(path) {
             let mut file = self.stored_file(path, &position);
-            // Another machine may have a file with the same path.
+            // Check the content unless the position is this machine's: another machine may use the same path.
             let is_found = is_own || file.is_found(&*to.log, &mut self.context)? != Some(false);
             if is_found {
                 file.is_changed |= position.origin.as_ref() != Some(&self.stored.origin);
@@ -288,7 +288,7 @@ impl Follower<'_> {
                 Err(error) => self.report(format!("could not read {}: {error}", path.display())),
             }
         }
-        // A file that is being read and has got another name reveals the naming scheme.
+        // Learn the naming scheme from any followed file that has been renamed.
         for (part, _) in &parts {
             if let Some(file) = by_inode
                 .get(&part.identity.1)
@@ -322,7 +322,7 @@ impl Follower<'_> {
                 }
             }
         }
-        // The directory of a followed file may have been moved here.
+        // If a followed file's directory has vanished, offer its position to the new paths: it may have moved.
         let mut homeless = Vec::new();
         for turn in &self.files {
             if turn.is_matched && !turn.file.path.parent().is_some_and(Path::exists) {
@@ -420,7 +420,7 @@ impl Follower<'_> {
                 self.add(self.stored_file(path, &position), true, position.is_open);
             }
         }
-        // Their lines are older than those of the files that exist.
+        // Put the vanished files first, because their lines are older.
         let vanished = self.files.len() - vanished;
         self.files.rotate_right(vanished);
         let patterns = self.arguments.iter().filter(|it| it.is_pattern());
@@ -469,7 +469,7 @@ impl Follower<'_> {
         });
     }
 
-    /// Reports the trouble of an argument once.
+    /// Reports a problem with an argument, only once.
     fn report(&mut self, message: String) {
         match self.reported.insert(message.clone()) {
             true if !self.settings.is_following => self.fail(Error::new(ErrorKind::Io, message)),
@@ -479,7 +479,7 @@ impl Follower<'_> {
     }
 }
 
-/// Like [`originals_of`], and then those in the directory above, as for logrotate's `olddir`.
+/// Like [`originals_of`], followed by the candidates in the parent directory, for logrotate's `olddir`.
 fn originals_near(path: &Path) -> impl Iterator<Item = (PathBuf, Rotation)> {
     let above = path.parent().and_then(Path::parent).zip(path.file_name());
     let above = above.map(|(directory, name)| directory.join(name));

@@ -13,18 +13,18 @@ use std::{
 use fastrand::Rng;
 use flate2::{Compression, write::GzEncoder};
 
-/// Begins each part of some writers, so that their parts and files have equal beginnings.
+/// The first line of every part, for some writers. It makes different files begin with the same content.
 const BANNER: &str = "starting";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Scheme {
     /// `app.log.1` is the newest part: logrotate, Python's `RotatingFileHandler`, Docker.
     Numbered,
-    /// Likewise, by copy and truncation.
+    /// Like `Numbered`, but rotated by copying and truncating.
     Copied,
-    /// Likewise, and the writer continues at its old position.
+    /// Like `Copied`, but the writer continues at its old position, which leaves a hole.
     CopiedWithHole,
-    /// Likewise, in logrotate's `olddir`.
+    /// Like `Numbered`, but the parts are in logrotate's `olddir`.
     Subdirectory,
     /// `app.1.log` is the newest part: logback's fixed window.
     Window,
@@ -87,7 +87,7 @@ pub(super) struct Writer {
     pub(super) pieces: HashMap<u64, String>,
 }
 
-/// Waits until files get later times.
+/// Sleeps until the file system's clock has advanced.
 pub(super) fn tick() {
     thread::sleep(Duration::from_millis(11));
 }
@@ -207,7 +207,7 @@ impl Writer {
         }
     }
 
-    /// Ends the part with a line of its own. Parts with exactly the same content cannot be told apart.
+    /// Ends the part with a unique line. Parts with exactly the same content cannot be told apart.
     pub(super) fn finish(&mut self) {
         self.end_line();
         self.add_line(0);
@@ -223,7 +223,7 @@ impl Writer {
             self.add(&line[..2]);
             self.rest = line[2..].to_owned();
         }
-        // Other programs write beside it.
+        // Simulate other programs that write similarly named files in the same directory.
         for name in ["app.8080.log", "app-500.log", "app.log.4711"] {
             let other = File::options()
                 .append(true)

@@ -21,7 +21,7 @@ const TAKEN_MAX: usize = 32;
 const SPACING: Duration = Duration::from_millis(50);
 /// How long a new server delays its checks, so that its first requests can open their logs quickly.
 const WARM_UP: Duration = Duration::from_secs(30);
-/// How late a running server may learn of a configuration.
+/// The maximum delay before a running server sees a new configuration.
 const LAG: Duration = Duration::from_secs(2);
 /// How often erased streams are dropped from the copy: normally, and while an owner is at a limit.
 const PRUNE_EVERY: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ const MEASURED_AGAIN: usize = 16;
 /// The maps are keyed by the names of logs. Lock the fields in this order.
 #[derive(Default)]
 pub(super) struct Index {
-    /// Held during requests to NATS, unlike the others.
+    /// The only one of these locks that is held during requests to NATS.
     progress: Mutex<Progress>,
     streams: Mutex<HashMap<String, Indexed>>,
     pub(super) sizes: Mutex<HashMap<String, u64>>,
@@ -81,7 +81,7 @@ impl Joined {
     fn update_index(&self, prune_every: Duration) -> Result<()> {
         let (index, asked) = (&self.server.index, Instant::now());
         let progress = &mut *lock(&index.progress);
-        // Callers that have waited share one update.
+        // Skip the update if another caller began and finished one while this caller waited for the lock.
         if progress.pruned > Some(asked) {
             return Ok(());
         }
@@ -92,7 +92,7 @@ impl Joined {
             let check_in = match progress.pruned {
                 _ if config == DISCARDED => Some(ABANDONED_AFTER),
                 Some(_) => keys.check_in.map(|it| it.saturating_sub(LAG)),
-                // The stream may have any age.
+                // On the first read the stream's age is unknown, so check it soon after the warm-up.
                 None => keys.check_in.map(|it| it.min(WARM_UP + SPACING * number)),
             };
             let indexed = Indexed {
@@ -109,7 +109,7 @@ impl Joined {
             let mut streams = lock(&index.streams);
             streams.retain(|log, _| logs.contains(log));
             lock(&index.sizes).retain(|log, _| logs.contains(log));
-            // A stream that stays missing was dropped because of an outdated answer, so read all again.
+            // If a stream is missing twice in a row, a stale response pruned it. Reload all configurations.
             let missing = logs
                 .into_iter()
                 .filter(|it| !streams.contains_key(it))
@@ -214,7 +214,7 @@ impl Catalog for Joined {
         let (mut streams, sizes) = (lock(&index.streams), lock(&index.sizes));
         let mut own = Vec::from_iter(streams.iter_mut());
         own.retain(|(_, it)| it.keys.owner.as_deref() == Some(owner));
-        // The unmeasured come first, and then the largest.
+        // Sort unmeasured streams first, then the others by descending size.
         own.sort_by_cached_key(|(log, _)| sizes.get(*log).map(Reverse));
         let unmeasured = own.partition_point(|(log, _)| !sizes.contains_key(*log));
         own.truncate(unmeasured + if is_at_limit { MEASURED_AGAIN } else { 0 });

@@ -43,7 +43,7 @@ impl NatsLog {
         Ok(())
     }
 
-    /// Removes the blocks below the offset of a block, or below the log's end.
+    /// Removes the blocks below `offset`, which must be the start of a block or the log's end.
     fn purge_before(&self, offset: Offset) -> Result<()> {
         let (reader, stream) = (&self.reader, &self.reader.stream);
         let mut bounds = reader.bounds();
@@ -55,7 +55,7 @@ impl NatsLog {
             stream
                 .cluster
                 .retry(|| match stream.publish_after(&marker, last.sequence) {
-                    // Any later block does as well.
+                    // Ignore a lost race: any later block preserves the next offset, just as the marker would.
                     Err(fault) if !fault.is(WRONG_SEQUENCE) => Err(fault),
                     _ => Ok(()),
                 })?;

@@ -35,7 +35,7 @@ pub(super) struct Race {
 }
 
 impl Writer {
-    /// Finds the log's end. Initializes an empty log, but for a stream only during its creation.
+    /// Finds the log's end, and initializes an empty log. A stream's log is initialized only during its creation.
     pub(super) fn join(&mut self) -> Result<()> {
         let (is_new, is_pinned) = (self.reader.stream.is_new, self.reader.stream.is_served);
         self.catch_up(!is_new)?;
@@ -166,12 +166,12 @@ impl Writer {
 
     /// Loads into the sequencer all records that `batch` may duplicate.
     pub(super) fn remember_for(&mut self, batch: &[NewRecord<'_>]) -> Result<()> {
-        // The sequencer learns only of published records.
+        // Flush possible duplicates first, because the sequencer sees only published records.
         if may_repeat(batch, self.buffered.iter().flat_map(|it| &it.frames)) {
             self.flush()?;
         }
         self.remember_published()?;
-        // Another server has appended later records, and removed them already.
+        // If the sequencer is ahead of this writer, another server has appended records and already removed them.
         if Some(self.published.next) < self.race().remembered {
             self.race().is_lost = true;
             self.discard_buffered();

@@ -31,8 +31,8 @@ struct Edited {
     frames: Vec<Frame>,
 }
 
-/// Replaces records within `offsets` by gaps. Joins adjacent gaps of the same cause as a segment does, even across blocks.
-/// A redaction in a damaged block also gives up that block's damaged records.
+/// Replaces records within `offsets` by gaps. Joins adjacent gaps of the same cause as a segment does, even across
+/// blocks. A redaction in a damaged block also discards that block's damaged records.
 pub(super) fn remove(
     transaction: &mut Transaction<'_>,
     log: u64,

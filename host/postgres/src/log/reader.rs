@@ -15,7 +15,7 @@ use crate::{
     lookup::{Found, Head, Lookup, SMALL_BYTES},
 };
 
-/// The limit for the blocks that an open log keeps.
+/// The size limit of an open log's block cache.
 const KEPT_BYTES_MAX: usize = 256 << 10;
 /// How many blocks are kept before the newest ones, for live readers that are a little behind.
 const EARLIER_BLOCKS: usize = 3;
@@ -27,7 +27,7 @@ pub(super) struct Seen {
     pub(super) head: Head,
     /// The newest head that any statement has returned.
     latest: Head,
-    /// The blocks that were last read or written. They have the stamp of `latest`.
+    /// The blocks that were last read or written. Valid for the [`Head::stamp`] of `latest`.
     blocks: Vec<Block>,
     /// The offset after the buffered records, if there are any.
     pub(super) buffered_next: Option<Offset>,
@@ -94,7 +94,7 @@ impl Seen {
         }
     }
 
-    /// Returns the kept blocks from an offset on, if they have enough bytes or reach the end.
+    /// Returns the cached blocks from an offset on, if they have enough bytes or reach the end.
     fn kept(&self, from: Offset, bytes: usize) -> Option<Vec<Block>> {
         let blocks = &self.blocks[self.blocks.partition_point(|it| it.next <= from)..];
         let (first, rest) = blocks.split_first().filter(|it| it.0.first <= from)?;
@@ -112,7 +112,7 @@ impl PostgresLog {
         lock(&self.seen).head
     }
 
-    /// Notes the result of a statement. Results may arrive out of order.
+    /// Caches the head and blocks that a statement returned. Results may arrive out of order.
     pub(super) fn see(&self, head: Head, blocks: &[Block]) {
         self.home.drop_preload();
         let seen = &mut *lock(&self.seen);
@@ -130,7 +130,7 @@ impl PostgresLog {
         if !self.is_joined || seen.is_caught_up() {
             seen.catch_up();
         } else if latest.has_offsets_of(&seen.head) {
-            // Other servers may have removed records that this one has not seen yet.
+            // Clamp to the known end: other servers may have removed records that this server has not seen yet.
             seen.head.lowest = latest.lowest.min(seen.head.next);
         }
     }
@@ -142,7 +142,7 @@ impl PostgresLog {
         Ok(found)
     }
 
-    /// Asks for the head, and for the new blocks if they are few.
+    /// Builds a lookup for the head, and for the new blocks if they are small.
     fn news(&self) -> Lookup {
         let start = Some(lock(&self.seen).latest.next);
         Lookup {
@@ -169,7 +169,7 @@ impl PostgresLog {
             .map(drop)
     }
 
-    /// Returns the block that has an offset, and enough of the following ones for about `bytes` bytes.
+    /// Returns the block that contains `from`, and enough of the following ones for about `bytes` bytes.
     pub(crate) fn blocks(&self, from: Offset, bytes: usize) -> Result<Vec<Block>> {
         let seen = lock(&self.seen);
         seen.check(from)?;
@@ -203,7 +203,7 @@ impl PostgresLog {
         Error::new(error.kind(), format!("{}: {error}", self.home))
     }
 
-    /// Returns the frames of the block that has an offset.
+    /// Returns the frames of the block that contains `offset`.
     pub(super) fn frames_around(&self, offset: Offset) -> Result<Vec<Frame>> {
         self.blocks(offset, 1)?[0]
             .frames_around(offset)

@@ -47,7 +47,7 @@ impl PostgresLog {
         Ok(())
     }
 
-    /// Returns the offset of the first block that a retention keeps. A limit of size never removes the newest append.
+    /// Returns the offset of the first block that `retention` keeps. A size limit never removes the newest append.
     pub(super) fn first_retained(
         &self,
         retention: &Retention,

@@ -25,7 +25,7 @@ use super::{
 use crate::{lookup::Head, pool::Transaction};
 
 impl PostgresLog {
-    /// Removes the records from `end` on. A large cut goes in steps from the log's end, each of which is a cut too.
+    /// Removes the records from `end` on. A large cut runs as a series of smaller cuts, backward from the log's end.
     pub(super) fn cut(&self, end: Offset) -> Result<()> {
         let mut known = self.head_to_change()?;
         while known.next > end {
@@ -174,7 +174,7 @@ impl PostgresLog {
         removed.ok_or_else(lost_race)
     }
 
-    /// Returns the sound records below `end`, about a megabyte at a time. Sets `is_damaged` if it skips a block.
+    /// Returns the undamaged records below `end`, about a megabyte at a time. Sets `is_damaged` if it skips a block.
     fn portions(
         &self,
         end: Offset,
@@ -220,7 +220,7 @@ impl Rewritable for PostgresLog {
     /// Always reports copies: dead rows, the write-ahead log and backups keep the value for some time.
     fn redact_if(&self, offset: Offset, precondition: Precondition<'_>) -> Result<bool> {
         let known = self.head_to_change()?;
-        // There is no repair, so a redaction is also the way to give up a damaged record.
+        // Allow redacting a damaged record: this engine has no repair that could discard it.
         if let Err(error) = self.read(offset)
             && error.kind() != ErrorKind::Corrupt
         {

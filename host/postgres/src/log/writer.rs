@@ -22,7 +22,7 @@ use crate::{
     block::BLOCK_BYTES_MAX, commit::Change, connection::Fault, lookup::Head, value::array,
 };
 
-/// A statement can have 1 GiB, and PostgreSQL copies it several times.
+/// Well below PostgreSQL's 1 GiB limit per statement, because PostgreSQL copies a statement several times.
 const BATCH_BYTES_MAX: u64 = 256 << 20;
 /// All batches of a push win or lose their race together, up to this size.
 const BUFFERED_BYTES_MAX: u64 = 16 << 20;
@@ -37,7 +37,7 @@ pub(super) struct Writer {
     base: Head,
     buffered: Vec<Frame>,
     buffered_bytes: u64,
-    /// The change that [`JoinedLog::send_all`] has made of the buffered frames, and its outcome if that is known.
+    /// The change that [`JoinedLog::send_all`] built from the buffered frames, and its outcome if that is known.
     sent: Option<Box<Sent>>,
     /// The highest timestamp of the buffered records.
     latest_ms: u64,
@@ -88,7 +88,7 @@ impl Writer {
         batch: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
-        // A server recognizes the retries in its streams itself.
+        // Skip the duplicate check for copied records, and for streams, whose server deduplicates retries itself.
         let is_checked = options.copied || log.is_joined && log.home.is_stream();
         let must_check = !is_checked && batch.iter().any(|it| it.producer.is_some());
         if must_check && may_repeat(batch, self.buffered.iter()) {
@@ -150,7 +150,7 @@ impl Writer {
         self.flush(log)
     }
 
-    /// Stores the buffered frames with a mark, or drops them. Without a mark, only confirms the head.
+    /// Stores the buffered frames with a mark, and drops them on failure. Without a mark, only confirms the head.
     fn store(&mut self, log: &PostgresLog, mark: Option<Mark>) -> Result<()> {
         let commits = &log.home.database.commits;
         let (change, stored) = match self.sent.take() {
@@ -172,7 +172,7 @@ impl Writer {
         let head = stored.inspect_err(|error| {
             self.has_lost = is_lost_race(error);
             self.losses += u64::from(self.has_lost);
-            // After a lost race, the caller knows exactly which records are missing.
+            // Keep the generation after a lost race, because the caller knows exactly which records were dropped.
             seen.generation += u64::from(!self.has_lost);
         })?;
         let has_changed = head.version != self.base.version;
@@ -243,7 +243,7 @@ impl PostgresLog {
         call(lock(&self.writer).as_mut().map_err(|error| error.clone())?)
     }
 
-    /// Makes a change, and stores it. Errors wait for confirmation too, because a conflict also reports offsets.
+    /// Makes a change and stores it. Confirms the head even after an error, because a conflict reports offsets.
     pub(super) fn change<T>(
         &self,
         may_buffer: bool,
@@ -337,7 +337,7 @@ impl JoinedLog for PostgresLog {
             let outcome = match &mut outcomes {
                 Ok(outcomes) => outcomes.next(),
                 Err(Fault::Unknown(_)) => None,
-                // Nothing was stored. The log's next attempt waits for the cause to pass, or reports it.
+                // Nothing was stored. Report a lost race: the retry will wait out the fault or report it.
                 Err(_) => Some(Err(lost_race())),
             };
             writer.sent = Some(Box::new((change, outcome)));

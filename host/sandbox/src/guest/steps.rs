@@ -1,4 +1,4 @@
-//! Begins long work in a guest, and runs its steps within the work's time limit.
+//! Runs long operations, such as compaction, in a guest: step by step, within an overall time limit.
 
 use std::{
     sync::Arc,
@@ -21,7 +21,7 @@ pub(crate) struct Begun {
     guest: Arc<()>,
     /// How often the work may read or write the whole log.
     scans: u64,
-    /// The time that its steps may still take. The calls between them do not count.
+    /// The remaining time budget for the steps. Other calls between the steps do not count.
     time_left: Duration,
 }
 

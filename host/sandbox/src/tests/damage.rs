@@ -1,4 +1,4 @@
-//! One damaged record stops no operation on the others, on either engine.
+//! Tests on both engines that a damaged record does not affect operations on other records.
 
 use proglog_engine::native::{NativeLog, open_to_read};
 
@@ -32,7 +32,7 @@ fn with_damage(check: impl Fn(&dyn Engine, &Path, Offset)) {
     let frames: Vec<_> = frames.collect();
     log.close().unwrap();
     for (offset, location, bytes) in frames {
-        // The length, the middle and the checksum.
+        // Damage a byte in the length prefix, in the middle of the frame, and in the checksum.
         for (byte, is_wasm) in [7, bytes / 2, bytes - 1]
             .into_iter()
             .flat_map(|it| [(it, false), (it, true)])

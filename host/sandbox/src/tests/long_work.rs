@@ -21,7 +21,7 @@ fn table(directory: &Path, segment_bytes_max: u64) -> WasmLog {
     WasmLog::open(directory, Mode::Write, options).unwrap()
 }
 
-/// Runs `work`, and calls `between` once while the guest has begun it. Returns `None` if that moment was missed.
+/// Runs `work`, and calls `between` once between two of its steps. Returns `None` if the work finished first.
 fn interrupted<T: Send>(
     log: &WasmLog,
     work: impl FnOnce() -> T + Send,
@@ -58,7 +58,7 @@ fn appends_and_reads_go_on_during_long_work() {
         }),
     ];
     for (number, (segment_bytes_max, work)) in works.into_iter().enumerate() {
-        // A busy machine may run no other thread until the work has ended.
+        // Try several times, because a busy machine may not schedule the other thread before the work ends.
         let was_interrupted = (0..10).any(|_| {
             let directory = directory();
             let log = table(directory.path(), segment_bytes_max);

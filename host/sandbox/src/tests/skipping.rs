@@ -47,7 +47,7 @@ fn either_engine_leaves_the_same_offsets_out_in_the_same_bytes() {
         }
         log.skip_to_because(log.next_offset().unwrap().plus(2), GapCause::Skipped)
             .unwrap();
-        // Offsets that were already given are refused, and so is one that leaves no offset for a record.
+        // Skipping back to a used offset fails, and so does skipping so far that no offset is left for a record.
         let given = log.next_offset().unwrap();
         for refused in [Offset(0), Offset(given.0 - 1)] {
             let done = log.skip_to_because(refused, GapCause::Skipped);

@@ -1,4 +1,4 @@
-//! The host lends intact records from the files, and leaves everything else to the guest.
+//! Tests that the host reads intact records directly from the files, and leaves everything else to the guest.
 
 use proglog_engine::native::open_to_read;
 

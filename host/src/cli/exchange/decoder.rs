@@ -156,7 +156,7 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
         [0, ..] => Some(
             "it is not text; if it was exported with --format binary, import it with that option too",
         ),
-        // A line that was cut off may end in half a character.
+        // Require the closing brace: a truncated line may be invalid UTF-8 only because it ends mid-character.
         line @ [b'{', .., b'}'] if str::from_utf8(line).is_err() => Some(
             "it is not UTF-8; if the whole file uses a Windows code page, `iconv -f cp1252 -t utf-8` converts it",
         ),

@@ -26,7 +26,7 @@ pub(crate) enum Cluster {
 impl Cluster {
     pub(crate) const ALL: [Self; 2] = [Self::Nats, Self::Postgres];
 
-    /// Returns the value of `--engine`, which also begins the names of the options.
+    /// Returns the value of `--engine`, which is also the prefix of this cluster's options.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Nats => "nats",
@@ -81,8 +81,8 @@ impl ClusterArgs {
         url.as_deref().ok_or_else(|| Failure::usage(advice))
     }
 
-    /// Returns the cluster that a URL names. For a plain name, returns the one whose URL is given. An option overrides a
-    /// variable.
+    /// Returns the cluster for a log's URL. For a plain name, returns the cluster whose URL is configured. A
+    /// command-line option overrides an environment variable.
     pub(crate) fn cluster_of(&self, log: &str) -> Option<Cluster> {
         let is_typed = |it: &Cluster| typed(&format!("{}-url", it.name())).is_some();
         let has_option = Cluster::ALL.iter().any(is_typed);
@@ -130,15 +130,15 @@ impl ClusterArgs {
         }
     }
 
-    /// Like [`ClusterArgs::home`], but refuses an unfinished copy, and a stream in one. On NATS, a stream's metadata is in
-    /// another home than its log, and `for_metadata` selects that one.
+    /// Like [`ClusterArgs::home`], but refuses an unfinished copy and its streams. `for_metadata` selects the home of a
+    /// stream's metadata, which on NATS differs from the home of its log.
     pub(super) fn finished_home(
         &self,
         cluster: Cluster,
         log: &str,
         for_metadata: bool,
     ) -> Result<Home, Failure> {
-        // Messages print the log's URL.
+        // Refuse a password in the log's URL, because the URL appears in messages.
         if cluster.has_password(log) {
             let (name, variable) = (cluster.name(), cluster.name().to_uppercase());
             let other = if cluster == Cluster::Postgres {

@@ -10,7 +10,7 @@ use proglog_host::metadata::DirectStreams;
 use super::{cluster::Cluster, engine::EngineArgs, postgres::split_url, remote_access};
 use crate::cli::failure::Failure;
 
-/// Returns the page of a list for a prefix, the name before the page, and a limit.
+/// Fetches a page of streams, given a name prefix, the name to start after, and a limit.
 type Pages<'a> = Box<dyn Fn(&str, &str, u64) -> proglog_host::Result<StreamPage> + 'a>;
 
 /// A stream that need not exist.

@@ -1,4 +1,4 @@
-//! The files that a command writes: new ones, and those behind its standard streams.
+//! The files that a command writes: new files, and the targets of redirected standard output and error.
 
 #[cfg(unix)]
 use std::os::fd::AsFd as Standard;
@@ -10,7 +10,7 @@ use proglog::FsBackend;
 use proglog_follow::{Identity, identity};
 use tempfile::{Builder, NamedTempFile};
 
-/// Creates a file beside `path`, to be renamed once it is complete. Dropping it removes it.
+/// Creates a temporary file beside `path`, to be renamed once complete. The file is removed on drop.
 pub(crate) fn unfinished_file(path: &Path) -> io::Result<NamedTempFile> {
     let create = |it: &Path| FsBackend::create_file(it, 0o666);
     Builder::new()

@@ -113,7 +113,7 @@ impl Create {
             .replace("Stream-Fork-Sub-Offset", "--sub-offset")
             .replace("Stream-Compact", "--compact");
         match &self.fork {
-            // A URL may have a password.
+            // Omit a source URL from the message, because it may contain a password.
             Some(source) if source.contains("://") => failure.while_trying("fork"),
             Some(source) => failure.while_trying(&format!("fork {source}")),
             None => failure,

@@ -135,7 +135,7 @@ impl Export {
             }
         }
         let effects = self.effects(&*log, from)?;
-        // Include the records that have changed the state in the meantime.
+        // Read the end again, so that the export includes every record that `effects` reflects.
         let next = next.max(log.next_offset()?);
         let end = self.to.map_or(next, Offset::next);
         if effects.is_some() && matches!(self.format, Format::Binary) {
@@ -173,7 +173,7 @@ impl Export {
 
         let exit = done.map_err(|failure| with_advice(failure, &self.dir));
         if !exit.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS) {
-            // The export has failed already, so a second failure does not matter. Dropping the output removes a file.
+            // Ignore errors: the export has already failed. Dropping the output removes its temporary file.
             let _ = exporter.encoder.break_off(&mut exporter.out.writer);
             return exit;
         }
@@ -260,7 +260,7 @@ impl Exporter<'_> {
         self.stopped.as_ref()?.exit()
     }
 
-    /// Says what a failed export leaves.
+    /// Describes how much was exported before a failure.
     fn exported(&self) -> String {
         match self.records == 0 || self.out.names.is_some() {
             true => "nothing was exported".to_owned(),

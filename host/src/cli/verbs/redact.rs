@@ -65,7 +65,7 @@ impl Redact {
             let is_withdrawn = had_summary && !has_summary(&self.dir);
             let is_gone = |kind| matches!(kind, ErrorKind::Gap | ErrorKind::OffsetOutOfRange);
             let mut copies = match log.redact_and_list(self.offset) {
-                // Only the summary had the record.
+                // The record was already removed from the log, so withdrawing the summary completed the redaction.
                 Err(error) if is_withdrawn && is_gone(error.kind()) => Copies::default(),
                 copies => copies?,
             };
@@ -76,7 +76,7 @@ impl Redact {
         let closed = log.close();
         let copies = redacted?;
         closed?;
-        // A server's logs remember their producers in this file.
+        // Do not warn for a server's log, which also remembers its producers in `state.json`.
         let is_plain = self.dir.is_dir() && !self.dir.join("state.json").exists();
         if is_plain && last.is_some_and(|last| last.offset == self.offset) {
             note(

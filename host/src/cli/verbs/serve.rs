@@ -54,7 +54,7 @@ use crate::cli::{
 /// ten seconds after which Docker kills a container.
 const STOPPING_MAX: Duration = Duration::from_secs(9);
 
-/// How long the start waits for the reader of standard output.
+/// How long startup may block on writing to standard output.
 const PRINTING_MAX: Duration = Duration::from_secs(1);
 
 /// How many connections may wait to be accepted, unless the system allows fewer. Beyond that, the system drops a

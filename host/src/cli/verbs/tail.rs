@@ -96,7 +96,7 @@ impl Tail {
         let mut writer = RecordWriter::new(self.output);
         let mut next = from;
         match writer.copy(&*log, &mut next, u64::MAX) {
-            // The subscription waits for a server that is gone, or reports the failure itself.
+            // Ignore a transient failure: the subscription below waits for the server, or reports the failure.
             Err(failure) if self.follow && url_in(&self.dir).is_some() && failure.may_pass() => {}
             copied => copied.map_err(|failure| with_advice(failure, &self.dir))?,
         }
@@ -164,7 +164,7 @@ impl Tail {
     }
 }
 
-/// Parses the number of records. For `tail` of Unix, `+N` means from the Nth line on.
+/// Parses the number of records. Rejects `+N`, which Unix `tail` reads as "from line N on".
 fn parse_count(text: &str) -> Result<u64, String> {
     match text.starts_with('+') {
         true => Err("this counts from the end; to begin at a record, give its offset as --from, the first being 0".to_owned()),

@@ -137,7 +137,7 @@ impl Truncate {
             })?,
         }
         let mut after = bounds(&*log)?;
-        // Servers may have appended since.
+        // Exclude any records that servers have appended in the meantime.
         after.end = after.end.min(match cut {
             Cut::Before(_) => before.end.max(after.start),
             Cut::After(offset) => offset.next().min(before.end),

@@ -270,7 +270,7 @@ impl Copier<'_> {
     fn copy_and_compare(&mut self, copy: &DirectoryCopy) -> Result<(), Failure> {
         let options = Options::new()
             .initial_offset(self.next)
-            // Closing the log makes it durable.
+            // Buffering is safe, because closing the log syncs it.
             .durability(Durability::Buffered)
             .record_bytes_max(BYTES_MAX)
             .index_bytes_max(BYTES_MAX);

@@ -40,7 +40,7 @@ pub(super) struct Appender<'a> {
     pub(super) appended: Appended,
     /// How many records of the input were appended or skipped so far.
     taken: u64,
-    /// How many of those were blank lines that became no records.
+    /// How many of the `taken` lines were blank and produced no record.
     blank: u64,
     /// The records that earlier runs appended with the same `--producer-id`, if any.
     history: Option<ProducerHistory<'a>>,
@@ -296,7 +296,7 @@ impl<'a> Appender<'a> {
         let blank = (records - batch.len()) as u64;
         let offsets = match &not_json {
             _ if batch.is_empty() => Ok(None),
-            // A server refuses such a line itself.
+            // Refuse the invalid JSON here only if no server will check it.
             Some(_) if url_in(&self.append.dir).is_none() => {
                 Err(Error::new(ErrorKind::Refused, ""))
             }

@@ -1,4 +1,4 @@
-//! `proglog append --follow` and `--resume`: opens the log for [`proglog_follow`], again after a failure.
+//! `proglog append --follow` and `--resume`: opens the log for [`proglog_follow`], and reopens it after a failure.
 
 use std::{mem, ops::Range, process::ExitCode, time::Duration};
 

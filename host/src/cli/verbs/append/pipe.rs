@@ -1,4 +1,4 @@
-//! Appends the lines of a pipe through restarts of the server. They cannot be read again, so the command must not end.
+//! Retries appends from a pipe across server restarts. A pipe cannot be read again, so exiting would lose lines.
 
 use std::{
     ops::Range,

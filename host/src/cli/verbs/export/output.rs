@@ -64,7 +64,7 @@ impl<'a> Output<'a> {
         })
     }
 
-    /// Writes the rest of the buffer. Syncs a file to stable storage, and only then gives it its name.
+    /// Flushes the buffer. For a file, syncs it and then renames it to its final path.
     pub(super) fn finish(mut self) -> Result<(), Failure> {
         self.writer.flush().map_err(|error| self.failed(error))?;
         let Some((path, unfinished)) = self.names else {

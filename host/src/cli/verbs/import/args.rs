@@ -26,7 +26,7 @@ use crate::cli::{exchange::Format, open::engine::EngineArgs, options::SizeArgs};
 /// import stops with exit code 4. With --keep-gaps, the log gets a gap there instead: reading such an offset fails with
 /// exit code 3, and `proglog verify` shows how many offsets are in gaps.
 #[derive(Debug, Args)]
-// A server's largest batch must fit into one index.
+// Raise the default, so that a server's largest batch fits into one index.
 #[command(mut_arg("index_bytes_max", |it| it.default_value("12M")))]
 #[command(after_help = "\
 Examples:

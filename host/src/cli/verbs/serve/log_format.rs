@@ -81,7 +81,7 @@ pub(super) fn log_without_waiting(format: LogFormat, level: LogLevel) -> io::Res
             BacktraceStatus::Captured => tracing::error!("thread {name:?} {panic}\n{backtrace}"),
             _ => tracing::error!("thread {name:?} {panic}"),
         }
-        // The process ends with this thread.
+        // Flush now, because a panic in the main thread ends the process.
         if name == "main" {
             stderr::flush();
         }
