@@ -7,7 +7,7 @@ import { basename, dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
-/** Size of the browser's module, gzipped, when this number was last changed. */
+/** Baseline size of the browser's wasm module, gzipped. */
 const GZIPPED_BYTES = 127_738;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
 const GROWTH_BYTES_MAX = 1000;
@@ -34,7 +34,7 @@ const here = dirname(fileURLToPath(import.meta.url));
 const dist = join(here, "dist");
 rmSync(dist, { recursive: true, force: true });
 console.log("Compiling the wasm modules (a minute or two the first time)");
-// `make test` has built this example already.
+// `make test` sets this variable to the prebuilt Cargo example `npm`, so that Cargo need not run.
 const built = process.env["PROGLOG_MODULES_BIN"];
 const cargo = ["run", "--quiet", "--package", "proglog-modules", "--example", "npm", "--"];
 execFileSync(built ?? "cargo", [...(built ? [] : cargo), dist], { cwd: dirname(here), stdio: "inherit" });

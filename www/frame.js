@@ -34,8 +34,8 @@ const CHECKSUM = 15;
  */
 
 /**
- * Bytes in memory of their own. From TypeScript 5.7 on this is `Uint8Array<ArrayBuffer>`, which `Blob` and `crypto`
- * accept; earlier versions have no such type.
+ * Bytes backed by a non-shared buffer. From TypeScript 5.7 on this is `Uint8Array<ArrayBuffer>`, which `Blob` and
+ * `crypto` accept; earlier versions have no such type.
  *
  * @typedef {ReturnType<Uint8ArrayConstructor["of"]>} Bytes
  */
@@ -305,7 +305,7 @@ function isNearly(filled, bytes) {
 }
 
 /**
- * Collects bytes in one array that grows. With an array for every part, a batch of 1,000 records needed 10,000 arrays.
+ * Collects bytes in one growing array, to avoid an allocation per field.
  */
 class Output {
   #bytes;
@@ -316,7 +316,7 @@ class Output {
     this.#bytes = new Uint8Array(buffer);
   }
 
-  /** Returns the bytes written. Copies them if their buffer is much larger, because messages carry whole buffers. */
+  /** Returns the bytes written. Copies them out of an oversized buffer, because `postMessage` clones whole buffers. */
   taken() {
     const isNearlyFull = isNearly(this.#end, this.#bytes.length);
     return isNearlyFull ? this.#bytes.subarray(0, this.#end) : this.#bytes.slice(0, this.#end);

@@ -71,7 +71,7 @@ class Demo {
     if (!stream) throw new Error(NO_RIGHTS);
     if (!navigator.storage?.getDirectory) throw new Error(NO_FILES);
     try {
-      // Open the devices first, so that a browser that cannot keep them leaves nothing on the server.
+      // Open the devices first, so that no stream is created if the browser cannot store replicas.
       await this.#open(stream);
       await create(stream);
       await this.#laptop.addFirstItems();
@@ -100,7 +100,7 @@ class Demo {
     stored.set(undefined);
     if (!stream) return;
     await Promise.all(this.#devices.map((it) => it.remove(stream)));
-    // Without this right, the stream stays until it expires.
+    // Deleting needs the admin right. Without it, the stream stays until it expires.
     if (!session.allows("admin", stream)) return;
     await request(pathOf("stream", stream), { method: "DELETE" }).catch((error) => {
       if (!(error instanceof ServerError && [404, 410].includes(error.status))) throw error;

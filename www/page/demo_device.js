@@ -85,7 +85,7 @@ export class Device {
     await Replica.remove(urlOf(stream), { user: this.#user });
   }
 
-  /** Replicas of different users share neither files nor a connection. */
+  /** Gives each device its own user, so that the devices share neither files nor a connection. */
   get #user() {
     return `demo ${this.name}`;
   }
@@ -97,7 +97,7 @@ export class Device {
       this.#status.say("");
     } catch (error) {
       this.#status.say(reason(error), true);
-      // Undo the tick, if it was one.
+      // Redraw the list, to revert a checkbox whose change failed.
       find(this.root, "ul").replaceChildren();
       this.#draw(this.#items);
     }

@@ -55,7 +55,7 @@ export class DemoRecords {
           setText(problem, "");
         } catch (error) {
           if (signal.aborted) return;
-          // If the stream is gone, `follow` says so.
+          // `follow` already reports a missing stream.
           if (isGone(error)) continue;
           setText(problem, reason(error));
           isStale = true;

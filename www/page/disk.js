@@ -176,11 +176,11 @@ async function openBrowserLog() {
       isOpen = true;
     } catch (error) {
       browser.showState("failed", reason(error));
-      // Another tab may have the files open but not answer. Try again, because it may be closed by then.
+      // Retry later: an unresponsive tab may hold the files, and the user may close it.
       await pause(OPEN_AGAIN_MS);
     }
   }
-  // Show the last record at first: it is the nearest to this very high offset.
+  // Initially select the last record, by asking for the one nearest to a huge offset.
   if (shows === 0) await choose(2n ** 64n, true);
   await storage.show();
 }

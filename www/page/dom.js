@@ -94,7 +94,7 @@ export function describeIn(list, facts) {
 }
 
 /**
- * Replaces an element's children unless they are equal, so that a selection and a screen reader's place stay.
+ * Replaces an element's children only if they differ, to preserve the selection and a screen reader's position.
  *
  * @param {Element} parent
  * @param {Element[]} children

@@ -203,7 +203,7 @@ function rowFor(field, range, held, name = field) {
   return element("tr", { "data-field": field },
     element("th", { scope: "row" }, element("button", { type: "button", "aria-pressed": "false" }, name)),
     element("td", { class: "range" }, range),
-    // A long text scrolls, also by the keyboard.
+    // Make long text focusable, so that it can be scrolled with the keyboard.
     element("td", {}, element("div", held.length > 100 || held.includes("\n") ? { tabindex: 0 } : {}, held)));
 }
 

@@ -24,7 +24,7 @@ const AGAIN_MS = 2000;
  */
 export async function follow(name, signal, onBounds, onError) {
   for (await visible(); !signal.aborted; await visible()) {
-    // A hidden tab gives up its connection: over HTTP/1.1, all tabs together have six.
+    // Disconnect while the tab is hidden, because all tabs share six HTTP/1.1 connections.
     const connection = new AbortController();
     const untilEnded = { signal: connection.signal };
     signal.addEventListener("abort", () => connection.abort(), untilEnded);
@@ -58,7 +58,7 @@ async function* latestEvents({ body }) {
 }
 
 const GROUP = 10n ** 16n;
-/** An offset's first group of digits is its life times this, plus the offset divided by `GROUP`. */
+/** A cursor's first group of digits is `life * LIFE_FACTOR + offset / GROUP`. A life is a stream's generation. */
 const LIFE_FACTOR = 10_000n;
 
 /** @param {{ streamNextOffset: string, lowestOffset: number, revision: string, streamClosed?: boolean }} event */

@@ -167,7 +167,7 @@ function decade(ms, round) {
 }
 
 /**
- * Returns a percentile: the smallest value that this part of the values does not exceed.
+ * Returns the nearest-rank percentile. `part` is a fraction from 0 to 1.
  *
  * @param {number[]} sorted
  * @param {number} part

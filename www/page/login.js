@@ -34,7 +34,7 @@ export class Login {
   async enter() {
     this.#entering?.abort();
     const { signal } = (this.#entering = new AbortController());
-    // While the browser's login waits for the user, show the form behind it. This request fails instead of asking.
+    // Show the form behind the browser's login prompt: a request without credentials gets a 401 without prompting.
     const probe = () => request("v1/token", { credentials: "omit", signal }).catch(() => {});
     if (session.token === undefined) setTimeout(probe, UNASKED_MS);
     while (!signal.aborted) {
@@ -59,7 +59,7 @@ export class Login {
     this.#status = undefined;
     this.#holder.hidden = grant.name === undefined;
     find(this.#holder, "span").textContent = grant.name ? `Logged in as ${nameText(grant.name)}` : "Logged in";
-    // A page cannot end the browser's own login.
+    // Offer "Log out" only for a pasted token, because a page cannot clear the browser's HTTP credentials.
     find(this.#holder, "button").textContent = session.token === undefined ? "Use another token" : "Log out";
     this.#onChange();
   }

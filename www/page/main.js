@@ -9,14 +9,14 @@ import { nameText, reason } from "./text.js";
 /** @typedef {(address: import("./address.js").Address) => void} ShowAddress */
 
 /**
- * Adds a view to an element, and returns the function that shows an address in it. The view stops at the signal.
+ * Adds a view to an element, and returns a function that shows an address in it. Aborting the signal stops the view.
  *
  * @typedef {(parent: HTMLElement, signal: AbortSignal) => ShowAddress} OpenView
  */
 
 /** @typedef {{ name: string, title: string, load: () => Promise<{ open: OpenView }> }} View */
 
-/** The first one is shown for any other address. @type {[View, ...View[]]} */
+/** The first view is the default for unknown addresses. @type {[View, ...View[]]} */
 const VIEWS = [
   { name: "demo", title: "Demo", load: () => import("./demo.js") },
   { name: "streams", title: "Streams", load: () => import("./streams.js") },

@@ -21,7 +21,7 @@ export function notationsOf(value) {
   }
 }
 
-/** Indents valid JSON. Parsing it would round large numbers, and drop repeated names. @param {Uint8Array} value */
+/** Indents valid JSON without parsing, which would round numbers and drop duplicate keys. @param {Uint8Array} value */
 function* asJson(value) {
   let [depth, isInString, isEscaped, previous] = [0, false, false, ""];
   const newLine = () => `\n${"  ".repeat(Math.min(depth, DEPTH_MAX))}`;

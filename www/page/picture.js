@@ -105,7 +105,7 @@ export class Picture {
       this.#drawSegments(segments, segment.base);
       this.#drawLanes(segment.base, segment.next - 1n);
     } catch {
-      // The log was closed or the record removed in the meantime. The code that did this draws the picture again.
+      // The log was closed or the record removed meanwhile. Either change triggers another redraw.
     }
   }
 

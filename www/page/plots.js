@@ -13,11 +13,11 @@ import { count, duration, reason, size, span } from "./text.js";
  * @property {(now: (name: string) => number, grown: (name: string) => number, seconds: number) => number} value gets the
  *   metrics, and their growth in the seconds since the sample before. Returns NaN if there is no value
  * @property {(value: number) => string} format
- * @property {string} none what it means if no sample has a value
+ * @property {string} none the text shown if no sample has a value
  */
 
 const UPDATED_MS = 2000;
-/** The plots cover the shortest of these times that has all samples, or else the longest. */
+/** The plots use the shortest of these windows that fits all samples, or else the longest. */
 const SHOWN_SECONDS = [10, 30, 60, 120, 300];
 const [WIDTH, HEIGHT] = [300, 100];
 
@@ -83,7 +83,7 @@ function figureOf({ title, value, format, none }, samples) {
   const line = points.map(({ x, y }, at) => {
     if (!Number.isFinite(y)) return "";
     const place = `${x.toFixed(1)} ${(HEIGHT * (1 - y / (highest || 1))).toFixed(1)}`;
-    // A line of no length is drawn as a dot.
+    // Draw an isolated sample as a zero-length line, which renders as a dot.
     return Number.isFinite(points[at - 1]?.y) ? `L${place}` : `M${place}h0`;
   });
   return element(

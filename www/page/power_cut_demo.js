@@ -13,8 +13,7 @@ const SENT_MS_MAX = 400;
 const SENT_AT_ONCE = 8;
 const READ_BYTES = 1 << 20;
 /**
- * Shortest time between two runs. If its workers end more often, the log gives up, because it does not know that this
- * page kills them.
+ * Minimum time between runs. The log treats each killed worker as a crash, and fails if crashes are too frequent.
  */
 const AGAIN_MS = 2200;
 

@@ -39,7 +39,7 @@ export class RecordBrowser {
   #start;
   /** Ends the loop that fills the list. @type {AbortController | undefined} */
   #filling;
-  /** Makes that loop look for work. */
+  /** Wakes the loop in `#fill`. */
   #wake = () => {};
   /** The scroll position at the last move to the end. */
   #endTop = 0;
@@ -80,7 +80,7 @@ export class RecordBrowser {
     const isValid = bounds && bounds.version === this.#bounds?.version && bounds.lowest <= this.#from && bounds.next >= this.#to;
     this.#bounds = bounds;
     if (bounds) {
-      // The size does not depend on the rows, so that nothing moves while they are loaded.
+      // Size the list from the bounds, so that the layout does not shift while rows load.
       this.#scrolled.style.setProperty("--offset-width", `${Math.max(`${bounds.next}`.length, 5) + 3}ch`);
       this.#scrolled.style.setProperty("--rows", `${Math.min(Number(bounds.next - bounds.lowest) + 2, VISIBLE_ROWS)}`);
     }
@@ -115,7 +115,7 @@ export class RecordBrowser {
 
   /** @param {string} place an offset, a time, or how long ago */
   async #jump(place) {
-    // Also take a time as the page shows it.
+    // Also accept times in the page's display format, by converting them to ISO 8601.
     const since = encodeURIComponent(place.replace(" UTC", "Z").replace(/^(\d+-\d+-\d+) /, "$1T"));
     /** @type {bigint} */
     const offset = offsetOf(place) ?? (await requestJson(`${pathOf("info", this.#name)}?since=${since}`, { signal: this.#signal })).first_since;
@@ -179,7 +179,7 @@ export class RecordBrowser {
    */
   async #addLater(search, signal) {
     const { next } = /** @type {Bounds} */ (this.#bounds);
-    // Skip what the list would drop at once.
+    // When following far behind the end, jump to the latest records: earlier rows would be evicted at once.
     const skips = this.#follows.checked && !search.isFiltered && next - this.#to > STEP_RECORDS;
     const { found, reached } = await (skips ? search.backward(next, this.#to) : search.forward(this.#to, next));
     signal.throwIfAborted();

@@ -110,7 +110,7 @@ export class RecordDetail {
 
     find(root, ".link").setAttribute("href", hrefOf("streams", this.#name, { record: `${offset}` }));
     find(root, ".of-frame").setAttribute("href", hrefOf("disk", this.#name, { record: `${offset}` }));
-    // With this type, a browser does not run the value as a page.
+    // Use a binary content type, so that the browser never renders the value as HTML.
     this.#download.href = URL.createObjectURL(new Blob([record.value], { type: "application/octet-stream" }));
     this.#download.download = `record-${offset}`;
     control(root, "redact").hidden = !session.allows("admin", this.#name);

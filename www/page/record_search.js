@@ -9,7 +9,7 @@ import { ServerError, pathOf, request } from "./server.js";
 /** @typedef {{ key: string, text: string }} Filter the whole key, and a part of the value; an empty one matches all */
 /** @typedef {{ found: Excerpt[], reached: bigint }} Step the matches, and the offset that the search has reached */
 
-/** The most matches of one step. */
+/** Maximum number of matches per step. */
 export const STEP_RECORDS = 100;
 const READ_BYTES_MIN = 16 << 10;
 const READ_BYTES_MAX = 1 << 20;

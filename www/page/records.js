@@ -4,7 +4,7 @@ import { copyOf, element, find } from "./dom.js";
 import { count, hex, size, textOf } from "./text.js";
 
 /**
- * What the list needs of a record. Of its key and value, the first `EXCERPT_BYTES` and one more are enough.
+ * The record fields that the list needs. The key and value may be truncated to `EXCERPT_BYTES + 1` bytes.
  *
  * @typedef {object} Excerpt
  * @property {bigint} offset

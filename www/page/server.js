@@ -6,7 +6,7 @@ import { session } from "./session.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 
-/** Behind a proxy, the server may be below a path. */
+/** Relative to the page, because a proxy may mount the server under a path prefix. */
 export const SERVER_URL = new URL(".", location.href).href;
 /** How long the server may wait for a new record before it answers. This can delay its shutdown by as much. */
 const WAIT_MS = 2000;
@@ -73,7 +73,7 @@ export async function requestJson(...what) {
  * @throws {RangeError} if a browser cannot request the path
  */
 export function pathOf(route, name) {
-  // Browsers resolve these parts, and the request would be for another stream.
+  // Reject "." and ".." segments: the browser would resolve them and request another stream.
   if (name.split("/").some((part) => part === "." || part === "..")) {
     throw new RangeError("Between slashes, a name cannot be only “.” or “..” in a browser; choose another name");
   }

@@ -20,7 +20,7 @@ class Session {
   /** Called when the server refuses the token, with its reason if the token was pasted. @type {(why: string) => void} */
   onRefused = () => {};
 
-  /** Undefined if the browser's own login is used, or none. */
+  /** The pasted token. Undefined with the browser's HTTP login, or without a login. */
   get token() {
     return this.#token;
   }

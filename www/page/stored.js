@@ -11,7 +11,7 @@ export class Stored {
    */
   constructor(storage, name) {
     this.#storage = storage;
-    // Several servers may share an origin, each below a path.
+    // Include the path, because several servers may share an origin under different path prefixes.
     this.key = `proglog ${name} ${new URL(".", location.href).pathname}`;
   }
 

@@ -53,7 +53,7 @@ export class Stream {
     });
     /** @type {import("./stream_dialogs.js").OnDone} */
     const onDone = (message, shown) => {
-      // The button that had the focus may be gone.
+      // Move the focus, because the action may have removed the focused button.
       this.focus();
       list.changed(message, shown);
     };

@@ -15,7 +15,7 @@ import { nameText, offsetOf, reason } from "./text.js";
  */
 export function askToCreate(signal, onDone) {
   const dialog = copyOf("create");
-  // Suggest where the token may create streams.
+  // Prefill a name or prefix for which the token has the create right.
   control(dialog, "name").value = session.patterns("create").find((it) => it !== "/")?.replace(/\*$/, "") ?? "";
   ask(dialog, signal, async ({ name = "", type = "", ...settings }) => {
     const headers = { "content-type": type, ...Object.fromEntries(Object.entries(settings).filter(([, value]) => value)) };

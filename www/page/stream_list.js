@@ -61,7 +61,7 @@ export class StreamList {
       this.#earlier.push(this.#place.after);
       this.#turnTo({ ...this.#place, after: this.#next });
     });
-    // After a reload the earlier pages are not known, and this leads to the first.
+    // After a reload the earlier pages are unknown, so "previous" goes to the first page.
     control(root, "previous").addEventListener("click", () => this.#turnTo({ ...this.#place, after: this.#earlier.pop() ?? "" }));
     control(root, "create").hidden = session.patterns("create").length === 0;
     control(root, "create").addEventListener("click", () => askToCreate(signal, (message, name) => this.changed(message, name)));
@@ -77,7 +77,7 @@ export class StreamList {
     this.#link();
     if (this.#updates && place.prefix === this.#place.prefix && place.after === this.#place.after) return;
     control(this.#root, "prefix").value = place.prefix;
-    // The link that led here is about to be removed.
+    // Move the focus, because the focused link is about to be removed.
     if (this.#root.contains(document.activeElement)) this.focus();
     this.#earlier = [];
     this.#turnTo(place);
@@ -142,7 +142,7 @@ export class StreamList {
     find(this.#root, "table").hidden = isEmpty;
     setText(find(this.#root, ".none"), isEmpty ? none : "");
     find(this.#root, ".pages").hidden = !after && next === undefined;
-    // A button that is `disabled` would lose the focus.
+    // Use `aria-disabled`, because a `disabled` button would lose the focus.
     control(this.#root, "previous").ariaDisabled = `${!after}`;
     control(this.#root, "next").ariaDisabled = `${next === undefined}`;
     setText(find(this.#root, ".problem"), damaged ? `${counted(damaged, "stream")} cannot be read; see the server’s log` : "");

@@ -1,4 +1,4 @@
-// Draws the rows of the list of streams. A group stands for all names that are equal up to a slash.
+// Draws the rows of the stream list. A group represents all names that share a prefix ending in a slash.
 
 import { hrefOf } from "./address.js";
 import { element, find, setText } from "./dom.js";

@@ -10,7 +10,7 @@ import { ProglogError } from "./error.js";
  * @property {string | null} [etag]
  * @property {string | null} [type] the content type
  * @property {boolean} [isOfSearch] whether the request searched the log at `/` for a source
- * @property {boolean} [canRenew] whether another request may have another token
+ * @property {boolean} [canRenew] whether a retry can get a fresh token
  */
 
 /** @typedef {{ sequence: bigint, offset: bigint }} Last a source's last record on the server, and its offset there */

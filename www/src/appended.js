@@ -5,9 +5,9 @@ import { decodeFrames, encodeBatch } from "../frame.js";
 /** @typedef {{ id: Uint8Array, sequence: bigint }} Producer */
 
 /**
- * One append, as the leader gets it. `producer` is the producer of its first record. `sentAt` is set if the append was
- * sent before: it is the log's next offset at that time, as far as the tab knew. `sender` is then the tab, or the page
- * that kept the append when it was closed.
+ * One append, as the leader receives it. `producer` is the producer of its first record. Only retries have `sentAt` and
+ * `sender`. `sentAt` is the log's next offset as the tab knew it at the first attempt. `sender` identifies the tab, or
+ * the closed page that saved the append.
  *
  * @typedef {object} AppendCall
  * @property {import("../frame.js").Bytes} entries

@@ -59,14 +59,14 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {string} name the log's name
  * @property {Role} role
  * @property {Offsets} offsets as of the last answer; a new object whenever they have changed
- * @property {bigint[]} ends the log's next offset after each time that it became lower
+ * @property {bigint[]} ends the log's next offset after each time the log became shorter
  * @property {boolean} isShared whether appends may have to be sent again, and therefore need a producer
  * @property {AbortSignal} connection aborted when another tab has to take over the tasks that this tab does for all
  *   tabs, such as shipping
  * @property {(call: string, args: any[], sinceMs?: number) => Promise<any>} call `sinceMs` is when the call began to wait
  *   for earlier ones, by `performance.now()`
  * @property {Set<import("./appended.js").AppendCall>} [unanswered] the appends that have no answer yet
- * @property {() => void} [keep] called after each change of `unanswered`, so that they outlast a page that is closed
+ * @property {() => void} [keep] called after each change of `unanswered`, to save them if the page is closing
  * @property {(offsets: Offsets, signal?: AbortSignal) => Promise<void>} changed waits until the offsets differ from
  *   these
  * @property {(lock: string, signal: AbortSignal, run: () => Promise<void>) => Promise<void>} alone runs a task while no
@@ -86,7 +86,7 @@ const RECORD_FIELDS = [
 ];
 /** Size of the producer id that a tab gives to its appends once they may have to be sent twice. */
 const PRODUCER_BYTES = 8;
-/** The buffer of a batch is kept for the next batch if its size is between these two. */
+/** A batch's buffer is reused only if its size is between these limits. */
 const SPARE_BYTES_MIN = 4 << 10;
 const SPARE_BYTES_MAX = 4 << 20;
 /** How many bytes a scan reads at a time. */
@@ -107,8 +107,7 @@ export class LogBase {
   #queue;
   #producer = { id: crypto.getRandomValues(new Uint8Array(PRODUCER_BYTES)), sequence: 0n };
   /**
-   * The buffer of an earlier batch, for the next one. Writing to a new buffer took longer than the encoding itself,
-   * because the system first has to provide the memory.
+   * An earlier batch's buffer, saved for reuse. Writing to newly allocated memory costs more than the encoding itself.
    *
    * @type {ArrayBuffer | undefined}
    */
@@ -150,7 +149,7 @@ export class LogBase {
     return this.#calls.offsets.nextOffset;
   }
 
-  /** All records below it are durable, as of the last answer. */
+  /** All records below this offset are durable, as of the last answer. */
   get durableOffset() {
     return this.#calls.offsets.durableOffset;
   }
@@ -182,7 +181,7 @@ export class LogBase {
     if (!Array.isArray(records)) throw invalid("the records of a batch must be in an array; give an array of records or values");
     checkOptions(options, "an append", APPEND_OPTIONS);
     const isValue = (/** @type {unknown} */ record) => typeof record === "string" || isBytes(record);
-    // In the copy, `map` also visits missing elements, which are then refused.
+    // Copy the array so that holes become undefined and are rejected. `map` alone would skip them.
     const whole = [...records].map((record) => {
       if (isValue(record)) return { value: /** @type {string} */ (record) };
       checkOptions(record, "a record of a batch", RECORD_FIELDS);
@@ -278,7 +277,7 @@ export class LogBase {
           if (from === "end") await call("look");
           next = from === "end" ? this.nextOffset : (from ?? this.lowestOffset);
         }
-        // After a truncation, the next records get offsets that this subscription may have passed.
+        // Rewind after a truncation, because new records reuse offsets that this subscription may have passed.
         for (const end of ends.slice(seen ?? ends.length)) if (next > end) next = end;
         seen = ends.length;
         // Take the offsets before reading, so that an append during the read counts as a change.
@@ -290,7 +289,7 @@ export class LogBase {
         yield record;
         next = record.offset + 1n;
       }
-      // There may be a gap at the end of the log: offsets without records.
+      // Skip a gap (offsets without records) at the end of the log.
       if (records.length === 0 && next < offsets.nextOffset) next = offsets.nextOffset;
       if (next >= offsets.nextOffset) await this.#calls.changed(offsets, signal);
     }
@@ -408,14 +407,14 @@ export class LogBase {
     checkOptions(retention, "enforceRetention", ["bytesMax", "ageMaxMs", "nowMs"]);
     const { bytesMax, ageMaxMs, nowMs } = retention;
     for (const [limit, number] of Object.entries({ bytesMax, ageMaxMs })) {
-      // The module takes 0 for no limit.
+      // Reject 0, which the wasm module would treat as no limit.
       if (number === 0) throw invalid(`${limit} is 0; give 1 or more, or leave it out for no limit`);
     }
     return this.#change("enforceRetention", { bytesMax, ageMaxMs, nowMs });
   }
 
   /**
-   * Returns what was scanned when the log was opened.
+   * Returns the report of the recovery scan that ran when the log was opened.
    *
    * @returns {Promise<import("./report.js").Report>}
    */
@@ -512,7 +511,7 @@ export class LogBase {
       producer: { ...this.#producer, sequence: this.#producer.sequence++ },
     });
     const whole = isShared ? records.map(numbered) : records;
-    // Take the buffer while it is in use: a getter of a record may itself append.
+    // Clear `#spare` while encoding, because a getter on a record could append and reuse the same buffer.
     const spare = this.#spare;
     this.#spare = undefined;
     const entries = asArgument(() => encodeBatch(whole, Date.now(), spare));

@@ -1,6 +1,6 @@
 // Converts between bytes and base64.
 
-/** @param {Uint8Array} bytes few enough to be the arguments of a call */
+/** @param {Uint8Array} bytes must be short, because each byte becomes a function argument */
 export function toBase64(bytes) {
   return btoa(String.fromCharCode(...bytes));
 }

@@ -10,7 +10,7 @@ const ARCHIVES = ["[object ArrayBuffer]", "[object Blob]", "[object File]"];
 const OFFSET_MAX = 2n ** 63n - 1n;
 
 /**
- * Refuses a value that is not an offset. A larger one would wrap in the module, and mean another record.
+ * Rejects an invalid offset. A value above the maximum would wrap in the wasm module and address another record.
  *
  * @param {unknown} offset
  */
@@ -82,7 +82,7 @@ export function checkNumber(number, what) {
   }
 }
 
-/** @param {any} signal possibly one of another realm, so `instanceof` would not do */
+/** @param {any} signal may come from another realm, where `instanceof` fails */
 export function checkSignal(signal) {
   if (signal !== undefined && !(typeof signal?.aborted === "boolean" && typeof signal.addEventListener === "function")) {
     throw invalid(`${show(signal)} is not an AbortSignal; give the signal of an AbortController`);
@@ -110,7 +110,7 @@ export function checkBytes(bytes) {
 }
 
 /**
- * Runs a task that fails only because of an argument.
+ * Runs a task, and rethrows any error as "InvalidArgument".
  *
  * @template R
  * @param {() => R} task

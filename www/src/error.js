@@ -16,7 +16,7 @@
 /** After one of these errors, a log takes no appends until it is opened again. @type {Kind[]} */
 export const NOT_WRITTEN = ["Poisoned", "StorageFull", "Io"];
 
-/** Matches the names that options have in the core, whose messages mention them. */
+/** Matches the snake_case option names in the Rust core's error messages. */
 const CORE_OPTION = /\b((segment|index|record|memory)_bytes_max|initial_offset|tombstones_kept_ms)\b/g;
 
 /** Thrown when a call fails. Code should check `kind`; the message is for people, and says what to do. */
@@ -36,7 +36,7 @@ export class ProglogError extends Error {
 }
 
 /**
- * An error as it is sent in a message. A message would turn a ProglogError itself into a plain `Error`.
+ * An error serialized for `postMessage`, which would turn a ProglogError into a plain `Error`.
  *
  * @typedef {{ kind: Kind, message: string, conflict?: Conflict | undefined }} SentError
  */

@@ -11,11 +11,11 @@ import { check, openHandle, unpack, withBytes } from "./exports.js";
 const DAY_MS = 24 * 60 * 60 * 1000;
 
 /**
- * What runs the module: in Node.js a `Wasi`.
+ * The module's host environment. In Node.js it is a `Wasi`.
  *
  * @typedef {object} Runner
  * @property {string} directory the log's path, for messages
- * @property {string} lastWords what the module wrote before it failed
+ * @property {string} lastWords the module's latest output on standard error
  */
 
 export class ExportedLog {
@@ -23,7 +23,7 @@ export class ExportedLog {
   #name;
   #runner;
   #handle;
-  /** Set after the module has failed, because it cannot be called again then. @type {ProglogError | undefined} */
+  /** The error that every call throws once the module has trapped. @type {ProglogError | undefined} */
   #failure;
 
   /**

@@ -1,6 +1,6 @@
 // Opens and deletes a log's files in the origin private file system (OPFS). Browsers do this asynchronously, so it has
-// to happen before the wasm module opens the log. The module itself decides what the files contain: three have the
-// copies of its manifest, and one has all files of the log.
+// to happen before the wasm module opens the log. The module decides the contents: three files hold copies of its
+// manifest, and one data file holds all the log's files.
 
 import { ProglogError } from "./error.js";
 import { openFile } from "./open_file.js";
@@ -25,7 +25,7 @@ export class Files {
    * @param {Promise<typeof import("./module.js").Directory>} DirectoryClass the module's class; the module may still be
    *   loading
    * @param {string} name
-   * @param {FileSystemDirectoryHandle} [parent] where a log of a replica is; such a log has no sources
+   * @param {FileSystemDirectoryHandle} [parent] the parent directory of a replica's log, which has no source files
    * @throws {ProglogError} "Locked" if another tab or worker has them open
    */
   static async open(DirectoryClass, name, parent) {

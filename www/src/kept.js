@@ -8,7 +8,7 @@ import { within } from "./waiting.js";
 
 /** @typedef {import("./appended.js").AppendCall} AppendCall */
 
-/** If the appends have more bytes than this in total, none is kept: localStorage has little space and is slow. */
+/** Appends are saved only if their total size is within this limit, because localStorage is small and slow. */
 const BYTES_MAX = 32 << 10;
 /**
  * The kinds of localStorage keys. Version 0.2.0 writes "kept". Later versions write "left" to hide their appends from 0.2.0, which would
@@ -17,7 +17,7 @@ const BYTES_MAX = 32 << 10;
 const KINDS = /** @type {const} */ (["left", "kept"]);
 
 /**
- * Keeps these appends, in place of those that the tab kept before.
+ * Saves these appends, replacing any that the tab saved before.
  *
  * @param {string} name of the log
  * @param {string} id of the tab's lock
@@ -34,17 +34,17 @@ export function keep(name, id, appends) {
   }
 }
 
-/** Returns whether a key of localStorage has kept appends of a log. @param {string} name @param {string | null} key */
+/** Returns whether a localStorage key holds saved appends. @param {string} name @param {string | null} key */
 export function isKept(name, key) {
   return KINDS.some((kind) => key?.startsWith(scope(name, kind, "")));
 }
 
-/** Returns the keys of a log's kept appends. @param {string} name */
+/** Returns the keys of a log's saved appends. @param {string} name */
 export function keptKeys(name) {
   try {
     return Object.keys(localStorage).filter((key) => isKept(name, key));
   } catch {
-    // A worker has no localStorage, and a browser may allow none.
+    // Workers have no localStorage, and a browser may block it.
     return [];
   }
 }
@@ -62,11 +62,11 @@ export async function appendKept(tab) {
     const appends = JSON.parse(text ?? "[]", fromText).map((/** @type {AppendCall} */ kept) => ({ ...kept, sender }));
     /** @type {{ error?: import("./error.js").SentError }[]} */
     const results = await tab.call("append", [appends]);
-    // The closed page's last write may have reached this process only now. Its event causes another attempt.
+    // Leave the entry if a late write from the closed page changed it. That write's `storage` event triggers a retry.
     if (localStorage.getItem(key) !== text) return;
     if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) localStorage.removeItem(key);
   };
-  // A frozen tab must neither wait for a lock nor keep it, or no other tab could open the log.
+  // The signal aborts when this tab freezes. A frozen tab that held or awaited the lock would block other tabs.
   const signal = tab.connection;
   for (const key of keptKeys(tab.name)) {
     // The page holds its lock until it is gone. After that, the lock lets one tab at a time append.

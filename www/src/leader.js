@@ -33,15 +33,15 @@ import { scope } from "./scope.js";
  */
 
 /**
- * The open log, as far as the leader uses it; see `OpenLog` in open_log.js, and `Hub` in replica/hub.js.
+ * The interface that the leader needs from a log; see `OpenLog` in open_log.js, and `Hub` in replica/hub.js.
  *
  * @typedef {object} Led
  * @property {Offsets} offsets
  * @property {(calls: any[]) => Promise<{ offset?: bigint, error?: SentError }[]>} append
  * @property {() => Promise<void>} reopen
  * @property {() => Promise<void>} close
- * @property {(call: string, args: any[], post: Post) => any} [perform] performs the other calls, if it needs their caller.
- *   Gets the call "leave" when a tab is gone. If the result is a function, later calls do not wait for its result
+ * @property {(call: string, args: any[], post: Post) => any} [perform] if present, handles the other calls, and gets
+ *   "leave" when a tab is gone. If it returns a function, the leader runs that function without blocking later calls
  */
 
 /** Largest number of appends that share a write and a flush. */
@@ -59,7 +59,7 @@ export class Leader {
   #tabs = new Map();
   #isVisible;
   #isToYield = false;
-  /** Whether the lock was released for a tab that the user sees. */
+  /** Whether this leader released the lock so that a visible tab can lead. */
   hasYielded = false;
   #ended = new AbortController();
   /** @type {Asked[]} */
@@ -122,8 +122,8 @@ export class Leader {
   }
 
   /**
-   * Notes whether the user sees this worker's page. Browsers suspend hidden pages, some of them without an event. So a
-   * hidden leader gives the lock to a tab that the user sees.
+   * Records whether this worker's page is visible. A hidden leader hands the lock to a visible tab, because browsers
+   * suspend hidden pages, sometimes without an event.
    *
    * @param {boolean} isVisible
    */
@@ -165,8 +165,7 @@ export class Leader {
     if (this.#isClosed) return;
     let tab = this.#tabs.get(id);
     if (!tab) {
-      // A tab that opens the log expects to be able to append. After a failed write, the log has to be reopened for
-      // that.
+      // Reopen the log if a write has failed, so that the new tab can append.
       this.#isToReopen ||= this.#wasNotWritten;
       const channel = new BroadcastChannel(scope(this.#name, "tab", id));
       let isGone = false;
@@ -189,7 +188,7 @@ export class Leader {
       left.catch(() => {});
     }
     tab.said = said;
-    // A visible tab soon takes over from a hidden leader, so it keeps its calls until then.
+    // Make a visible tab hold back its calls if this leader is hidden, because that tab will soon take over.
     const isToWait = !this.#isVisible && said.isVisible;
     tab.post({ welcome: this.#log !== undefined && !isToWait });
     if (this.#log && this.#isToBeReplaced()) this.#yield();

@@ -11,13 +11,13 @@ import { wasm } from "./wasm.js";
 /** @typedef {import("./tabs.js").Opening} OpenCall */
 
 /**
- * What a worker leads.
+ * The operations on the resource that a worker leads: a log, or a user's replicas.
  *
  * @typedef {object} Subject
  * @property {(call: OpenCall, module: Promise<import("./exports.js").Exports>) => Promise<import("./leader.js").Led>} open
  *   is called with the lock held
  * @property {(name: string) => Promise<void>} [remove] deletes a log that no tab has open
- * @property {string} [file] a file that `open` creates, if not those of a log
+ * @property {string} [file] a file that `open` creates, checked to detect deletion; by default a log's manifest
  */
 
 /** @type {Subject} */
@@ -41,7 +41,7 @@ let leader;
 let isVisible = true;
 /** An empty database, opened only to detect when the browser deletes this site's data. */
 const WATCHED = "proglog";
-/** Opening it would delay a log that is being opened. */
+/** Delay before opening the `WATCHED` database, so that it does not slow down opening the log. */
 const WATCHED_AFTER_MS = 300;
 
 /**
@@ -73,7 +73,7 @@ async function lead(call) {
     // End this worker. If another tab took the lock away, this worker must not write any more.
     self.close();
   }
-  // The import, if there was one, is done.
+  // Queue for the lock again, without repeating the import.
   if (hasYielded) await lead({ ...call, tar: undefined });
 }
 
@@ -90,13 +90,13 @@ function watchSiteData(name) {
     self.postMessage({ failed: sendError(new ProglogError("Closed", message)) });
     self.close();
   };
-  // The data may already be deleted. Looking for the files then finds none, or fails.
+  // Check whether the data was deleted before the watch began. A failed check also counts as deleted.
   const check = () => hasFiles(name, subject.file).then((isThere) => isThere || end(), end);
   const request = indexedDB.open(WATCHED);
   request.onsuccess = () => {
     const database = request.result;
     database.onclose = end;
-    // The site itself deletes its databases, for example when the user logs out. This leaves the log as it is.
+    // The site is deleting its own databases, as on logout. The log is unaffected, so close and watch again later.
     database.onversionchange = () => {
       database.close();
       setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
@@ -109,7 +109,7 @@ function watchSiteData(name) {
 /** @param {OpenCall} call */
 async function open(call) {
   const led = lead(call);
-  // The browser releases this lock when the worker ends for any reason. That tells the tab.
+  // Hold a lock for this worker's lifetime. The tab detects the worker's end when the browser releases it.
   await hold(scope(call.name, "worker", id));
   self.postMessage({ started: id });
   await led;

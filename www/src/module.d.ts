@@ -1,4 +1,4 @@
-// The class that wasm-bindgen makes from the crate `proglog-wasm`, as far as the package uses it.
+// Types for the parts of the wasm-bindgen class (crate `proglog-wasm`) that this package uses.
 
 /** A log's files; see wasm/src/bindgen.rs. */
 export class Directory {

@@ -250,7 +250,7 @@ class OwnCalls extends KnownOffsets {
     try {
       this.note(this.#log.offsets);
     } catch {
-      // The module has failed, which its calls report.
+      // The module has trapped. Ignore the error here, because every call reports it.
     }
   }
 }

@@ -62,7 +62,7 @@ export class OpenLog {
       const sources = await Sources.open(sourceFiles);
       const log = open();
       await sources.settle(log);
-      // A worker may have ended in the middle of a removal, and earlier versions of the package erased nothing.
+      // Erase bytes left by an interrupted removal, or by earlier package versions, which did not erase.
       tryErase(files);
       return new OpenLog(name, files, open, log, sources, options);
     } catch (error) {
@@ -180,7 +180,7 @@ export class OpenLog {
       try {
         this.#log.redact(offset);
       } finally {
-        // Also after the error "Gap": an earlier attempt may have failed here.
+        // Erase even after a "Gap" error: an earlier attempt may have removed the record but failed to erase it.
         this.#files.directory.erase();
       }
     });
@@ -240,7 +240,7 @@ export class OpenLog {
     /** @type {BlobPart[]} */
     const parts = [];
     for (const name of directory.names()) {
-      // Leave out the zeros written ahead in the active store, as closing the log does.
+      // Leave out the active store's preallocated zeros, as closing the log does.
       const bytes = last && name === active ? last.storeBytes : directory.fileBytes(name);
       parts.push(tar.header(name, bytes));
       for (let at = 0; at < bytes; at += EXPORTED_BYTES) {
@@ -254,7 +254,7 @@ export class OpenLog {
   /** Opens the log again. This is necessary after a failed write. */
   async reopen() {
     const before = this.#log.nextOffset;
-    // This ignores errors: the failed write was reported before.
+    // `free` ignores errors. The failed write was already reported.
     this.#log.free();
     this.#log = this.#open();
     if (this.#sources.isUsed && this.#log.nextOffset < before) await this.#sources.renew(this.#log);
@@ -299,8 +299,7 @@ export class OpenLog {
     for (;;) {
       const { reached, ...shipment } = wholeBatches(frames, first, end, bytesMax);
       if (shipment.next > first) return { ...shipment, isLast: false };
-      // A truncation may have removed the end of the batch. Read on, because the batch then ends where the next one
-      // begins.
+      // No whole batch yet, so read more. If a truncation cut the batch short, only the next batch shows where it ends.
       if (reached >= end || frames.length >= SHIPPED_BYTES_MAX) return nothing;
       const more = this.readBatch(reached, Math.max(bytesMax, frames.length));
       frames = new Uint8Array(await new Blob([frames, more]).arrayBuffer());

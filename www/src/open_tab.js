@@ -14,7 +14,7 @@ import { Tab } from "./tabs.js";
  */
 export async function openTab(opening, options, spawn) {
   const wasmUrl = absolute(options.wasmUrl);
-  // The browser prepares its file system on the first call, which takes longer than the start of the worker.
+  // Warm up the browser's file system now, because the first call takes longer than starting the worker.
   globalThis.navigator?.storage?.getDirectory?.().catch(() => {});
   await shown();
   return Promise.all([Tab.open({ ...opening, wasmUrl }, workerOf(options, spawn)), isPersisted(options.persist ?? false)]);

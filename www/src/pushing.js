@@ -50,7 +50,7 @@ export class Pushing {
   #shipped = 0n;
   /** In the order in which their sources began. @type {Receipt[]} */
   #receipts = [];
-  /** What the server has said in this round, by the id of the source. @type {Map<string, Last | undefined>} */
+  /** The server's last record by source id, cached for one round. @type {Map<string, Last | undefined>} */
   #lasts = new Map();
 
   /**
@@ -64,7 +64,7 @@ export class Pushing {
   }
 
   /**
-   * Sends records for ever. Returns only after a failure that another tab may not have, such as an expired token.
+   * Sends records indefinitely. Returns only after a failure specific to this tab, such as an expired token.
    *
    * @returns {Steps<void>}
    */
@@ -84,8 +84,7 @@ export class Pushing {
   }
 
   /**
-   * Finds out what the server has, and sends the rest. Returns when the log has other sources, or the server has lost
-   * records.
+   * Asks which records the server has, and sends the rest. Returns when the sources change or the server loses records.
    *
    * @returns {Steps<void>}
    */
@@ -125,7 +124,7 @@ export class Pushing {
   }
 
   /**
-   * Takes back the receipts of records that the server has lost, so that these are sent again.
+   * Rolls back the receipts for records that the server has lost, so that those records are sent again.
    *
    * @param {Source[]} sources
    * @returns {Steps<void>}
@@ -137,11 +136,12 @@ export class Pushing {
     const { lowestOffset, nextOffset } = yield { do: "offsets" };
     /** @type {string[]} */
     const missing = [];
-    // A server loses its newest records first.
+    // Check the newest receipt first, because a server loses its newest records first.
     for (let receipt; (receipt = receipts.at(-1)); ) {
       const last = yield* this.#find(receipt.id);
       if (last && last.sequence >= receipt.sequence) break;
-      // The log at `/` also forgets records that were removed on purpose. An older server cannot tell the difference.
+      // Confirm the loss: a search of the log at `/` also misses records that were removed on purpose. An older server
+      // cannot distinguish the two cases.
       const answer = yield* this.#confirm(receipt);
       if (!isLoss(answer) && (lastIn(answer)?.sequence ?? -1n) >= receipt.sequence) break;
       const [n, from] = [indexOf(sources, receipt), last ? last.sequence + 1n : receipt.first];
@@ -188,7 +188,7 @@ export class Pushing {
         this.#shipped = next;
         continue;
       }
-      // Report here, where the log has just confirmed that the offsets below are still those of this source.
+      // Report progress now: the log has just confirmed that the offsets below `#shipped` still belong to this source.
       yield { do: "report", shippedOffset: this.#shipped };
       if (last === undefined) {
         if (yield* this.#idle(offsets)) continue;
@@ -253,7 +253,7 @@ export class Pushing {
    * Notes that the server has the records of a source up to `last`.
    *
    * @param {Uint8Array} id
-   * @param {bigint} first the first offset that was sent, unless an earlier receipt says so
+   * @param {bigint} first the first offset that was sent; ignored if the source already has a receipt
    * @param {Last} last
    */
   *#note(id, first, last) {

@@ -1,8 +1,8 @@
 // Makes the calls on one log take effect in the order in which they were made, awaited or not.
 //
-// Calls run in turns. A turn is a row of appends, a row of reads, or one other call, and begins when the turn before it
-// is answered. So the order also holds if a new leader gets the unanswered calls again. A row ends when its turn begins
-// or another kind of call is made, so no call waits for later ones.
+// Calls run in turns. A turn is a group (`row`) of consecutive appends or reads, or one other call. It starts once the
+// previous turn is answered, so the order holds even if unanswered calls are resent to a new leader. A group accepts
+// calls until its turn starts or another kind of call is made, so no call waits for later ones.
 
 import { receiveError } from "./error.js";
 
@@ -23,11 +23,11 @@ import { receiveError } from "./error.js";
  *
  * @typedef {object} Listener
  * @property {(news: any) => void} hear gets a message of the leader that answers no call
- * @property {() => void} rejoin is called when there is a new leader. Its calls go before the unanswered ones
+ * @property {() => void} rejoin called when there is a new leader, before unanswered calls are resent
  * @property {(reason: import("./error.js").ProglogError) => void} end
  */
 
-/** Largest number of calls in a turn, and so of appends in one message to the worker. */
+/** Maximum number of calls per turn. Also limits the appends per message to the worker. */
 const ROW_MAX = 1024;
 
 export class Queue {

@@ -13,7 +13,7 @@ const HEADERS_MS_MAX = 30_000;
 const REQUEST_MS_MAX = 60_000;
 /** Time limit for asking the log at `/` for a source's last record. The server may have to read its whole log. */
 const SEARCH_MS_MAX = 300_000;
-/** How many bytes are read of an answer. A valid one is short. */
+/** Read limit for a response body. Valid responses are much shorter. */
 const ANSWER_BYTES_MAX = 64 << 10;
 /** From this size on, a body is sent as a blob. Chromium passes that to its network process faster than an array. */
 const BLOB_BYTES_MIN = 64 << 10;
@@ -60,7 +60,7 @@ export class Remote {
     const path = `producers/${base64url(id)}`;
     url.pathname = stream ? `${server}v1/${path}/${stream}` : `${this.url.pathname}${path}${isOfSearch ? "" : "/records"}`;
     if (isOfSearch) url.searchParams.set("search", "log");
-    // These are not in the URL, because a browser would make a CORS preflight for each new one.
+    // Send `after` and `part` in the content type, because each distinct URL would need its own CORS preflight.
     const type = ["application/octet-stream"];
     if (after) type.push(`after=${base64url(after.id)}.${after.sequence}.${after.offset}`);
     if (part) type.push(`part=${part.last}.${part.position}.${part.bytes}`);
@@ -99,7 +99,7 @@ export class Remote {
     try {
       return new Headers(headers instanceof Headers ? headers : { ...headers });
     } catch {
-      // The error's own message would repeat the token.
+      // Discard the original error, whose message would reveal the token.
       throw ofCaller(`\`${this.#option}\` has a name or a value that HTTP does not allow; check the token for line breaks`);
     }
   }
@@ -117,9 +117,9 @@ export class Remote {
     let response;
     try {
       return await within({ signals: [ended], ms }, async (signal, renew) => {
-        // After a replica's token has expired, a browser would ask its user for a password.
+        // Omit credentials when sending a token, or the browser would prompt for a password once the token expires.
         const credentials = this.#option === "token" && new Headers(request.headers).has("authorization") ? "omit" : "same-origin";
-        // Only a GET or a HEAD can be cached. With "no-store", Chromium also repeats the CORS preflight before each request.
+        // Use "no-store" only for cacheable methods, because it makes Chromium repeat the CORS preflight every time.
         const cache = ["GET", "HEAD"].includes(request.method ?? "GET") ? "no-store" : "default";
         const { body = null } = request;
         const sent = body instanceof Uint8Array && body.length >= BLOB_BYTES_MIN ? new Blob([/** @type {BlobPart} */ (body)]) : body;
@@ -129,8 +129,7 @@ export class Remote {
           for (let piece; (piece = (await reader?.read())?.value) && !signal.aborted; renew()) await take(piece);
           return { status: response.status, text: "", etag: response.headers.get("etag"), type: response.headers.get("content-type") };
         }
-        // Redirects are not followed, because a POST could become a GET or reach another host. Networks that require a
-        // login redirect, too.
+        // Do not follow redirects: a POST could become a GET or reach another host. Captive portals also redirect.
         const isRedirect = response.type === "opaqueredirect" || (response.status >= 300 && response.status < 400);
         const { text, isWhole } = await startOf(response);
         if (isRedirect) throw new Passing("the server redirects; give the URL that it redirects to");

@@ -12,7 +12,7 @@ import { camelCase } from "./error.js";
  * @property {number} records number of sound records
  * @property {number} uncheckedRecords number of these without a checksum, which only the Go program of the book writes
  * @property {"sound" | "unfinished" | "missing" | "disagrees"} index the state of the index file. It can always be
- *   rebuilt from the store, so no record is lost by it
+ *   rebuilt from the store, so a bad index loses no records
  * @property {TornTail | null} tornTail an unfinished end of the store, left by an unclean stop. None of its records was
  *   acknowledged
  * @property {Damage[]} damage

@@ -13,8 +13,9 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
  * @property {Uint8Array} id
  * @property {Uint8Array} [body]
  * @property {{ id: Uint8Array, sequence: bigint | number, offset: bigint | number } | undefined} [after] the newest receipt
- * @property {string | undefined} [cursor] where the stream has to end
- * @property {{ last: bigint | number, position: number, bytes: number }} [part] where the body is in frames of this size
+ * @property {string | undefined} [cursor] the server appends only if the stream ends at this cursor
+ * @property {{ last: bigint | number, position: number, bytes: number }} [part] set for multipart uploads: the body's
+ *   byte position within `bytes` bytes of frames
  */
 
 /** @typedef {{ frames: Uint8Array, batches: number, last: bigint | number }} Batches `last` is the last sequence */
@@ -28,7 +29,7 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
 export const REQUEST_BYTES = 512 << 10;
 /** The minimum request size after a 413. The server accepts no smaller part. */
 const REQUEST_BYTES_MIN = 1 << 10;
-/** How many times a part is sent in order to reach the joined server that holds the earlier parts. */
+/** Maximum attempts per part. With several servers, it takes retries to reach the one with the earlier parts. */
 const PART_ATTEMPTS_MAX = 32;
 /** Requests that get no answer shrink to this size. */
 const UNANSWERED_BYTES_MIN = 16 << 10;
@@ -114,8 +115,8 @@ export class Sending {
   }
 
   /**
-   * Makes a request. If it gets no answer, later ones are smaller: the network may be too slow for it, and a browser
-   * hides a proxy's 413.
+   * Makes a request, and shrinks later ones if it gets no answer. The network may be too slow for this size, or a proxy
+   * may have sent a 413 that the browser hides.
    *
    * @param {Request & { body: Uint8Array }} request
    * @returns {Requests<Answer>}

@@ -22,7 +22,7 @@ import { drive, isLate, varied, within } from "./waiting.js";
  * @property {AbortSignal} [signal] stops shipping when it is aborted
  * @property {Record<string, string> | (() => Record<string, string> | Promise<Record<string, string>>)} [headers] for
  *   each request, such as `authorization`. A function is called before each request, so it can give a fresh token; the
- *   answer 401 is then followed by another attempt. So is a call that fails, or takes more than 30 s
+ *   request is then retried after a 401, or if the function throws or takes more than 30 s
  * @property {number} [batchBytes] size of a request in bytes; 512 KiB by default. A larger batch is sent by itself, in
  *   parts if necessary
  * @property {boolean} [retain] removes segments once the server has all of their records. Use it only if you ship to a
@@ -62,7 +62,7 @@ export async function ship(tab, url, { signal, headers = {}, batchBytes = REQUES
     } catch (error) {
       if (!signal?.aborted && !connection.aborted) throw error;
     }
-    // Wait until the page is back. This throws if the log is closed.
+    // If the page was frozen, wait until it has reconnected. Throws if the log is closed.
     if (!signal?.aborted) await tab.call("look", []).catch(ignoreUnavailable);
   }
 }
@@ -90,7 +90,7 @@ class Shipping {
   }
 
   /**
-   * Reports the progress of the tab that sends, until this one gets the lock. Then sends, until another tab should try.
+   * Relays the sending tab's progress until this tab gets the lock. Then sends until a failure specific to this tab.
    *
    * @param {AbortSignal} ended
    * @returns {Promise<void>}

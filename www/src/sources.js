@@ -66,7 +66,7 @@ export class Sources {
    */
   static async remove(files) {
     for (const name of SOURCE_FILES) {
-      // Keep the file itself, because the name of a new one would not be durable at once.
+      // Empty the file instead of deleting it, because a recreated file's name would not be durable at once.
       if (await files.read(name)) await files.write(name, new Uint8Array());
     }
   }
@@ -117,7 +117,7 @@ export class Sources {
   }
 
   /**
-   * Notes that a truncation begins that may remove records at the end of the log. All records have to be durable.
+   * Durably records the next offset before a truncation of the log's end. All records must already be durable.
    *
    * @param {bigint} nextOffset
    */

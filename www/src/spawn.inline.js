@@ -19,7 +19,7 @@ export function spawn(url) {
 let policy;
 
 /**
- * Marks a URL as trusted, for pages that require this of scripts.
+ * Wraps a URL for pages that enforce Trusted Types.
  *
  * @param {string} url
  */

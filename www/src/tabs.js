@@ -14,7 +14,7 @@ import { hold, newId, scope } from "./scope.js";
 /** @typedef {import("./base.js").Role} Role */
 
 /**
- * The arguments with which a tab opens a log. One that is in memory belongs to this tab alone, and ends with its worker.
+ * The arguments with which a tab opens a log. An in-memory log is private to its tab, and is lost when its worker ends.
  *
  * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined }} Opening
  */
@@ -32,9 +32,9 @@ import { hold, newId, scope } from "./scope.js";
  * @property {(error: Error) => void} reject
  */
 
-/** A call fails after this time if the leader has not answered it, and has given no other sign either. */
+/** An unanswered call fails once the leader has been silent for this long. */
 const UNAVAILABLE_MS = 10_000;
-/** The same for a tab that knows no leader, and whose own worker has not started. */
+/** Replaces `UNAVAILABLE_MS` while the tab knows no leader and its own worker has not started. */
 const STARTED_MS_MAX = 120_000;
 const ASKED_AGAIN_MS = 500;
 /**
@@ -42,12 +42,12 @@ const ASKED_AGAIN_MS = 500;
  * itself may have been suspended.
  */
 const ASKED_MIN = 5;
-/** The log fails if its worker ends this many times within this time. */
+/** The log fails if its worker ends `WORKERS_MAX` times within `WORKERS_MAX_MS`. */
 const WORKERS_MAX = 5;
 const WORKERS_MAX_MS = 10_000;
 /** The delay between a page closing and another page retrying its saved appends. */
 const KEPT_AFTER_MS = 100;
-/** A batch whose size is between these two goes to the tab's own worker in a buffer that the worker hands back. */
+/** Batches in this size range are transferred to the tab's own worker in a reusable buffer. */
 const HANDED_BYTES_MIN = 32 << 10;
 const HANDED_BYTES_MAX = 4 << 20;
 /** Calls that must not be repeated, because other tabs may have appended in between. */
@@ -86,7 +86,7 @@ export class Tab extends KnownOffsets {
   #opened = () => {};
   #lifecycle = new AbortController();
   #isWatching = false;
-  /** While the page is being closed: the id that it had then. */
+  /** The tab's id at "pagehide". Empty unless the page is closing. */
   #leavingId = "";
   #wasOpen = false;
   #sender = newId();
@@ -97,8 +97,8 @@ export class Tab extends KnownOffsets {
   unanswered = new Set();
 
   /**
-   * Whether appends may have to be sent again. This is so once another tab was the leader, or this tab's worker ended.
-   * Until then, records need no producer, and are stored just as other programs write them.
+   * Whether appends may need resending. Becomes true once another tab has led or this tab's worker has ended. Until
+   * then, records need no producer, and are stored just as other programs write them.
    */
   isShared = false;
   /** Receives events that are not answers to calls. Only replicas need this. @type {import("./queue.js").Listener | undefined} */
@@ -188,14 +188,14 @@ export class Tab extends KnownOffsets {
    *
    * @param {Offsets} offsets
    * @param {AbortSignal} [signal]
-   * @throws {ProglogError} "Unavailable" if the leader gives no sign
+   * @throws {ProglogError} "Unavailable" if the leader stops responding
    */
   async changed(offsets, signal) {
     if (this.#ended) throw this.#ended;
     if (this.offsets !== offsets || signal?.aborted) return;
     if (!this.#isWatching) {
       this.#isWatching = true;
-      // The leader's answer has the current offsets.
+      // Ask the leader to report changes. Its reply includes the current offsets.
       this.#hello();
     }
     this.#wait();
@@ -227,7 +227,7 @@ export class Tab extends KnownOffsets {
     return (/** @type {object} */ message) => void (signal.aborted || channel.postMessage(message));
   }
 
-  /** If the page is being closed, keeps the appends that have no answer for the next page. */
+  /** If the page is closing, saves its unanswered appends for another page to retry. */
   keep() {
     if (!this.#leavingId) return;
     const { nextOffset } = this.offsets;
@@ -248,22 +248,22 @@ export class Tab extends KnownOffsets {
   }
 
   /**
-   * Gives up the worker when the browser freezes the page or puts it into the back/forward cache, because it would keep
-   * the files and the lock from the other tabs. (A worker that opened a log gets no such events.)
+   * Terminates the worker when the page is frozen or enters the back/forward cache. Otherwise the worker would hold the
+   * files and the lock, blocking other tabs. (A worker that opened a log gets no such events.)
    */
   #watchLifecycle() {
     if (typeof document === "undefined" || this.#opening.isInMemory) return;
     const { signal } = this.#lifecycle;
     const isCached = (/** @type {Event} */ event) => /** @type {PageTransitionEvent} */ (event).persisted;
     const leave = () => this.#disconnect();
-    // Another page of this site was closed. Append what it kept soon, before newer records follow, but after its own
-    // message has reached the leader.
+    // Retry the appends that another page saved when it closed. The delay lets that page's own message reach the leader
+    // first, but is short so that newer records do not get ahead.
     addEventListener("storage", ({ key, newValue }) => newValue && isKept(this.name, key) && setTimeout(appendKept, KEPT_AFTER_MS, this), { signal });
     const comeBack = () => {
       if (!this.#worker) void this.#connect().catch((error) => this.end(error));
     };
     document.addEventListener("visibilitychange", () => this.#show(), { signal });
-    // Firefox may abort one running script of a closing tab, such as the listener of "pagehide". This event follows it.
+    // Save again on this later event, because Firefox may abort a closing tab's "pagehide" listener.
     document.addEventListener("visibilitychange", () => this.keep(), { signal });
     document.addEventListener("freeze", leave, { signal });
     document.addEventListener("resume", comeBack, { signal });
@@ -293,7 +293,7 @@ export class Tab extends KnownOffsets {
     // log's worker never gives up the lock.
     const isVisible = typeof document === "undefined" || document.visibilityState === "visible";
     this.#worker?.postMessage({ call: "show", args: [isVisible] });
-    // The browser may freeze or end a hidden page at any time. Save the records that are only buffered before that.
+    // Sync buffered records now, because the browser may freeze or discard a hidden page at any time.
     if (!isVisible && this.#isOwn && this.#leader) this.call("sync", []).catch(() => {});
     this.#hello();
   }
@@ -453,7 +453,7 @@ export class Tab extends KnownOffsets {
     const waiting = this.#waiting.get(id);
     if (!waiting) return;
     if (isNotDone) {
-      // The next leader may have got the call before this answer arrived.
+      // Ignore a former leader's refusal if the call was already resent to the next leader.
       if (leader !== undefined && leader !== waiting.sentTo) return;
       // This leader is closing the log. The next leader performs the call.
       waiting.sentTo = undefined;
@@ -479,7 +479,7 @@ export class Tab extends KnownOffsets {
     }
     // The import is done. Do not repeat it if the worker has to be started again.
     this.#opening.tar = undefined;
-    // Only now do missing files mean that the site's data was deleted.
+    // Start watching only now that the files exist, because missing files are treated as deleted site data.
     if (!this.#wasOpen) this.#watchSiteData();
     this.#wasOpen = true;
     const unanswered = [...this.#waiting];
@@ -516,8 +516,8 @@ export class Tab extends KnownOffsets {
   }
 
   /**
-   * Sends a call to this tab's worker. The browser would copy a batch twice, into new memory each time. So a large one
-   * is copied here, into a buffer that is used again. The original stays, in case it has to be sent again.
+   * Sends a call to this tab's worker. Copies a large batch into a reusable buffer and transfers that, because
+   * `postMessage` would allocate and copy twice. The original is kept for retries.
    *
    * @param {number} id
    * @param {string} call
@@ -545,7 +545,7 @@ export class Tab extends KnownOffsets {
     reject(new ProglogError("Unavailable", `${reason}; ${advice}`));
   }
 
-  /** Notes that the leader gave a sign. */
+  /** Resets the timeout for a silent leader. */
   #live() {
     this.#heardMs = performance.now();
     this.#asked = 0;
@@ -558,7 +558,7 @@ export class Tab extends KnownOffsets {
     this.#all?.postMessage({ hello: this.#id, isWatching: this.#isWatching, isVisible, canLead: this.#canLead });
   }
 
-  /** Starts a timer that makes calls fail if the leader gives no sign, so that none waits for ever. */
+  /** Starts a timer that pings the leader, and fails waiting calls if the leader stays silent. */
   #wait() {
     if (this.#timer !== undefined) return;
     this.#live();
@@ -569,7 +569,7 @@ export class Tab extends KnownOffsets {
         this.#timer = undefined;
         return;
       }
-      // This tab's own worker need not be asked: its lock tells when it ends.
+      // Do not ping this tab's own worker: its end is detected through its lock.
       if (this.#isOwn || !this.#worker) return this.#live();
       const nowMs = performance.now();
       if (nowMs - this.#heardMs < ASKED_AGAIN_MS) return;
@@ -587,12 +587,12 @@ export class Tab extends KnownOffsets {
   }
 
   /**
-   * Returns whether the leader has given no sign for too long.
+   * Returns whether the leader has been silent for too long.
    *
    * @param {number} [sinceMs] counts only the time from then on
    */
   #isSilent(sinceMs = 0) {
-    // Without a leader, this tab's worker is the one to wait for. It may have to be fetched over a slow network.
+    // Allow more time if there is no leader and this tab's worker is still loading, perhaps over a slow network.
     const msMax = this.#canLead || this.#leader ? UNAVAILABLE_MS : STARTED_MS_MAX;
     return this.#asked >= ASKED_MIN && performance.now() - Math.max(this.#heardMs, sinceMs) >= msMax;
   }

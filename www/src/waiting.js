@@ -10,7 +10,7 @@
  * @template T
  * @param {{ signals: (AbortSignal | undefined)[], ms?: number | undefined, keepsAlive?: boolean }} limits with `keepsAlive: false`,
  *   the timer does not keep Node.js running
- * @param {(signal: AbortSignal, renew: () => void) => Promise<T>} task `renew` makes the time begin again
+ * @param {(signal: AbortSignal, renew: () => void) => Promise<T>} task `renew` restarts the timeout
  * @returns {Promise<T>}
  */
 export async function within({ signals, ms, keepsAlive = true }, task) {
@@ -39,7 +39,7 @@ export async function within({ signals, ms, keepsAlive = true }, task) {
   }
 }
 
-/** Returns whether the time of a wait ran out. @param {Promise<unknown>} wait */
+/** Awaits a promise from `within`, and returns whether it timed out. @param {Promise<unknown>} wait */
 export async function isLate(wait) {
   try {
     await wait;
@@ -62,7 +62,7 @@ export async function isLate(wait) {
  *   gets that error
  */
 export async function drive(steps, perform, ended, prepare = (resume) => resume()) {
-  /** Resumes the machine, and begins its next step in the same moment. @param {PromiseSettledResult<unknown>} outcome */
+  /** Resumes the machine, and begins its next step synchronously. @param {PromiseSettledResult<unknown>} outcome */
   const resume = (outcome) => {
     const step = ended.aborted ? undefined : outcome.status === "fulfilled" ? steps.next(outcome.value) : steps.throw(outcome.reason);
     return step && !step.done && !ended.aborted ? { performed: Promise.allSettled([perform(step.value)]) } : undefined;
@@ -111,12 +111,12 @@ export class Slots {
   }
 }
 
-/** Varies a pause, so that not all pages come back to a restarted server at once. @param {number} ms */
+/** Adds jitter to a delay, so that pages do not all reconnect to a restarted server at once. @param {number} ms */
 export function varied(ms) {
   return ms * (0.5 + Math.random() / 2);
 }
 
-/** The reason of a signal whose time has run out. */
+/** The abort reason for a timeout. */
 export class Late extends Error {}
 
 const OVER = new Error("the task is over");

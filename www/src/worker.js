@@ -54,7 +54,7 @@ async function deleteLog(name) {
     await navigator.locks.request(scope(name), { signal }, () => deleteFiles(name));
   } catch (error) {
     if (!(error instanceof DOMException && error.name === "TimeoutError")) throw error;
-    // A busy browser may need longer than that even for a lock that is free.
+    // Try once more without waiting, because a busy browser can time out even on a free lock.
     await navigator.locks.request(scope(name), { ifAvailable: true }, (lock) => {
       if (lock) return deleteFiles(name);
       throw new ProglogError("Locked", `the log "${name}" is open in a tab or worker; close it there, then delete it`);

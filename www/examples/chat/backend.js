@@ -8,9 +8,9 @@ import { Answers } from "proglog/ai";
 import { model, tools } from "./model.js";
 
 const answers = new Answers({ url: "http://127.0.0.1:8080", token: process.env.PROGLOG_TOKEN });
-/** Stands for your login: a real one verifies a session. @param {import("hono").Context} c */
+/** Placeholder for your login, which would verify a session. @param {import("hono").Context} c */
 const userOf = (c) => c.req.header("x-user") ?? "alice";
-/** Stands for your database. @type {Map<string, import("ai").UIMessage[]>} */
+/** Placeholder for your database. @type {Map<string, import("ai").UIMessage[]>} */
 const histories = new Map();
 const app = new Hono();
 

@@ -10,10 +10,10 @@ TIMEOUT_SECONDS = 30
 CLOSED = {"stream-closed": "true"}
 app = FastAPI()
 http = httpx.AsyncClient(headers={"authorization": f"Bearer {os.environ['PROGLOG_TOKEN']}"}, timeout=10, trust_env=False)
-histories = {}  # stands for your database, as the header X-User does for your login
+histories = {}  # placeholder for your database; the X-User header is a placeholder for your login
 
 
-async def model(messages):  # stands for your model
+async def model(messages):  # placeholder for your model
     for number in range(1, 61):
         await asyncio.sleep(0.3)
         if number == 3 and "fail" in str(messages[-1]["parts"]):

@@ -8,7 +8,7 @@ import { createRoot } from "react-dom/client";
 
 const query = new URLSearchParams(location.search);
 const id = query.get("chat") || "1";
-const headers = { "x-user": encodeURIComponent(query.get("user") || "alice") }; // stands for your login
+const headers = { "x-user": encodeURIComponent(query.get("user") || "alice") }; // placeholder for your login
 const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
 const transport = new ProglogChatTransport({ headers });
 

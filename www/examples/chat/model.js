@@ -1,4 +1,4 @@
-// A model that needs no account. It counts; "weather" in the question makes it call a tool, "think" wait a minute, and "fail" fail.
+// A mock model that counts. In a question, "weather" triggers a tool call, "think" a one-minute wait, "fail" an error.
 
 import { setTimeout as sleep } from "node:timers/promises";
 

@@ -70,7 +70,7 @@ function Note({ url }: { url: string }) {
     doc.on("update", () => setValue(doc.getText().toString()));
     doc.on("load", () => setText(doc.getText()));
     provider.on("error", console.error);
-    // This also destroys the provider, which stores and sends the last changes.
+    // Destroying the document also destroys the provider, which stores and sends the last changes.
     return () => doc.destroy();
   }, [url]);
   return text && <textarea aria-label="Text" value={value} onChange={({ target }) => edit(text, target.value)} />;

@@ -62,7 +62,7 @@ export function useWatch(replica, reduce, initial, options) {
  */
 function useOpened(open, url, options, first) {
   const key = JSON.stringify([url, options], (_, value) => (typeof value === "function" ? "function" : value));
-  // A closed replica may still ask for a token, which must be for its own URL and user.
+  // Keep the options per key: a closed replica may still request a token, which must match its own URL and user.
   const latest = useMemo(() => ({ options }), [key]);
   const [shown, show] = useState(/** @type {{ latest: object, opened?: Opened, status: Status } | undefined} */ (undefined));
   useEffect(() => void (latest.options = options));
@@ -95,7 +95,7 @@ function withLatestFunctions(latest) {
   const entries = Object.entries(latest.options).map(([name, value]) => {
     if (typeof value !== "function") return [name, value];
     const call = (/** @type {unknown[]} */ ...args) => /** @type {any} */ (latest.options)[name](...args);
-    // A replica looks at how many parameters `rebase` has.
+    // Preserve `length`, because the replica checks how many parameters `rebase` declares.
     return [name, Object.defineProperty(call, "length", { value: value.length })];
   });
   return Object.fromEntries(entries);

@@ -29,7 +29,7 @@ export class Presence {
   #token;
   #onError;
   #opened;
-  /** The last result of a function `token`, until the server refuses it. @type {string | undefined} */
+  /** The cached token, cleared when the server answers 401. @type {string | undefined} */
   #bearer;
   #isLive = false;
   #isClosed = false;

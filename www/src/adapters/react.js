@@ -8,7 +8,7 @@
  * @typedef {object} Snapshot the same object until a member changes
  * @property {State} state
  * @property {Replica["status"]} status has the error if the replica could not be opened
- * @property {boolean} isLoaded whether `state` has what is on this device
+ * @property {boolean} isLoaded whether `state` includes the locally stored records
  */
 
 /**
@@ -52,11 +52,11 @@ export function createStore(replica, reduce, initial, options = {}) {
     if (stops !== own) return;
     own.push(opened.onStatus(() => update({ status: opened.status })));
     own.push(opened.watch(reduce, initial, (state) => update({ state, status: opened.status, isLoaded: true }), options));
-    // The first state may have unmounted the last subscriber.
+    // `watch` may have triggered a render that unmounted the last subscriber.
     if (stops !== own) for (const stop of own) stop();
   }
 
-  // Without a subscriber, a failure to open would be an unhandled rejection.
+  // Catch a failure to open here: without a subscriber it would be an unhandled rejection.
   const fail = (/** @type {any} */ error) => update({ status: { ...first.status, error } });
   Promise.resolve(replica).catch(fail);
 

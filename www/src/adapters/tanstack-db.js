@@ -59,7 +59,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, onEr
     const own = mutations.filter(({ collection }) => collection.id === id);
     if (own.length === 0) return;
     const records = own.map(({ type, key, modified, collection }) => {
-      // A record's key is text, and an empty key counts as absent.
+      // Record keys are strings, so 1 and "1" would collide. An empty key counts as absent.
       const twin = typeof key === "number" ? `${key}` : `${Number(key)}` === key ? Number(key) : undefined;
       if (key === "" || (twin !== undefined && collection.has(twin))) {
         throw new ProglogError("InvalidArgument", `invalid key ${JSON.stringify(key)}: keys must differ as texts, and not be empty`);
@@ -67,7 +67,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, onEr
       return { key: `${key}`, value: type === "delete" ? undefined : withoutMark(modified) };
     });
     await (await replica).appendBatch(records);
-    // The optimistic state is dropped after this, so the synced rows must be there.
+    // Wait for the synced rows to load, because TanStack DB drops the optimistic state when this function returns.
     await own[0]?.collection.preload();
   };
   const persist = (/** @type {{ transaction: Parameters<typeof acceptMutations>[0] }} */ { transaction }) => acceptMutations(transaction);
@@ -113,7 +113,7 @@ class Rows {
   #confirmed = new Map();
   /** @type {Map<string, Entry>} */
   #pending = new Map();
-  /** The rows that the collection has: each one's record, and its key there. @type {Map<string, { entry: Entry, key: unknown }>} */
+  /** The record and collection key of each current row. @type {Map<string, { entry: Entry, key: unknown }>} */
   #shown = new Map();
 
   /**
@@ -182,7 +182,7 @@ class Rows {
       const key = this.#getKey(value);
       const isRow = typeof value === "object" && (typeof key === "string" || typeof key === "number") && `${key}` === entry.key;
       if (!isRow) return this.#report(entry, "its value is no row with that key; check `getKey`, and what has appended it");
-      // TanStack DB derives `$hasPendingWrites` from this.
+      // TanStack DB derives `$hasPendingWrites` from `$synced`.
       return { key, value: entry.isPending ? { ...value, $synced: false } : withoutMark(value) };
     } catch (error) {
       return this.#report(entry, `\`parse\` or \`getKey\` has failed: ${/** @type {Error | undefined} */ (error)?.message ?? error}`);
@@ -198,12 +198,12 @@ class Rows {
     if (this.#reported.has(entry.id)) return;
     this.#reported.add(entry.id);
     const which = entry.key === undefined ? entry.id : `of the key ${JSON.stringify(entry.key)}`;
-    // Later, so that a listener that throws does not stop the collection.
+    // Defer `onError`, so that an exception in it does not stop the collection.
     queueMicrotask(() => this.#onError(new ProglogError("InvalidArgument", `the collection leaves out the record ${which}: ${reason}`), entry));
   }
 }
 
-/** Returns a row without the mark of a pending one. @param {any} row */
+/** Returns a row without `$synced`, which marks pending rows. @param {any} row */
 function withoutMark(row) {
   const { $synced, ...own } = row;
   return $synced === undefined ? row : own;

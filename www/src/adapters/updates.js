@@ -1,5 +1,5 @@
-// Computations on Yjs updates, without I/O. A record is an update in Yjs's first encoding, and a summary is one in its
-// second, which is smaller for whole documents.
+// Computations on Yjs updates, without I/O. Records use Yjs's V1 update encoding. Summaries use V2, which is smaller
+// for whole documents.
 
 import * as Y from "yjs";
 
@@ -54,7 +54,7 @@ export function apply(doc, summary, entries, origin) {
     }
   };
   const applyAll = (/** @type {Y.Transaction} */ { changed, meta }) => {
-    // A listener of `beforeTransaction` makes its edits within this transaction.
+    // Any changes so far are the app's own edits, made by a `beforeTransaction` listener.
     if (changed.size > 0) meta.set(HAS_EDITS, true);
     attempt(Y.applyUpdateV2, summary?.bytes);
     for (const { value } of entries) attempt(Y.applyUpdate, value);
@@ -64,7 +64,7 @@ export function apply(doc, summary, entries, origin) {
 }
 
 /**
- * Returns a new summary of a summary and the records after it.
+ * Merges a summary and the records after it into a new summary.
  *
  * @param {{ bytes: Uint8Array } | undefined} summary
  * @param {{ value?: any }[]} entries
@@ -77,7 +77,7 @@ export function summarize(summary, entries, gc) {
 }
 
 /**
- * Returns an update with what a document has beyond a summary and records, or undefined if it has nothing more.
+ * Returns an update with the document's changes that the summary and records lack, or undefined if there are none.
  *
  * @param {Y.Doc} doc
  * @param {{ bytes: Uint8Array } | undefined} summary

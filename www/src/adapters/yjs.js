@@ -48,18 +48,18 @@ import { HAS_EDITS, apply, erasure, merge, missing, summarize } from "./updates.
 const Connector = Y.AbstractConnector;
 
 const STATUSES = /** @type {const} */ ({ offline: "disconnected", "catching-up": "connecting", live: "connected" });
-/** About how many bytes a record takes beside its value. */
+/** Approximate overhead per record, in bytes. */
 const RECORD_BYTES = 100;
-/** A summary is due when the records after the last one have this many bytes, and half as many as that summary. */
+/** A summary is due once the records since the last summary reach both this size and half that summary's size. */
 const SUMMARY_DUE_BYTES_MIN = 64 << 10;
-/** The author of the record that makes a summary due stores it. The others wait between one and ten times this long. */
+/** The provider whose record makes a summary due summarizes at once. Others wait 1 to 10 times this long. */
 const SUMMARY_WAIT_MS = 5000;
 
 /** Stores a document on this device, and shares it and its awareness through a stream. */
 export class ProglogProvider extends Connector {
   /** Whether the document has everything that the server has. */
   synced = false;
-  /** Resolves to the replica once the document has what is on this device. Needs no network. @type {Promise<Replica>} */
+  /** Resolves to the replica once the locally stored content is loaded, even offline. @type {Promise<Replica>} */
   whenLoaded;
 
   #url;
@@ -76,9 +76,9 @@ export class ProglogProvider extends Connector {
   /** @type {Replica["status"] | undefined} */
   #status;
 
-  /** What the replica has. @type {Pick<Change, "summary" | "pending"> & { confirmed: Entry[] }} */
+  /** The replica's contents. @type {Pick<Change, "summary" | "pending"> & { confirmed: Entry[] }} */
   #stored = { summary: undefined, confirmed: [], pending: [] };
-  /** Whether the document had content before this provider, or got some from another before it was loaded. */
+  /** Whether the document had content at construction, or got some from another provider during loading. */
   #hasOtherContent;
   /** Whether the app made edits inside one of this provider's transactions. They wait for the next append, to avoid a loop of appends. */
   #hasStrayEdits = false;
@@ -86,7 +86,7 @@ export class ProglogProvider extends Connector {
   #mayLack = false;
   /** Whether the replica has been offline since it was last live. */
   #wasOffline = true;
-  /** Updates that wait for the append before them. @type {Uint8Array[]} */
+  /** Updates queued for the next append. @type {Uint8Array[]} */
   #waiting = [];
   /** The updates of the appends that have no answer yet. @type {Set<Uint8Array[]>} */
   #unanswered = new Set();
@@ -139,7 +139,7 @@ export class ProglogProvider extends Connector {
   async saved() {
     await this.whenLoaded;
     await this.#appending;
-    // A failed append has left its updates there.
+    // Retry any updates that a failed append put back in the queue.
     await this.#appendWaiting();
   }
 
@@ -190,12 +190,12 @@ export class ProglogProvider extends Connector {
         this.#onChange(change);
       });
     });
-    // Later updates depend on refused ones, so these get another attempt.
+    // Retry refused updates, because later updates depend on them.
     const refused = this.#destroyed ? [] : await replica.refused();
     this.#notify(() => apply(this.doc, undefined, refused, this));
     this.#replica = replica;
     if (this.#hasOtherContent || refused.length > 0) this.#queueMissing();
-    // On a full disk the document can still be read.
+    // Report a failed append without throwing, so that the document still loads on a full disk.
     await this.#appendWaiting().then(() => Promise.all(refused.map(({ id }) => replica.dismiss(id)))).catch(this.#fail);
     if (this.#isOnline !== (options.online ?? true)) replica[this.#isOnline ? "connect" : "disconnect"]();
     if (this.#destroyed) return replica;
@@ -221,7 +221,7 @@ export class ProglogProvider extends Connector {
     this.doc.off("destroy", this.#onDestroy);
     const left = this.#closePresence();
     if (this.#ownsAwareness) this.awareness.destroy();
-    // A transaction that is still running has not given its update yet.
+    // A running transaction has not emitted its update yet, so find its changes later by comparison.
     if (this.doc._transactionCleanups.length > 0) this.whenLoaded.then(() => this.#queueMissing()).catch(this.#fail);
     await Promise.all([left, this.saved()]).catch(this.#fail);
     await this.#replica?.close().catch(this.#fail);
@@ -255,10 +255,10 @@ export class ProglogProvider extends Connector {
     this.#startAppending();
   };
 
-  /** A page that is being closed does not get the answer to the running append. */
+  /** Appends queued updates at once, because a closing page cannot wait for the running append. */
   #onPageHide = () => void this.#appendWaiting().catch(this.#fail);
 
-  /** Keeps one append running, so the updates of a burst are merged and a single one is not delayed. */
+  /** Runs one append at a time, so that a burst of updates is merged but a single update is not delayed. */
   #startAppending() {
     if (!this.#replica) return;
     this.#appending ??= Promise.resolve().then(async () => {
@@ -366,7 +366,7 @@ export class ProglogProvider extends Connector {
     const attempt = () => {
       this.#summaryTimer = undefined;
       if (!this.synced) return;
-      // Back off, in case the token may not summarize. A stored summary resets the threshold.
+      // Back off, in case the token lacks permission to summarize. A stored summary resets the threshold.
       this.#dueBytes = 2 * this.#bytes;
       this.#summarize().catch(() => {});
     };

@@ -28,7 +28,7 @@ import { exists, list, syncDirectory } from "./wasi.js";
 
 /** Files in the directory that an export leaves out; see sources.js and lock.js. */
 const NOT_COPIED = /^(sources-\d|proglog\.lock)$/;
-/** How many bytes are read of a file of sources.js, which is always smaller. */
+/** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
 const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten)?|prepared)|sources-\d|proglog\.lock)$/;
@@ -39,7 +39,7 @@ const UNFINISHED = "proglog.unfinished";
 export class DiskFiles {
   #directory;
   #lock;
-  /** During an import: the directory that the imported log will have in the end. @type {string | undefined} */
+  /** The destination directory, set only during an import. @type {string | undefined} */
   #target;
 
   /**
@@ -100,7 +100,7 @@ export class DiskFiles {
         return this.#in(name, "a", (fd) => write(fd, bytes, position));
       },
       finishImport: () => this.#finishImport(),
-      // Here no file keeps the bytes of a removed one.
+      // Nothing to erase: unlike in a browser, removed files leave no bytes in a shared data file.
       erase: () => {},
     };
   }
@@ -197,7 +197,7 @@ function checkComplete(directory) {
 /** Returns whether a running server may have the lock of its journal. @param {string} journal */
 function isHeld(journal) {
   try {
-    // On Windows, a lock would leave a file in the journal.
+    // Skip the check on Windows, where locking would leave a file in the journal's directory.
     if (process.platform !== "win32") closeSync(lock(journal));
     return false;
   } catch {

@@ -74,7 +74,7 @@ async function connect(path, wasmUrl) {
   /** @type {import("../replica/options.js").Connection} */
   const connection = {
     async call(call, args) {
-      // The last replica is closed, and the next may be opened in the same moment.
+      // Record the pending close, so that a replica opened right afterwards waits for the lock's release.
       if (call === "close") return closings.set(path, done.then(() => hub.close()).finally(() => lock.close())).get(path);
       const performed = done.then(() => hub.perform(call, args, post));
       done = performed.catch(() => {});

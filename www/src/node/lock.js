@@ -9,7 +9,7 @@ import { join } from "node:path";
 
 import { ProglogError } from "../error.js";
 
-/** The file descriptor that the directory has in the program. */
+/** The directory's file descriptor in the child process. */
 const GIVEN = 3;
 /**
  * The programs that can take the lock. Nearly every Linux has one of them, and so has macOS. They exit with 0 if they

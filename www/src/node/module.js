@@ -37,7 +37,7 @@ async function compiled(url) {
 
 function ownModule() {
   try {
-    // Bundlers find the file by this form. Read it by its path, because test environments replace the class URL.
+    // Bundlers detect assets by this `new URL` pattern. Use its `href`, because test environments replace `URL`.
     return readFileSync(fileURLToPath(new URL("../../dist/proglog_wasi.wasm", import.meta.url).href));
   } catch (error) {
     const message = `could not read the package's wasm module (${/** @type {Error} */ (error).message})`;

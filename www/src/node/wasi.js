@@ -89,7 +89,7 @@ const IOVEC_BYTES = 8;
 export class Wasi {
   #directory;
   #hasLogs;
-  /** A directory is its path. @type {Map<number, OpenFile | string>} */
+  /** Open files by descriptor. A directory is stored as its path. @type {Map<number, OpenFile | string>} */
   #files = new Map();
   /** @type {{ name: string, type: number }[]} */
   #listed = [];
@@ -99,7 +99,7 @@ export class Wasi {
 
   /**
    * @param {string} directory
-   * @param {boolean} [hasLogs] whether it has a subdirectory for each of many logs, instead of the files of one
+   * @param {boolean} [hasLogs] whether `directory` holds one subdirectory per log, instead of one log's files
    */
   constructor(directory, hasLogs = false) {
     this.#directory = directory;
@@ -410,7 +410,7 @@ export class Wasi {
   }
 
   /**
-   * Returns the real path of a guest's path, which must be a directory itself or a plain name in it, or in that of a log.
+   * Maps a guest path to a real path. Allows only ".", a plain name or, with `hasLogs`, a path into a subdirectory.
    *
    * @param {number} fd
    * @param {number} path
@@ -501,7 +501,7 @@ function guard(call) {
   };
 }
 
-/** Also finds a link whose target is missing. @param {string} path */
+/** Returns whether a path exists, even as a dangling symbolic link. @param {string} path */
 export function exists(path) {
   return lstatSync(path, { throwIfNoEntry: false }) !== undefined;
 }

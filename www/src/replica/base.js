@@ -23,7 +23,7 @@ import { Watch } from "./watch.js";
  * @property {"offline" | "catching-up" | "live"} state
  * @property {number} pending how many records the server has not confirmed
  * @property {ProglogError | undefined} error why a `watch` has stopped or syncing fails, or else why a record was set aside or skipped
- * @property {true} [isStuck] with "catching-up": it was live, but its pending records do not get through, or new ones take long
+ * @property {true} [isStuck] with "catching-up": the replica was live, but sending fails or receiving is slow
  * @property {true} [isInMemory] the browser stores no files, so the records last only as long as this page
  */
 
@@ -41,7 +41,7 @@ import { Watch } from "./watch.js";
  */
 
 /**
- * Settles when this page's removals have finished. Opening waits for it, or a removal would close the new replica or device.
+ * Settles when this page's removals finish. `open` waits for them, or they would close the new replica or device.
  *
  * @type {unknown}
  */
@@ -162,7 +162,7 @@ export class ReplicaBase {
   #subscribe(listener) {
     const [client, codec] = [this.#client, this.#codec];
     const wish = { id: client.newId(), view: { next: 0, sent: 0 } };
-    /** The pending entries and their sequences. Records of an earlier history come first, and stay until a reset. */
+    /** Pending entries and their sequences. The first `doubted` entries predate a loss, and stay until a reset. */
     let [pending, sequences, doubted] = /** @type {[Entry[], number[], number]} */ ([[], [], 0]);
     const hear = (/** @type {any} */ { changes }) => {
       const { view, floor, reset, added: frames } = changes ?? { view: wish.view, added: NO_BYTES, reset: { doubted: NO_BYTES, redacted: [] } };
@@ -270,7 +270,7 @@ export class ReplicaBase {
   }
 
   /**
-   * Returns the records that the server has refused for good or has lost. A report of damage has no value.
+   * Returns the records that the server has permanently refused or lost. Entries that report damage have no `value`.
    *
    * @returns {Promise<(Entry<T> & { reason: ProglogError })[]>}
    */
@@ -337,11 +337,11 @@ export class ReplicaBase {
       throw error;
     }
     listener.rejoin = () => {
-      // The new leader may take a while to get to this replica.
+      // Stop reporting "live", because the new leader may take a while to resume syncing this replica.
       if (this.#reported.state === "live") this.#show({ ...this.#reported, state: "catching-up" });
       this.#attach(wish, "leader");
     };
-    // The leader changed meanwhile, and the answer may have come from the old one.
+    // Attach again if the leader changed meanwhile, because the old leader may have handled the first attach.
     if (hasNewLeader) listener.rejoin();
     for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, this.#networkChanged);
     if (!isOnline) return this;
@@ -355,7 +355,7 @@ export class ReplicaBase {
   #networkChanged = () => this.#attach(this.#wish, "network");
 
   /**
-   * Tells the hub what this replica or a subscriber wants.
+   * Registers this replica or a subscriber with the hub, or updates its settings.
    *
    * @param {import("./session.js").Wish} wish
    * @param {"network" | "leader"} [cause] with "leader", this call goes ahead of the others, so that a subscriber gets a record before its
@@ -378,7 +378,7 @@ export class ReplicaBase {
   /** @param {any} news */
   #hear(news) {
     const [{ status, removed }, client] = [news, this.#client];
-    // A connected replica is offline only after an error. Without an error, the hub has yet to get the request to connect.
+    // "offline" without an error only means that the hub has not yet received the request to connect.
     if (status?.state === "offline" && !status.error && this.#wish.isOnline) status.state = "catching-up";
     if (status) return this.#show({ ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) });
     // Notify the subscribers before closing.

@@ -24,7 +24,7 @@ export async function callBack({ name, args, sources }, { token, rebase, resend 
   if (name === "token") return tokenOf(token);
   const entries = codec.entries(args[0]);
   if (name === "resend") return asList(typeof resend === "function" ? await resend(entries) : entries).map(({ id }) => id);
-  // A `rebase` without the `missed` parameter would overlook conflicts with removed records.
+  // Skip `rebase` if records were removed and it has no `missed` parameter: it would overlook conflicts with them.
   if (args[2] && Number(rebase?.length) < 3) return {};
   const unused = new Map(entries.map((entry) => [entry.id, entry]));
   const missed = args[2] && { summary: summaryOf(args[2].summary) };

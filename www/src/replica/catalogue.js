@@ -1,7 +1,7 @@
 // The list of a device's replicas, stored in its own log. Each record is a JSON entry, and the last entry for a name wins.
 //
-// An entry's count of pending records is valid only while its *stamp* matches the outbox's files. A replica is *marked*,
-// by an empty stamp, before its outbox gets a record. Earlier versions of the package set no mark, but they change the files.
+// An entry's count of pending records is valid only while its *stamp* (size and modification time) matches the outbox's
+// files. The stamp is cleared before each append. Earlier package versions invalidate it only by changing the files.
 
 import { encodeBatch } from "../../frame.js";
 import { sendError } from "../error.js";
@@ -27,7 +27,7 @@ const SAVED_AFTER_MS = 500;
 const DEAD_RECORDS_MAX = 100;
 
 export class Catalogue {
-  /** Earlier versions remove all logs with this ending when the user logs out. */
+  /** Ends in ".outbox" so that earlier package versions also remove this log on logout. */
   name = "catalogue.outbox";
   /** Complete after `load`. @type {Map<string, Entry>} */
   entries = new Map();
@@ -69,7 +69,7 @@ export class Catalogue {
     this.entries.set(name, { ...this.entries.get(name), ...fields });
     if (this.#isStored(name)) return;
     this.#changed.add(name);
-    // Ignore errors: the next append needs the entry, and reports them.
+    // Ignore errors: the next append saves the entry again and reports any failure.
     this.#timer ??= setTimeout(() => this.save(SYNC).catch(() => {}), SAVED_AFTER_MS);
     this.#timer.unref?.();
   }
@@ -78,7 +78,7 @@ export class Catalogue {
    * Makes the changes durable.
    *
    * @param {number} rank
-   * @param {string} [name] of the only entry that matters
+   * @param {string} [name] skips the save if this entry is already stored
    */
   async save(rank, name) {
     if (name !== undefined && this.#isStored(name)) return;
@@ -116,7 +116,7 @@ export class Catalogue {
     for (const { key, value } of log.records(0)) if (key && ++this.#records) stored.set(key, textOf(value));
     for (const [name, json] of stored) this.entries.set(name, { ...JSON.parse(json), ...this.entries.get(name) });
     this.#stored = stored;
-    // A lost record may have marked a replica as changed or disconnected.
+    // Invalidate all stamps after damage: a lost record may have marked a replica as changed or disconnected.
     if (log.damage) this.#distrust();
   }
 

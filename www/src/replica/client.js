@@ -1,4 +1,4 @@
-// A page's connection to the hub of a user, which all its replicas of that user share.
+// A page's connection to one user's hub, shared by all of that user's replicas on the page.
 
 import { toBase64 } from "../base64.js";
 import { Queue } from "../queue.js";
@@ -21,7 +21,7 @@ export class Client {
   #isExclusive;
   /** By the name of the replica. @type {Map<string, Queue>} */
   #queues = new Map();
-  /** The drains that do not count as users. @type {Set<import("./drain.js").Drain>} */
+  /** Drains that are not counted in `#users`. @type {Set<import("./drain.js").Drain>} */
   #drains = new Set();
   /** @type {Promise<void> | undefined} */
   #closed;

@@ -11,26 +11,26 @@ import { checked, failure } from "./syncing.js";
 /** @typedef {import("./tokens.js").Token} Token */
 
 /**
- * A replica's stream, with one token.
+ * A replica's subscription to its stream, using one token.
  *
  * @typedef {object} Follower
  * @property {string} stream
  * @property {Token} token
  * @property {import("../remote.js").Remote} remote makes requests with that token
- * @property {() => boolean} isOpen false if its replica only sends what is pending
+ * @property {() => boolean} isOpen false if its replica is closed, and only sends pending records
  * @property {() => string} begin drops the notices that are not handled yet, and returns the cursor to read from
  * @property {(notice: Notice) => void} hear
  * @property {(error: unknown) => void} fail
- * @property {string | undefined} [cursor] after its last notice; none before `begin`
+ * @property {string | undefined} [cursor] points after its last notice; undefined before `begin`
  * @property {boolean} [isLarge] whether it has too much to read for the live connection
  * @property {boolean} [isPaused] whether its replica has too many notices to handle
  */
 
-/** The server sends a comment every 15 s. */
+/** Idle timeout. The server sends a keep-alive comment every 15 s. */
 const SILENT_MS_MAX = 19_000;
 /** A restart waits for a partly received notice, unless no bytes have arrived for this long. */
 const FLOWING_MS = 2000;
-/** The server sends no larger notice on the live connection. */
+/** The notice size limit requested for the shared live connection. */
 const NOTICE_BYTES_MAX = 64 << 10;
 /** HTTP statuses that mean "retry later": the token is at a limit, or cannot be verified now. */
 const DELAYING = [429, 503];
@@ -45,7 +45,7 @@ export class Connection {
   /** The unfinished line, and when its last bytes came. */
   #rest = "";
   #heardMs = 0;
-  /** The followers that wait for the end of that line. @type {Follower[] | undefined} */
+  /** Followers for the restart that is waiting for `#rest` to complete. @type {Follower[] | undefined} */
   #next;
   /** The timer that detects a silent server. It survives restarts, so frequent restarts cannot hide a dead network. @type {any} */
   #silence;
@@ -60,7 +60,7 @@ export class Connection {
    * Makes the request again if it lacks one of these followers. Returns whether it did.
    *
    * @param {Follower[]} followers
-   * @param {number} unwantedMsMax how long other streams may stay in it
+   * @param {number} unwantedMsMax how long streams that are no longer followed may stay in the request
    */
   carry(followers, unwantedMsMax) {
     const nowMs = performance.now();
@@ -140,7 +140,7 @@ export class Connection {
       if (signal.aborted) break;
       this.#failures = 0;
       token.hasWorked = true;
-      // An event without a stream says that the request's token has ended.
+      // An event without a stream means that the request's token is no longer valid.
       if (notice.stream === undefined) this.#refuse(token, notice.error);
       else this.#deliver(notice);
     }

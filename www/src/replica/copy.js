@@ -1,8 +1,8 @@
 // A device's copy of a stream: the confirmed log, the outbox, and the rules for changing them. All methods are synchronous, and none uses
 // the network or a clock. After any error, `load` recovers as it would from a crash.
 //
-// A record is *pending* from its append until the confirmed log has it, or has passed it. See loss.js for what happens when the server's
-// history diverges.
+// A record is *pending* from its append until the confirmed log contains it or has advanced past its offset. See
+// loss.js for what happens when the server's history diverges.
 
 import { Confirmed, Outbox } from "./logs.js";
 import { MAY_HAVE_LOST, Recovery } from "./loss.js";
@@ -19,8 +19,9 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
 /** @typedef {import("./loss.js").Last} Last */
 
 /**
- * Describes which of this device's records precede the server's first record. Pending records up to `sequence` do. Records with an original
- * sequence up to `original` may. `last` is this device's last sequence on the server.
+ * Describes which of this device's records precede the server's first record. Pending records up to `sequence`
+ * certainly precede it. Copies whose original sequence is at most `original` may precede it. `last` is this device's
+ * last sequence on the server.
  *
  * @typedef {Last & { original: number, last: number }} Passed
  */
@@ -29,17 +30,17 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
 
 /**
  * @typedef {object} LogState
- * @property {number[]} id of the source
- * @property {string | undefined} [source] the server's name for it
- * @property {string[]} sources all names that it has had
+ * @property {number[]} id this device's source id
+ * @property {string | undefined} [source] the server's name for this source
+ * @property {string[]} sources all source names that this device has had
  * @property {number} floor the outbox's records from this offset on were pending when `scanned` was the confirmed end
  * @property {number} scanned
  * @property {number} trimmed below this offset the outbox needs only its pending records
  * @property {number} guarded pending records below this offset are copies, whose originals may still reach the server
- * @property {number | undefined} [basis] with `rebase`: the confirmed end on top of which the pending records go
+ * @property {number | undefined} [basis] with `rebase`: the confirmed end that the pending records are based on
  * @property {boolean} [isBasisCut]
  * @property {Record<string, number>} writers for each page, the number of its last record
- * @property {string | undefined} [life] the cursor's life; valid once the confirmed log reaches `lifeFrom`
+ * @property {string | undefined} [life] the cursor's life (stream generation); valid from offset `lifeFrom` on
  * @property {number} lifeFrom
  * @property {string | undefined} [revision] the server's removals up to this one are applied
  * @property {string | null} [type] the stream's content type, if it is known
@@ -47,11 +48,11 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
  * @property {number[][]} [redacted]
  * @property {number[] | undefined} [skipped] the offsets of records that were damaged on the server
- * @property {number} epoch changes whenever subscribers have to begin again
+ * @property {number} epoch changes whenever subscribers need a reset
  */
 
 /**
- * One append of a page. `id` is that of its last record: the page's name, a dot and a number that increases.
+ * One append from a page. `id` is its last record's id: the page's name, a dot and an increasing number.
  *
  * @typedef {{ entries: Uint8Array, id: string, seen: number | undefined }} Append
  */
@@ -97,7 +98,7 @@ export class Copy {
    * downloaded again.
    *
    * @param {Place[]} places of the confirmed log and the outbox
-   * @param {any} [failure] the error that makes this necessary
+   * @param {any} [failure] the error that caused this reload
    */
   load(places, failure) {
     this.close();
@@ -204,13 +205,13 @@ export class Copy {
     this.#take(outbox.records(from));
   }
 
-  /** Returns whether an append was made. @param {Append} append */
+  /** Returns whether an append was already stored. @param {Append} append */
   has({ id }) {
     const [writer = "", number] = id.split(".");
     return Number(number) <= (this.state.writers[writer] ?? -1);
   }
 
-  /** Returns whether an append was made, and is no longer pending. @param {Append} append */
+  /** Returns whether an append was already stored and is no longer pending. @param {Append} append */
   isPast(append) {
     return this.has(append) && !this.pending.some(({ id }) => id === append.id);
   }
@@ -230,7 +231,7 @@ export class Copy {
   changes(view, isHeld) {
     const { epoch, summary, lowest, floor, sources, redacted = [] } = this.state;
     const isStale = view.epoch !== epoch;
-    // The subscriber may still show records that have since been replaced by copies.
+    // Do not delay the reset if there are new copies, or the subscriber would show them beside their originals.
     const hasCopies = isStale && this.pending.slice(this.#indexFrom(view.sent)).some(({ original }) => original !== undefined);
     const reset = isStale && (view.epoch === undefined || !isHeld || hasCopies);
     const isCurrent = reset || !isStale;
@@ -259,7 +260,7 @@ export class Copy {
    * Appends the whole batches of the server's frames, and returns the rest.
    *
    * @param {Bytes} frames
-   * @param {string} cursor after them
+   * @param {string} cursor points after these frames
    * @param {boolean} isAtEnd whether no more of the last batch can follow
    */
   store(frames, cursor, isAtEnd) {
@@ -384,8 +385,8 @@ export class Copy {
   /**
    * Steps over a record that is damaged on the server, and reports it.
    *
-   * @param {Bytes} frames those before it that are not stored yet
-   * @param {string} cursor after it
+   * @param {Bytes} frames the unstored frames before the damaged record
+   * @param {string} cursor points after the damaged record
    */
   skip(frames, cursor) {
     const offset = partsOf(cursor).offset - 1;
@@ -401,7 +402,7 @@ export class Copy {
   name(source) {
     const { state } = this;
     if (source === state.source) return;
-    // The token is another user's now, so the server knows nothing of the earlier records.
+    // A changed name means that the token belongs to another user, for whom the earlier sequences do not apply.
     if (state.source) this.#forgetSequences();
     Object.assign(state, { source, sources: [...new Set([...state.sources, source])] });
     this.#save();
@@ -426,7 +427,7 @@ export class Copy {
   /**
    * Resolves pending records that the server accepted, but removed before this device pulled them.
    *
-   * @param {Last} last below the confirmed end
+   * @param {Last} last this device's last record on the server, which must be below the confirmed end
    */
   settle(last) {
     if (last.sequence < this.state.floor) return;
@@ -452,7 +453,7 @@ export class Copy {
     return this.recovery.lost(last, held, this.next, this.state.redacted ?? []);
   }
 
-  /** Returns whether a pending record is uncertain. @param {Last} last */
+  /** Returns whether a summary or gap may hide the original of a pending copy. @param {Last} last */
   isAmbiguous({ sequence }) {
     if (!this.recovery.hasOriginals(sequence) || !this.pending.some(({ original }) => Number(original) <= sequence)) return false;
     return [...this.confirmed(0)].length < this.next;
@@ -507,7 +508,7 @@ export class Copy {
     return summary ? [summary, ...aside] : aside;
   }
 
-  /** Returns the place of the first pending record at or after a sequence. @param {number} sequence */
+  /** Returns the index of the first pending record at or after a sequence. @param {number} sequence */
   #indexFrom(sequence) {
     let n = this.pending.length;
     while (Number(this.pending[n - 1]?.offset) >= sequence) n--;
@@ -583,7 +584,7 @@ export class Copy {
       if (state.sources.includes(record.source)) {
         seen.set(record.id, record);
       } else if (record.id) {
-        // An import drops the source. Anybody can write an id, so the content has to agree too.
+        // Imported records lose their source, so match by id. Compare the content too, because ids can be forged.
         unconfirmed ??= new Map([...state.aside, ...pending].map((one) => [one.id, "frame" in one ? one.frame : one.bytes]));
         const frame = unconfirmed.get(record.id);
         if (frame && hasContent(frame, record)) seen.set(record.id, { ...record, sequence: -1 });
@@ -608,7 +609,7 @@ export class Copy {
       isUsual = false;
     } else {
       const left = this.#leave(this.#indexFrom((expected.at(-1)?.offset ?? -1) + 1));
-      // The server has removed the others already.
+      // Earlier pending records that never arrived were accepted and then removed by the server.
       for (const { id, offset } of left) if (!seen.has(id)) [state.erased, isUsual] = [offset, false];
     }
     if (!isUsual) this.#trim();
@@ -625,7 +626,7 @@ export class Copy {
     this.#copy(pending);
   }
 
-  /** The server's answers for a new source say nothing about the records of the earlier one. */
+  /** Discards the old source's sequences, which cannot be compared with the new source's. */
   #forgetSequences() {
     for (const one of this.recovery.doubted) one.sequence = -1;
     Object.assign(this.state, { receipt: NONE, erased: -1, epoch: this.state.epoch + 1 });
@@ -669,10 +670,10 @@ export class Copy {
   }
 
   /**
-   * Moves all that is left of a damaged outbox to its end.
+   * Repairs a damaged outbox by copying its surviving records to its end.
    *
    * @param {ProglogError} damage
-   * @param {boolean} hasState without it, the device cannot tell which records the server has
+   * @param {boolean} hasState whether a saved state survived; if not, it is unknown which records the server has
    */
   #repair({ message }, hasState) {
     const { state } = this;
@@ -705,7 +706,7 @@ export class Copy {
     this.#purge(gaps);
   }
 
-  /** Makes the logs agree with the state. This can be repeated. @param {number[][]} [gaps] */
+  /** Removes the records that the state no longer needs from both logs. Idempotent. @param {number[][]} [gaps] */
   #purge(gaps = []) {
     const { trimmed, lowest } = this.state;
     const needed = [...this.pending.map(({ offset }) => offset).filter((offset) => offset < trimmed), trimmed];

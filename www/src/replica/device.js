@@ -148,7 +148,7 @@ export class DeviceBase {
   }
 
   #attach() {
-    // A leader of an earlier version ignores a call without a replica.
+    // A leader from an earlier package version ignores this call and returns undefined.
     const attached = this.#client.connection.call("open device", [undefined, this.#wish]).then((isListed) => {
       if (!isListed) throw new ProglogError("Unavailable", "a tab with an earlier version of proglog has the replicas; reload or close it");
     });
@@ -188,13 +188,13 @@ export class DeviceBase {
       refused += listed.refused ?? 0;
       if (listed.pending || !listed.isOpen) error ??= this.#errorOf(name);
     }
-    // Those that have never failed go first.
+    // Drain the replicas without a recorded failure first.
     for (const name of this.#replicas.keys()) if (!this.#failures.has(name)) this.#drain(name);
     for (const [name, { timer }] of this.#failures) if (!timer) this.#drain(name);
     this.#status.set({ pending, refused, error, ...this.#client.flags });
   }
 
-  /** Starts a replica's drain, if it needs one and may have one. @param {string} name */
+  /** Starts a replica's drain, if it needs one and a slot is free. @param {string} name */
   #drain(name) {
     const listed = this.#replicas.get(name);
     if (!listed?.pending || !listed.url || listed.isOpen || listed.isHeld || this.#error) return;

@@ -19,7 +19,7 @@ export class Drain {
   #pending;
   #stall = () => {};
   #finish = () => {};
-  /** Resolves when it has ended, has had an error, or makes no progress. */
+  /** Resolves when the drain ends, reports an error, or stops making progress. */
   stalled = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#stall = resolve));
   /** Resolves when it has ended. */
   ended = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#finish = resolve));
@@ -32,12 +32,12 @@ export class Drain {
    * @param {import("./client.js").Client} client
    * @param {import("./hub.js").Target} target
    * @param {import("./catalogue.js").Settings} settings
-   * @param {import("./options.js").Options["token"]} [token] without one, that of the device
+   * @param {import("./options.js").Options["token"]} [token] defaults to the device's token
    */
   constructor(client, target, { create, revive, resends = false }, token) {
     this.#client = client;
     this.#target = target;
-    // The leader of an earlier version would set lost records aside if no tab had `resend`.
+    // Advertise `resend`, or a leader from an earlier package version would set lost records aside.
     const callbacks = [...(token ? ["token"] : []), ...(resends ? ["resend"] : [])];
     const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, callbacks, create, revive, resends });
     const hear = (/** @type {any} */ { status, call, name }) => {

@@ -97,7 +97,7 @@ export class Codec {
 }
 
 /**
- * Refuses a value that JSON would turn into another: NaN into null, or a Map into {}. Does not look inside it.
+ * Rejects a value that JSON would alter, such as NaN (to null) or a Map (to {}). Nested values are not checked.
  *
  * @param {any} value
  * @param {string} json

@@ -93,7 +93,7 @@ export class Hub {
         const wishes = session.replicas.length > 0 ? [] : own.slice(-1).flatMap(({ wish }) => wish ?? []);
         this.#catalogue.note(name, { url, stamp: "", ...settingsOf(wishes) });
         await this.#catalogue.save(APPEND, name);
-        // An earlier leader may have had the records confirmed. Subscribers must get them before the append returns.
+        // If an earlier leader already got these records confirmed, deliver them to subscribers before returning.
         await session.change(APPEND, () => copy.append(own), () => !own.some((append) => copy.isPast(append)));
       } catch (error) {
         for (const append of own) if (!session.isUsable || !copy.has(append)) errors.set(append, sendError(error));
@@ -167,11 +167,11 @@ export class Hub {
     handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
-    // A disconnection also stops what closed replicas are sending.
+    // Disconnecting a replica also stops its drains.
     const { isHeld } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
     for (const { id, post, isClosed } of handles.values()) if (isHeld && isClosed && handles.delete(id)) post({ news: { id, isHeld } });
     session.update(handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed)));
-    // A new leader opens the files when it has nothing more urgent to do.
+    // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
   }
 

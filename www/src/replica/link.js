@@ -1,8 +1,8 @@
 // Shares the few connections that a browser allows to a server among any number of replicas.
 //
-// One *live* connection carries the notices of all streams. A stream that has much to send leaves it for a connection of
-// its own, until it has caught up. At most two large downloads and two large uploads run at a time, so that one of six
-// connections is always free for small requests.
+// One *live* connection carries the notices of all streams. A stream with a large backlog moves to its own connection
+// until it has caught up. At most two large downloads and two large uploads run at a time, so that one of the browser's
+// six connections is always free for small requests.
 
 import { Slots } from "../waiting.js";
 import { Connection } from "./connection.js";
@@ -26,7 +26,7 @@ export class Link {
   shared = new Source();
   downloads = new Slots(LARGE_AT_ONCE);
   uploads = new Slots(LARGE_AT_ONCE);
-  /** Whether the server is of a version that takes one token for each request. */
+  /** Whether the server is an older version that accepts only one token per request. */
   isOld = false;
   /** In order of arrival. At a server limit, open replicas have priority, and then earlier followers. @type {Set<Follower>} */
   #followers = new Set();
@@ -40,7 +40,7 @@ export class Link {
 
   /**
    * @param {Follower} follower
-   * @param {number} ms how long it may wait, so that others can join it
+   * @param {number} ms the maximum delay before connecting, which lets several followers share one request
    */
   add(follower, ms) {
     this.#followers.add(follower);
@@ -55,7 +55,7 @@ export class Link {
     else this.plan(follower.isLarge ? 0 : TIDIED_AFTER_MS);
   }
 
-  /** Gives each follower a connection, within this time. @param {number} ms */
+  /** Assigns followers to connections within `ms`, but not before `#calmMs`. @param {number} ms */
   plan(ms) {
     const nowMs = performance.now();
     const dueMs = Math.max(nowMs + ms, this.#calmMs);
@@ -88,7 +88,7 @@ export class Link {
       const { stream, token, isLarge, isPaused } = follower;
       if (isPaused) continue;
       if (++count > STREAMS_MAX || (bytes += token.text?.length ?? 0) > TOKENS_BYTES_MAX) [live, count, bytes] = [live + 1, 1, 0];
-      // The server would refuse the whole request for such a name.
+      // Give an overlong stream name its own connection, because the server would reject the whole request.
       const isInvalid = stream.length > NAME_BYTES_MAX / 3 && new TextEncoder().encode(stream).length > NAME_BYTES_MAX;
       const key = isLarge || isInvalid ? `alone ${stream}` : `live ${live} ${this.isOld ? token.text : ""}`;
       if (!groups.get(key)?.push(follower)) groups.set(key, [follower]);

@@ -23,7 +23,7 @@ const READ_BYTES = 1 << 20;
 /** A gap of this many offsets ends a segment. */
 const WIDE_GAP = 5000;
 
-/** A log whose offsets are numbers. */
+/** Wraps a wasm log, with offsets as numbers instead of bigints. */
 class Base {
   #place;
   /** @type {import("../exported.js").ExportedLog | undefined} */
@@ -46,7 +46,7 @@ class Base {
     this.#log = void this.#log?.free();
   }
 
-  /** Opens the log again after `close`. Fails if it is not as it was. @param {Place} place */
+  /** Reopens the log after `close`. Fails if its next offset has changed. @param {Place} place */
   resume(place) {
     this.#place = place;
     this.#log = place.open(OPTIONS);
@@ -58,7 +58,7 @@ class Base {
     return this.#next;
   }
 
-  /** Notes a change of the next offset. */
+  /** Refreshes the cached next offset. */
   moved() {
     this.#next = Number(this.log.nextOffset);
   }
@@ -121,8 +121,8 @@ class Base {
   /**
    * Removes records, and overwrites their bytes.
    *
-   * @param {number} below all below this offset
-   * @param {number[][]} gaps and those in these gaps, which begin at `below` or later
+   * @param {number} below removes all records below this offset
+   * @param {number[][]} gaps further ranges to remove, which must begin at `below` or later
    */
   remove(below, gaps) {
     if (below > this.log.lowestOffset) this.log.truncateBefore(BigInt(below));

@@ -3,11 +3,11 @@
 //     unseen ──see──► agreed ──doubt, cut──► doubting ──conclude──► agreed
 //                     agreed, doubting ──vanish──► missing ──see──► doubting, or agreed if the device has sent nothing
 //
-// A cut moves the device's own records of the old history aside, as *doubted* ones. A record stops being doubted if it is pulled again. The
-// others are *lost* when the doubt is concluded: they are sent again, or reported.
+// Cutting the confirmed log sets this device's removed records aside as *doubted*. A record stops being doubted if it
+// is pulled again. At `conclude`, doubted records that the server has *lost* are resent or reported.
 //
-// A record that is rebased or sent again is a *copy*, with a new sequence. A backup or a late request may bring back an
-// earlier one, and a summary or a gap may hide it. Such a record is *uncertain*: it is reported, and never sent.
+// A rebased or resent record is a *copy*, with a new sequence. A restore or a delayed request may put its original on
+// the server, hidden by a summary or gap. If that is possible, the record is *uncertain*: it is reported, never sent.
 
 import { NO_BYTES } from "./records.js";
 
@@ -24,17 +24,17 @@ import { NO_BYTES } from "./records.js";
  */
 
 /**
- * The part of a replica's state that is about losses. The phase is stored as two flags, which earlier versions share.
+ * The loss recovery part of a replica's state. The phase is stored as two flags, for backward compatibility.
  *
  * @typedef {object} LossState
  * @property {boolean} [isMissing] undefined in the phase "unseen"
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
  * @property {boolean} [hasLost] whether the server has ever lost any
- * @property {string | undefined} [lastLife] the latest life in which this device has seen the stream
+ * @property {string | undefined} [lastLife] the stream's latest life (generation) that this device has seen
  * @property {Last} receipt the last record that stopped being pending
  * @property {number} erased the highest sequence of a record that is no longer pending, and whose bytes are gone
- * @property {{ first: number, base: number, baseMin?: number }} [copies] the sequence of the first of the latest copies. A server
- *   whose last sequence is `base`, or from `baseMin` up to it, has none of their records
+ * @property {{ first: number, base: number, baseMin?: number }} [copies] the latest copies begin at sequence `first`. A
+ *   server whose last sequence is from `baseMin` (default: `base`) to `base` has none of their originals
  * @property {Aside[]} aside
  */
 
@@ -79,20 +79,20 @@ export class Recovery {
 
   // The transitions.
 
-  /** The stream is there, and the device has applied its removals. */
+  /** Called when the stream exists and the device has applied its removals. */
   see() {
     this.#state.isMissing = false;
     for (const one of this.reported) one.mayBeBack = false;
   }
 
-  /** The server has refused the cursor. */
+  /** Called when the server has rejected the cursor. */
   doubt() {
     this.#state.isInDoubt = this.#state.receipt.sequence >= 0;
     for (const one of this.reported) one.mayBeBack = true;
   }
 
   /**
-   * Records that the confirmed log was truncated.
+   * Called when the confirmed log was truncated.
    *
    * @param {Stored[]} own the removed records that this device wrote
    * @param {string | undefined} present the device's current source
@@ -111,13 +111,13 @@ export class Recovery {
     for (const one of this.reported) one.mayBeBack = true;
   }
 
-  /** The stream is gone, and the confirmed log was cut to nothing. */
+  /** Called when the stream is gone and the confirmed log was emptied. */
   vanish() {
     this.#state.isMissing = true;
   }
 
   /**
-   * The confirmed log is up to date, and the server has named its last record. Reports the lost records that are not sent again.
+   * Ends the doubt once the confirmed log is up to date and `last` is known. Reports lost records that are not resent.
    *
    * @param {Last} last
    * @param {Aside[]} lost
@@ -201,7 +201,7 @@ export class Recovery {
   mayHave(last, records) {
     let next = last + 1;
     return records.filter(({ sequence = -1, original = sequence }) => {
-      // Consecutive sequences were given at the same time, so the server has accepted `last` without this record.
+      // Exclude the consecutive run after `last`: it was numbered together with `last`, so the server cannot have it.
       if (sequence === next) return void next++;
       return sequence <= last || (original <= last && (sequence < Number(this.#state.copies?.first) || this.hasOriginals(last)));
     });

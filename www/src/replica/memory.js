@@ -1,4 +1,4 @@
-// Files in memory, for a browser that stores none. They have those methods of the origin private file system that a hub uses.
+// An in-memory fallback for browsers without file storage. Implements only the OPFS methods that a hub uses.
 
 export class MemoryDirectory {
   /** @type {Map<string, MemoryDirectory | MemoryFile>} */

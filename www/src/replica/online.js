@@ -170,7 +170,7 @@ export class Online {
     this.#link.plan(0);
   }
 
-  /** Follows the stream from the confirmed end, within this time. @param {number} ms */
+  /** Starts following the stream from the confirmed end, after a delay of up to `ms`. @param {number} ms */
   async #follow(ms) {
     this.#leave();
     const { signal } = (this.#joining = new AbortController());
@@ -256,7 +256,7 @@ export class Online {
   }
 }
 
-/** Notices when the same thing has been awaited for `STUCK_AFTER_MS`. */
+/** Calls `onOver` when the same value has been awaited for `STUCK_AFTER_MS`. */
 class Deadline {
   isOver = false;
   #onOver;
@@ -270,7 +270,7 @@ class Deadline {
     this.#onOver = onOver;
   }
 
-  /** @param {unknown} awaited undefined for nothing */
+  /** @param {unknown} awaited a new value restarts the timer; undefined stops it */
   await(awaited) {
     if (awaited === this.#awaited) return;
     clearTimeout(this.#timer);

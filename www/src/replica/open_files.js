@@ -28,7 +28,7 @@ import { sendError } from "../error.js";
 
 /** @typedef {{ task: () => any, resolve: (result: any) => void, reject: (error: unknown) => void }} Task */
 
-/** The ranks of tasks, most urgent first: an append, another call of a tab, syncing, and work that nobody waits for. */
+/** Task priorities (ranks), most urgent first: appends, other calls from tabs, syncing, and background work. */
 export const [APPEND, CALL, SYNC, IDLE] = [0, 1, 2, 3];
 /** How many owners may be opening their files at once, indexed by the rank of the waiting task. */
 const OPENING_MAX = [4, 3, 2, 1];
@@ -64,7 +64,7 @@ export class OpenFiles {
   }
 
   /**
-   * Runs a task while the owner's files are open: at once if they are.
+   * Runs a task with the owner's files open. Runs it synchronously if they are already open.
    *
    * @template T
    * @param {Owner} owner
@@ -88,7 +88,7 @@ export class OpenFiles {
   }
 
   /**
-   * Closes an owner's files at once. Resolves when none are being opened either.
+   * Closes an owner's files at once. Resolves after any open in progress has finished.
    *
    * @param {Owner} owner
    * @param {unknown} [error] rejects its waiting tasks; if omitted, they never settle

@@ -20,8 +20,8 @@ import { digest } from "../digest.js";
  *   has `ttlSeconds`, or if this device has never seen it
  * @property {boolean} [online] false opens it disconnected
  * @property {(pending: Entry<T>[], confirmed: Entry<T>[], missed: Missed | undefined) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase]
- *   makes appends go only on top of what this device has seen. Gets the records that came first, and returns those to send
- *   instead. If some of the former are gone and it has no parameter `missed`, the pending records are set aside
+ *   resolves conflicts when other writers appended first. Gets their records as `confirmed`, and returns replacements
+ *   for `pending`. If any of their records were removed, `pending` is set aside unless the function declares `missed`
  * @property {boolean | ((lost: Entry<T>[]) => Entry<T>[] | Promise<Entry<T>[]>)} [resend] which of this device's records are
  *   sent again if the server has lost them; none by default
  * @property {string} [directory] Node.js only, and required there: where the replicas are stored
@@ -69,7 +69,7 @@ export async function targetOf(given) {
     // Normalize the URL, so that each stream has only one.
     if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
   } catch {
-    // It is refused below.
+    // `url` stays empty, and is rejected below.
   }
   if (!/^https?:.*\/v1\/stream\/./.test(url)) throw invalid("the URL is not that of a stream; give one like https://logs.example/v1/stream/NAME");
   return { url, name: await nameOf(url) };

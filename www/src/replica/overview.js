@@ -19,7 +19,7 @@ export class Overview {
   #catalogue;
   #sessions;
   #outboxes;
-  /** Resolves when every entry of the catalogue is right. @type {Promise<void> | undefined} */
+  /** Resolves once the catalogue has been checked against the files. @type {Promise<void> | undefined} */
   #checked;
   /** Why outboxes could not be read, by name. @type {Map<string, import("../error.js").SentError>} */
   #errors = new Map();
@@ -38,7 +38,7 @@ export class Overview {
     this.#outboxes = outboxes;
   }
 
-  /** Resolves to true once the device has heard of all replicas. @param {Handle} device */
+  /** Sends the list of all replicas to a device, then resolves to true. @param {Handle} device */
   async attach(device) {
     this.devices.set(device.id, device);
     const checked = (this.#checked ??= this.#check());

@@ -85,7 +85,7 @@ export function recordsIn(frames) {
       else if (field === 12) record.gap = content;
       else if (field === 13) record.cause = content;
       else if (field === 14) {
-        // The arrival, then the timestamp if it differs from field 5.
+        // Field 14 holds the append time, then the record's timestamp if it differs from field 5.
         number(frames);
         if (at < next) record.timestampMs = number(frames);
       } else if (field === 7) {
@@ -181,7 +181,7 @@ export function valuesOf(type) {
   return /^application\/json\s*(;|$)/i.test(type) ? "JSON" : /^text\//i.test(type) ? "a string" : "a Uint8Array";
 }
 
-/** Returns the life and the offset of a cursor. @param {string} cursor */
+/** Splits a cursor into its life (the stream's generation) and its offset. @param {string} cursor */
 export function partsOf(cursor) {
   const [life = "", offset] = cursor.split("_");
   return { life, offset: Number(offset) };

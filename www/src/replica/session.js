@@ -20,9 +20,9 @@ import { valuesOf } from "./records.js";
  * @typedef {object} WishFields
  * @property {string} id
  * @property {boolean} [isOnline]
- * @property {boolean} [isClosed] whether it only sends what is pending; see drain.js
+ * @property {boolean} [isClosed] whether the replica is closed, and only sends pending records; see drain.js
  * @property {string} [type] the content type that it expects
- * @property {string[]} [callbacks] the names of its functions
+ * @property {string[]} [callbacks] the names of the callbacks that the application provided
  * @property {import("./copy.js").View} [view]
  */
 
@@ -34,7 +34,7 @@ import { valuesOf } from "./records.js";
  */
 
 /**
- * What a session needs of its hub.
+ * The hub's services that a session uses.
  *
  * @typedef {object} Surroundings
  * @property {import("./open_files.js").OpenFiles} files
@@ -133,7 +133,7 @@ export class Session {
     const has = (/** @type {Handle} */ { callbacks }) => callbacks?.includes(name);
     const own = this.replicas.filter(has);
     const lastClosed = name === "token" ? [...this.handles.values()].filter(has).slice(-1) : [];
-    // The token of a closed replica may have expired, and nobody would renew it.
+    // Include the devices' callbacks as a fallback, because a closed replica's token may have expired.
     const others = own.length > 0 ? [] : [...lastClosed, ...this.#hub.devices.values()].filter(has);
     return [...own, ...others].map(({ id, post }) => async (args = []) => {
       const call = newId();
@@ -209,7 +209,7 @@ export class Session {
   }
 
   /**
-   * Tells the tabs what has changed: first the subscribers, so that a status is never ahead of them.
+   * Sends changes to the tabs. Subscribers go first, so that a status never reflects records they have not received.
    *
    * @param {boolean} [mayHold] whether a subscriber's reset can wait until the replica has caught up
    */
@@ -249,7 +249,7 @@ export class Session {
     }
   }
 
-  /** @param {unknown} [error] for the calls that wait for the files; without one they get no answer */
+  /** @param {unknown} [error] rejects the calls that are waiting for the files; if omitted, they never settle */
   async close(error) {
     this.#isClosed = true;
     this.handles.clear();
@@ -309,7 +309,7 @@ export class Session {
     const aside = this.isLoaded ? copy.state.aside.filter(({ reason }) => reason).at(-1)?.reason : undefined;
     for (const handle of this.handles.values()) {
       if (handle.view) continue;
-      // Hide the pull's error from a closed replica that is still pushing, or it would stop.
+      // Hide the pull's error from a drain that is still pushing, because an error can end the drain.
       const own = handle.isClosed ? (this.#online?.syncing.isPushingAhead ? undefined : error) : (error ?? aside ?? mismatchOf(handle.type, copy.state?.type));
       const status = { ...state, ...counted, error: own };
       const told = JSON.stringify(status);

@@ -37,7 +37,7 @@ export class Status {
   }
 }
 
-/** Runs a function of the application. Its error is logged, and stops nothing. @param {() => unknown} task */
+/** Runs an application callback, and logs any error instead of throwing. @param {() => unknown} task */
 export function attempt(task) {
   try {
     task();

@@ -28,7 +28,7 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
 /**
  * - `request` pushes, and gives an {@link Answer}. `fetch` asks a route about the stream, and also gives `bytes`.
  * - `call` calls a function of the application, and gives its result, or undefined if no tab has one.
- * - `open` must come before the logs are used. It holds until `rest`, which waits for a change or a notice, or `recover`.
+ * - `open` must precede any use of the logs, and lasts until `rest` or `recover`. `rest` waits for a change or notice.
  * - `wait` waits like `rest`, but at most `ms`. Gives whether the time ran out. `pause` waits `ms`.
  * - `follow` reconnects to the stream within `ms`.
  * - `report` tells the tabs what has changed. `recover` first opens the logs again, if they caused the error.
@@ -57,7 +57,7 @@ const GATHERED_MS = 100;
 const PULLED_WITHIN_MS = 5000;
 /** How often a closed stream is checked for removals. */
 const CLOSED_MS = 60_000;
-/** The kinds of errors after which the server would never take the same records. */
+/** The error kinds with which the server permanently rejects records. */
 const FOR_GOOD = ["bad_request", "invalid_argument", "content_type", "too_large", "closed"];
 /** The kinds of errors that mean the stream does not exist. */
 const GONE = ["not_found", "deleted"];
@@ -70,8 +70,8 @@ export class Syncing {
   /** @type {Feed | undefined} */
   #feed;
   /**
-   * Set while the server's frames are compared with the confirmed log: where to go on, up to where they are equal, and
-   * where it began.
+   * Set while the server's frames are compared with the confirmed log. `cursor` is where reading resumes, `common` is
+   * the offset after the last match, and `from` is the offset where the comparison began.
    *
    * @type {{ cursor: string, common: number, from?: number, isLastOnly?: boolean } | undefined}
    */
@@ -81,7 +81,7 @@ export class Syncing {
   /** Limits the size of pushes after a rejected push. Doubles with each success. */
   #pushBytes = Infinity;
   #isLive = false;
-  /** Whether the pull has much to read, or waits at a limit of the server. Records are then pushed ahead of it. */
+  /** Whether the pull has a backlog or is rate-limited. Pushes may then run before the pull has caught up. */
   #isDelayed = false;
   /** The last sequence that this session has pushed. Higher ones may be from before a restore of the device. */
   #shipped = -1;
@@ -228,7 +228,7 @@ export class Syncing {
    * @returns {Steps<boolean>}
    */
   *#handle(feed, notice) {
-    // Each new connection brings a notice for every stream, and most have no news.
+    // Fast path that opens no files: each new connection sends a notice for every stream, usually without changes.
     if (!notice.status && this.#isKnown(feed, notice)) {
       [this.#isLive, this.#pullFailures, this.#pullError] = [true, 0, undefined];
       yield REPORT;
@@ -281,10 +281,10 @@ export class Syncing {
       if (common < copy.next) copy.diverge(common);
     }
     if (revision !== copy.state.revision || lowestOffset > copy.state.lowest) {
-      // Frames of an earlier revision may have a record that is removed now.
+      // Reconnect if frames from an earlier revision are buffered, because they may contain a removed record.
       if (feed.carried.some(({ length }) => length > 0) || !(yield* this.#remove(revision))) return false;
     }
-    // A comparison began at the server's lowest offset, but a restore may have lowered that since.
+    // Reconnect if the feed no longer lines up with the log, as when a restore lowered the server's lowest offset.
     if (feed !== this.#feed || from > copy.next || partsOf(streamNextOffset).offset < copy.next) return false;
     feed.carried.push(notice.frames);
     if ((!isAtEnd || feed.notices.length > 0) && atMs - feed.storedMs < GATHERED_MS && !notice.streamClosed) return true;
@@ -357,7 +357,7 @@ export class Syncing {
   /**
    * Starts comparing all confirmed records with the server's, which may differ.
    *
-   * @param {number} lowest the server's offsets
+   * @param {number} lowest the server's lowest offset
    * @param {number} next
    */
   #doubt(lowest, next) {
@@ -423,7 +423,7 @@ export class Syncing {
       summary.bytes = answer.bytes;
     }
     const start = Math.max(summary?.offset ?? 0, removals.lowestOffset);
-    // After a doubt, even a summary below the confirmed end may have records that this device has never pulled.
+    // After a rejected cursor, even a summary below the confirmed end may include records this device never pulled.
     const isUnseen = start > copy.next || (isNew && !copy.state.revision);
     const passed = isUnseen && (copy.pending.length > 0 || copy.recovery.isUnsure) && copy.state.source ? yield* this.#lastBelow(start) : undefined;
     const last = copy.suspects(allRedacted).length > 0 ? yield* this.#ask(true) : undefined;
@@ -458,7 +458,7 @@ export class Syncing {
    * @returns {Steps<import("./copy.js").Passed>}
    */
   *#lastBelow(start) {
-    // Pulling must not depend on the right to append.
+    // Tolerate a 403, because pulling must work without the right to append.
     const last = yield* this.#ask(true);
     for (let from = start; from <= last.offset; ) {
       const records = recordsIn(checked(yield { do: "fetch", route: "records", query: `from=${from}` }).bytes);
@@ -503,7 +503,7 @@ export class Syncing {
       this.#sending = new Sending(BATCH_BYTES);
       yield* this.#succeed();
     } else {
-      // The push may be too large or too slow for the backend that checks it.
+      // Halve the push after a 503: it may be too large for the backend that validates it.
       if (answer.status === 503 && shipment.batches > 1) this.#pushBytes = shipment.frames.length >> 1;
       this.#last = this.#lastIn(answer);
       if (this.#last.sequence < shipment.last) throw new Passing("the server has not taken all records");

@@ -34,7 +34,7 @@ export class Signer {
   #borrowed;
   #own = new Source();
   #source;
-  /** Counts the tokens that were of no use, so that the next one comes from another tab. */
+  /** Counts token failures, to rotate through the tabs' callbacks. */
   #turn = 0;
 
   /**
@@ -67,7 +67,7 @@ export class Signer {
   }
 
   /**
-   * Notes the server's answer to a token. Returns whether another token is worth an attempt at once.
+   * Records the response status for a token. Returns whether to retry at once with another token.
    *
    * @param {Token} token
    * @param {number} [status]

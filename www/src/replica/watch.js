@@ -12,7 +12,7 @@ const RENDERED_SINGLY_MAX = 64;
 
 /** @template S */
 export class Watch {
-  /** Why it cannot render. @type {import("../error.js").ProglogError | undefined} */
+  /** The error that stopped rendering. @type {import("../error.js").ProglogError | undefined} */
   error;
   #reduce;
   #initial;
@@ -38,7 +38,7 @@ export class Watch {
    * @param {{ fromSummary?: (bytes: import("../../frame.js").Bytes) => S, copy?: (state: S) => S }} options
    */
   constructor(reduce, initial, render, { fromSummary, copy }) {
-    // Call the callbacks without `this`: functions such as `structuredClone` throw on a foreign one.
+    // Call the callbacks without `this`: built-ins such as `structuredClone` throw if `this` is another object.
     this.#reduce = reduce.bind(undefined);
     this.#initial = this.#confirmed = this.#stored = this.#shown = initial;
     this.#render = render.bind(undefined);
@@ -50,7 +50,7 @@ export class Watch {
    * Takes a change of the stored entries.
    *
    * @param {import("./base.js").Change} change
-   * @param {(id: string) => boolean} isStored whether a summary may have an append that has no answer yet
+   * @param {(id: string) => boolean} isStored whether an unanswered append is stored, and so may be in the summary
    */
   hear({ reset, summary, confirmed, added, pending }, isStored) {
     for (const entries of this.#unsaved.size > 0 ? [confirmed, added] : []) for (const { id } of entries) this.#unsaved.delete(id);

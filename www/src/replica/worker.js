@@ -32,7 +32,7 @@ serve({
       },
       async stamp(name) {
         const log = await parent.getDirectoryHandle(name).catch((error) => (error.name === "NotFoundError" ? undefined : Promise.reject(error)));
-        // A browser may refuse to look at a file that is open.
+        // Return an empty stamp on failure, because a browser may refuse to inspect an open file.
         return log?.getFileHandle(DATA).then((file) => file.getFile()).then(({ size, lastModified }) => `${size} ${lastModified}`, () => "");
       },
       remove: (name) => whenUnlocked(() => parent.removeEntry(name, { recursive: true })),

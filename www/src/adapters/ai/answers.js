@@ -26,7 +26,7 @@ export class Answers {
   #token;
   #ttlSeconds;
   #timeoutSeconds;
-  /** The answer that this instance writes for each chat. It can be stopped while the server is down. @type {Map<string, AbortController>} */
+  /** By chat: stops this instance's answer, even if the server is down. @type {Map<string, AbortController>} */
   #running = new Map();
 
   /**
@@ -52,7 +52,7 @@ export class Answers {
   }
 
   /**
-   * Begins an answer, and stops the chat's previous one. Returns the response to `POST /api/chat`, and writes on in the background.
+   * Starts an answer and stops the previous one. Returns the response to `POST /api/chat` while writing continues.
    *
    * @template {import("ai").UIMessage} Message
    * @param {Chat & {
@@ -150,7 +150,7 @@ export class Answers {
     } catch (error) {
       console.error(error);
       stop.abort();
-      // A full stream can still be closed. If this fails too, readers miss the heartbeats.
+      // Try to close the stream, which works even if it is full. If closing fails too, readers time out.
       await this.#request("POST", `stream/${answer}`, { headers: CLOSED }, 0).catch(() => {});
     }
     await queued;
@@ -172,7 +172,7 @@ export class Answers {
   }
 
   /**
-   * The token reads all answers of the chat, so that a reader can renew it after the next answer has begun.
+   * Issues a read token for all of the chat's answers, so a renewed token still covers an earlier answer.
    *
    * @param {string} user
    * @param {string} list
@@ -217,7 +217,7 @@ export class Answers {
  * @param {AbortSignal} stopped
  */
 async function relay(generate, writer, stopped) {
-  // The SDK adds the message's id, by which a replay replaces the stored message.
+  // The SDK adds the message id to this chunk. A replay uses that id to replace the stored message.
   writer.write({ type: "start" });
   try {
     await within({ signals: [stopped] }, async () => {

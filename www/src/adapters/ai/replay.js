@@ -39,7 +39,8 @@ function* chunksOfTool(part) {
   const call = { ...part, toolName: getToolName(part), dynamic: part.type === "dynamic-tool", providerMetadata: part.callProviderMetadata };
   yield { ...call, type: "tool-input-start" };
   if (state === "input-streaming") return;
-  // This only sets the input, and the next chunk replaces its state. `tool-input-available` would run a finished tool again.
+  // Send an error chunk only to set the input, because `tool-input-available` would run a finished tool again. The next
+  // chunk replaces the error state.
   yield { ...call, type: "tool-input-error", providerMetadata: undefined };
   if (approval) {
     const { id: approvalId, descriptor, requestReason, approved, reason } = approval;

@@ -52,7 +52,7 @@ export class ProglogChatTransport {
     await sending;
     const grant = await this.#grant(request);
     if (this.#sending.get(chatId) === sending) return grant && this.#read(grant, request, true);
-    // A question has come meanwhile. Any result would make the SDK report "ready" while that is being answered.
+    // A new question was sent meanwhile. Wait for the abort: returning now would make the SDK report "ready" too early.
     if (abortSignal) await pause(undefined, abortSignal);
     return null;
   }
@@ -91,7 +91,7 @@ export class ProglogChatTransport {
     const messages = new ReadableStream({
       start(queue) {
         within({ signals: [cancel.signal, request.abortSignal] }, (ended) => follow(grant, renew, (it) => queue.enqueue(it), ended))
-          // The error waits in the queue, because `queue.error` would drop the messages before it.
+          // Enqueue the error as a message, because `queue.error` would drop the unread messages.
           .catch((error) => cancel.signal.aborted || queue.enqueue({ type: "failed", error }));
       },
       cancel: () => cancel.abort(),
@@ -99,7 +99,7 @@ export class ProglogChatTransport {
     return messages.pipeThrough(new TransformStream({
       transform(message, chunks) {
         if (message.type === "failed") throw message.error;
-        // After a normal end, `sendAutomaticallyWhen` could ask the model again.
+        // Throw on a stop: after a normal end, `sendAutomaticallyWhen` could ask the model again.
         if (message.type === "abort") throw new DOMException("the answer was stopped", "AbortError");
         if (message.type === "done") chunks.terminate();
         else if (message.type === "continues") for (const chunk of isReplay ? chunksOf(message.message) : []) chunks.enqueue(chunk);
@@ -162,7 +162,8 @@ async function follow({ url, token, timeoutSeconds }, renew, deliver, ended) {
         [isHeard, offset, failingSinceMs] = [true, streamNextOffset, Infinity];
         for (const message of joinDeltas(messages)) deliver(message);
         if (streamClosed) throw new ProglogError("Closed", "the backend could not store the rest of the answer; ask again");
-        // A silent connection proves nothing. It is replaced after `requestMs`, and the next begins with an event.
+        // Check for a dead backend only on an event, because silence may be a network fault. A silent connection is
+        // replaced after `requestMs`, and each new connection begins with an event.
         if (messages.length > 0 || silentSinceMs === Infinity) silentSinceMs = performance.now();
         if (performance.now() - silentSinceMs > timeoutMs) throw new ProglogError("Unavailable", "the backend has stopped in the middle of the answer; ask again");
       });
@@ -173,7 +174,7 @@ async function follow({ url, token, timeoutSeconds }, renew, deliver, ended) {
       // The outage may affect the writer too, so restart its timeout.
       silentSinceMs = Infinity;
       failingSinceMs = Math.min(failingSinceMs, performance.now());
-      // The SDK takes this for a lost connection, and resumes when the tab becomes visible.
+      // The SDK treats this TypeError as a lost connection, and resumes when the tab becomes visible.
       if (performance.now() - failingSinceMs > (offset === "-1" ? timeoutMs : outageMs)) throw new TypeError(`network error: ${message}`);
     }
   }
