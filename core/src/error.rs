@@ -7,8 +7,8 @@ use crate::{Gap, GapCause, Offset};
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-// Private functions return `Result<T, BoxedError>`. This error is one word, so it stays in a register, whereas an
-// [`Error`] would be copied at every return. `?` converts each into the other.
+// Private functions return `Result<T, BoxedError>`. `BoxedError` is pointer-sized, so it stays in a register, whereas
+// an [`Error`] would be copied at every return. `?` converts each into the other.
 const _: () = assert!(size_of::<Result<(), BoxedError>>() == size_of::<usize>());
 
 /// The error of a failed operation on a log.
@@ -210,7 +210,7 @@ pub enum Damaged {
     Unreadable,
 }
 
-/// An [`Error`] in a box, so that it is one word. This is a type of its own because `From<Box<Error>>` would be public.
+/// A boxed, pointer-sized [`Error`]. It is a newtype because an `impl From<Box<Error>>` would be public.
 #[derive(Debug)]
 pub(crate) struct BoxedError(Box<Error>);
 
@@ -247,11 +247,11 @@ impl Error {
         file: impl Into<String>,
         source: io::Error,
     ) -> BoxedError {
-        // The host gives WASI's error numbers other meanings, so leave them out of the message.
+        // Strip the error number from the message, because WASI's numbers differ from those of the host system.
         #[cfg(target_os = "wasi")]
         let source = match source.to_string().split_once(" (os error ") {
             Some((text, _)) => {
-                // The standard library maps these two numbers to no error kind on WASI.
+                // On WASI the standard library has no `ErrorKind` for `ENOSPC` and `EDQUOT`, so map them here.
                 let full = rustix::io::Errno::NOSPC.raw_os_error();
                 let quota = rustix::io::Errno::DQUOT.raw_os_error();
                 let kind = match source.raw_os_error() {
@@ -273,8 +273,8 @@ impl Error {
 }
 
 impl Error {
-    /// Returns whether the backend must open a file between calls first: see [`Backend::open`](crate::Backend::open).
-    /// Return such an error to the caller, and conclude nothing from it.
+    /// Returns whether the backend has not opened the file yet: see [`Backend::open`](crate::Backend::open). Propagate
+    /// such an error so that the caller can retry. It does not mean that the file is missing or damaged.
     pub(crate) fn is_not_yet(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
@@ -309,14 +309,14 @@ impl Error {
         }
     }
 
-    /// Returns whether this action on a file failed: "write", "sync" and so on.
+    /// Returns whether this is an I/O error of the action `attempted`: "write", "sync" and so on.
     pub(crate) fn is_of(&self, attempted: &str) -> bool {
         matches!(self, Self::Io { action, .. } if *action == attempted)
     }
 
     /// Returns whether the operation changed nothing, so that it can be repeated once there is disk space or a free
-    /// file descriptor. True if a file could not be opened, or if bytes that are still in memory could not be written.
-    /// Never true of a failed sync.
+    /// file descriptor. True if a file could not be opened, or if a write ran out of disk space. Never true of a failed
+    /// sync.
     pub(crate) fn left_all_as_it_was(&self) -> bool {
         self.is_of("open") || self.is_of("write") && self.is_for_want_of_space()
     }

@@ -21,8 +21,8 @@ const ENTRY: usize = size_of::<u32>() + size_of::<u64>();
 pub(crate) const ENTRY_BYTES: u64 = ENTRY as u64;
 const _: () = assert!(ENTRY_BYTES == 12);
 
-/// Length in bytes of the longest file in which a single entry of zeros counts as an entry. In a longer file such an
-/// entry may be prepared space that was never written.
+/// The first entry (offset 0, position 0) is all zeros, like preallocated space. If no other entry follows it, it
+/// counts as an entry only in a file of at most this many bytes.
 pub(crate) const LONE_ENTRY_BYTES_MAX: u64 = 2 * ENTRY_BYTES;
 
 /// The file is extended by at least this many bytes at a time, unless it is expected to stay smaller.
@@ -76,7 +76,7 @@ pub struct Index<F> {
 struct Writing {
     /// Number of valid entries in the file.
     written: u64,
-    /// Length to which the file was prepared, in bytes. 0 if it was not prepared.
+    /// Preallocated length of the file in bytes, or 0 if nothing was preallocated.
     prepared_bytes: u64,
     /// Largest length that the file is expected to reach, in bytes.
     expected_bytes: u64,
@@ -104,7 +104,8 @@ impl<F: BackendFile> Index<F> {
         let whole = length / ENTRY_BYTES;
         let mut opened = index.leading_entries(whole)?;
         if opened < whole && index.may_have_hole_at(opened)? {
-            // Raise `opened` and search again, because reads fill in holes only below `opened`.
+            // The search may have stopped at a hole. Reads fill in holes only below `index.opened`, so raise that limit
+            // and search again.
             index.opened = whole;
             opened = index.leading_entries(whole)?;
         }
@@ -176,7 +177,7 @@ impl<F: BackendFile> Index<F> {
         }
     }
 
-    /// Returns what entry `n` stands for, given that the file has zeros in its place.
+    /// Resolves entry `n`, which is all zeros in the file. If it lies in a hole, returns the entry that was left out.
     #[cold]
     fn entry_of_zeros(&self, n: u64) -> Result<[u8; ENTRY], BoxedError> {
         if n > 0 && self.holes.get().is_none() {
@@ -187,7 +188,7 @@ impl<F: BackendFile> Index<F> {
         Ok(entry.unwrap_or_default())
     }
 
-    /// Returns whether the two entries before entry `n` belong to one frame.
+    /// Returns whether a hole may start at entry `n`, which requires the two entries before it to point to one frame.
     fn may_have_hole_at(&self, n: u64) -> Result<bool, BoxedError> {
         let Some(first) = n.checked_sub(2) else {
             return Ok(false);
@@ -309,11 +310,11 @@ impl<F: BackendFile> Index<F> {
         while writing.written < end {
             entries.clear();
             let mut next = writing.written;
-            // Consecutive positions may be in separate stretches of memory.
+            // `recent` stores positions in several chunks, so copy one chunk at a time.
             while next < end && entries.len() < count {
                 let positions = self.recent.some_from(next - self.opened);
                 let numbered = (next..end).zip(positions).take(count - entries.len());
-                // This never fails, because an index has at most 2^32 entries.
+                // The conversion never fails, because an index has at most 2^32 entries.
                 let relative = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
                 entries.extend(numbered.map(|(n, position)| encode_entry(relative(n), position)));
                 next = writing.written + entries.len() as u64;
@@ -332,8 +333,8 @@ impl<F: BackendFile> Index<F> {
         }
     }
 
-    /// Makes sure that the file has bytes on stable storage if it has entries. Its first bytes show that all earlier
-    /// segments were sealed. Only the first call syncs the file.
+    /// Syncs the file once, after its first entries were written. Recovery takes a non-empty index as proof that all
+    /// earlier segments were sealed.
     pub(crate) fn sync_begun(&self) -> Result<(), BoxedError> {
         let Some(file) = &self.file else {
             return Ok(());
@@ -355,8 +356,8 @@ impl<F: BackendFile> Index<F> {
 
     fn sync_file(&self, file: &F, writing: &mut Writing) -> Result<(), BoxedError> {
         if let Err(e) = file.sync() {
-            // After a failed sync the operating system may show entries that the disk does not have. Give the file a
-            // length that is not a multiple of 12. The next opening then writes all entries again.
+            // After a failed sync the page cache may hold entries that the disk lacks. Mark the file by giving it a
+            // length that is not a multiple of 12, so that the next open rewrites all entries.
             let bytes = file
                 .len()
                 .map(|bytes| bytes + 1 + u64::from(bytes % ENTRY_BYTES == ENTRY_BYTES - 1));
@@ -376,7 +377,7 @@ impl<F: BackendFile> Index<F> {
         let start = writing.written * ENTRY_BYTES;
         let end = start + entries.len() as u64;
         if end > writing.prepared_bytes {
-            // Prepare a small part first and then double it each time, because an index is small compared with its
+            // Start with a small preallocation and double it each time, because an index is much smaller than its
             // store.
             let more = writing
                 .prepared_bytes
@@ -461,8 +462,8 @@ impl<F: BackendFile> Index<F> {
     }
 
     /// Replaces all entries. This must happen before any entry is read. The next flush writes the entries that the file
-    /// lacks. If the file was not closed, the next flush writes all entries, because the disk may lack entries that the
-    /// file seems to have.
+    /// lacks. If the file's length is not a multiple of 12, as after a failed sync, the flush rewrites all entries,
+    /// because some may be only in the page cache.
     pub(crate) fn replace(&mut self, entries: &[u8]) -> Result<(), BoxedError> {
         let bytes = self.file_bytes()?.unwrap_or_default();
         let kept = match bytes % ENTRY_BYTES {
@@ -544,8 +545,8 @@ impl<F: BackendFile> Index<F> {
             && self.read(0)? == Some((0, 0)))
     }
 
-    /// Returns whether the file looks as if the process was killed between two appends: it has whole entries and, after
-    /// them, perhaps prepared space. After a failed sync this is not so, because the length is not a multiple of 12.
+    /// Returns whether the file holds only whole entries, optionally followed by preallocated zeros, as when the
+    /// process is killed between two appends. Returns `false` after a failed sync, which leaves a partial entry.
     pub(crate) fn is_at_rest(&self) -> Result<bool, BoxedError> {
         let entries = self.entries();
         let mut position = entries * ENTRY_BYTES;

@@ -126,7 +126,7 @@ impl Log<FsBackend> {
     /// Opens the log in a directory for reading and appending. Creates the directory if it is missing. After an unclean
     /// stop, recovers the log: see [`Log::recovery_report`].
     ///
-    /// Files are mapped into memory; [`Log::open_files`] can open the log without that. Two background threads named
+    /// Files are mapped into memory; [`Log::open_files`] can open the log without mapping. Two background threads named
     /// `proglog` start as soon as there is work for them: sealing full segments, preparing space (see
     /// [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records that are older than
     /// [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned, as after a failed
@@ -188,7 +188,7 @@ impl Log<FsBackend> {
     /// [`Log::read_batch`] were in the log at the same time. A [`Log::scan`] may continue in a later state of the log
     /// than it began in, but never in an earlier one.
     ///
-    /// If the writer is truncating or resetting the log during the call, the opened log may still have the first of the
+    /// If the writer is truncating or resetting the log during the call, the opened log may still have a prefix of the
     /// records that are being removed. It may also be empty, with a next offset that is not the final one yet. If a
     /// reset has removed all segments, the call waits up to about five seconds for the first new one.
     ///
@@ -314,9 +314,9 @@ impl<B: Backend> Log<B> {
     /// * If the number is higher, the record is appended.
     /// * If the log remembers the record with this number, nothing is appended. The call returns the offset of that
     ///   record, once it is as durable as this call requires. The log remembers the 1,024 producers that appended last,
-    ///   and the last 16 appends of each, be they batches or single records. After opening, it knows only those within
+    ///   and the last 16 appends of each, whether batches or single records. After opening, it knows only those within
     ///   the last 256 MiB of frames and the last 1,000,000 records, where a gap counts as one record.
-    /// * Otherwise the call returns [`Error::SequenceConflict`], which tells the last sequence number.
+    /// * Otherwise the call returns [`Error::SequenceConflict`], which contains the last sequence number.
     ///
     /// So a record can be appended twice only if the log has forgotten its producer. That happens after 1,024 other
     /// producers have appended. It also happens when the log is opened again and the producer's last record is not
@@ -437,7 +437,7 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// Those of [`Log::append_batch_with`], and [`Error::InvalidArgument`] if `drafts` has other bytes.
+    /// Those of [`Log::append_batch_with`], and [`Error::InvalidArgument`] if `drafts` holds anything but valid drafts.
     ///
     /// # Example
     ///
@@ -465,8 +465,8 @@ impl<B: Backend> Log<B> {
     /// Appends [`Drafts`](crate::Drafts) as they are, in one write, if they are the frames that the log would write for
     /// their records. For a large batch that is faster than [`Log::append_drafts`], which copies and encodes them again.
     ///
-    /// Otherwise appends nothing and returns `None`: if there are no drafts, if they were made or are expected for
-    /// another offset, have a producer, are too large, or would make the log's latest timestamp go back.
+    /// Appends nothing and returns `None` if the drafts are empty, were encoded for another offset, do not match the
+    /// expected offset, have a producer, are too large, or would lower the log's latest timestamp.
     ///
     /// The checksums are stored without a check. A draft whose bytes were changed becomes a damaged record.
     ///
@@ -650,7 +650,7 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.sync()?)
     }
 
-    /// Updates a log that was opened read-only: takes in everything that a writer appended, synced or removed before
+    /// Updates a log that was opened read-only: picks up everything that a writer appended, synced or removed before
     /// this call. After the call, records that were removed before it can no longer be read. (Until then some of them
     /// can: see `Log::open_read_only`.) If the log has no segments, because a reset is in progress or was interrupted,
     /// it is empty. On a log opened for writing the call does nothing.
@@ -816,8 +816,8 @@ impl<B: Backend> Shared<B> {
         self.stop_workers();
         let leading = self.lead();
         let mut writer = self.writer_anyway();
-        // A read may rebuild an index file. It then holds one of these three locks and checks `closed` first. So no
-        // read changes a file after the log is closed.
+        // Set `closed` while holding all three locks. A read that rebuilds an index file holds one of them and checks
+        // `closed` first, so no read changes a file after the log is closed.
         let opened = self.opened.hold();
         let was_closed = self.closed.swap(true, Release);
         drop(opened);

@@ -122,8 +122,8 @@ impl Options {
         self
     }
 
-    /// Sets how many bytes after its records a busy log fills with zeros in advance, at most. The default is 4 MiB; the
-    /// backend may allow less. With less, a sync waits behind fewer zeros, but more syncs must also write metadata.
+    /// Sets the maximum number of bytes that a busy log preallocates with zeros. The default is 4 MiB; the backend may
+    /// allow less. A lower value shortens a sync's wait for the zeros, but more syncs must also write metadata.
     #[must_use]
     pub fn prepare_bytes_max(mut self, bytes: u64) -> Self {
         self.prepare_bytes_max = bytes;
@@ -305,12 +305,11 @@ impl Retention {
     /// older than this. To check that, the log reads the segment once, when its last record is too old.
     ///
     /// The log begins a new segment once the first record of the active one has reached a quarter of this age. So every
-    /// record is removed when it is 1.25 times as old as this, or at the next
+    /// record is removed by the time it is 1.25 times `age` old, or at the next
     /// [`Log::enforce_retention`](crate::Log::enforce_retention) after that.
     ///
-    /// A segment whose records have no times is removed together with the next segment that is removed for its age.
-    /// A time more than a day in the future counts as none. Without a clock, or if no record has a time, nothing is
-    /// removed.
+    /// A segment whose records have no times is removed together with the next segment that is removed for its age. A
+    /// time more than a day in the future is ignored. Without a clock, or if no record has a time, nothing is removed.
     #[must_use]
     pub fn age_max(mut self, age: Duration) -> Self {
         self.age_max = Some(age);
@@ -370,8 +369,8 @@ pub enum Verify {
     /// At every read.
     #[default]
     EveryRead,
-    /// At the first read of a record since its segment was mapped into memory. In segments that are not mapped, such as
-    /// the active one, and in a sandbox, at every read.
+    /// Only at the first read of a record after its segment was mapped into memory. Every read is still verified in a
+    /// sandbox and in unmapped segments, such as the active one.
     Once,
 }
 

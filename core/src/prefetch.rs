@@ -1,5 +1,4 @@
-//! Asks the processor to load memory into its cache before it is used. By itself it does so only after several reads
-//! have waited, and only to the end of a page.
+//! Software prefetching. The hardware prefetcher starts only after several cache misses, and stops at page boundaries.
 
 /// The size of a cache line.
 const LINE_BYTES: usize = 64;
@@ -27,7 +26,7 @@ pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
 }
 
 /// Prefetches for a writer: the `written` bytes that end at index `AHEAD_BYTES`. Otherwise each append to a mapped file
-/// waits for its memory, because releasing the lock waits for all writes.
+/// stalls on a cache miss, because releasing the lock waits for all pending writes.
 #[inline(always)]
 pub(crate) fn for_writing(bytes: &[u8], written: usize) {
     if let Some(ahead) = bytes.get(AHEAD_BYTES.saturating_sub(written)..AHEAD_BYTES) {

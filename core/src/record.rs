@@ -310,7 +310,7 @@ impl<F: AsRef<[u8]>> Record<F> {
         self.layout.batch_records
     }
 
-    /// Returns whether the record has a checksum. Records of the book's program have none.
+    /// Returns whether the record has a checksum. Records written by the code of *Distributed Services with Go* do not.
     #[must_use]
     #[inline]
     pub fn is_checked(&self) -> bool {
@@ -399,7 +399,7 @@ impl<'a> Record<&'a [u8]> {
     #[inline(always)]
     pub fn first_in(bytes: &'a [u8]) -> Result<Self, Damaged> {
         let frame = &bytes[..frame_bytes(bytes, bytes.len() as u64).ok_or(Damaged::Length)?];
-        // Build the common record in place. If both ways returned a layout, it would be copied right after it was written.
+        // Build the record directly on the fast path. Merging the layouts of both paths first would cost a copy.
         match parse_in_order(frame) {
             Some(layout) if checksum_matches(frame) => Ok(Self::of(frame, layout)),
             _ => Self::from_any_frame(frame),

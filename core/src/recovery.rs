@@ -45,8 +45,7 @@ pub(crate) struct Scanned {
     /// All gaps found so far, each with the position where its frame ends. If a torn tail begins before a gap, the gap
     /// is removed from the result again.
     gaps_met: Vec<(u64, Gap)>,
-    /// A store may begin with the frame of a gap that leads up to the segment's base. This is the position after that
-    /// frame, or 0 if there is none.
+    /// The end position of the store's first frame if it is a gap that starts before the segment's base, otherwise 0.
     led_to: u64,
     /// Whether the last record belongs to a batch that is not complete.
     pub(crate) ends_in_batch: bool,
@@ -95,7 +94,7 @@ impl Scanned {
     }
 }
 
-/// The possible ends of a store.
+/// How a store is expected to end, which depends on whether its segment is sealed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum End {
     /// The last segment may end in a torn tail. The index confirms all records before `confirmed`, so they are not part
@@ -164,8 +163,8 @@ fn scan_to<F: BackendFile>(
         zeros_from: None,
     };
     if matches!(end, End::MayBeTorn { .. }) && !to_zeros {
-        // Find the zeros at the end before reading the records. Another process may append during this search, and its
-        // records would otherwise seem to follow bad bytes.
+        // Find the trailing zeros before reading the records. In the opposite order, records that another process
+        // appends in between would seem to follow bad bytes.
         scan.zeros_from()?;
     }
     let mut batches = Batches::new(end);
@@ -245,7 +244,7 @@ struct Scan<'a, F> {
     /// How many more bytes the search for records among bad bytes may read. Without this limit, crafted bytes could
     /// make the search endless, because every position could look like the start of a long record.
     budget_bytes: u64,
-    /// Position from which on the store has only zeros, or `None` if it is not known yet.
+    /// Position where the store's trailing zeros begin, or `None` if it is not known yet.
     zeros_from: Option<u64>,
 }
 
@@ -300,7 +299,7 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(Err(reason));
         }
         if bytes == LENGTH_BYTES as u64 {
-            // Eight zeros are either the empty record that the book's program writes at offset 0, or space that was
+            // Eight zeros are either the empty record that the Go book's program writes at offset 0, or space that was
             // never written. They are a record if the store ends after them or the next record follows.
             let after = position + bytes;
             let alone = after == self.window.length();
@@ -376,9 +375,9 @@ impl<F: BackendFile> Scan<'_, F> {
             End::Sealed { gap_from, .. } => gap_from,
         };
         let is_readable = |end| !self.window.store().has_unreadable(position..end);
-        // The bytes are a torn tail if they cannot contain acknowledged records and no valid record follows. Unreadable
-        // bytes may contain acknowledged records. After a sealed segment's last record, records with wrong offsets may
-        // follow, because the next segment has these offsets.
+        // Treat the bytes as a torn tail if they cannot contain acknowledged records and no valid record follows. In
+        // the last segment they must also be readable, or they might hide such records. In a sealed segment, misplaced
+        // records may follow, because their offsets belong to the next segment.
         if first >= promised
             && (matches!(end, End::Sealed { .. }) || is_readable(length))
             && (matches!(found, After::Nothing { .. })
@@ -470,7 +469,7 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(length);
         }
         // If the damaged frame claims to end among the zeros at the end of the store, the damage ends there. Otherwise
-        // the last record may itself end in zeros, but at most in as many as its checksum has bytes.
+        // include the first eight zeros, because they may be part of the last record's checksum.
         let claimed = self.claimed_end(position)?;
         let ends = if claimed < zeros_from {
             zeros_from.saturating_add((CHECKSUM_BYTES - 1) as u64)

@@ -71,7 +71,7 @@ pub struct SegmentReport {
     pub store_bytes: u64,
     /// The number of intact records in the segment.
     pub records: u64,
-    /// The number of intact records that have no checksum, because the book's program wrote them.
+    /// The number of intact records without a checksum, as written by the code of *Distributed Services with Go*.
     pub unchecked_records: u64,
     /// The state of the segment's index.
     pub index: IndexState,
@@ -106,7 +106,7 @@ impl SegmentReport {
     }
 }
 
-/// The state of an index. An index can be rebuilt from its store, so no state means that a record is lost.
+/// The state of an index. An index can be rebuilt from its store, so none of these states implies data loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

@@ -75,8 +75,8 @@ impl<B: Backend> Segment<B> {
     /// # Errors
     ///
     /// [`Error::Io`] if a file cannot be opened, read or written. [`Error::Corrupt`] if the segment takes no more
-    /// appends, so that they must go to the next segment. That is so if it ends in damage or in an incomplete batch, if
-    /// it has only a [gap](crate::Gap) that begins before its base, or if its store has a second name (a hard link).
+    /// appends, so that they must go to the next segment. This happens if it ends in damage or in an incomplete batch,
+    /// if it has only a [gap](crate::Gap) that begins before its base, or if its store has a second name (a hard link).
     pub fn open(backend: &B, base: Offset, options: &Options) -> Result<Self> {
         options.check()?;
         match Self::recover(backend, base, Place::Last, true, options) {
@@ -235,7 +235,7 @@ impl<B: Backend> Segment<B> {
         Ok(batch.first..self.next)
     }
 
-    /// Does the same as [`Segment::append_frames`] for one encoded frame, whose offsets reach from the next one to `end`.
+    /// Does the same as [`Segment::append_frames`] for one encoded frame, which covers the offsets `self.next..end`.
     /// The caller must first check that there is [room](Self::has_room_for) for it.
     pub(crate) fn append_encoded(
         &mut self,
@@ -297,7 +297,7 @@ impl<B: Backend> Segment<B> {
         bytes <= self.options.segment_bytes_max && records <= self.room()
     }
 
-    /// Leaves the segment no [room](Self::has_room_for) for any record.
+    /// Marks the segment as full, so that it has no [room](Self::has_room_for) for any record.
     pub(crate) fn take_no_more(&mut self) {
         self.options.segment_bytes_max = 0;
     }
@@ -335,9 +335,9 @@ impl<B: Backend> Segment<B> {
         Ok(self.reader.sync(self.next, false)?)
     }
 
-    /// Cuts off the zeros after the last frame, so that other files can use their space. No more zeros are written
-    /// until [`Segment::prepare_again`]. Returns `false` and changes nothing if there are no such zeros, or if frames
-    /// are written through the file's mapped memory.
+    /// Frees the preallocated zeros after the last frame, so that other files can use their space. No more zeros are
+    /// written until [`Segment::prepare_again`]. Returns `false` and changes nothing if there are no such zeros, or if
+    /// frames are written through the file's mapped memory.
     pub(crate) fn give_back_prepared(&mut self) -> Result<bool, BoxedError> {
         if self.writer.is_mapped() || !self.reader.has_prepared_space()? {
             return Ok(false);
@@ -347,7 +347,7 @@ impl<B: Backend> Segment<B> {
         Ok(true)
     }
 
-    /// Allows zeros to be written after the last frame again, if that was forbidden.
+    /// Resumes preallocation after the last frame, if it was stopped.
     pub(crate) fn prepare_again(&mut self) -> Result<(), BoxedError> {
         self.writer.prepare_again(&self.reader.store)
     }
@@ -414,7 +414,7 @@ impl<B: Backend> Segment<B> {
         self.timestamp_ms_min
     }
 
-    /// Sets the latest timestamp to that of the earlier segments, unless this segment already has a later one.
+    /// Raises the latest timestamp to at least `timestamp_ms`, the latest one of the earlier segments.
     pub(crate) fn not_before(&mut self, timestamp_ms: u64) {
         self.timestamp_ms_min = self.timestamp_ms_min.max(timestamp_ms);
     }

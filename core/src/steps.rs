@@ -12,7 +12,7 @@ use std::{
 
 /// How many bytes of records a step reads or copies.
 const STEP_BYTES: u64 = 256 << 10;
-/// A record counts as this many bytes more than it has, because small records take time too.
+/// The fixed cost of a record in bytes, which is added to its size so that a step of small records stays short.
 const RECORD_BYTES: u64 = 128;
 
 /// Runs all steps of some work.
@@ -39,7 +39,7 @@ pub(crate) fn pause() -> impl Future<Output = ()> {
 pub(crate) struct Step(u64);
 
 impl Step {
-    /// Counts a record. Returns whether the step should end, and then begins to count the next one.
+    /// Counts a record. If the step is now full, resets the count and returns `true`.
     pub(crate) fn is_full_after(&mut self, record_bytes: u64) -> bool {
         self.0 += record_bytes + RECORD_BYTES;
         self.0 >= STEP_BYTES && mem::take(&mut self.0) > 0

@@ -69,7 +69,7 @@ pub trait Backend: fmt::Debug {
     fn remove(&self, name: &str) -> io::Result<()>;
 
     /// Renames a file. A file that already has the new name is replaced, and counts as removed. At every moment, that
-    /// name leads to one of the two files. If power is cut before the directory is synced, the file has either the old
+    /// name refers to one of the two files. If power is cut before the directory is synced, the file has either the old
     /// or the new name. The log needs this function to skip offsets, to rewrite segments, and if
     /// [`Backend::prepare_bytes`] is not 0.
     ///
@@ -81,7 +81,7 @@ pub trait Backend: fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Cuts a file to its first `bytes` bytes, durably. Others may be reading the file, through memory from
+    /// Cuts a file to its first `bytes` bytes, durably. The file may have concurrent readers, through memory from
     /// [`BackendFile::map`] or in a log that was opened read-only. If the backend supports either, it must replace the
     /// file with a shorter copy instead. The old file then keeps its bytes, and [`BackendFile::is_removed`] returns
     /// `true` for it.
@@ -95,8 +95,8 @@ pub trait Backend: fmt::Debug {
         file.sync()
     }
 
-    /// Returns how many bytes after its records a log fills with zeros in advance, in the active store. A sync then has to write only the records, not the metadata that says where they
-    /// are on the disk. 0 if this gains nothing.
+    /// Returns how many bytes a log preallocates ("prepares") with zeros at the end of the active store. A sync then
+    /// has to write only the records, and no file system metadata. Return 0 if preallocation gains nothing.
     fn prepare_bytes(&self) -> u64 {
         0
     }
@@ -122,7 +122,7 @@ pub trait Backend: fmt::Debug {
     /// It is then unknown which of these changes are durable.
     fn sync_directory(&self) -> io::Result<()>;
 
-    /// Returns the features that the log needs and this storage lacks, so that the log's owner can be told.
+    /// Returns the features that the log needs and this storage lacks, so that the user can be warned.
     fn limitations(&self) -> Vec<Limitation> {
         Vec::new()
     }
@@ -135,7 +135,7 @@ pub trait Backend: fmt::Debug {
     ///
     /// # Errors
     ///
-    /// An empty directory cannot be removed.
+    /// The directory is empty, but removing it failed.
     fn remove_directory(&self) -> io::Result<()> {
         Ok(())
     }
@@ -191,15 +191,15 @@ pub trait BackendFile {
     /// try again but poisons itself.
     fn sync(&self) -> io::Result<()>;
 
-    /// Begins to write these bytes of the file to the disk, because a sync will follow. Does not wait and promises
-    /// nothing: that sync reports a failure.
+    /// Starts write-back of a byte range ahead of a sync. Does not wait and guarantees nothing. The later sync reports
+    /// any failure.
     fn begin_sync(&self, bytes: Range<u64>) {
         let _ = bytes;
     }
 
     /// Opens the same file a second time, so that another thread can write and sync it. An operating system reports a
     /// failed write only once per open file. If two threads shared one, the second thread would not learn that bytes
-    /// were lost. Returns `None` if this cannot happen.
+    /// were lost. Returns `None` if threads can share one handle without missing errors.
     ///
     /// # Errors
     ///
@@ -224,23 +224,23 @@ pub trait BackendFile {
         Ok(())
     }
 
-    /// Returns whether the file was removed or replaced since it was opened, so that its name no longer leads to it.
-    /// This tells a log that was opened read-only that a writer truncated the log. If a backend always returns `false`,
-    /// no log may be opened read-only while another writes.
+    /// Returns whether the file was removed or replaced since it was opened, so that its name no longer refers to it. A
+    /// read-only log uses the result to detect that a writer truncated the log. If a backend always returns `false`, no
+    /// log may be opened read-only while another writes.
     ///
     /// # Errors
     ///
-    /// This cannot be determined.
+    /// The file's status cannot be read.
     fn is_removed(&self) -> io::Result<bool> {
         Ok(false)
     }
 
-    /// Returns whether the file has another name too, through which it may belong to another log. The log then appends
+    /// Returns whether the file has another hard link, through which it may belong to another log. The log then appends
     /// nothing to it.
     ///
     /// # Errors
     ///
-    /// This cannot be determined.
+    /// The file's status cannot be read.
     fn is_shared(&self) -> io::Result<bool> {
         Ok(false)
     }

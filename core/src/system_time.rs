@@ -1,9 +1,9 @@
 //! The system's time in milliseconds.
 //!
 //! Reading the clock takes a third of the time of a small append, and thousands of appends in a row get the same
-//! millisecond. So a thread remembers its last reading for as long as the processor's time-stamp counter proves that the
-//! millisecond is not over. The result is the one that the clock would give, except that a step of the clock shows up to
-//! a millisecond later.
+//! millisecond. So a thread caches its last reading for as long as the processor's time-stamp counter proves that the
+//! millisecond is not over. The result is the one that the clock would give, except that a clock adjustment is noticed
+//! up to 1 ms late.
 
 use std::{
     cell::Cell,
@@ -12,8 +12,8 @@ use std::{
 
 /// The longest time between two ticks of the counter, in nanoseconds. Real counters tick at 1 GHz or faster.
 const TICK_NS_MAX: u32 = 2;
-/// The clock is always read in the last nanoseconds of a millisecond, because the processor may read the counter a
-/// little earlier than the program says.
+/// The cached reading expires this many nanoseconds before its millisecond ends, because out-of-order execution may
+/// read the counter slightly early.
 const MARGIN_NS: u32 = 2_000;
 
 /// A reading of the clock.
@@ -22,7 +22,7 @@ struct Reading {
     ms: u64,
     /// The counter just before the clock was read.
     ticks: u64,
-    /// For how many ticks the millisecond lasts at least.
+    /// A lower bound on the number of ticks until the millisecond ends.
     ticks_left: u32,
 }
 
@@ -53,7 +53,7 @@ impl Reading {
     fn new(since: Duration, ticks: u64) -> Self {
         let left_ns = 1_000_000 - since.subsec_nanos() % 1_000_000;
         Self {
-            // `as_millis` divides a 128-bit number, which takes as long as reading the clock.
+            // Avoid `as_millis`: its 128-bit division takes as long as reading the clock.
             ms: since.as_secs().saturating_mul(1000) + u64::from(since.subsec_millis()),
             ticks,
             ticks_left: left_ns.saturating_sub(MARGIN_NS) / TICK_NS_MAX,

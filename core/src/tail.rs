@@ -13,7 +13,7 @@ use bytes::Bytes;
 pub struct Tail {
     memory: Arc<Memory>,
     filled: usize,
-    /// All of the memory. Only the filled part is ever read through this.
+    /// All of the memory. Only the filled part is ever read through this view.
     view: Bytes,
     /// Called each time bytes are filled in, if heap memory simulates a mapped file.
     on_fill: Option<OnFill>,
@@ -173,7 +173,7 @@ impl Tail {
         self.view.clone()
     }
 
-    /// Returns the pages of the memory, which stay mapped while another thread takes the tail.
+    /// Returns a handle that keeps the pages mapped, even if another thread takes the tail.
     pub(crate) fn pages(&self) -> Pages {
         Pages(Arc::clone(&self.memory))
     }
@@ -208,8 +208,8 @@ impl fmt::Debug for Tail {
 pub(crate) struct Pages(Arc<Memory>);
 
 impl Pages {
-    /// Takes the page faults of a mapped file in advance, from index `from` on, in steps while `is_wanted` returns
-    /// `true`. Changes no byte. Leave out pages that may be clean: the next sync would write them again.
+    /// Prefaults a mapped file for writing, from index `from` on, in steps while `is_wanted` returns `true`. Changes no
+    /// byte, but dirties the pages. So pass a `from` after any clean pages, or the next sync writes them again.
     pub(crate) fn populate_while(&self, from: u64, is_wanted: impl Fn() -> bool) {
         #[cfg(target_os = "linux")]
         if let (Owner::Mapped { _map: map }, Ok(from)) = (&self.0.owner, usize::try_from(from)) {
@@ -217,7 +217,7 @@ impl Pages {
             let steps = (from..map.len()).step_by(STEP_BYTES);
             for at in steps.take_while(|_| is_wanted()) {
                 let bytes = STEP_BYTES.min(map.len() - at);
-                // Ignore errors: Linux has this advice since 5.14, and the file may have been cut meanwhile.
+                // Ignore errors: `MADV_POPULATE_WRITE` needs Linux 5.14, and the file may have been truncated.
                 let _ = map.advise_range(memmap2::Advice::PopulateWrite, at, bytes);
             }
         }

@@ -20,7 +20,7 @@ pub(super) fn tail(bytes: &[u8]) -> usize {
 }
 
 pub(crate) fn all(bytes: &[u8]) -> bool {
-    // Do not stop at the first other byte: without an early exit, many bytes are checked at once.
+    // Do not stop at the first nonzero byte: without an early exit, the compiler can vectorize the loop.
     bytes.iter().fold(0, |any, &byte| any | byte) == 0
 }
 

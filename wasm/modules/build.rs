@@ -1,7 +1,7 @@
 //! Compiles the crate `proglog-wasm` twice: for wasm32-wasip1, and for wasm32-unknown-unknown with JavaScript generated
 //! by wasm-bindgen, for browsers.
 //!
-//! A debug build can save most of that time with the variable `PROGLOG_MODULES`. A module that is left out is empty.
+//! The variable `PROGLOG_MODULES` speeds up a debug build. A module that is left out is empty.
 //!
 //! | value | for WASI hosts | for browsers | used by |
 //! |-|-|-|-|
@@ -27,7 +27,7 @@ const BROWSER: &str = "wasm32-unknown-unknown";
 
 const MODULES: &str = "PROGLOG_MODULES";
 
-/// Takes the place of the JavaScript that loads the browser's module, if that is left out.
+/// A stub for the JavaScript loader, used when the browser's module is not built.
 const NO_BROWSER_JS: &str = r#"export class Directory {}
 export default async function init() {
   throw new Error("this server was built without the browser's module, as by `make dev`; use `make run`");
@@ -100,7 +100,7 @@ fn watch(workspace: &Path) {
     .into_iter()
     .chain(["core/FORMAT.md", "wasm/Cargo.toml", "wasm/src"])
     .map(|name| workspace.join(name));
-    // Cargo considers a missing file as changed and would run this build each time.
+    // Skip missing files: Cargo treats them as changed, and would rerun this script on every build.
     for path in files.filter(|path| path.exists()) {
         println!("cargo::rerun-if-changed={}", path.display());
     }
@@ -285,7 +285,7 @@ fn browser_package(path: &Path, out: &Path) -> Result<()> {
     output
         .emit(out)
         .context("could not write the browser's module")?;
-    // The names of functions were needed only to find those that panic.
+    // Strip the function names, which were needed only to find the panic functions.
     let mut config = walrus::ModuleConfig::new();
     config.generate_name_section(false);
     config.generate_producers_section(false);

@@ -22,7 +22,7 @@ const PANICS: [&str; 8] = [
     "handle_alloc_error",
 ];
 
-/// Part of the names of functions that format values for such messages. Nothing else in the core or the module uses
+/// Part of the names of functions that format values for panic messages. Nothing else in the core or the module uses
 /// `{:?}`, which wasm/tests/messages.rs checks.
 const DEBUG: &str = "::fmt::Debug>::fmt";
 
@@ -32,7 +32,7 @@ const PATH_BYTES_MAX: u32 = 256;
 
 const WORD_BYTES: u32 = 4;
 
-/// Replaces each such function by a trap, and removes everything that only these functions used. The module must still
+/// Replaces each panic function by a trap, and removes everything that only these functions used. The module must still
 /// have the names of its functions.
 pub(crate) fn forget(module: &mut Module) {
     let functions: Vec<_> = module.funcs.iter().map(|function| function.id()).collect();
@@ -45,8 +45,8 @@ pub(crate) fn forget(module: &mut Module) {
     gc::run(module);
 }
 
-/// Clears the places of panics. Each is a [`std::panic::Location`]: the address and length of a path, the line, and the
-/// column. Nothing reads them any more, and as zeros they take no space in the module.
+/// Zeroes the source locations of panics. Each is a [`std::panic::Location`]: the address and length of a path, the
+/// line, and the column. Nothing reads them any more, and as zeros they take no space in the module.
 fn forget_places(module: &mut Module) {
     let mut places = Vec::new();
     for data in module.data.iter() {

@@ -172,17 +172,17 @@ impl Status {
     }
 }
 
-/// Long work that runs in steps. A log runs at most one of each kind at a time, and never compacts during a redaction.
+/// A long-running operation, done in steps. A log runs at most one of each kind, and never compacts during a redaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i32)]
 pub enum Work {
-    /// Like `compact`, with the same numbers and result.
+    /// Like `compact`, with the same arguments and result.
     Compact = 0,
     /// Like `redact` of the offset `a`. The result is `true` or `false`.
     Redact = 1,
     /// Like `verify`.
     Verify = 2,
-    /// The search for producers, which the first append of a producer otherwise does. The result is `null`.
+    /// Loads the producers, so that the first append with a producer does not have to. The result is `null`.
     FindProducers = 3,
 }
 

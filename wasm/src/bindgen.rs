@@ -15,8 +15,8 @@ use crate::{
 
 type Result<T, E = JsValue> = std::result::Result<T, E>;
 
-/// The files of a log, which are all in one file of the browser. From its creation until `close`, the log of the same name
-/// is opened in this directory. A failed call throws an `Error` whose `kind` tells the reason, such as "Corrupt".
+/// The files of a log, which are all in one file of the browser. Until `close` is called, opening the log of the same
+/// name uses this directory. A failed call throws an `Error` whose `kind` names the reason, such as "Corrupt".
 #[wasm_bindgen]
 pub struct Directory {
     name: String,
@@ -25,8 +25,8 @@ pub struct Directory {
 
 #[wasm_bindgen]
 impl Directory {
-    /// Returns the number of the data file, which may have to be created. The manifest is in these three open files, and
-    /// `numbers` are the numbers of all other files.
+    /// Returns the number of the data file, which may have to be created. `copies` are the three open manifest files,
+    /// and `numbers` are the numbers of all other files.
     ///
     /// # Errors
     ///
@@ -61,7 +61,7 @@ impl Directory {
         Ok(Self { name, files })
     }
 
-    /// Returns the numbers of files that an earlier version left. Each has to be adopted before the log is opened.
+    /// Returns the numbers of the files in format version 1. Pass each to `adopt` before opening the log.
     pub fn numbered(&self) -> Vec<u32> {
         self.files.numbered()
     }
@@ -130,7 +130,7 @@ impl Directory {
         read().map_err(|e| self.failed(&e))
     }
 
-    /// Writes to a new file. It gets its name together with others, in `finishImport`.
+    /// Writes to a new file, which stays invisible until `finishImport`.
     ///
     /// # Errors
     ///
@@ -143,7 +143,7 @@ impl Directory {
         written.map_err(|e| self.failed(&e))
     }
 
-    /// Gives all imported files their names, or none of them. The names are durable afterwards.
+    /// Adds all imported files to the directory, atomically and durably.
     ///
     /// # Errors
     ///

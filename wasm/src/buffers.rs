@@ -30,7 +30,7 @@ impl Buffers {
         let mut bytes = Vec::new();
         bytes.try_reserve_exact(bytes_len).ok()?;
         self.buffers.try_reserve(1).ok()?;
-        // In the browser's module, `resize` would write the bytes one by one.
+        // Fill by doubling, because in the browser's module a single `resize` would write the bytes one by one.
         bytes.resize(bytes_len.min(64), 0);
         while bytes.len() < bytes_len {
             bytes.extend_from_within(..bytes.len().min(bytes_len - bytes.len()));

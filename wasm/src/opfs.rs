@@ -1,10 +1,10 @@
 //! Stores a log's files in a browser's origin private file system.
 //!
 //! A log must create, rename and remove files immediately, in order and durably. A browser can do none of this: its
-//! files can be opened, created and deleted only between calls, and Chromium makes the name of a new file durable only
-//! after half a minute or so, even if the file was flushed. So all files of a log are parts of one file of the browser,
-//! the *data file*, which is created together with the log. A [`Manifest`] says which blocks of the data file belong to
-//! which file. Names are changed by a single write of the manifest.
+//! files can be opened, created and deleted only asynchronously, between calls into the module, and Chromium makes the
+//! name of a new file durable only after half a minute or so, even if the file was flushed. So all files of a log are
+//! parts of one file of the browser, the *data file*, which is created together with the log. A [`Manifest`] says which
+//! blocks of the data file belong to which file. Names are changed by a single write of the manifest.
 
 mod file;
 mod handle;
@@ -230,8 +230,7 @@ impl<H: Handle> Opfs<H> {
         Ok(self.state().file(name)?.bytes.get())
     }
 
-    /// Returns a file of a log that is being imported. It gets its name together with the others, in
-    /// [`Opfs::finish_import`].
+    /// Returns a file of a log that is being imported. The file stays invisible until [`Opfs::finish_import`].
     ///
     /// # Errors
     ///
@@ -253,7 +252,7 @@ impl<H: Handle> Opfs<H> {
         Ok(OpfsFile::new(&self.state, file))
     }
 
-    /// Gives all imported files their names, or none of them. The names are durable afterwards.
+    /// Adds all imported files to the directory, atomically and durably.
     ///
     /// # Errors
     ///
@@ -280,11 +279,10 @@ impl<H: Handle> Opfs<H> {
         self.state().erase()
     }
 
-    /// Gives unused space back, and closes all files. Every later call fails, because the browser does not use closed
-    /// files.
+    /// Frees unused space, and closes all files. Every later call fails, because the browser rejects closed handles.
     pub fn close(&self) {
         let mut state = self.state();
-        // If this fails, some files end in zeros when the log is opened again. The log then removes the zeros.
+        // Ignore errors: at worst some files keep trailing zeros, which the log trims when it is next opened.
         state.save_lengths();
         let saved = state.write_manifest().and_then(|()| state.sync());
         let _ = saved.and_then(|()| state.give_back(true));
@@ -340,7 +338,7 @@ impl<H: Handle> Backend for Opfs<H> {
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
         let mut state = self.state();
         let file = state.file(name)?;
-        // The directory has one reference, and this function the other.
+        // Two references (the directory's and this function's) mean that the file has no readers.
         if Rc::strong_count(&file) == 2 {
             state.set_len(&file, bytes)?;
             return state.sync();
@@ -361,7 +359,7 @@ impl<H: Handle> Backend for Opfs<H> {
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state();
         state.sync()?;
-        // If this fails, the space is only given back later.
+        // Ignore errors: a later call frees the space.
         let _ = state.give_back(false);
         Ok(())
     }

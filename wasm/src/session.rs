@@ -18,10 +18,10 @@ use crate::{
     abi::{self, Conflict, Expected, Flags, Promise, Span, Status},
 };
 
-/// The highest offset that a record can get. The next offset must still fit into a result.
+/// The highest offset that a record can get. The next offset must still fit into an `i64` result.
 const OFFSET_LAST: i64 = i64::MAX - 1;
 
-/// A block larger than this is freed before the next read.
+/// The `read_batch` buffer is freed before the next read if it is larger than this.
 const BLOCK_BYTES_KEPT: usize = 4 << 20;
 
 /// The open logs and buffers of a module instance. No argument can make its functions panic.
@@ -44,7 +44,7 @@ struct OpenLog<S: Storage> {
     name: String,
     read_only: bool,
     durability: Durability,
-    /// Shared with `begun`.
+    /// Shared with the futures in `begun`.
     log: Rc<Log<S::Backend>>,
     begun: Vec<Begun>,
 }
@@ -285,7 +285,7 @@ impl<S: Storage> Session<S> {
     pub fn append_frames(&mut self, handle: i32, frames: Input<'_>) -> Result<(), Box<Failure>> {
         let log = log(&self.logs, handle)?;
         let frames = Frames::new(bytes_of(frames, &self.buffers)?.to_vec());
-        // A gap can span any number of offsets, so the size of the frames does not limit their end.
+        // Check that each frame's end offset fits into an `i64`. A gap frame can span any number of offsets.
         let mut rest = frames.clone();
         while let Some(Ok(frame)) = rest.next_frame() {
             result(frame.offsets().end)?;
@@ -661,7 +661,7 @@ impl<S: Storage> OpenLog<S> {
     }
 }
 
-/// Refuses records if the log's next offset would no longer fit into a result.
+/// Refuses records if the log's next offset would no longer fit into an `i64` result.
 fn require_room<B: Backend>(log: &Log<B>, records: u64) -> Result<(), Box<Failure>> {
     let next = log.next_offset();
     match next.0.checked_add(records).map(Offset).map(result) {

@@ -29,7 +29,7 @@ fn it_comes_back_as_it_was() {
         let mut bytes = manifest.encode();
         assert_eq!(bytes.len() % 4096, 0);
         assert_eq!(Manifest::decode(&bytes).unwrap(), manifest);
-        // A longer one may have stood there before.
+        // Trailing bytes from an earlier, longer manifest are ignored.
         bytes.extend(b"what is left of another");
         assert_eq!(Manifest::decode(&bytes).unwrap(), manifest);
     }
@@ -131,7 +131,7 @@ fn crafted_bytes_are_refused_and_ask_for_no_memory() {
         ("b", place(1, &[(1, 2)])),
     );
     assert!(is_whole(&[("c", 1), ("d", 2)], &[b.clone(), a.clone()]));
-    // Blocks of another file, too few blocks, and blocks after the last one.
+    // Invalid extents: overlapping another file, too small for the file, or past the highest block number.
     assert!(!is_whole(&[], &[a.clone(), a.clone()]));
     assert!(!is_whole(&[], &[a.clone(), ("b", place(1, &[(8, 2)]))]));
     assert!(!is_whole(&[], &[("a", place(8193, &[(0, 1), (9, 1)]))]));

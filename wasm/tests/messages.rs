@@ -1,4 +1,4 @@
-//! What messages are made of.
+//! Checks that no message uses `Debug` formatting.
 
 use std::{
     fs,

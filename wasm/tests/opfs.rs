@@ -26,7 +26,7 @@ fn options() -> Options {
     without_clock().segment_bytes_max(200).index_bytes_max(480)
 }
 
-/// What a log is to hold.
+/// The expected contents of a log: values by offset.
 type Held = BTreeMap<u64, Vec<u8>>;
 
 /// A step of the script: an operation on the log, and its effect on the expected contents.
@@ -197,7 +197,7 @@ fn is_sound(disk: FaultBackend, what: &str, [before, after]: &[(Held, u64); 2]) 
         append(&log).unwrap();
     }
     log.close().unwrap();
-    // A browser may forget the names of files that are made later.
+    // No further browser files were created, because a power cut could lose them.
     assert_eq!(
         browser.disk.list().unwrap(),
         ["0", "manifest-0", "manifest-1", "manifest-2"],
@@ -268,7 +268,7 @@ fn what_is_there_is_what_the_file_system_would_have() {
     natively.sort();
     assert_eq!(browser.directory(), natively);
 
-    // And it can be brought here.
+    // The native log can also be imported into a browser.
     let other = Browser::on(FaultBackend::new()).unwrap();
     for (name, bytes) in &natively {
         other
@@ -310,7 +310,7 @@ fn a_durable_append_is_a_write_a_flush_and_an_entry() {
     assert_eq!((writes_after - writes, flushes_after - flushes), (200, 100));
     log.append_batch(["a", "b", "c"]).unwrap();
     assert_eq!(calls(), (writes_after + 2, flushes_after + 1));
-    // Where the store has to grow, the manifest is written to two copies, and one of them is flushed.
+    // When the store has to grow, the manifest is written to two copies, and one of them is flushed.
     let large = vec![b'x'; 100_000];
     log.append(&large).unwrap();
     assert_eq!(calls(), (writes_after + 7, flushes_after + 3));
@@ -418,7 +418,7 @@ fn a_failed_read_is_not_the_end_of_a_file() {
     }
 }
 
-/// A file without the zeros that a stop leaves at its end.
+/// Returns a file's bytes without the trailing zeros that a crash leaves.
 fn written(bytes: &[u8]) -> &[u8] {
     let last = bytes.iter().rposition(|&byte| byte != 0);
     &bytes[..last.map_or(0, |last| last + 1)]
@@ -484,7 +484,7 @@ fn the_bytes_of_removed_records_are_erased() {
             _ => log.truncate_before(log.segments_to_keep()).unwrap(),
         }
         if below(3) == 0 {
-            // The next opening erases what a killed worker has left.
+            // Kill the worker and reopen: `erase` must also clear the bytes that were removed before the kill.
             browser = Browser::on(browser.disk.killed()).unwrap();
             log = browser.log(&options).unwrap();
         }
@@ -498,7 +498,7 @@ fn the_bytes_of_removed_records_are_erased() {
         let held: BTreeSet<_> = records.flat_map(|it| numbers_in(it.value())).collect();
         for disk in browser.disk.power_cuts(3, round) {
             let mut stored = numbers_in(&disk.get("0").unwrap());
-            // A number may be torn apart by the end of a block.
+            // Ignore text that does not parse, because a block boundary can split a number.
             stored.retain(|it| it.parse::<u64>().is_ok() && !held.contains(it));
             assert_eq!(stored, BTreeSet::new(), "round {round}");
         }
@@ -508,7 +508,7 @@ fn the_bytes_of_removed_records_are_erased() {
 #[test]
 fn a_name_that_comes_back_has_its_bytes() {
     for n in 0..20 {
-        // Of so small sectors that a manifest is torn.
+        // Use tiny sectors, so that a power cut can tear a manifest.
         let browser = Browser::on(FaultBackend::with_sector_bytes(8)).unwrap();
         let names = ["a", "b", "c", "d"];
         for name in names {
@@ -519,7 +519,7 @@ fn a_name_that_comes_back_has_its_bytes() {
         browser.files.sync_directory().unwrap();
         for name in names {
             browser.files.remove(name).unwrap();
-            // What has no name any more is not to be had yet.
+            // The removal is not durable yet, so a new file must not reuse the removed file's blocks.
             browser.files.open("other", Access::Create).unwrap();
             browser.files.remove("other").unwrap();
             for state in browser.disk.power_cuts(32, n) {
@@ -679,7 +679,7 @@ fn space_is_used_again_and_given_back() {
     fill(30);
     let full = bytes();
     assert!(full < 36 << 20, "{full}");
-    // The oldest segments go while new ones come.
+    // Remove the oldest segments while appending new ones.
     for _ in 0..30 {
         fill(1);
         log.truncate_before(Offset(log.next_offset().0 - 290))

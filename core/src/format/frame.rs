@@ -108,7 +108,7 @@ impl Times {
         }
     }
 
-    /// Returns the size of the numbers in that field: at most 20 bytes.
+    /// Returns the size of the numbers in the `times` field: at most 20 bytes.
     fn numbers_len(&self) -> usize {
         let own_ms = Some(self.own_ms).filter(|&own_ms| own_ms != self.latest_ms);
         encoded_len_varint(self.appended_ms) + own_ms.map_or(0, encoded_len_varint)
@@ -196,8 +196,7 @@ impl Layout {
         Offset(self.offset.0.saturating_add(self.batch_remaining.into()))
     }
 
-    /// Returns the first offset of the batch that this record ends. For a record that ends no batch, returns its own
-    /// offset.
+    /// Returns the first offset of the batch if this record is the batch's last, otherwise the record's own offset.
     pub(crate) fn batch_first(&self) -> Offset {
         Offset(
             self.offset

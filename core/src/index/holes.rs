@@ -5,16 +5,17 @@ use std::ops::Range;
 use super::{CHUNK, ENTRY, ENTRY_BYTES, decode, encode_entry};
 use crate::error::BoxedError;
 
-/// The smallest number of entries in a hole. Fewer would save hardly a block of the disk.
+/// The minimum number of entries in a hole. A smaller hole would save almost no disk space.
 const ENTRIES_MIN: u64 = 1024;
 
-/// Returns which of the entries of one frame are left out. The first two stay, to show that a hole may follow.
+/// Returns the part of a gap frame's entries to leave unwritten. The first two entries and the last one are always
+/// written: two entries with the same position signal that a hole may follow.
 pub(crate) fn hole_in(entries: Range<u64>) -> Option<Range<u64>> {
     let hole = entries.start + 2..entries.end.saturating_sub(1);
     (hole.end >= hole.start + ENTRIES_MIN).then_some(hole)
 }
 
-/// The holes of an index file, in order, each with the position that its entries stand for.
+/// The holes of an index file, in order, each with the position that all its omitted entries share.
 #[derive(Debug)]
 pub(super) struct Holes(Vec<(Range<u64>, u64)>);
 

@@ -8,9 +8,9 @@ use std::sync::{
     },
 };
 
-/// Length of the first stretch of memory. Each later stretch is twice as long as the one before.
+/// Length of the first chunk ("stretch") of the list. Each later chunk is twice as long as the one before.
 const FIRST: u64 = 256;
-/// Enough stretches for 2^32 numbers, the most that an index can have.
+/// Enough chunks for 2^32 numbers, the most that an index can have.
 const STRETCHES: usize = 26;
 
 /// Positions of consecutive records.
@@ -35,8 +35,7 @@ impl Positions {
         Some(self.stretches.get(stretch)?.get()?.get(at)?.load(Relaxed))
     }
 
-    /// Returns the numbers from index `n` on, up to the end of their stretch of memory. More numbers may follow in the
-    /// next one.
+    /// Returns the numbers from index `n` to the end of its chunk. The next chunk may hold more.
     pub(super) fn some_from(&self, n: u64) -> impl Iterator<Item = u64> {
         let count = usize::try_from(self.len().saturating_sub(n)).unwrap_or(usize::MAX);
         let (stretch, at) = place(n);
@@ -68,7 +67,7 @@ impl Positions {
     }
 }
 
-/// Returns the stretch that holds number `n`, and the place of the number in this stretch.
+/// Returns the chunk that holds element `n`, and the element's index within that chunk.
 #[inline]
 fn place(n: u64) -> (usize, usize) {
     let n = n + FIRST;

@@ -36,7 +36,7 @@ pub(super) struct Writer<B: Backend> {
     active: Segment<B>,
     /// How many bytes were appended since the last sync; `None` before the first sync.
     unsynced_bytes: Option<u64>,
-    /// The time when the oldest record was appended for which no sync has been requested yet.
+    /// The append time of the oldest record for which no sync has been requested yet.
     unsynced_since: Option<Duration>,
     /// The last records of each producer; `None` until they are needed.
     producers: Option<Box<Producers>>,
@@ -102,7 +102,7 @@ impl<B: Backend> Writer<B> {
         self.forget_producers();
     }
 
-    /// Forgets the producers' last records, also those that a running search finds.
+    /// Forgets the producers' last records, and invalidates the result of any search for them that is in progress.
     pub(super) fn forget_producers(&mut self) {
         self.producers = None;
         self.removals += 1;
@@ -253,7 +253,7 @@ impl<B: Backend> Shared<B> {
 
     /// Returns the writer if the active segment has room for `records` records with `bytes` bytes in total. An empty
     /// segment takes a batch of any size. Otherwise makes room by beginning the next segment, or by sealing segments if
-    /// too many wait for it, and returns `None`. The caller then has to try again.
+    /// too many are unsealed, and returns `None`. The caller then has to try again.
     #[cold]
     pub(super) fn with_room<'a>(
         self: &'a Arc<Self>,
@@ -280,7 +280,7 @@ impl<B: Backend> Shared<B> {
         Ok(None)
     }
 
-    /// Waits until the records that were just appended are as durable as requested, and shows them to readers.
+    /// Waits until the records that were just appended are as durable as requested, and publishes them to readers.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(super) fn wait_for_durability(
         self: &Arc<Self>,
@@ -321,7 +321,7 @@ impl<B: Backend> Shared<B> {
         Ok(offsets)
     }
 
-    /// Shows readers the records of a segment that are below `next`, and wakes the subscriptions that wait for them.
+    /// Makes a segment's records below `next` visible to readers, and wakes the subscriptions that wait for them.
     #[inline]
     pub(super) fn publish(&self, segment: &SegmentFiles<B::File>, next: Offset) {
         if segment.publish(next) {
@@ -329,8 +329,8 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Waits until the records below `end`, which were appended earlier, are as durable as requested. Then shows them
-    /// to readers. Fails if the log's files were replaced: the new files may not have these records.
+    /// Waits until the records below `end`, which were appended earlier, are as durable as requested. Then publishes
+    /// them to readers. Fails if the log's files were replaced: the new files may not have these records.
     pub(super) fn keep_promise_of_before(
         self: &Arc<Self>,
         mut writer: MutexGuard<'_, Writer<B>>,
@@ -397,7 +397,7 @@ impl<B: Backend> Shared<B> {
         next.not_before(writer.active.timestamp_ms_min());
         let list = self.segments.load();
         let rolled = list.rolled(gap.map(|gap| gap.last), next.reader());
-        // Show readers all records of the old segment first. Once a later segment is in the list, hidden records before
+        // Publish all records of the old segment first. Once a later segment is in the list, unpublished records before
         // it would look like missing ones.
         writer.active.reader().publish(writer.active.next_offset());
         let old = writer.replace(next);
@@ -409,9 +409,8 @@ impl<B: Backend> Shared<B> {
         Ok(())
     }
 
-    /// Finds the latest timestamp in the log, because new frames store it. Each frame of a record with a timestamp
-    /// stores the latest timestamp up to that record, so the last such frame is enough. Searches only a limited number
-    /// of records for it.
+    /// Restores the log's latest timestamp, which new frames must store. Each timestamped frame stores the maximum so
+    /// far, so the last such frame is enough. Searches back through at most `RECORDS_READ_MAX` records.
     pub(super) fn continue_timestamps(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         const RECORDS_READ_MAX: u64 = 64;
         let list = self.segments.load();
@@ -468,7 +467,7 @@ impl<B: Backend> Shared<B> {
     /// Returns the next offset. A sync has to cover all records below it.
     pub(super) fn next_to_sync(&self) -> Result<Offset, BoxedError> {
         let mut writer = self.writer()?;
-        // Clear this even if all records turn out to be durable already.
+        // Reset the timer of the sync interval, even if all records turn out to be durable already.
         writer.unsynced_since = None;
         Ok(writer.active.next_offset())
     }

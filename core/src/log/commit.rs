@@ -21,11 +21,11 @@ use super::{
 };
 use crate::{Backend, Error, Offset, error::BoxedError, segment::sync_directory};
 
-/// Full segments are sealed once this many have gathered, even if appends continue and no one requests a sync. So a
-/// shorter burst of appends does not compete with the disk.
+/// Full segments are sealed once this many have accumulated, even during continuous appends without a sync. Deferring
+/// until then keeps the disk writes of sealing from slowing a short burst of appends.
 pub(super) const UNSEALED_KEPT: usize = 4;
-/// How many syncs a thread waits for before it goes to sleep. A thread that arrives during a sync also has to wait for
-/// the next one, because only the next one covers its records.
+/// How many syncs a thread spins through before it sleeps. A thread that arrives during a sync also has to wait for the
+/// next one, because only the next one covers its records.
 const SYNCS_AWAKE: u32 = 2;
 /// After this many syncs the log is expected to sync often, so that preparing space is worthwhile.
 const SYNCS_BEFORE_PREPARING: u64 = 8;
@@ -37,8 +37,8 @@ const SYNCS_PREPARED: u64 = 2048;
 /// If a sync covers more bytes than this, the worker prepares space only while no records are appended. Writing zeros
 /// between such large syncs would cost more time than it saves.
 const SYNCED_BYTES_MAX: u64 = 128 << 10;
-/// The limit without a worker, as in a browser. There the appending thread has to write the zeros itself, so no space is
-/// prepared if a sync covers more bytes than this.
+/// Replaces [`SYNCED_BYTES_MAX`] if there is no worker, as in a browser. The appending thread then has to write the
+/// zeros itself, so no space is prepared after a sync of more than this many bytes.
 const SYNCED_BYTES_MAX_ALONE: u64 = 32 << 10;
 
 /// The state of group commit: which thread syncs, and what needs a sync besides the active segment.
@@ -279,7 +279,7 @@ impl<B: Backend> Shared<B> {
         self.commit(next)
     }
 
-    /// Leaves the full segments to the sealer. Without that thread, seals them if enough have gathered.
+    /// Wakes the sealer thread. Without it, seals the full segments here once [`UNSEALED_KEPT`] have accumulated.
     pub(super) fn seal_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.wake_sealer() || self.commit.unsealed() < UNSEALED_KEPT {
             return Ok(());
@@ -331,8 +331,8 @@ impl<B: Backend> Leading<'_, B> {
     pub(super) fn sync(&self) -> Result<ActiveTo<B, u64>, BoxedError> {
         loop {
             match self.sync_in_order(false) {
-                // The disk is full, but records and index entries can use the space that was prepared for future
-                // records. Free some of it and try again. Only failed writes can be repeated, never a failed sync.
+                // The disk is full. Free the preallocated space, so that records and index entries can use it, and
+                // retry. Only a failed write may be retried, never a failed sync.
                 Err(e) if e.is_of("write") && e.is_for_want_of_space() => {
                     if !self.shared.give_back_prepared()? {
                         return self.sync_in_order(true);
@@ -353,7 +353,7 @@ impl<B: Backend> Leading<'_, B> {
         shared.sync_new_files()?;
         reader.sync(next, entries_may_wait)?;
         shared.durable.fetch_max(next.0, AcqRel);
-        // Show the records of all waiting threads at once, so that subscriptions are woken only once.
+        // Publish the records of all waiting threads at once, so that subscriptions are woken only once.
         shared.publish(&reader, next);
         Ok((reader, end))
     }
@@ -409,8 +409,8 @@ impl<B: Backend> Shared<B> {
         self.make_files(|| Ok(()), false)
     }
 
-    /// Creates files, after syncing the directory for those created before. So a power cut can only remove the names of
-    /// the newest segment's files, never those of an earlier one.
+    /// Syncs the directory entries of earlier files, and then creates new files with `make`. So a power cut can lose
+    /// only the newest segment's files, never those of an earlier segment.
     pub(super) fn make_new_files<T>(
         &self,
         make: impl FnOnce() -> Result<T, BoxedError>,
@@ -423,7 +423,7 @@ impl<B: Backend> Shared<B> {
         make: impl FnOnce() -> Result<T, BoxedError>,
         unsynced_after: bool,
     ) -> Result<T, BoxedError> {
-        // Keep this locked during the sync: another thread that reads `false` relies on the directory being synced.
+        // Hold the lock during the sync: another thread that reads `false` relies on the directory being synced.
         let mut unsynced = self
             .commit
             .directory_unsynced
@@ -433,7 +433,7 @@ impl<B: Backend> Shared<B> {
             sync_directory(&self.backend)?;
             *unsynced = false;
         }
-        // Set this before calling `make`, which may create some files and then fail.
+        // Set the flag before calling `make`, which may create some files and then fail.
         *unsynced = unsynced_after;
         make()
     }

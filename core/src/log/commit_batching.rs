@@ -14,7 +14,7 @@ const PATIENCE_MAX: Duration = Duration::from_micros(200);
 /// sleep.
 const YIELD_MAX: Duration = Duration::from_micros(30);
 
-/// What a leader learned about recent syncs, for the next leader.
+/// Statistics on recent syncs, which each leader passes on to the next.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CommitBatching {
     /// The number of sync requests that had arrived when the last sync began.
@@ -43,7 +43,7 @@ impl CommitBatching {
             self.patience = if all_came() {
                 longest
             } else {
-                // The missing threads have other work to do: wait less the next time.
+                // Some expected requests did not arrive, so wait less next time.
                 (self.patience / 2).max(longest / 16)
             };
         }
@@ -63,10 +63,10 @@ impl CommitBatching {
         self
     }
 
-    /// Waits for another thread's sync without sleeping, if syncs are so short that waking up would take as long as a
-    /// sync. RocksDB's writers do the same (`WriteThread::AwaitState`). Returns `true` once `came` says that the sync
-    /// is done. Returns `false` if the thread should sleep instead, or sync by itself because `is_led` says that no
-    /// thread is syncing any more.
+    /// Spins while another thread syncs, if syncs are so short that waking up would take as long as a sync. RocksDB's
+    /// writers do the same (`WriteThread::AwaitState`). Returns `true` once `came` says that the sync is done. Returns
+    /// `false` if the thread should sleep instead, or sync by itself because `is_led` says that no thread is syncing
+    /// any more.
     pub(super) fn stay_awake(self, came: impl Fn() -> bool, is_led: impl Fn() -> bool) -> bool {
         if self.sync_time > PATIENCE_MAX {
             return false;

@@ -1,10 +1,10 @@
 //! Keeps a read-only log up to date while a writer in another process appends to it, truncates it or resets it.
 //!
 //! A reader lists the segments and opens the last one. It opens the others by name when they are first read. By then
-//! the writer may have given that name to a different file. The reader detects this by means of the last segment:
-//! whatever removes records at the end of a log first removes or replaces the files of the last segment (`FORMAT.md`,
-//! "Order of writing"). So after opening a file, the reader checks that the store of the last segment still has its
-//! name. If it does, the opened file is the one that was listed.
+//! the writer may have given that name to a different file. The reader detects this by means of the last segment: every
+//! operation that removes records at the end of a log first removes or replaces the files of the last segment
+//! (`FORMAT.md`, "Order of writing"). So after opening a file, the reader checks that the store of the last segment was
+//! not removed or replaced. If that check passes, the opened file is the one that was listed.
 
 use std::{
     io,
@@ -49,7 +49,7 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// Allows for a reset, which takes longer: it syncs the directory several times before the log has a segment again.
+    /// Returns a longer limit, for a reset, which syncs the directory several times before it creates a segment.
     pub(super) fn for_reset() -> Self {
         Self {
             left: TRIES * 20,
@@ -80,7 +80,7 @@ pub(super) fn may_pass(e: &Error) -> bool {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Updates a read-only log to what the writer has appended or removed.
+    /// Updates a read-only log with the writer's appends and removals.
     pub(super) fn refresh(&self) -> Result<(), BoxedError> {
         // The lock lets only one thread refresh at a time.
         let mut writer = self.writer_anyway();
@@ -98,7 +98,7 @@ impl<B: Backend> Shared<B> {
         let end = list.next_offset();
         let is_refreshed = listed.bases() == list.bases()
             && (active.has_index_file() || !listed.has_index(active.base()))
-            // If the refresh fails, the writer may be truncating the segment.
+            // Treat an error as a reason to reopen, because the writer may be truncating the segment.
             && matches!(active.refresh(), Ok(true));
         self.wake_if_longer(end);
         if is_refreshed {
@@ -115,8 +115,8 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Opens the segments that the directory has now, and shows them to readers. Returns `false` if the last segment
-    /// was replaced in the meantime, like [`Shared::take_in`].
+    /// Opens the segments that the directory has now, and publishes them to readers. Returns `false` if the last
+    /// segment was replaced in the meantime, like [`Shared::take_in`].
     fn open_anew(
         &self,
         writer: &mut MutexGuard<'_, Writer<B>>,
@@ -197,8 +197,8 @@ impl<B: Backend> Shared<B> {
         if confirmed > active.base() || known >= active.base() {
             return Ok(confirmed);
         }
-        // The index of the last segment confirms none of its records. So segments before it may not be sealed yet, and
-        // their indexes have to be checked too.
+        // The last segment's index confirms no record, so earlier segments may still be unsealed. Check their indexes
+        // too.
         let mut sealed_to = active.base();
         for entry in list.entries().iter().rev().skip(1).take(UNSEALED_MAX) {
             match Segment::confirmed_to(&self.backend, entry.base, &self.options) {

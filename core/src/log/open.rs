@@ -36,7 +36,7 @@ impl Listed {
     pub(super) fn now<B: Backend>(backend: &B) -> Result<Self, BoxedError> {
         let names = backend.list();
         let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
-        // Sort with a heap: this takes a tenth of the code of `sort`, and a browser has to load that code.
+        // Use heapsort: it compiles to a tenth of the code of `sort`, which keeps the browser's download small.
         let bases: BinaryHeap<_> = names.iter().filter_map(|name| store_base(name)).collect();
         let bases = bases.into_sorted_vec();
         Ok(Self { names, bases })
@@ -160,7 +160,8 @@ fn open_listed<B: Backend>(
         let first = options.initial_offset;
         let active = Segment::create(backend, first, options)?;
         sync_directory(backend)?;
-        // Do this last. The index that an interrupted reset left behind tells readers that a store will follow.
+        // Remove leftovers only now that the store exists. Until then, the index left by an interrupted reset signals
+        // to readers that a store will follow.
         remove_leftovers(backend, names, first..=first)?;
         return Ok(OpenedLog {
             sealed,
@@ -185,8 +186,8 @@ fn open_listed<B: Backend>(
         let lowest = sealed.first().copied().unwrap_or(active);
         remove_leftovers(backend, names, lowest..=active)?;
         if !opened.takes_appends && opened.segment.next_offset() == active {
-            // The segment has only bad bytes left, and a next segment would have the same base. Recover again: the bad bytes
-            // now end the store, so they are cut off as a torn tail.
+            // Only bad bytes are left, and a new segment cannot begin because it would have the same base. Recover
+            // again: the bad bytes now end the store, so they are cut off as a torn tail.
             drop(opened);
             opened = Segment::recover(backend, active, Place::Last, true, options)?;
             report.segments.extend(opened.report.take());
@@ -349,10 +350,10 @@ fn first_unsealed<B: Backend>(
         first -= 1;
         later = sealed[first];
     }
-    // Check that this result is plausible. All unsealed segments must have an index, because a power cut can only
-    // remove the names of the newest segment's files. The segment before them must have been sealed: its own index or
-    // that of the first unsealed segment shows this. If either is not the case, indexes are missing or wrong and prove
-    // nothing, so all segments count as sealed.
+    // Check that `first` is plausible. All unsealed segments must have an index, because a power cut can only remove
+    // the names of the newest segment's files. The segment before them must have been sealed: its own index or that of
+    // the first unsealed segment shows this. If either is not the case, indexes are missing or wrong and prove nothing,
+    // so all segments count as sealed.
     let unsealed = &sealed[first..];
     let plausible = unsealed.iter().all(|&base| has_index(base))
         && (first == 0

@@ -1,7 +1,7 @@
 //! Remembers the last records of each producer, so that records that are sent again are not appended twice.
 //!
-//! The files have no data for this except the producer id and sequence in each record. They are read from the end of
-//! the log when they are first needed. After that, appends keep them up to date in memory.
+//! This state has no file of its own. On first use it is rebuilt from the producer ids and sequences of the records at
+//! the end of the log. After that, appends keep it up to date in memory.
 
 mod sequencer;
 mod window;
@@ -167,8 +167,8 @@ enum Known {
 pub(super) struct Producers {
     /// The last batches of each producer, oldest first. Every producer has at least one.
     appended: HashMap<Id, VecDeque<Appended>>,
-    /// For each listed batch, the offset after it and its producer, oldest first. The last batch of each producer is
-    /// listed, and so are some earlier batches.
+    /// The end offset and producer of batches, oldest first. Includes each producer's last batch, and some outdated
+    /// entries for earlier batches.
     by_end: VecDeque<(Offset, Id)>,
 }
 
@@ -258,8 +258,8 @@ pub(super) enum Admitted<'a, B: Backend> {
 }
 
 impl<B: Backend> Log<B> {
-    /// Searches the log for its producers, which the first append of a producer would otherwise do. For a wasm module:
-    /// each poll is a step.
+    /// Loads the producers from the log, so that the first append with a producer does not have to. Incremental, for
+    /// wasm: each poll runs one step.
     #[doc(hidden)]
     pub async fn find_producers_in_steps(&self) -> Result<(), Error> {
         let shared = &self.shared;
@@ -284,7 +284,7 @@ impl<B: Backend> Shared<B> {
     /// Checks whether records may be appended. Records of a producer must not have been appended before, unless they
     /// are copied from another log, and the first record must get the expected offset.
     ///
-    /// If earlier records are the reason not to append these, this first waits until the earlier ones are as durable as
+    /// Before reporting a duplicate or a conflict, waits until the existing records that cause it are as durable as
     /// `durability` requires.
     pub(super) fn admit(
         self: &Arc<Self>,
@@ -435,7 +435,7 @@ impl<B: Backend> Shared<B> {
         Ok(found.producers)
     }
 
-    /// Returns the first offset after a damaged record that is not part of the same damaged bytes.
+    /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.
     fn after_bad_bytes(&self, damaged: Offset, bad_position: u64) -> Result<Offset, BoxedError> {
         let list = self.segments.load_full();
         let Some(entry) = list.entry_of(damaged) else {
@@ -452,7 +452,7 @@ impl<B: Backend> Shared<B> {
     }
 }
 
-/// Finds producers in records that are passed to it one after the other.
+/// Rebuilds the producers' state from records that are passed to it in order.
 #[derive(Debug, Default)]
 struct Finding {
     producers: Producers,

@@ -99,8 +99,8 @@ impl<B: Backend> Log<B> {
         Ok(read?.unwrap_or_default())
     }
 
-    /// Copies up to `bytes_max` bytes of a store into `buffer`, from where the index has the record `from`, and returns
-    /// their number. The buffer grows if necessary.
+    /// Copies up to `bytes_max` bytes of a store into `buffer`, starting at the indexed position of record `from`, and
+    /// returns the number of bytes. The buffer grows if necessary.
     ///
     /// This checks nothing, so that a caller that parses each record anyway needs only one pass. The bytes may be
     /// damaged, end within a frame, or go beyond the log's end. Use only records that pass [`Record::first_in`], have a
@@ -187,7 +187,7 @@ impl<B: Backend> Shared<B> {
         let list = self.segments.load();
         if let Some(entry) = list.entry_of(offset)
             && let Some(segment) = &*entry.reading()
-            // Check the end first. Callers may poll for new records, and creating the error twice would slow them down.
+            // Check the bounds first: a caller that polls for new records would otherwise pay for two errors.
             && offset < segment.next_offset()
             && let Ok(record) = segment.read(offset)
         {

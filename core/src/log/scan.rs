@@ -36,7 +36,7 @@ const SCAN_BYTES: usize = 256 << 10;
 pub struct Scan<'a, B: Backend = DefaultBackend> {
     log: &'a Log<B>,
     next: Offset,
-    /// The offset before which the scan ends. `None` is the end of the log at the time when the scan gets there.
+    /// The exclusive end of the scan. With `None`, the scan runs until it catches up with the end of the log.
     end: Option<Offset>,
     chunk: Option<Chunk<B>>,
     /// The last record, if it was read by itself and not from `chunk`. [`Scan::next_borrowed`] returns a reference to
@@ -253,9 +253,9 @@ impl<B: Backend> Chunk<B> {
 
 impl<B: Backend> Log<B> {
     /// Iterates over the records in a range of offsets. If the range begins below the lowest offset, the scan starts at
-    /// the lowest offset. Offsets in a [gap](Gap) are skipped. If the range goes beyond the log, the scan ends where
-    /// the log ends when the scan gets there. So it includes records that are appended in the meantime, and ends
-    /// earlier if records are truncated.
+    /// the lowest offset. Offsets in a [gap](Gap) are skipped. If the range goes beyond the log, the scan runs until it
+    /// catches up with the end of the log. So it includes records that are appended in the meantime, and ends earlier
+    /// if records are truncated.
     ///
     /// For a damaged record the iterator returns an `Err`, and then continues after it. Any other error ends the scan.
     ///
@@ -332,8 +332,8 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Reads bytes of a store ahead, starting with the record `from`. Reads about `bytes_max` bytes, or all if they are
-    /// in memory.
+    /// Reads bytes of a store ahead, starting with the record `from`. Reads about `bytes_max` bytes, or all remaining
+    /// bytes if they are already in memory.
     pub(super) fn chunk(&self, from: Offset, bytes_max: usize) -> Result<Chunk<B>, BoxedError> {
         let list = self.segments.load();
         let entry = list.entry_of(from);

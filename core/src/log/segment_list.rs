@@ -15,8 +15,8 @@ use crate::{
     segment::{Place, Segment, SegmentFiles},
 };
 
-/// How many sealed segments are kept open if their files are mapped. Each takes two maps. The storage limits the maps
-/// of all logs together.
+/// How many sealed segments are kept open if their files are mapped. Each takes two memory mappings. The backend has a
+/// separate, process-wide limit on mappings.
 const MAPPED_OPEN_MAX: usize = 16 << 10;
 
 /// The segments of a log at one moment, lowest offset first. When a segment is added or removed, a new list replaces
@@ -233,7 +233,7 @@ impl<B: Backend> OpenedSegments<B> {
         options: &Options,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
         let mut opened = self.lock();
-        // Ask this while holding the lock, because the log cannot be closed in the meantime.
+        // Call `another_may_write` under the lock, which keeps the log from being closed after the check.
         let another_may_write = another_may_write();
         let last = list.load().active().reading();
         let listed_with = last.as_deref().filter(|_| another_may_write);

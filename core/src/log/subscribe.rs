@@ -48,15 +48,14 @@ const READ_BYTES: usize = 256 << 10;
 ///
 /// # On a log opened read-only
 ///
-/// Another process appends to such a log, and cannot wake subscriptions in this one. So a waiting subscription looks
-/// for new records by itself, as [`Log::refresh`] does. It looks 1 ms after the last new record, and then less and less
-/// often. The time between two looks is an eighth of the time since the last new record, but at least 1 ms and at most
-/// 100 ms. If several subscriptions of this log wait, one of them looks for all.
+/// A writer in another process cannot wake subscriptions in this one. So a waiting subscription polls for new records,
+/// as if it called [`Log::refresh`]. The polling interval is an eighth of the time since the last new record, but at
+/// least 1 ms and at most 100 ms. If several subscriptions of the log wait, one of them polls for all.
 ///
-/// The log may be truncated and grow past the subscription's offset between two looks. Then the subscription does not
+/// The log may be truncated and grow past the subscription's offset between two polls. Then the subscription does not
 /// return the new records at offsets that it has already passed.
 ///
-/// [`Subscription::try_next`] and streams do not look by themselves. They find new records after a call of
+/// [`Subscription::try_next`] and streams do not poll the files. They find new records after a call of
 /// [`Log::refresh`], which also wakes streams.
 ///
 /// # In wasm
@@ -215,8 +214,7 @@ impl<B: Backend> Subscription<B> {
     fn read_on(&mut self) -> Result<Next> {
         loop {
             let shared = &self.shared;
-            // Load these before the end of the log. If the log is already closed, no more records can come after that
-            // end.
+            // Load both flags before the next offset. If the log was closed by then, that offset is final.
             let (closed, poisoned) = (shared.closed.load(Acquire), shared.check_poisoned());
             if self.next >= shared.segments.load().next_offset() {
                 self.ended = closed;
@@ -327,7 +325,7 @@ impl<B: Backend> Subscription<B> {
     }
 }
 
-/// Determines how often to look for records that another process appended.
+/// Determines how often to poll for records that another process appended.
 #[cfg(not(target_family = "wasm"))]
 #[derive(Debug, Default)]
 struct Pace {
@@ -462,7 +460,7 @@ mod stream {
                         let waker = context.waker();
                         match &this.waiting {
                             Some(waiting) if !waiting.is_woken_or(waker) => return Poll::Pending,
-                            // Look again after registering the waker, because a record may have come in the meantime.
+                            // Check again after registering the waker, because a record may have come in the meantime.
                             _ => {
                                 this.waiting =
                                     Some(Waiting::begin(&this.subscription.shared, waker.clone()))

@@ -20,15 +20,15 @@
 //! This is also true for a new segment. The segment list with the new segment (`list` above) is published by a `SeqCst`
 //! operation of `arc_swap`, before any record in that segment.
 //!
-//! If step 2 loads another number, the waker may not be registered yet when all wakers are taken. The waiting thread
+//! If step 2 loads a nonzero count, the waker may not be registered yet when all wakers are taken. The waiting thread
 //! then takes the lock after the publishing thread has released it, so step 4 comes after step 1.
 //!
-//! For an append, this costs only the load in step 2, because step 1 is a locked instruction anyway. Only waiting
-//! subscriptions write to the cache line of that load. A subscription that still has records to read does not wait, and
-//! costs appends nothing.
+//! For an append, the protocol costs only the load in step 2, because step 1 is a locked instruction anyway. Only
+//! waiting subscriptions write to the cache line of that load. A subscription that still has records to read does not
+//! wait, and costs appends nothing.
 //!
-//! The crate `event-listener` is made for this, but was twice as slow from append to wake-up. A thread that it wakes
-//! must first wait for a lock, which the waking thread still holds.
+//! The crate `event-listener` solves the same problem, but was twice as slow from append to wake-up. A thread that it
+//! wakes must first wait for a lock, which the waking thread still holds.
 
 #[cfg(not(target_family = "wasm"))]
 use std::time::Instant;
@@ -58,7 +58,7 @@ pub(super) struct Subscribers {
     pub(super) waiting: AtomicUsize,
     wakers: Mutex<Wakers>,
     truncations: Mutex<Vec<Weak<Truncation>>>,
-    /// The time when a subscription last looked for changes by another process.
+    /// The time when a subscription last polled for changes by another process.
     #[cfg(not(target_family = "wasm"))]
     looked: Mutex<Option<Instant>>,
 }

@@ -1,7 +1,7 @@
 //! The background threads of a log, which do work that appends should not wait for. The worker prepares space, syncs
-//! when the sync interval is over, and removes expired segments. A second one, the sealer, seals full segments: that
-//! takes so long that appends would run out of mapped memory meanwhile. Only logs in a directory have these threads, and
-//! each starts when it has something to do.
+//! when the sync interval is over, and removes expired segments. The sealer seals full segments. It is a separate
+//! thread because sealing would block the worker so long that appends would run out of mapped memory. Only logs in a
+//! directory have these threads, and each starts when it has something to do.
 
 use std::{
     fmt,
@@ -260,8 +260,8 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Waits for a full segment, and then until appends pause, [`UNSEALED_KEPT`] segments have gathered, or
-    /// [`UNSEALED_TIME_MAX`] is over. Sealing beside a burst of appends would slow it by a quarter. Returns `false` if the
-    /// sealer was stopped.
+    /// [`UNSEALED_TIME_MAX`] is over. Sealing during a burst would slow the appends by a quarter. Returns `false` if
+    /// the sealer was stopped.
     #[cfg(not(target_family = "wasm"))]
     fn wait_until_sealing_is_due(&self) -> bool {
         let changed = &self.sealer.changed;

@@ -3,7 +3,7 @@
 use super::{End, Scanned};
 use crate::{Offset, format::Layout, report::TornTail};
 
-/// A state that the scan can return to.
+/// A checkpoint that the scan can roll back to.
 #[derive(Clone, Copy)]
 pub(super) struct Mark {
     position: u64,
@@ -33,8 +33,8 @@ impl Mark {
         self.next < scanned.next
     }
 
-    /// Turns everything after this state into a torn tail. The records in it belong to an incomplete batch, or follow
-    /// space that was never written.
+    /// Turns everything after this checkpoint into a torn tail. The records in it belong to an incomplete batch, or
+    /// follow space that was never written.
     pub(super) fn cut(self, scanned: &mut Scanned, base: Offset, length: u64) {
         scanned.torn_tail = Some(TornTail {
             segment: base,
@@ -57,7 +57,7 @@ impl Mark {
 
 /// Tracks the batches during a scan, to find out at the end which part of the store is incomplete.
 pub(super) struct Batches {
-    /// The index confirms no record from this offset on. `None` in a sealed segment, where all records count.
+    /// The first offset that the index does not confirm as synced. `None` in a sealed segment, which drops no records.
     confirmed: Option<Offset>,
     /// State of the scan at the offset `confirmed`. Nothing before it is ever cut off. If a truncation leaves only a
     /// part of a batch, the index confirms this part, even while the rest is still being removed.
@@ -105,7 +105,7 @@ impl Batches {
                 .as_ref()
                 .is_some_and(|h| h.next <= layout.batch_first())
         {
-            // A later batch is complete, so the bad bytes before it were written completely before they were damaged.
+            // A later batch is complete, so the bad bytes before it are damage, not a torn write.
             self.holed = None;
         }
     }
@@ -178,7 +178,7 @@ impl Batches {
         [self.unwritten, batch].into_iter().flatten().reduce(first)
     }
 
-    /// Completes the state at a position that the scan reaches, and remembers it if the confirmed records end there.
+    /// Sets `in_batch` on a checkpoint, and saves it as `vouched_mark` if the confirmed records end there.
     fn pass(&mut self, mut here: Mark) -> Mark {
         here.in_batch = self.open.is_some();
         if self.confirmed == Some(here.next) {

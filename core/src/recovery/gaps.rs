@@ -75,8 +75,7 @@ impl<F: BackendFile> Scan<'_, F> {
     /// If the bad bytes at `start` are the expected gap frame with one flipped bit, returns where the frame ends and
     /// the offset after the gap.
     ///
-    /// Gaps need this special check, because a short frame can stand for far more offsets than records would fit into
-    /// its bytes.
+    /// Gaps need this special check, because a short frame can cover far more offsets than its size would suggest.
     pub(super) fn flipped_gap(
         &mut self,
         start: u64,

@@ -32,8 +32,8 @@ const HEAD_BYTES: usize = LENGTH_BYTES + 1 + 10;
 /// Smallest cost of a read outside the window, in bytes of the read budget.
 const READ_COST_BYTES: u64 = 512;
 
-/// Returns how many bytes a search may read. This is far more than ordinary damage needs, but the search still ends
-/// soon.
+/// Returns how many bytes a search may read. This is far more than ordinary damage needs, but bounds the time spent on
+/// crafted input.
 pub(super) fn search_budget_bytes(length: u64) -> u64 {
     length.saturating_mul(8).saturating_add(64 << 20)
 }
@@ -87,9 +87,9 @@ impl<F: BackendFile> Scan<'_, F> {
         }
         let claimed_end = claimed_end.max(self.end_but_for_a_bit(start, expected, claimed_end)?);
         // If the bad frame begins like a valid one, its value may contain bytes that look like records. So skip
-        // everything up to the end that the frame claims. A record can start earlier only if the length is damaged:
-        // with a shorter length, the bad frame is then the expected record. Check this until half of the budget is used
-        // up.
+        // everything up to the end that the frame claims. Accept an earlier record only if the bad frame, shortened to
+        // end there, is the expected record, which means that just its length was damaged. Try such records until half
+        // of the budget is used up.
         let reserve = self.budget_bytes / 2;
         let mut from = start + 1;
         loop {
@@ -121,11 +121,11 @@ impl<F: BackendFile> Scan<'_, F> {
         })
     }
 
-    /// Searches for a record before the record `found`, which starts at `end`. There may be one if the index is wrong
-    /// about it, or if a damaged length claims its bytes.
+    /// Searches for a record before the record `found`, which starts at `end`. The first search can miss a record whose
+    /// index entry is wrong, or whose bytes are covered by a damaged length.
     ///
-    /// Bytes in the value of another record can look like a record too. But no series of frames leads from them to
-    /// `found`, because the rest of that value comes in between.
+    /// A false match inside another record's value is rejected, because no unbroken chain of frames leads from it to
+    /// `found`.
     fn next_record_before(
         &mut self,
         start: u64,
@@ -234,8 +234,8 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(claimed_bytes(head).map_or(start, |bytes| start.saturating_add(bytes)))
     }
 
-    /// Returns the position from which on the store has only zeros. No record begins in them, so they are skipped:
-    /// there may be many, because space is prepared far ahead of the records.
+    /// Returns the position where the store's trailing zeros begin. Searches skip them, because no record starts there
+    /// and the preallocated space may be large.
     pub(super) fn zeros_from(&mut self) -> Result<u64, BoxedError> {
         if let Some(known) = self.zeros_from {
             return Ok(known);
@@ -291,8 +291,8 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(None)
     }
 
-    /// Returns how many whole records follow one another from `start` on. Their offsets are wrong, but someone wrote
-    /// them, so they are never cut off.
+    /// Returns how many whole records follow one another from `start` on. Their offsets are wrong, but they are real
+    /// data, so they are never cut off.
     pub(super) fn misplaced_records(&mut self, start: u64) -> Result<u64, BoxedError> {
         let (mut records, mut at) = (0, start);
         while at < self.window.length()
@@ -338,8 +338,8 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(confirmed.then_some(first))
     }
 
-    /// Returns whether a frame may begin at `position`, or the store ends there, apart from zeros. If not, the bytes
-    /// before `position` that look like a record may be only a part of another record's value.
+    /// Returns whether a frame may begin at `position`, or only zeros follow. If not, the bytes before `position` that
+    /// look like a record may be only a part of another record's value.
     fn may_be_followed(&mut self, position: u64) -> Result<bool, BoxedError> {
         if position >= self.zeros_from()? {
             return Ok(true);
@@ -492,7 +492,7 @@ fn frame_start(bytes: &[u8]) -> Option<usize> {
         } else if may_start_frame(head) {
             return Some(at);
         } else if head[..LENGTH_BYTES] == [0; LENGTH_BYTES] {
-            // Skip all but the last seven zeros: a length of zero does not count here, so no frame begins before them.
+            // Skip all but the last seven zeros, which may be the leading bytes of a nonzero length.
             at += zeros::head(&bytes[at..]) - (LENGTH_BYTES - 1);
         } else {
             at += 1;

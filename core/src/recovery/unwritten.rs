@@ -31,7 +31,7 @@ impl<F: BackendFile> Scan<'_, F> {
         let whole = end - start;
         let record = self.is_record_with_length(start, whole, expected)?;
         if self.is_zero(start, sector_end)? {
-            // The zeros may also be the first bytes of a length that was written. That is possible in three cases:
+            // The zeros may also be the leading bytes of an intact length field, in three cases:
             //
             // - There are at most four zeros, as in every length.
             // - The length leads exactly to the next record.

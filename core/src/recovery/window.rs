@@ -16,7 +16,7 @@ pub(super) struct Window<'a, F> {
     bytes: Bytes,
 }
 
-/// How many bytes are read at a time. They are few enough to stay in the processor's cache until they are hashed.
+/// How many bytes are read at a time: few enough to stay in the processor's cache until they are hashed.
 pub(super) const WINDOW_BYTES: usize = 64 << 10;
 
 impl<'a, F: BackendFile> Window<'a, F> {

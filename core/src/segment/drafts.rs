@@ -11,8 +11,8 @@ use crate::{
     format::{Check, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
 };
 
-/// Records that are encoded as a row of bytes, for [`Log::append_drafts`](crate::Log::append_drafts). A program can pass
-/// them on like this, for example to another process.
+/// Records that are encoded into one buffer for [`Log::append_drafts`](crate::Log::append_drafts). The buffer can be
+/// sent elsewhere first, for example to another process.
 ///
 /// ```
 /// use proglog::{Drafts, Durability, Log, MemoryBackend, NewRecord, Offset, Options};
@@ -70,12 +70,12 @@ impl<'a> Drafts<'a> {
     }
 }
 
-/// Splits bytes into frames by their lengths, as far as the frames are whole.
+/// Splits bytes into frames by their length prefixes. Stops at the first incomplete frame.
 fn split(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     iter::from_fn(move || bytes.split_off(..frame_bytes(bytes, bytes.len() as u64)?))
 }
 
-/// Drafts that are the very frames that a segment would write for their records.
+/// Drafts that are byte for byte the frames that a segment would write for their records.
 pub(crate) struct Verbatim<'a> {
     frames: &'a [u8],
     pub(crate) records: u64,
@@ -147,7 +147,7 @@ impl Draft {
             Ok(Self(record, headers))
         });
         let drafts: Vec<Self> = drafts.collect::<Result<_, BoxedError>>()?;
-        // `Frames` skips gaps.
+        // `Frames` skips gaps, so detect them by comparing the number of records with the number of frames.
         if drafts.len() as u64 != Drafts::count(bytes) {
             let gap = "the batch contains a gap; remove it: only records can be appended";
             return Err(Error::invalid(gap.to_owned()));

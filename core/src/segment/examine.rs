@@ -107,8 +107,8 @@ pub(super) fn is_prepared_from<F: BackendFile>(
 const GAPS_PASSED_MAX: u32 = 16;
 
 /// Returns whether appends can follow `last`, the last frame of a segment that was closed. They cannot if the segment
-/// ends in an incomplete batch, or if it has only a gap that begins before its base. Also returns `false` if a few
-/// frames are not enough to find out.
+/// ends in an incomplete batch, or if it has only a gap that begins before its base. Also returns `false` if it finds
+/// no record within [`GAPS_PASSED_MAX`] frames of the end.
 pub(super) fn takes_appends<F: BackendFile>(
     store: &StoreFile<F>,
     index: &Index<F>,

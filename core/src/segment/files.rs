@@ -42,8 +42,8 @@ pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
     (store_base(to).is_some() || index_base(to).is_some()).then_some(to)
 }
 
-/// Returns whether `name` is the name of a file of zeros that was to become a store. Version 0.1.0 prepared such files,
-/// and left them if it was killed.
+/// Returns whether `name` is that of a preallocated store file. Version 0.1.0 created such files, and left them behind
+/// if it was killed.
 pub(crate) fn is_prepared(name: &str) -> bool {
     let number = name.strip_suffix(".prepared").unwrap_or_default();
     number

@@ -58,7 +58,7 @@ impl LogEnd {
     /// Changes nothing. The default `LogEnd` is that of a new log, whose two files are empty.
     ///
     /// Returns `None` if more than `unconfirmed_bytes_max` bytes follow, or if the log needs recovery or a new segment
-    /// before its next append. Open it for writing then.
+    /// before its next append. In that case, open the log for writing instead.
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl LogEnd {
         };
         let can_append = match last {
             Some(last) => takes_appends(&store, &index, base, last)?,
-            // An empty index does not show that the segment before it was sealed.
+            // Accept an empty segment only if it is the only one, because an earlier segment may be unsealed.
             None => bases().count() == 1,
         };
         let unconfirmed = usize::try_from(store.len() - position).ok();

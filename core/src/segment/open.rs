@@ -52,7 +52,8 @@ impl<B: Backend> Segment<B> {
         let name = index_name(base);
         let index = match open_file(backend, &name, Access::Create) {
             Err(e) if !e.is_not_yet() => {
-                // Remove the empty store. It would hide a smaller record that may still be appended to the previous segment.
+                // Remove the empty store. A smaller record may still fit into the previous segment, and this store
+                // would shadow that record's offset.
                 drop(store);
                 return remove_store(backend, base).and(Err(e));
             }
@@ -234,8 +235,7 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Writes all records without a confirming index entry to the disk again, before new records follow them. After a
-    /// failed write-back the operating system shows bytes that the disk does not have, and later syncs succeed without
-    /// writing them.
+    /// failed write-back the page cache holds bytes that the disk lacks, and later syncs succeed without writing them.
     ///
     /// A copy replaces the store if possible, because ext4 can lose even bytes that are written again in the same
     /// place.
@@ -255,7 +255,7 @@ impl<B: Backend> Segment<B> {
         if is_prepared_from(&store, end)? {
             return Ok(store);
         }
-        // Do not copy the store in a browser, because the page would have to wait.
+        // Do not copy the store in a browser, because the copy would block the web page.
         if !cfg!(target_os = "unknown") {
             let read_all = |file: &B::File, buffer: &mut [u8], at| file.read_at(buffer, at);
             match copy_store(backend, base, &store_name(base), read_all) {
@@ -425,8 +425,8 @@ impl<B: Backend> Segment<B> {
         index.map_or(Ok(false), |index| index.is_begun())
     }
 
-    /// Returns whether a segment that is not the last one may never have been sealed. That is so if its index ends
-    /// before the next segment's base, or before the gap that the next segment begins with. Returns `false` if the
+    /// Returns whether a segment that is not the last one may never have been sealed. This is possible if its index
+    /// ends before the next segment's base, or before the gap that the next segment begins with. Returns `false` if the
     /// segment would then have more records than a segment can hold.
     pub(crate) fn may_be_unsealed(
         backend: &B,
@@ -447,7 +447,7 @@ impl<B: Backend> Segment<B> {
     /// only when the new index is flushed. Nothing may be appended to `self` afterwards.
     pub(crate) fn verify_index(&mut self, backend: &B) -> Result<Self, BoxedError> {
         self.write_out()?;
-        // Stop writing zeros through `self`: the worker would not know about the frames that the new segment appends.
+        // Stop preallocating through `self`, or the worker could zero the frames that the reopened segment appends.
         self.reader.end_preparing();
         let (base, end) = (self.base(), self.writer.end());
         let (store, index) = Self::open_files(backend, base, Place::Last, true, &self.options)?;
@@ -578,7 +578,7 @@ impl<F: BackendFile> SegmentFiles<F> {
             return Ok(true);
         }
         if next > self.base() && self.position(Offset(next.0 - 1))? >= end {
-            // Records were missing at the end of the store. The store may have them now.
+            // Reopen the segment: records were missing at the end of the store, and the new bytes may contain them.
             return Ok(false);
         }
         // Scan the bytes after the known end and add only whole records. Zeros are prepared space and need no scan.
@@ -611,9 +611,9 @@ fn first_bad(scanned: &Scanned) -> Option<u64> {
     torn.into_iter().chain(damaged).min()
 }
 
-/// Runs `look`, which scans a store and also returns the position of the first bad bytes. With `again`, repeats it
-/// until there are no bad bytes or they are at the same position twice. While another process appends, an unfinished
-/// record may look like damage.
+/// Runs `look`, which scans a store and also returns the position of the first bad bytes. With `again`, repeats the
+/// scan until it finds no bad bytes, or finds them at the same position twice in a row, because a record that another
+/// process is still appending can look like damage.
 fn settled<T>(
     again: bool,
     mut look: impl FnMut() -> Result<(Option<u64>, T), BoxedError>,

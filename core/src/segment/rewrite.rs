@@ -25,14 +25,14 @@ use crate::{
 /// How many bytes are read or written at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The disk begins to write a new file in parts of this size, while later ones are still copied.
+/// Write-back of a new file is started in chunks of this size, so that it overlaps with the copying.
 const BEGUN_BYTES: u64 = 1 << 20;
 
 /// WASI cannot start write-back early, so there a new store is synced in parts of this size. That keeps each step short.
 const SYNCED_BYTES: u64 = 8 << 20;
 
-/// Returns why a rewrite removes the record at an offset, or `None` if it stays. With a generic type, each caller would
-/// add a copy of the rewrite to the browser's module.
+/// Returns why a rewrite removes the record at an offset, or `None` if it stays. It is a trait object because generics
+/// would duplicate the rewrite code in the browser's module.
 pub(crate) type RecordFilter<'a> = dyn FnMut(Offset) -> Option<GapCause> + 'a;
 
 /// The new files of a rewritten segment. They are durable, and have temporary names until they replace the old files.
@@ -83,8 +83,8 @@ impl Rewritten {
             copy.out.finish()?;
             // Sync the store before the index: the index may only have entries of records that are on stable storage.
             copy.index.finish()?;
-            // Sync the directory before the index is renamed. If a crash follows, the store's temporary name shows that
-            // the index may be the new one.
+            // Sync the directory before the index is renamed. After a crash, recovery needs to see the temporary store
+            // to know that the index may have been replaced.
             sync_directory(backend)?;
             Ok(copy.removed)
         };
@@ -101,16 +101,16 @@ impl Rewritten {
     /// Replaces the segment's index by the new one. The store must be replaced next. If the index cannot be replaced,
     /// nothing was changed.
     ///
-    /// The index is replaced before the store. So if an index was opened before a store and still has its name
-    /// afterwards, the two belong together. A crash can leave the new index beside the old store, but never the old
-    /// index beside the new store. After such a crash the new store still has its temporary name, which tells the next
-    /// opening to rebuild the index.
+    /// The index is replaced before the store. So if an index was opened before a store and has not been replaced by
+    /// the time the store is open, the two belong together. A crash can leave the new index beside the old store, but
+    /// never the old index beside the new store. After such a crash the new store still has its temporary name, which
+    /// tells the next opening to rebuild the index.
     pub(crate) fn put_index_in_place<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
         let (_, index) = copies(self.base);
         replace_file(backend, &index, &index_name(self.base))
     }
 
-    /// Replaces the segment's store by the new one, durably. At any moment, even after a crash, the store's name leads
+    /// Replaces the segment's store by the new one, durably. At any moment, even after a crash, the store's name refers
     /// to a complete store.
     pub(crate) fn put_store_in_place<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
         let (store, _) = copies(self.base);
@@ -276,8 +276,8 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
         Ok(())
     }
 
-    /// Returns whether the gap frame at `position` is in the right place: the gap begins at the next offset, or leads
-    /// up to the segment's base.
+    /// Returns whether the gap frame at `position` is in the right place: the gap begins at the next offset, or is the
+    /// first frame and starts before the segment's base.
     fn is_next(&self, gap: &Gap, position: u64) -> bool {
         let leads = position == 0 && leads(gap, self.base);
         (gap.first == self.next || leads) && gap.next() <= self.source.segment.next_offset()

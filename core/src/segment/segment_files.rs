@@ -38,8 +38,8 @@ pub(crate) struct SegmentFiles<F> {
     truncated: AtomicU64,
     pub(super) store: StoreFile<F>,
     pub(super) index: Index<F>,
-    /// Whether all index entries were verified. If not, an entry may be wrong: a record that is not found by its entry
-    /// is reported as damaged only after a search.
+    /// Whether all index entries were verified. If not, an entry may be wrong: a failed read rebuilds the index before
+    /// it reports damage.
     index_verified: AtomicBool,
     verify: Verify,
     /// One bit for each record, set once the record was verified after the file was mapped.
@@ -199,7 +199,7 @@ impl<F: BackendFile> SegmentFiles<F> {
         } else {
             self.position(gap.first).ok()? == position
         };
-        // Compare with `next` itself, because a truncation may already hide a part of the gap.
+        // Use `self.next` and not `next_offset()`, because a truncation may already hide a part of the gap.
         let is_appended = gap.next().0 <= self.next.load(Acquire);
         let is_so = begins
             && is_appended
@@ -222,7 +222,8 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.bytes_from(self.position(from)?, bytes_max)
     }
 
-    /// Copies up to `bytes_max` bytes of the store into `buffer`, starting at the record `from`. Returns their number.
+    /// Copies up to `bytes_max` bytes of the store into `buffer`, starting at the record `from`. Returns the byte
+    /// count.
     pub(crate) fn chunk_into(
         &self,
         from: Offset,
@@ -265,7 +266,7 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Returns the position of a record according to the index.
     #[inline]
     pub(crate) fn position(&self, offset: Offset) -> Result<u64, BoxedError> {
-        // The next record, and a lost record without an entry, would be at the end of the store.
+        // Without an entry, the record is either lost or not appended yet, so use the end of the store.
         self.entry(offset)?.map_or_else(|| Ok(self.store.len()), Ok)
     }
 
@@ -301,9 +302,8 @@ impl<F: BackendFile> SegmentFiles<F> {
         Ok(next == position || (next > position && self.is_index_verified()))
     }
 
-    /// Returns whether a frame without a checksum counts as a record. Two conditions must hold. The next record must
-    /// follow it. And it must not be the beginning of a longer frame that has a checksum, and whose length seems
-    /// shorter because one bit was flipped.
+    /// Returns whether a frame without a checksum counts as a record. The next record must follow it, and it must not
+    /// be the prefix of a checksummed frame whose length was shortened by a flipped bit.
     fn is_believed(&self, offset: Offset, position: u64, bytes: u64) -> Result<bool, BoxedError> {
         let (length, end) = (self.store.len(), position + bytes);
         if !self.ends_at(offset, end, length)? {
@@ -436,7 +436,7 @@ impl<F: BackendFile> SegmentFiles<F> {
         let read = self.store.read_at(&mut length, position).unwrap_or(0);
         let room = self.store.len().saturating_sub(position);
         let bytes = frame_bytes(&length[..read], room).unwrap_or(LENGTH_BYTES);
-        // A damaged index can give any position.
+        // Saturate, because a damaged index can hold any position.
         let end = position.saturating_add(bytes as u64);
         let reason = if self.store.has_unreadable(position..end) {
             Damaged::Unreadable

@@ -326,7 +326,7 @@ impl Content {
         };
         change.apply_to(&mut self.now);
         if !bytes.is_empty() {
-            // The disk writes whole sectors, so this also writes the other bytes of these sectors that a failed sync
+            // The disk writes whole sectors, so the write also restores any bytes of its sectors that a failed sync
             // lost.
             let (first, last) = (position / sector_bytes, (end - 1) / sector_bytes);
             if self.lost.contains(&first) {
@@ -440,8 +440,7 @@ impl Backend for FaultBackend {
         Ok(())
     }
 
-    /// Replaces a file that has the new name. On stable storage, the removal of the old name and the new name appear
-    /// together.
+    /// Replaces a file that has the new name. The rename is atomic, even across a power cut.
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut disk = self.disk();
         let Some(&file) = disk.names.get(from) else {

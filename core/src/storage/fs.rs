@@ -67,11 +67,11 @@ pub struct FsBackend {
     directory: PathBuf,
     access: FileAccess,
     prepare_bytes: u64,
-    /// Whether syncs do nothing, because the files are synced later, with all others of a copy.
+    /// Whether syncs are skipped, because the log is part of a copy whose files are all synced together later.
     defers_syncs: bool,
     /// Held until the log is closed or the backend is dropped.
     lock: Mutex<Option<DirectoryLock>>,
-    /// The open directory. It can be synced even if the process cannot open more files.
+    /// The directory's handle, kept open so that it can be synced even when file descriptors run out.
     #[cfg(unix)]
     opened: File,
     /// The owner of new files, if the backend is open for writing.
@@ -90,7 +90,7 @@ pub enum FileAccess {
     Calls,
 }
 
-/// How many bytes after its records a log fills with zeros in advance, so that a sync writes only records.
+/// How many bytes a log preallocates with zeros after its records, so that a sync need not write metadata.
 const PREPARE_BYTES: u64 = if cfg!(target_os = "wasi") {
     // Prepare less on WASI: the log has no background thread, so an append waits while the zeros are written.
     256 << 10
@@ -159,7 +159,7 @@ impl FsBackend {
         &self.directory
     }
 
-    /// Syncs the names in any directory.
+    /// Syncs the entries of a directory, which need not be a log's.
     #[cfg(not(target_family = "wasm"))]
     pub(crate) fn sync_names(directory: &Path) -> io::Result<()> {
         sync_directory(directory)
@@ -248,14 +248,14 @@ impl FsBackend {
         self
     }
 
-    /// Sets how many bytes after its records a log fills with zeros in advance, at most. This makes a sync faster,
-    /// because it need not write where on the disk the new records are. The default is 64 MiB, and 256 KiB on WASI.
-    /// With 0, nothing is filled in advance, not even by [`Log::reserve`](crate::Log::reserve).
+    /// Sets the maximum number of bytes that a log preallocates with zeros after its records. Preallocation makes a
+    /// sync faster, because the sync need not write file system metadata. The default is 64 MiB, and 256 KiB on WASI.
+    /// With 0, nothing is preallocated, not even by [`Log::reserve`](crate::Log::reserve).
     ///
-    /// A log does this only after a few syncs. While records are being appended, it fills at most
-    /// [`Options::prepare_bytes_max`](crate::Options::prepare_bytes_max()). While the log
-    /// is idle, it fills at most as much as was synced before. It never fills more than the active segment can hold.
-    /// Closing the log frees the space.
+    /// A log preallocates only after a few syncs. While records are being appended, it fills at most
+    /// [`Options::prepare_bytes_max`](crate::Options::prepare_bytes_max()). While the log is idle, it fills at most as
+    /// much as was synced before. It never fills more than the active segment can hold. Closing the log frees the
+    /// space.
     #[must_use]
     pub fn prepare(mut self, bytes: u64) -> Self {
         self.prepare_bytes = bytes;
@@ -277,7 +277,7 @@ impl FsBackend {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn is_in_place(&self) -> io::Result<bool> {
-        // The final dot follows a symbolic link to the directory.
+        // Append `.`, so that a symbolic link to the directory is followed.
         #[cfg(unix)]
         return match platform::identity_at(&self.directory.join(".")) {
             Ok(found) => Ok(found == platform::identity(&self.opened)?),
@@ -308,8 +308,8 @@ impl Backend for FsBackend {
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
             let kind = entry.file_type()?;
-            // List a link too. Opening it then fails with its name; otherwise its records would just seem to be
-            // missing.
+            // List symbolic links too, so that opening one fails with an error that names it. Otherwise its records
+            // would just seem to be missing.
             if kind.is_file() || kind.is_symlink() {
                 // A file whose name is not Unicode does not belong to the log.
                 names.extend(entry.file_name().into_string());
@@ -321,7 +321,7 @@ impl Backend for FsBackend {
     fn open(&self, name: &str, access: Access) -> io::Result<FsFile> {
         let path = self.directory.join(name);
         let found = fs::symlink_metadata(&path);
-        // Check this before opening, because opening a pipe would wait for a writer.
+        // Check the file type before opening, because opening a pipe would wait for a writer.
         if found.as_ref().is_ok_and(|found| !found.is_file()) {
             let what =
                 "it is not a regular file; a log's files cannot be links, directories or pipes";
@@ -455,8 +455,8 @@ pub struct FsFile {
 
 #[cfg(not(windows))]
 impl FsFile {
-    /// Asks the system to begin writing some bytes of any file to the disk, and does not wait. That promises nothing, but
-    /// leaves less work to the next sync. Does nothing except on Linux.
+    /// Starts write-back of a byte range of any file, without waiting. This guarantees nothing, but shortens the next
+    /// sync. Does nothing except on Linux.
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
     pub fn begin_write_back(file: &File, bytes: std::ops::Range<u64>) {
         #[cfg(target_os = "linux")]
@@ -589,7 +589,7 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     sync_directory(parent.unwrap_or(Path::new(".")))
 }
 
-/// Creates a directory for the owner of its parent, unless it exists.
+/// Creates a directory, unless it exists. If root creates it, it gets the owner of its parent.
 fn create_directory(directory: &Path) -> io::Result<()> {
     match fs::create_dir(directory) {
         Err(_) if directory.is_dir() => return Ok(()),
@@ -650,8 +650,8 @@ mod platform {
         Ok((found.dev(), found.ino()))
     }
 
-    /// Asks Linux for the inode only. After a look at a file's times, Linux 6.13 and later stores a new time with the
-    /// next write, which makes a synced append take half as long again.
+    /// Returns the device and inode at `path`. Avoids querying timestamps: after such a query, Linux 6.13 and later
+    /// updates them at the next write, which makes a synced append take 50% longer.
     #[cfg(unix)]
     pub(super) fn identity_at(path: &Path) -> io::Result<(u64, u64)> {
         use std::os::unix::fs::MetadataExt;

@@ -4,7 +4,7 @@ use std::io;
 
 use super::BackendFile;
 
-/// The number of bytes to give up around an unreadable byte. The operating system reads whole pages of this size.
+/// The size of the block that is treated as lost if one byte is unreadable. The operating system reads whole pages.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// The value that replaces an unreadable byte. It is not zero, because recovery would take zeros for space that was
 /// never written, and cut them off.

@@ -40,9 +40,9 @@ pub(crate) struct StoreFile<F> {
     name: String,
     /// Length of all frames in bytes.
     end: AtomicU64,
-    /// Position up to which the file has the frames.
+    /// Position up to which the frames were written to the file.
     written: AtomicU64,
-    /// Position from which on the frames are in `tail`, or `u64::MAX` if there is no tail.
+    /// Position of the first byte of `tail`, or `u64::MAX` if there is no tail.
     tail_start: AtomicU64,
     tail: ArcSwapOption<TailView>,
     /// The mapped file, or `None` if it cannot be mapped. It is mapped at the first read.
@@ -59,7 +59,7 @@ pub(crate) struct StoreFile<F> {
     next_tail: Mutex<Option<(u64, Tail)>>,
     /// Whether anything was written since the last sync.
     unsynced: AtomicBool,
-    /// Position up to which the file had the frames when the last sync began; 0 before the first one.
+    /// The value of `written` when the last sync began; 0 before the first sync.
     synced: AtomicU64,
     /// Positions of unreadable bytes. Each one means that all bytes from there to the end of its 4,096-byte block are
     /// unreadable.
@@ -327,8 +327,8 @@ impl<F: BackendFile> StoreFile<F> {
         self.unsynced.store(true, Release);
     }
 
-    /// Writes all bytes from `from` on again and syncs them. After a failed write-back the operating system shows bytes
-    /// that the disk does not have, and later syncs succeed without writing them.
+    /// Writes all bytes from `from` on again and syncs them. After a failed write-back the page cache holds bytes that
+    /// the disk lacks, and later syncs succeed without writing them.
     pub(crate) fn write_again(&self, from: u64) -> Result<(), BoxedError> {
         let file = self.file().map_err(|e| self.failed("write", e))?;
         let mut chunk = vec![0; PREPARED_AT_A_TIME];
@@ -399,8 +399,8 @@ impl<F: BackendFile> StoreFile<F> {
         self.sync()
     }
 
-    /// Fills the file with zeros up to `end`, durably. A later sync of frames in this space is faster, because the file
-    /// already has its length and its place on the disk.
+    /// Fills the file with zeros up to `end`, durably. A later sync of frames in this space is faster, because the
+    /// file's length and block allocation do not change.
     ///
     /// The writer may append at the same time: its frames are never overwritten. Filling stops when `go_on` returns
     /// `false`. It also stops if there is no more space, for example on a full disk, and then returns that error.
@@ -409,7 +409,7 @@ impl<F: BackendFile> StoreFile<F> {
         end: u64,
         mut go_on: impl FnMut() -> bool,
     ) -> Result<Option<io::Error>, BoxedError> {
-        // Never leave exactly eight zeros in a store. They would be read as the empty record of the book's program.
+        // Never leave exactly eight zeros in a store. They would be read as an empty record in the Go book's format.
         let end = if end == LENGTH_BYTES as u64 {
             end + 1
         } else {
@@ -461,7 +461,7 @@ impl<F: BackendFile> StoreFile<F> {
         if self.file_bytes().map_or(true, |length| length < *prepared) {
             return;
         }
-        // Zeros after the end of the segment would be written for nothing.
+        // Limit the mapping to about the segment's maximum size, because zeros beyond it would be wasted.
         let room = self.bytes_max.load(Relaxed).saturating_sub(start);
         let bytes = match usize::try_from(room) {
             Ok(0) => return,
@@ -540,8 +540,8 @@ impl<F: BackendFile> StoreFile<F> {
 
     /// Replaces the memory in which readers find the last frames. The given position is that of its first byte.
     pub(super) fn publish_tail(&self, tail: Option<(u64, Bytes)>) {
-        // Store the memory first. A reader that still sees the old start may then find memory that starts too late for
-        // it, and reads the file instead.
+        // Store `tail` before `tail_start`. A reader that still sees the old start may then get a tail that begins
+        // after its position, and falls back to the file.
         let start = tail.as_ref().map_or(u64::MAX, |(start, _)| *start);
         let view = tail.map(|(start, bytes)| TailView { start, bytes });
         self.tail.store(view.map(Into::into));

@@ -11,16 +11,16 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Size of the frame buffer if the file has to grow. The kernel finds space for one large write with less work than for
 /// several small ones.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
-/// Room in the buffer of a batch for the frames that lie across its two boundaries.
+/// Extra capacity in a batch's buffer, for the frames that straddle the start and the end of an aligned write.
 const OVERLAP_BYTES: usize = 4 << 10;
 /// Frames of at least this size are written directly, without the buffer.
 const LARGE_BYTES: usize = BUFFER_BYTES / 2;
 /// Smallest and largest part of the file that is mapped for writing, in bytes.
 const MAPPED_BYTES: RangeInclusive<usize> = 256 << 10..=4 << 20;
 
-/// If a sync is expected, the disk begins to write frames in parts of this size, while later ones are still encoded.
+/// If a sync is expected, write-back is started in chunks of this size, so that it overlaps with the encoding.
 const BEGUN_BYTES: u64 = 256 << 10;
-/// No sync is expected once this many bytes were appended after the last one.
+/// No sync is expected once this many bytes were appended after the last sync.
 const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
 
 /// The writer of a store. A store has only one.
@@ -29,13 +29,13 @@ pub(crate) struct StoreWriter {
     tail: Option<Tail>,
     /// Position in the store of the first byte of `tail`.
     tail_start: u64,
-    /// Whether `tail` is the file's own memory.
+    /// Whether `tail` is a mapping of the file and not a heap buffer.
     mapped: bool,
     /// Whether mapping the file failed. Mapping is then not tried again.
     refused: bool,
     /// How many bytes to map next.
     mapped_bytes: usize,
-    /// Position from which on more memory should be mapped ahead. `None` once the request was passed on.
+    /// Position at which the next mapping should start. `None` once `take_wanted` has returned it.
     wanted: Option<u64>,
     /// A buffer that was used before and can be used again.
     spare: Option<Tail>,
@@ -43,7 +43,7 @@ pub(crate) struct StoreWriter {
     written: u64,
     /// Position up to which the file is filled with zeros or reserved for this writer.
     claimed: u64,
-    /// Position up to which the disk has begun to write frames ahead of a sync.
+    /// Position up to which write-back was started ahead of a sync.
     begun: u64,
 }
 
@@ -66,11 +66,11 @@ impl StoreWriter {
         }
     }
 
-    /// Returns memory for a frame of `bytes` bytes, or more memory. The caller puts the frame there and then calls
+    /// Returns at least `bytes` bytes of memory for a frame. The caller puts the frame there and then calls
     /// [`fill`](Self::fill). Returns `None` if the frame is [large](Self::is_large) and should be passed to
     /// [`write`](Self::write) instead.
     ///
-    /// With `mapped` the memory is the file's own, if it can be mapped. The frame then needs no flush.
+    /// With `mapped`, the memory is a mapping of the file if possible. The frame then needs no flush.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn spare<F: BackendFile>(
         &mut self,
@@ -102,7 +102,7 @@ impl StoreWriter {
         self.tail.as_ref().map_or(0, room)
     }
 
-    /// Flushes the frames and switches to other memory.
+    /// Flushes the frames and switches to a new buffer or mapping.
     #[cold]
     fn turn_over<F: BackendFile>(
         &mut self,
@@ -127,7 +127,7 @@ impl StoreWriter {
         }
         // The first buffer is small, because a server has thousands of logs that never fill it.
         let is_small_enough = self.tail.is_none() || self.has_space();
-        // In a browser each write costs more than its bytes.
+        // Always use the large buffer in a browser, where each write call has a high fixed cost.
         let capacity = if is_small_enough && cfg!(not(target_os = "unknown")) {
             BUFFER_BYTES
         } else {
@@ -138,10 +138,11 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// Switches to another buffer in the middle of a batch, if the file has to grow. Writes only up to a multiple of the
-    /// buffer's size, and takes the rest along: the kernel caches such a write in one large page, not in a dozen.
+    /// Switches to another buffer in the middle of a batch, if the file has to grow. Writes only up to a multiple of
+    /// the buffer's size, and moves the rest to the new buffer, because the kernel caches an aligned write in one large
+    /// page.
     ///
-    /// The file then ends in half a frame. That does no harm here, because it ends in half a batch anyway.
+    /// The file may then end in a partial frame. That is harmless, because it ends in a partial batch anyway.
     #[cold]
     pub(crate) fn turn_over_in_batch<F: BackendFile>(
         &mut self,
@@ -152,7 +153,7 @@ impl StoreWriter {
             return Ok(());
         }
         let mut next = self.buffer(store, BUFFER_BYTES_MAX + OVERLAP_BYTES)?;
-        // Take whole frames along, because readers find a frame either in the file or in the buffer.
+        // Move whole frames, because readers need each frame entirely in the file or entirely in the buffer.
         let mut rest = self.buffered_from(self.tail_start);
         while let Some(bytes) = frame_bytes(rest, rest.len() as u64)
             && (rest.len() - bytes) as u64 >= self.end - boundary
@@ -239,7 +240,7 @@ impl StoreWriter {
         Some((start, self.mapped_bytes))
     }
 
-    /// Switches to other memory. All frames in the old memory were written to the file.
+    /// Switches to a new buffer or mapping. All frames in the old one must already be in the file.
     fn use_tail<F: BackendFile>(&mut self, store: &StoreFile<F>, tail: Tail, mapped: bool) {
         self.tail_start = self.end - tail.filled() as u64;
         self.mapped = mapped;
@@ -271,7 +272,7 @@ impl StoreWriter {
         frames: &[u8],
     ) -> Result<(), BoxedError> {
         self.flush(store)?;
-        // Remove the memory from the readers' view: the file has all its frames, and later frames go into other memory.
+        // Unpublish the tail: all its frames are in the file, and later frames go into a new tail.
         store.publish_tail(None);
         if let Some(tail) = self.tail.take().filter(|_| !self.mapped) {
             self.spare = tail.reuse();
@@ -329,13 +330,13 @@ impl StoreWriter {
         self.mapped
     }
 
-    /// Allows zeros to be written after the last frame again, if that was forbidden.
+    /// Resumes preallocation after the last frame, if it was stopped.
     pub(crate) fn prepare_again<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
     ) -> Result<(), BoxedError> {
         if store.prepare_again(self.end)? {
-            // Until now no zeros could be written, so the writer could use the whole file. Now it must claim space again.
+            // While preallocation was stopped, the writer's claim covered the whole file. Reset the claim.
             self.claimed = self.end;
         }
         Ok(())

@@ -18,8 +18,8 @@ const TAG_TIMES: u64 = 14 << 3;
 const TAG_HEADER_NAME: u64 = 1 << 3 | 2;
 const TAG_HEADER_VALUE: u64 = 2 << 3 | 2;
 
-/// Returns the timestamp of a record, and its time of arrival if that differs from the timestamp. `now_ms` replaces a
-/// time that the record does not have. 0 means none.
+/// Returns a record's timestamp and its arrival time. Each defaults to `now_ms` if it is unset. A timestamp of 0 means
+/// none. The arrival time is 0 if it equals the timestamp or if there is no timestamp.
 #[must_use]
 pub fn times(record: &NewRecord<'_>, now_ms: u64) -> [u64; 2] {
     let timestamp_ms = record.timestamp_ms.unwrap_or(now_ms);
@@ -37,7 +37,7 @@ pub fn entry_bytes(record: &NewRecord<'_>, now_ms: u64) -> u64 {
 /// Appends a record's entry to the request of `append_batch`. An entry begins with the length of the rest in eight
 /// bytes, big-endian. The rest is a protobuf message with the record's fields `value`, `timestamp_ms`, `key`,
 /// `headers`, `producer_id` and `producer_sequence`. Its field `times` contains the time of arrival, if that differs
-/// from the timestamp. `now_ms` replaces a time that the record does not have. 0 means none.
+/// from the timestamp. Each time defaults to `now_ms` if it is unset, and a time of 0 means none.
 ///
 /// # Panics
 ///

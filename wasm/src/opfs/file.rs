@@ -48,7 +48,7 @@ impl<H: Handle> BackendFile for OpfsFile<H> {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
-        // Without the manifest, a part of the file may not be found after a power cut.
+        // Sync the manifest too, or a power cut could lose track of the file's newest blocks.
         state.sync()?;
         state.data.flush()
     }
@@ -93,8 +93,8 @@ impl Stored {
         capacity(&self.extents.borrow())
     }
 
-    /// Returns the place in the data file of the byte at `position`, and how many bytes belong to this file from there
-    /// on without a break. Both are 0 past the capacity.
+    /// Translates `position` to a position in the data file. Also returns how many contiguous bytes of this file start
+    /// there. Both are 0 past the capacity.
     pub(super) fn find(&self, mut position: u64) -> (u64, u64) {
         for extent in &*self.extents.borrow() {
             if position < extent.bytes() {
@@ -151,7 +151,7 @@ impl Stored {
         let buffer = &mut buffer[..bytes];
         let read = read(data, buffer, at)?;
         if read == 0 {
-            // The data file ends before this place. Blocks that were never written count as zeros.
+            // The position is past the end of the data file. Blocks that were never written read as zeros.
             buffer.fill(0);
             return Ok(bytes);
         }

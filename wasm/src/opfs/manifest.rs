@@ -12,7 +12,7 @@ pub const COPIES: usize = 3;
 
 /// The first bytes of a copy. The version of the format follows.
 const MAGIC: [u8; 7] = *b"proglog";
-/// In this version, each file of the log was a file of the browser.
+/// The old format version, which stored each file of the log as a separate, numbered browser file.
 const VERSION_OF_NUMBERS: u8 = 1;
 const VERSION: u8 = 2;
 const CHECKSUM_BYTES: usize = size_of::<u64>();
@@ -31,7 +31,7 @@ pub struct Manifest {
     pub generation: u64,
     /// The number of the data file. `None` in a manifest of version 1.
     pub data: Option<u32>,
-    /// Files that are still files of the browser, as in version 1, with their numbers.
+    /// The names and numbers of files that are still stored as separate browser files, as in version 1.
     pub numbered: Vec<(String, u32)>,
     /// Files in the data file.
     pub files: Vec<(String, Place)>,

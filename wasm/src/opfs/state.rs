@@ -15,15 +15,15 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// unless a single write needs more.
 const GROWTH_BYTES_MIN: u64 = 64 << 10;
 const GROWTH_BYTES_MAX: u64 = 1 << 20;
-/// The capacity of a file that grows is a multiple of this, and so of the 12 bytes of an index entry. If the process is
-/// killed, an index then still has whole entries only. Otherwise the log would scan the segment.
+/// A growing file's capacity is a multiple of this size, which is divisible by the 12 bytes of an index entry. So a
+/// killed process leaves no partial entry in an index, which would force a scan of the segment.
 const GROWN_TO_BYTES: u64 = 3 * BLOCK_BYTES;
-/// Files are moved together if the data file is larger than twice their total size plus this many bytes.
+/// The data file is defragmented if it is larger than twice the total size of its files plus this many bytes.
 const UNUSED_BYTES_MAX: u64 = 4 << 20;
-/// If a log's files total at most this many bytes, closing also moves them together, because a site may have thousands of
-/// logs.
+/// If a log's files total at most this many bytes, closing also defragments the data file, because a site may have
+/// thousands of logs.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
-/// After moving this many bytes, the other files are left for later, because the log waits in the meantime.
+/// Defragmentation stops after moving this many bytes, because it blocks the log. The rest is moved later.
 const MOVED_BYTES_MAX: u64 = 256 << 20;
 
 /// A file and its name.
@@ -44,7 +44,7 @@ pub(super) struct State<H: Handle> {
     pub(super) files: Vec<Named>,
     /// Files of version 1 that were not copied to the data file yet.
     pub(super) numbered: Vec<(String, u32)>,
-    /// Imported files, which will get their names together.
+    /// Imported files, which `finish_import` adds to the directory all at once.
     pub(super) importing: Vec<Named>,
     /// Files, or parts of files, that were removed since the manifest was last made durable. After a power cut, the
     /// manifest may still have them, so no other file may use their blocks.
@@ -164,14 +164,14 @@ impl<H: Handle> State<H> {
         Ok(())
     }
 
-    /// Takes free blocks, which contain only zeros afterwards.
+    /// Allocates free blocks for `bytes` bytes, and zeroes them.
     fn allocate(&mut self, bytes: u64) -> io::Result<Vec<Extent>> {
         self.free_left();
         let blocks = u32::try_from(bytes.div_ceil(BLOCK_BYTES));
         let mut blocks = blocks.map_err(|_| io::ErrorKind::FileTooLarge)?;
         let mut taken = Vec::new();
         let mut start = 0;
-        // All blocks after the last used one are free, up to the largest number that a block can have.
+        // A sentinel, so that the loop also allocates the free blocks after the last used extent.
         let last = Extent {
             start: u32::MAX,
             blocks: 0,
@@ -217,7 +217,7 @@ impl<H: Handle> State<H> {
 
     /// Durably overwrites all bytes that belong to no file with zeros.
     pub(super) fn erase(&mut self) -> io::Result<()> {
-        // Until the manifest is durable, a power cut can bring removed files back.
+        // Sync the manifest first. Until it is durable, a power cut can bring removed files back.
         self.sync()?;
         self.free_left();
         if self.is_erased {
@@ -233,7 +233,7 @@ impl<H: Handle> State<H> {
         for (_, file) in &self.files {
             self.clear_last_block(file)?;
         }
-        // An earlier attempt may have written zeros without flushing them, or have shortened the data file.
+        // Always flush: an earlier attempt may have left zeros or a truncation of the data file unflushed.
         self.data.flush()?;
         self.is_erased = true;
         Ok(())
@@ -275,7 +275,7 @@ impl<H: Handle> State<H> {
     /// Writes the manifest to a copy that is neither the durable nor the latest one. Those two stay whole if a kill or
     /// a power cut interrupts the write.
     pub(super) fn write_manifest(&mut self) -> io::Result<()> {
-        // A copy whose generation had wrapped around would count as the oldest.
+        // Fail on overflow, because a copy whose generation had wrapped around would count as the oldest.
         let generation = self.generation.checked_add(1);
         self.generation = generation.ok_or(io::ErrorKind::InvalidData)?;
         let copy = self.copy_to_write();
@@ -323,8 +323,8 @@ impl<H: Handle> State<H> {
         Ok(())
     }
 
-    /// Writes the manifest to another copy, `after` places behind the durable one, so that the log survives damage to
-    /// one of them. This copy need not be durable.
+    /// Writes the manifest to copy `(durable + after) % COPIES` too, so that the log survives damage to one copy. The
+    /// write need not be durable.
     pub(super) fn copy_manifest_to(&mut self, after: usize) {
         let copy = (self.durable + after) % COPIES;
         let _ = write_all(&self.copies[copy], &self.manifest().encode(), 0);
@@ -358,8 +358,8 @@ impl<H: Handle> State<H> {
         Ok(copy)
     }
 
-    /// Gives the end of the data file back to the browser if no file uses it. If most of the data file is unused, first
-    /// moves files from its end to free blocks before them.
+    /// Truncates the unused end of the data file. If most of the data file is unused, first moves files from its end to
+    /// free blocks before them.
     pub(super) fn give_back(&mut self, is_closing: bool) -> io::Result<()> {
         self.free_left();
         let used = self.used();

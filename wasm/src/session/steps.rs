@@ -20,7 +20,7 @@ impl<S: Storage> Session<S> {
     ///
     /// # Errors
     ///
-    /// An argument is invalid, or unfinished work excludes this one.
+    /// An argument is invalid, or conflicting work is still in progress.
     pub fn begin(
         &mut self,
         handle: i32,

@@ -18,7 +18,7 @@ pub(crate) struct FaultHandle {
 pub(crate) struct Calls {
     pub(crate) writes: Rc<Cell<u64>>,
     pub(crate) flushes: Rc<Cell<u64>>,
-    /// The most that is written or read at once.
+    /// The maximum number of bytes per read or write call.
     pub(crate) bytes_max: Rc<Cell<Option<usize>>>,
     /// By how many bytes all files may still grow, if that is limited.
     pub(crate) room_bytes: Rc<Cell<Option<u64>>>,
@@ -162,7 +162,7 @@ fn handle(disk: &FaultBackend, calls: &Calls, name: &str) -> io::Result<FaultHan
     Ok(FaultHandle { file, calls })
 }
 
-/// Whether it is one that a stop leads to.
+/// Returns whether an injected fault can cause this error.
 pub(crate) fn is_io(error: &Error) -> bool {
     matches!(error, Error::Io { .. } | Error::Poisoned { .. })
 }

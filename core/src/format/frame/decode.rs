@@ -27,7 +27,7 @@ pub(crate) fn frame_bytes(bytes: &[u8], room: u64) -> Option<usize> {
     (length <= RECORD_BYTES_LIMIT && whole <= room).then_some(usize::try_from(whole).ok()?)
 }
 
-/// Returns whether a record can begin with this byte. It must be the tag of a field that this library or the book's
+/// Returns whether a record can begin with this byte. It must be the tag of a field that this library or the Go book's
 /// program writes.
 pub(crate) fn is_field_tag(byte: u8) -> bool {
     matches!(
@@ -64,10 +64,9 @@ pub(crate) fn claimed_bytes(head: &[u8]) -> Option<u64> {
 
 /// Reads a whole frame, its length included. Allocates nothing.
 ///
-/// This is inlined, with the code for the fields that most frames have. Otherwise the layout would be copied in memory
-/// right after it was written. The copy would read larger pieces than were written, and a processor has to wait for
-/// such reads. In browsers (`target_os = "unknown"`) neither this nor similar functions are inlined, so that the module
-/// to download stays small.
+/// Inlined together with its fast path, because returning the layout through memory causes a store-forwarding stall.
+/// Browser builds (`target_os = "unknown"`) do not force inlining, here or in similar functions, to keep the download
+/// small.
 #[cfg_attr(not(target_os = "unknown"), inline(always))]
 pub(crate) fn parse_frame(frame: &[u8], check: Check) -> Result<Layout, Damaged> {
     if frame_bytes(frame, frame.len() as u64) == Some(frame.len())
@@ -86,7 +85,7 @@ fn parse_any_frame(frame: &[u8], check: Check) -> Result<Layout, Damaged> {
     }
     let fields_end = frame.len().wrapping_sub(CHECKSUM_BYTES);
     if fields_end >= LENGTH_BYTES && fields_end < frame.len() && frame[fields_end] == CHECKSUM {
-        // The last nine bytes look like a checksum field. If the checksum matches, they are one.
+        // The last nine bytes look like a checksum field. Treat them as one if the checksum matches.
         if check == Check::Structure || checksum_matches(frame) {
             if let Some(layout) = parse_checked(frame, fields_end) {
                 return Ok(layout);
@@ -95,8 +94,8 @@ fn parse_any_frame(frame: &[u8], check: Check) -> Result<Layout, Damaged> {
                 return Err(Damaged::Malformed);
             }
         }
-        // Otherwise the last nine bytes may be the end of a value that the book's program wrote. A value can hold any
-        // bytes.
+        // Otherwise the last nine bytes may be the end of a value that the Go book's program wrote. A value can hold
+        // any bytes.
         return match parse_unchecked(frame) {
             Some(layout) if !is_checked_but_for_one_bit(frame) => Ok(layout),
             _ => Err(Damaged::Checksum),
@@ -117,7 +116,7 @@ pub(crate) fn checksum_matches(frame: &[u8]) -> bool {
     }
 }
 
-/// Returns whether a frame has the fields of a record, and then a checksum, which may be wrong.
+/// Returns whether a frame is a well-formed record that ends in a checksum field. Does not verify the checksum.
 pub(crate) fn has_checksum(frame: &[u8]) -> bool {
     parse_any_frame(frame, Check::Structure).is_ok_and(|it| it.checked)
 }
@@ -163,8 +162,8 @@ fn after_times(mut rest: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Takes the number from the field with this tag, or returns 0 if another field comes next. Returns `None` if
-/// [`parse_checked`] must decide.
+/// Takes the number from the field with this tag, or returns 0 if another field comes next. Returns `None` to fall back
+/// to [`parse_checked`].
 #[inline(always)]
 fn number_of(tag: u8, rest: &mut &[u8]) -> Option<u64> {
     // The checksum field comes last and has nine bytes, so a valid frame has at least nine bytes left here.
@@ -231,8 +230,9 @@ pub(super) fn parse_checked(frame: &[u8], fields_end: usize) -> Option<Layout> {
     Some(layout)
 }
 
-/// Parses a record of the book's program: fields 1 to 4, each at most once, in order, and never zero or empty, as Go's
-/// protobuf writes them. The strict rules make it less likely that damaged bytes pass as a record.
+/// Parses a record in the format of the book *Distributed Services with Go*: fields 1 to 4, each at most once, in
+/// order, and never zero or empty, as Go's protobuf writes them. The strict rules make it less likely that damaged
+/// bytes pass as a record.
 fn parse_unchecked(frame: &[u8]) -> Option<Layout> {
     let mut layout = Layout::default();
     let mut rest = &frame[LENGTH_BYTES..];
@@ -256,7 +256,7 @@ fn parse_unchecked(frame: &[u8]) -> Option<Layout> {
             (0x18 | 0x20, Field::Varint(number)) if number != 0 => number,
             _ => return None,
         };
-        // The field must be as short as possible: a tag, a number and, for the value, its bytes.
+        // Require the shortest encoding: a one-byte tag, a minimal varint and, for the value field, its bytes.
         let bytes = if tag == VALUE {
             usize::try_from(number).ok()?
         } else {
@@ -269,8 +269,8 @@ fn parse_unchecked(frame: &[u8]) -> Option<Layout> {
     Some(layout)
 }
 
-/// Returns whether a frame looks like one of the book's program only because a bit was flipped in a frame of this
-/// library. If that bit is in the length of the value, the value seems to include the fields after it.
+/// Returns whether a frame that seems to have no checksum is really a checksummed frame with one flipped bit. A flip in
+/// the value's length can make the value swallow all later fields, including the checksum.
 fn is_checked_but_for_one_bit(frame: &[u8]) -> bool {
     const TAG: usize = LENGTH_BYTES;
     if frame.get(TAG) != Some(&VALUE) {

@@ -122,8 +122,8 @@ impl FrameToWrite<'_> {
     }
 }
 
-/// Encodes frames one after the other. Computes each checksum one frame later, because the processor has to wait if it
-/// reads bytes that it has just written.
+/// Encodes consecutive frames. Computes a frame's checksum only after encoding the next frame, because reading bytes
+/// that were just written causes a store-forwarding stall.
 pub(crate) struct FrameRow<'a> {
     out: &'a mut [u8],
     /// The last frame, which has no checksum yet. Empty before the first.
@@ -183,7 +183,8 @@ fn put_checksum(frame: &mut [u8]) {
 }
 
 /// Writes fields into memory that has room for them and a checksum. A number is written as eight bytes, even if it is
-/// shorter; the next field then overwrites the rest. There is always enough room, because the checksum comes last.
+/// shorter; the next field then overwrites the rest. The nine bytes reserved for the checksum keep such a write in
+/// bounds.
 pub(super) struct Fields<'a> {
     pub(super) out: &'a mut [u8],
     pub(super) at: usize,
@@ -274,8 +275,8 @@ fn put_long_number(tag: u8, number: u64, out: &mut [u8]) -> usize {
     1 + encoded_len_varint(number)
 }
 
-/// Encodes a tag and a number of at most 49 bits, as the reverse of [`varint_in_word`]. Returns the encoded bytes in a
-/// word, and their number.
+/// Encodes a tag and a number of at most 49 bits, as the reverse of [`varint_in_word`]. Returns the encoded bytes
+/// packed into a `u64`, and their length.
 #[inline(always)]
 fn word_of_number(tag: u8, number: u64) -> Option<(u64, usize)> {
     let tag = u64::from(tag);

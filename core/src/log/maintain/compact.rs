@@ -54,8 +54,8 @@ impl Compaction {
         Self::default()
     }
 
-    /// Sets how much memory the keys may take, in bytes. If the log's keys need more, they are split into parts, and
-    /// the log is read once for each part. At least one key is kept in memory.
+    /// Sets how much memory the keys may take, in bytes. If the log's keys need more, they are partitioned, and the log
+    /// is read once for each partition. At least one key is kept in memory.
     ///
     /// Compaction also takes about one bit of memory for each record. A removed record that has no other removed record
     /// within about 500 offsets takes about 100 bytes.
@@ -65,14 +65,14 @@ impl Compaction {
         self
     }
 
-    /// Sets how long a tombstone is kept after the log [got it](Record::appended_ms). A tombstone is a record with a
-    /// key and no value, which deletes the key. Readers that follow the log need it to see the deletion.
+    /// Sets how long a tombstone is kept after the log [received it](Record::appended_ms). A tombstone is a record with
+    /// a key and no value, which deletes the key. Readers that follow the log need it to see the deletion.
     ///
     /// After that time, the tombstone is removed by the first compaction that finds no older record of its key. So no
     /// reader can see an older record and then miss the deletion. A tombstone without a timestamp is never removed, and
     /// none is removed if the current time is unknown.
     ///
-    /// If the time is 0, a compaction removes tombstones at once, even those without a timestamp.
+    /// If `kept` is zero, a compaction removes tombstones at once, even those without a timestamp.
     #[must_use]
     pub fn tombstones_kept(mut self, kept: Duration) -> Self {
         self.tombstones_kept = kept;
@@ -87,9 +87,9 @@ impl Compaction {
         self
     }
 
-    /// Applies the rules of [`Log::compact`] to a log that keeps its frames elsewhere than in segments. Each call of `scan`
-    /// must return the log's records in order, in portions. Returns a function that says whether the record at an offset can
-    /// be removed. Remove the lowest first.
+    /// Applies the rules of [`Log::compact`] to a log that does not store its frames in segments. Each call of `scan`
+    /// must return the log's records in order, in chunks. Returns a function that says whether the record at an offset
+    /// can be removed. Remove records in ascending order of offset.
     #[doc(hidden)]
     pub fn find_outdated<E, I: Iterator<Item = Result<Vec<Record>, E>>>(
         &self,
@@ -144,7 +144,7 @@ pub struct Compacted {
 }
 
 impl Compacted {
-    /// Turns the totals of some parts of a log into the result for one segment that had `store_bytes` bytes.
+    /// Reports a log without segments as one segment of `store_bytes` bytes. `self` totals the rewritten parts.
     #[doc(hidden)]
     #[must_use]
     pub fn in_one_segment(mut self, base: Offset, store_bytes: u64, is_damaged: bool) -> Self {
@@ -244,7 +244,7 @@ impl<B: Backend> Log<B> {
         finish(self.compact_in_steps(compaction))
     }
 
-    /// [`Log::compact`] for a wasm module: each poll is a step. Between steps, the thread must not compact or redact.
+    /// Incremental [`Log::compact`] for wasm: each poll runs one step. Do not compact or redact between steps.
     #[doc(hidden)]
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
     pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
@@ -273,7 +273,7 @@ impl<B: Backend> Log<B> {
         Ok(self.rewrite_marked(marks).await?)
     }
 
-    /// Marks the records to remove. Reads the log once for each part of the keys that fits into memory.
+    /// Marks the records to remove. Reads the log once per partition of the keys; each partition fits into memory.
     async fn mark_obsolete(
         &self,
         compaction: &Compaction,
@@ -393,7 +393,7 @@ impl Kept {
     }
 }
 
-/// A part of all keys: those whose hash has `value` in its lowest `bits` bits.
+/// A partition of the keys: those whose hash has `value` in its lowest `bits` bits.
 #[derive(Clone, Copy, Debug, Default)]
 struct Part {
     bits: u32,
@@ -405,7 +405,7 @@ impl Part {
         hash & ((1 << self.bits) - 1) == self.value
     }
 
-    /// Halves the part and returns the other half.
+    /// Splits the partition in two, keeps one half and returns the other.
     fn halve(&mut self) -> Self {
         let other = Self {
             bits: self.bits + 1,
@@ -416,7 +416,7 @@ impl Part {
     }
 }
 
-/// The latest record of each key in a part.
+/// The latest record of each key in a partition.
 struct Keys<'a> {
     part: Part,
     hasher: &'a RandomState,
@@ -437,8 +437,8 @@ struct Latest {
     appended_ms: Option<u64>,
 }
 
-/// The memory that a key takes in addition to its bytes. Up to half of the hash table is empty, growing it copies it,
-/// and the allocator needs some memory too.
+/// The memory overhead per key, in bytes. It covers the hash table's empty slots (up to half), the copy made while the
+/// table grows, and the allocator's bookkeeping.
 const KEY_BYTES_BESIDE: u64 = 128;
 
 impl<'a> Keys<'a> {

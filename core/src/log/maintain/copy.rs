@@ -4,11 +4,11 @@ use super::skip::is_wide;
 use crate::{Backend, Durability, Error, Frame, Frames, Log, Offset, Result};
 
 impl<B: Backend> Log<B> {
-    /// Appends frames of another log as they are, so that this log becomes an exact copy. Unlike an append of their
-    /// records, this also keeps batches from which records were removed. The first frame must have this log's next
-    /// offset. Pass each batch in one call, and append nothing else meanwhile.
+    /// Appends frames of another log as they are, so that this log becomes an exact copy. Unlike a normal append, this
+    /// preserves batches that contain gaps. The first frame must have this log's next offset. Pass each batch in one
+    /// call, and append nothing else meanwhile.
     ///
-    /// The frames are on stable storage when this returns. After a crash or an I/O error the log may have the first
+    /// The frames are on stable storage when this returns. After a crash or an I/O error the log may have only a prefix
     /// of them: continue at its next offset.
     ///
     /// # Errors
@@ -44,7 +44,7 @@ impl<B: Backend> Log<B> {
             let continues = |frame: &&Frame| match frame {
                 Frame::Gap(gap) => gap.first <= last && !is_wide(*gap, &self.shared.options),
                 Frame::Record(record) => {
-                    // A single record can follow a batch whose last record was truncated.
+                    // Exclude a standalone record that reuses the offset of the batch's truncated last record.
                     let is_in_batch = record.batch_remaining() > 0 || record.batch_records() > 0;
                     is_in_batch && record.batch_last() == last
                 }

@@ -19,8 +19,8 @@ impl<B: Backend> Log<B> {
     ///
     /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
     ///
-    /// This rewrites the record's segment, and takes the space of a copy meanwhile. If the record is in the active
-    /// segment, a new one is begun. Appends and reads continue.
+    /// This rewrites the record's segment, and temporarily needs disk space for a copy of it. If the record is in the
+    /// active segment, a new one is begun. Appends and reads continue.
     ///
     /// # Errors
     ///
@@ -42,7 +42,7 @@ impl<B: Backend> Log<B> {
         finish(self.redact_in_steps(offset))
     }
 
-    /// [`Log::redact`] for a wasm module: each poll is a step. Between steps, the thread must not compact or redact.
+    /// Incremental [`Log::redact`] for wasm: each poll runs one step. Do not compact or redact between steps.
     #[doc(hidden)]
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
     pub async fn redact_in_steps(&self, offset: Offset) -> Result<bool> {
@@ -61,7 +61,7 @@ impl<B: Backend> Log<B> {
             .open(&name, Access::Read)
             .and_then(|store| store.is_shared())
             .map_err(|e| Error::io("open", name, e))?;
-        // If another thread has truncated the record in the meantime, it is gone as well.
+        // Ignore a `None` result: another thread truncated the log in the meantime.
         let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
         shared.rewrite(&entry, &[], &mut goes).await?;
         Ok(is_shared)
@@ -70,8 +70,8 @@ impl<B: Backend> Log<B> {
     /// Removes the records in these gaps for good, as [`Log::redact`] removes one, but rewrites each segment only once.
     /// A copy uses this to follow the removals of its original. Returns the number of removed records.
     ///
-    /// Offsets that are outside the log, or in a gap already, stay as they are. A crash can leave the records of the
-    /// later segments: call this again.
+    /// Offsets that are outside the log, or in a gap already, stay as they are. After a crash, call this function
+    /// again, because later segments may still have their records.
     ///
     /// # Errors
     ///

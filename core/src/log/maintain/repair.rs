@@ -1,4 +1,4 @@
-//! Repair: gives up damaged records, so that the rest of the log is sound.
+//! Repair: replaces damaged records with gaps, so that the log passes verification again.
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 use std::path::Path;
@@ -123,9 +123,9 @@ impl Repair {
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 impl Log<FsBackend> {
-    /// Repairs the log in a directory. Damaged and missing records are given up for good, and the result lists their
-    /// offsets. Afterwards [`Log::verify`] finds no damage. All readable records keep their bytes and their offsets,
-    /// and undamaged segments are not rewritten.
+    /// Repairs the log in a directory. Damaged and missing records are permanently replaced by gaps, and the result
+    /// lists their offsets. Afterwards [`Log::verify`] finds no damage. All readable records keep their bytes and their
+    /// offsets, and undamaged segments are not rewritten.
     ///
     /// Close the log before the repair, and open it again afterwards.
     ///
@@ -183,7 +183,7 @@ impl Log<FsBackend> {
     }
 
     fn files_to_repair(directory: &Path) -> Result<FsBackend> {
-        // Opening read-only fails if the directory is missing. Opening for writing would create it.
+        // Check that the directory exists by opening it read-only. Opening it for writing would create it.
         FsBackend::open_read_only(directory)?;
         // Do not map the files: reading a bad sector through a map would kill the process.
         Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
@@ -202,8 +202,8 @@ impl<B: Backend> Log<B> {
         let is_torn = found.report.torn_tails().any(|tail| !tail.sealed)
             || found.active.reader().has_prepared_space()?;
         if repairing.plan(&found)?.is_empty() && !is_torn {
-            // No record is damaged, but an index may be wrong. Opening for writing does not check the indexes of sealed
-            // segments.
+            // No record is damaged. Still repair the indexes of sealed segments, because opening the log for writing
+            // does not check them.
             let last = found.active.base();
             repairing.each(&found.sealed, last, Repairing::repair_segment)?;
             backend.release();
@@ -215,7 +215,7 @@ impl<B: Backend> Log<B> {
         drop(found);
         let mut opened = open_to_write(&backend, &options)?;
         if repairing.is_damaged(&opened)? {
-            // Only sealed segments can be rewritten.
+            // Seal the last segment, because only sealed segments can be rewritten.
             let next = opened.active.next_offset();
             opened.active.seal()?;
             opened.sealed.push(opened.active.base());
@@ -248,9 +248,8 @@ struct Repairing<'a, B> {
     backend: &'a B,
     options: &'a Options,
     repair: Repair,
-    /// The lost records as found before the repair changed any file. Opening the log for writing cuts off zeros at the
-    /// end of a store. A damaged frame before them can then seem to run past the end, which changes the reason found
-    /// for the loss.
+    /// The lost records as found before the repair changed any file, kept to report the original reasons. Opening the
+    /// log for writing trims trailing zeros from a store, after which a damaged frame can seem to run past the end.
     found: Vec<Lost>,
     /// The last sealed segment, and the state of its index before the repair changed any file.
     last_sealed: Option<(Offset, IndexState)>,
@@ -381,14 +380,14 @@ impl<'a, B: Backend> Repairing<'a, B> {
         if let Some((last_sealed, index)) = self.last_sealed
             && base == last_sealed
         {
-            // Use the earlier state, because opening the log for writing may have extended this index to cover records
-            // that are missing after the segment.
+            // Use the index state from before the repair, because opening the log for writing may have extended this
+            // index to cover records that are missing after the segment.
             found.index = index;
         }
         let plan = Plan::of(&found, Some(next));
         self.take(base, &plan);
-        // Make the new segment first. If this segment's index became shorter before that, a crash in between could make
-        // the segment look unsealed, and the log would end here.
+        // Create the gap's segment first. If this segment's index were shortened first, a crash in between could make
+        // this segment look unsealed, and recovery would drop all later segments.
         if let Some(gap) = plan.told_after {
             make_of_gap(self.backend, gap)?;
             next = gap.last;
@@ -460,8 +459,8 @@ impl Plan {
                 continue;
             }
             match plan.lost.last_mut() {
-                // The last segment can end in damaged bytes, and lack more records that only its index lists. Report
-                // both as one loss.
+                // Merge two adjacent losses: damaged bytes at the end of the last segment, and the missing records
+                // after them that only the index lists.
                 Some(before) if damage.bytes == 0 && before.end() == Some(damage.position) => {
                     before.last = last;
                 }

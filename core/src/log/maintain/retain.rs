@@ -19,7 +19,7 @@ use crate::{Backend, BackendFile, Error, Offset, Result, Retention, error::Boxed
 #[cfg(doc)]
 use crate::{Options, Record};
 
-/// Facts about a segment that retention has read from its files, kept for the next time.
+/// Cached facts about a segment, which retention has read from its files.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Facts(Mutex<Known>);
 
@@ -54,9 +54,9 @@ impl<B: Backend> Log<B> {
     /// does. The log does this by itself whenever a segment is full. A log opened by `Log::open` also does it from time
     /// to time, because records get older even if nothing is appended.
     ///
-    /// The age of a record counts from the time when [the log got it](Record::appended_ms). If the clock is more than a
-    /// day ahead of the expected time, it may be wrong, and the log waits before it trusts the clock: see [`AgeClock`]
-    /// and [`Log::clock_ahead`].
+    /// The age of a record counts from the time when [the log received it](Record::appended_ms). If the clock is more
+    /// than a day ahead of the expected time, it may be wrong, and the log waits before it trusts the clock: see
+    /// [`AgeClock`] and [`Log::clock_ahead`].
     ///
     /// # Errors
     ///
@@ -138,7 +138,7 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Removes expired segments: on the worker thread if there is one, otherwise before it returns.
+    /// Removes expired segments: on the worker thread if there is one, otherwise on the calling thread.
     pub(in crate::log) fn retain_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.options.retention.is_unlimited() || self.wake_worker(|wanted| wanted.retain = true)
         {
@@ -186,7 +186,7 @@ impl<B: Backend> Shared<B> {
         if retention.is_unlimited() {
             return Ok(());
         }
-        // Usually nothing has expired. Check that before taking the locks, so that no one has to wait for it.
+        // Usually nothing has expired. Check that before taking the locks, so that appends are not blocked.
         let list = self.segments.load_full();
         if self.retained_from(&list, retention, now_ms)? > list.lowest() {
             let leading = self.lead();
@@ -261,11 +261,11 @@ impl<B: Backend> Shared<B> {
                 match self.last_appended_ms(entry)? {
                     Some(last_ms) if cutoff.is_young(last_ms) => break,
                     Some(last_ms) if last_ms <= now_ms => {}
-                    // A segment without a time is removed together with the next one that is too old. So is a segment
-                    // with a time far in the future, which comes from a wrong clock.
+                    // The segment has no time, or one far in the future from a wrong clock. It is removed only when a
+                    // later segment expires.
                     _ => continue,
                 }
-                // Imported records keep their times, so younger records may come before the last one.
+                // Check every record: imported records keep their times, so the last record may not be the youngest.
                 for entry in &entries[first..=n] {
                     if self.has_young(entry, cutoff)? {
                         break 'segments;
@@ -295,7 +295,7 @@ impl<B: Backend> Shared<B> {
         }
         let is_sealed = entry.next.is_some();
         let found = self.ask(entry, last_appended_ms, |known, last_ms| {
-            // The active segment will get more records, so look this up again the next time.
+            // Cache the time only for a sealed segment, because the active one will get more records.
             known.last_ms = is_sealed.then_some(*last_ms);
         })?;
         Ok(found.flatten())

@@ -34,7 +34,7 @@ impl<B: Backend> Shared<B> {
         };
         let removed = written.removed;
         pause().await;
-        // Only the leader may truncate, seal or verify segments. So no one else may lead while the files are replaced.
+        // Become the leader, so that nothing truncates, seals or verifies segments while the files are replaced.
         let _leading = self.lead();
         let may = self
             .check_poisoned()

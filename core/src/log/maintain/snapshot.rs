@@ -2,7 +2,7 @@
 //!
 //! The log is read in the same way as by a reader beside a writer: see `FORMAT.md`, "Reading beside a writer". The
 //! stores of sealed segments are hard-linked, because nothing is written to them any more: a truncation replaces files,
-//! and appends never go to a store that has a second name (see `Segment::recover`). All other files are copied.
+//! and appends never go to a store that has another hard link (see `Segment::recover`). All other files are copied.
 
 use std::{
     fs::{self, File},
@@ -109,7 +109,7 @@ impl Unfinished {
             }
         };
         let end = LogEnd::find(&FsBackend::inspect(directory)?, 0)?;
-        // The lowest segments may have been removed while they were copied.
+        // Check that the copy has its first segment: the source may have lost its lowest ones during the copy.
         let has_start = || directory.join(store_name(offsets.start)).exists();
         if end.is_some_and(|(end, _)| end.next_offset() == offsets.end) && has_start() {
             return Ok(offsets);
@@ -150,8 +150,8 @@ fn copy_files(source: &Path, directory: &Path) -> Result<Option<Range<Offset>>, 
             copied => copied?,
         }
     }
-    // If the last segment was not removed, the lower ones are still those that were listed. Otherwise other segments
-    // may have got their names.
+    // Give up this attempt if the last segment was removed: after a truncation, new segments may have reused the names
+    // of the listed ones.
     if active.is_removed()? {
         return Ok(None);
     }
@@ -202,7 +202,7 @@ fn copy_sealed(
 /// Creates a hard link. Returns `false` if that is not possible, so that the file has to be copied.
 fn link(from: &Path, to: &Path) -> Result<bool, BoxedError> {
     if !cfg!(unix) {
-        // On other systems the log cannot tell that a store has a second name, and would append to it.
+        // Outside Unix the log cannot detect that a store is hard-linked, and would append to the shared file.
         return Ok(false);
     }
     match fs::hard_link(from, to) {
@@ -251,8 +251,8 @@ fn copy_entries(
     let whole = entries.as_chunks::<ENTRY>().0.iter().zip(0_u32..);
     let in_place = whole.filter(|(entry, n)| entry[..size_of::<u32>()] == n.to_be_bytes());
     let in_place = in_place.last().map_or(0, |(_, n)| n as usize + 1);
-    // In a long file, a single entry of zeros may be space that was never written. Omit it, because in the short copy
-    // it would count as an entry.
+    // In a long index file, a lone all-zero entry may be preallocated space. Omit it, because in the shorter copy it
+    // would count as a real entry.
     let bytes = fs::metadata(from).map_or(0, |found| found.len());
     let is_lone = in_place == 1 && entries[..ENTRY] == [0; ENTRY] && bytes > LONE_ENTRY_BYTES_MAX;
     entries.truncate(if is_lone { 0 } else { in_place * ENTRY });

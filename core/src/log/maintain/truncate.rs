@@ -261,7 +261,7 @@ impl<B: Backend> Shared<B> {
         let lowest = list.lowest();
         let others = list.entries()[1..].iter().rev();
         remove_files(&self.backend, others.map(|entry| entry.base))?;
-        // Keep the index until there is a new store. It tells readers that the log is being reset.
+        // Remove only the store for now. An index without a store signals to readers that a reset is in progress.
         remove_store(&self.backend, lowest)?;
         self.durable_is(first);
         let active = Segment::create(&self.backend, first, &self.options)?;

@@ -10,10 +10,10 @@ use std::{
 use crate::storage::fs::LogOwner;
 use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs::sync_all};
 
-/// The directory that a new file system has. It does not count as content.
+/// A directory that `mkfs` creates. A destination that has nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The names, besides those of segments, that a copy of a log or of a server's directory may have before any suffix.
+/// The file names, other than those of segments, in a copy of a log or server directory. Suffixes may follow.
 const COPIED: [&str; 10] = [
     "proglog.lock",
     "proglog.unfinished",
@@ -27,12 +27,12 @@ const COPIED: [&str; 10] = [
     "expired.json",
 ];
 
-/// A directory for an unfinished copy of a log. It has the file [`CopyOwner::MARK`], so other processes refuse to open
-/// it, also after a crash. [`Unfinished::finish`] removes the mark. If this value is dropped before that, the copy is
-/// removed.
+/// A directory for an unfinished copy of a log. It has the marker file [`CopyOwner::MARK`], so other processes refuse
+/// to open it, also after a crash. [`Unfinished::finish`] removes the marker. If this value is dropped before that, the
+/// copy is removed.
 ///
-/// An existing destination, which may be a mount point, gets the copy directly. Otherwise the directory lies beside the
-/// destination, has the same name with `.unfinished` added, and is renamed at the end.
+/// If the destination exists, the copy is written directly into it, because it may be a mount point. Otherwise the copy
+/// is written to a sibling directory with the suffix `.unfinished`, which is renamed at the end.
 ///
 /// On Unix, other users cannot look into the unfinished directory. When it is finished, it gets the owner, group and
 /// mode of the log's directory, and its files get those of the log's files, as far as the process may set them.
@@ -63,7 +63,7 @@ pub struct Unfinished {
     /// The permissions that the destination had, if it existed.
     found: Option<fs::Permissions>,
     owner: Model,
-    /// The mark, locked for as long as the copy is in progress.
+    /// The marker file, locked for as long as the copy is in progress.
     mark: Option<File>,
     admission: Option<CopyOwner>,
     is_kept: bool,
@@ -94,7 +94,7 @@ impl Unfinished {
             }
         }
         let mark = lock_mark(&directory).inspect_err(|_| {
-            // This fails unless the directory is empty, which is intended.
+            // Clean up with `remove_dir`, which leaves a directory alone if it has files.
             let _ = found.is_none().then(|| fs::remove_dir(&directory));
         })?;
         let mut copy = Self {
@@ -124,7 +124,7 @@ impl Unfinished {
     }
 
     /// Gives the directory of one log in an unfinished copy, and its files, the owners and modes that they have in
-    /// `source`. With `syncs`, also syncs them. The directory that has the mark stays private until it is finished.
+    /// `source`. With `syncs`, also syncs them. The directory that has the marker stays private until it is finished.
     ///
     /// # Errors
     ///
@@ -133,7 +133,7 @@ impl Unfinished {
         Ok(Model::of(source)?.apply(directory, syncs)?)
     }
 
-    /// Renames the directory to the destination. Other processes still refuse it.
+    /// Renames the directory to the destination. Other processes still refuse to open it.
     ///
     /// # Errors
     ///
@@ -150,13 +150,13 @@ impl Unfinished {
         Ok(())
     }
 
-    /// Leaves the copy where it is, with its mark.
+    /// Keeps the unfinished copy and its marker file, which dropping `self` would remove.
     pub fn keep(mut self) {
         self.is_kept = true;
     }
 
-    /// Removes the mark and renames the directory to the destination, durably. The caller must sync the files in it
-    /// first.
+    /// Removes the marker file and renames the directory to the destination, durably. The caller must sync the files in
+    /// it first.
     ///
     /// # Errors
     ///
@@ -170,7 +170,8 @@ impl Unfinished {
         self.mark = None;
         let synced = sync_directory(&self.directory).map_err(Error::from);
         let finished = synced.and_then(|()| self.move_to_destination());
-        // After an error, remove the copy only if it has its mark again. Without one it must stay whole.
+        // After an error, restore the marker so that `drop` can remove the copy. If that fails, keep the copy: a
+        // half-removed copy without a marker would look complete.
         self.is_kept = finished.is_ok()
             || File::create(self.directory.join(CopyOwner::MARK)).is_err()
             || sync_directory(&self.directory).is_err();
@@ -183,8 +184,8 @@ impl Unfinished {
         Ok(())
     }
 
-    /// Removes everything but the mark, and syncs the directory. In a directory that existed before, others may have
-    /// put files of their own, which stay.
+    /// Removes everything but the marker, and syncs the directory. If the directory existed before, removes only files
+    /// that a copy could have written.
     fn clear(&self) -> Result<(), BoxedError> {
         let removed = content(&self.directory).and_then(|entries| {
             let mut entries = entries
@@ -269,8 +270,8 @@ impl Model {
     }
 }
 
-/// Checks that a copy of `source` may be written to `destination`. Returns its plain path, and its permissions if it
-/// exists.
+/// Checks that a copy of `source` may be written to `destination`. Returns the destination's normalized path and, if it
+/// exists, its permissions.
 fn check_destination(
     source: &Path,
     destination: &Path,
@@ -298,7 +299,7 @@ fn check_destination(
         // A directory cannot be renamed to a symbolic link, wherever the link leads.
         return refuse("is a symbolic link; give the directory itself");
     }
-    // Check this before creating directories, which could otherwise be created within the log.
+    // Check for a destination inside the log's directory now, before any parent directories are created there.
     let existing = place.ancestors().find(|found| found.is_dir());
     let existing = existing.unwrap_or(Path::new("."));
     let real = |path| fs::canonicalize(path).map_err(|e| failed("open directory", path, e));
@@ -313,7 +314,8 @@ fn check_destination(
     Ok((place, found))
 }
 
-/// Returns whether an [`Unfinished`] has marked this directory. Its mark is an empty file, unlike the marks of other copies.
+/// Returns whether an [`Unfinished`] has marked this directory. Its marker file is empty, whereas other kinds of copy
+/// write content to theirs.
 fn is_marked(directory: &Path) -> bool {
     let mark = fs::symlink_metadata(directory.join(CopyOwner::MARK));
     mark.is_ok_and(|it| it.is_file() && it.len() == 0)
@@ -330,14 +332,14 @@ fn is_copied(entry: &DirEntry) -> bool {
         || COPIED.into_iter().any(|stem| has(&name, stem))
 }
 
-/// Creates the mark, or takes over that of an interrupted copy.
+/// Creates and locks the marker file, or locks the one that an interrupted copy left.
 fn lock_mark(directory: &Path) -> Result<File> {
     let path = directory.join(CopyOwner::MARK);
     let is_new = !is_marked(directory);
     let mark = File::options().write(true).create_new(is_new).open(&path);
     let mark = mark.map_err(|e| failed("create", &path, e))?;
     match mark.try_lock() {
-        // Check that the mark still exists, because a copy that has just finished also releases the lock.
+        // Check that the marker still exists, because a copy that has just finished also releases the lock.
         Ok(()) if path.exists() => Ok(mark),
         // This file system has no locks.
         Err(fs::TryLockError::Error(_)) if is_new => Ok(mark),

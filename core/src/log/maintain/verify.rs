@@ -28,7 +28,7 @@ impl<B: Backend> Log<B> {
         finish(self.verify_in_steps())
     }
 
-    /// [`Log::verify`] for a wasm module: each poll is a step, which checks one segment unless the log is read-only.
+    /// Incremental [`Log::verify`] for wasm: each poll checks one segment, or all segments if the log is read-only.
     #[doc(hidden)]
     pub async fn verify_in_steps(&self) -> Result<Report> {
         Ok(self.shared.verify(&mut OneByOne, &mut |_| {}).await?)
@@ -248,8 +248,7 @@ impl<B: Backend> Shared<B> {
         let list = self.segments.load_full();
         let (active, sealed) = (list.active(), &list.entries()[..list.entries().len() - 1]);
         for some in sealed.chunks(eyes.at_once()) {
-            // Only the leader may seal segments, which shortens their files. So no one else may lead while they are
-            // checked.
+            // Become the leader, so that no other thread seals a segment, and so shortens its files, during the check.
             let leading = self.lead();
             let some: Vec<Looked> = some.iter().map(|entry| to_look_at(entry)).collect();
             eyes.look(self, &some, &mut |_, found| take(found))?;

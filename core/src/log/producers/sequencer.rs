@@ -1,4 +1,4 @@
-//! The rules of an append, for a log that keeps its frames elsewhere than in segments.
+//! The rules of an append, for a log that does not store its frames in segments.
 
 use std::ops::Range;
 
@@ -66,7 +66,7 @@ impl Sequencer {
         sequencer
     }
 
-    /// Returns all that the sequencer remembers.
+    /// Returns the sequencer's state: the last batches of each producer.
     #[must_use]
     pub fn last_batches(&self) -> LastBatches {
         let numbers = |&Appended { sequences, first }: &_| {

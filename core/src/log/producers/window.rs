@@ -38,7 +38,7 @@ impl<B: Backend> Shared<B> {
             let from = if bytes <= bytes_left {
                 entry.base
             } else {
-                // If the index cannot be read, the window gets larger.
+                // Count an unreadable index entry as inside the window, which at worst makes the window larger.
                 let is_before = |offset| {
                     segment
                         .position(offset)

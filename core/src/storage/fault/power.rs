@@ -27,7 +27,7 @@ pub struct PowerCuts {
 /// durable one, and the last is the newest.
 #[derive(Clone, Debug)]
 enum Doubt {
-    /// The change of a name, by its index. It happened or not.
+    /// A directory change, by its index in `name_changes`. It is either kept or lost.
     Name(usize),
     Length {
         file: usize,
@@ -121,7 +121,7 @@ impl PowerCuts {
         let sectors: Vec<_> = (0..self.doubts.len())
             .filter(|&i| matches!(self.doubts[i], Doubt::Sector { .. }))
             .collect();
-        // Use half of the remaining states for single sectors, spread over all sectors.
+        // Spend half of the remaining states on losing or keeping one sector each, chosen evenly from all sectors.
         let single = number - EXTREMES.len();
         let room = (self.states - EXTREMES.len().min(self.states)) / 2;
         let singles = (2 * sectors.len()).min(room);
@@ -157,8 +157,8 @@ impl PowerCuts {
     }
 
     fn by_chance(&self, chance: &mut Chance) -> Vec<usize> {
-        // Keep few, some or most of the newest values. With even chances, a whole record would hardly ever survive
-        // among many sectors.
+        // Force each newest value with a probability of 1/8, 4/8 or 7/8. With a fixed 1/2, a record that spans many
+        // sectors would hardly ever survive.
         let newest_in_8 = [1, 4, 7][chance.below(3)];
         let choice = |doubt: &Doubt| {
             if chance.below(8) < newest_in_8 {

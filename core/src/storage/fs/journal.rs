@@ -12,8 +12,8 @@ static OWNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 /// Lets this process write to a server's streams although their journal exists. Only a server needs this.
 ///
 /// A stream's newest records may be in the journal alone, so another writer would give their offsets to other records.
-/// [`DirectoryLock::acquire`](super::DirectoryLock::acquire) therefore refuses a directory that lies beside a
-/// [`JournalOwner::DIRECTORY`], if it has a `stream.json` or their parent is called `streams`.
+/// [`DirectoryLock::acquire`](super::DirectoryLock::acquire) therefore refuses a directory that has a
+/// [`JournalOwner::DIRECTORY`] as a sibling, and either contains a `stream.json` or is in a directory named `streams`.
 #[derive(Debug)]
 pub struct JournalOwner(PathBuf);
 
@@ -21,7 +21,7 @@ impl JournalOwner {
     /// The name of the journal, in the directory that holds the streams.
     pub const DIRECTORY: &str = ".journal";
 
-    /// Admits this process to the logs in the directory `streams`, until the result is dropped.
+    /// Lets this process write to the logs in the directory `streams`, until the result is dropped.
     ///
     /// # Errors
     ///
@@ -47,7 +47,7 @@ impl Drop for JournalOwner {
 pub(super) fn is_foreign_beside(log: &Path) -> bool {
     is_beside(log)
         && !(log.join("..").canonicalize()).is_ok_and(|it| owned().contains(&it))
-        // The owner may have removed the journal meanwhile.
+        // Check again, because the journal's owner may have removed the journal in the meantime.
         && is_beside(log)
 }
 

@@ -68,7 +68,7 @@ pub(super) fn is_local(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| found.f_flags & MNT_LOCAL != 0)
 }
 
-/// Assumes that the file system is local, because other systems do not tell.
+/// Assumes that the file system is local, because other systems do not report whether it is.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 pub(super) fn is_local(_file: &File) -> bool {
     true

@@ -72,7 +72,8 @@ impl DirectoryLock {
             },
             _ => Error::io("lock", show(directory), e).into(),
         })?;
-        // Check this after locking. A server creates its journal first, and then tests the lock.
+        // Check for a journal after locking. A server creates its journal and then tests the lock, so at least one of
+        // the two processes notices the other.
         match super::journal::is_foreign_beside(directory) {
             true => Err(Error::Journaled {
                 directory: show(directory),

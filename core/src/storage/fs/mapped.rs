@@ -10,7 +10,7 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use crate::{Tail, Views};
 
-/// How many files all logs of a process map for reading. Linux allows a process 65,530 maps, and threads and the
+/// The maximum number of files that a process maps for reading. Linux allows a process 65,530 maps, and threads and the
 /// allocator need some too. Further files are read by system calls.
 const MAPS_MAX: usize = 40_000;
 static MAPS: AtomicUsize = AtomicUsize::new(0);

@@ -2,7 +2,8 @@
 //!
 //! An administrator may work on a service's log as another user, and the service must still be able to use the files.
 //! So a new file gets the owner, group and mode of the log's existing files, as far as the process may set them.
-//! All else that root creates, such as a server's metadata and its streams' directories, gets the owner of its directory.
+//! Everything else that root creates, such as a server's metadata and its streams' directories, gets the owner of its
+//! directory.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
@@ -66,8 +67,8 @@ impl Owner {
         })
     }
 
-    /// Returns the owner of a new file at `path`, or `None` if the system's choice is right. Only root gives files away,
-    /// so other users pay one system call for this.
+    /// Returns the owner for a new file at `path`, or `None` to keep the default. Only root can change a file's owner,
+    /// so for other users this returns `None` after one system call.
     pub(super) fn of_new_file(path: &Path, mode_max: u32) -> Option<Self> {
         let owner = Self::of_log(foreign_parent(path)?.0).ok()?;
         let mode = Some(owner.mode? & mode_max);
@@ -131,14 +132,14 @@ impl Owner {
                 let _ = file.set_permissions(Permissions::from_mode(mode));
             }
         }
-        // Set the owner last, because a process that gives a file away cannot change it any more.
+        // Set the owner last, because the process may then no longer be allowed to change the group and mode.
         if found.uid() != self.user {
             let _ = fchown(file, Some(self.user), None);
         }
     }
 }
 
-/// Returns whether this process is root, and the directory is another user's, or is open to one.
+/// Returns whether this process is root, and the directory is owned or writable by another user, and not sticky.
 fn is_foreign(directory: &Metadata) -> bool {
     let others = if directory.gid() == 0 { 0o002 } else { 0o022 };
     let is_of_another = directory.uid() != 0 || directory.mode() & others != 0;

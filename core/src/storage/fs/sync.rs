@@ -11,8 +11,8 @@ pub(crate) fn data(file: &File) -> io::Result<()> {
     or_plainly(file, file.sync_data())
 }
 
-/// Begins to write bytes of a file to the disk. Must not wait for them: that would take the error of a failed write away
-/// from the next sync.
+/// Starts write-back of a byte range. Must not wait for completion: waiting would consume a write error, and the next
+/// sync would not report it.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "rustix does not have this call")]
 pub(super) fn begin(file: &File, bytes: std::ops::Range<u64>) {
@@ -21,7 +21,7 @@ pub(super) fn begin(file: &File, bytes: std::ops::Range<u64>) {
         bytes.start.cast_signed(),
         bytes.end.saturating_sub(bytes.start).cast_signed(),
     );
-    // SAFETY: the call gets no memory, and the descriptor is open as long as `file` lives.
+    // SAFETY: the call takes no pointers, and the descriptor is open as long as `file` lives.
     unsafe { libc::sync_file_range(file.as_raw_fd(), start, length, libc::SYNC_FILE_RANGE_WRITE) };
 }
 

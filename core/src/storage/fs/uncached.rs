@@ -1,4 +1,4 @@
-//! Reads a block from the disk, past the page cache.
+//! Reads a block from the disk, bypassing the page cache.
 //!
 //! Linux caches a file in groups of up to 512 pages. If one sector is bad, no page of its group can be read through the
 //! cache.
@@ -13,12 +13,12 @@ use std::{
 
 use crate::storage::unreadable::BLOCK_BYTES;
 
-/// Memory that the disk can write to.
+/// A buffer that is aligned for `O_DIRECT`.
 #[repr(C, align(4096))]
 struct Block([u8; 4096]);
 
-/// Reads bytes that lie in one block, and returns their number. Returns `None` if they lie in several, or cannot be read
-/// in this way either.
+/// Reads bytes within one block, and returns the byte count. Returns `None` if the range spans several blocks, or if
+/// the direct read fails too.
 #[cold]
 pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<usize> {
     let mut block = Block([0; _]);
@@ -26,7 +26,7 @@ pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<u
     if skipped + buffer.len() > block.0.len() {
         return None;
     }
-    // The file's name may lead to another file by now.
+    // Reopen through the descriptor, because the file's path may refer to another file by now.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let direct = OpenOptions::new()
         .read(true)

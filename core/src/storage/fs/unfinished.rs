@@ -12,8 +12,8 @@ use crate::{Error, error::BoxedError};
 /// The directories of the unfinished copies that this process writes.
 static OWNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Lets this process open the logs of an unfinished copy. [`Unfinished`](crate::Unfinished) has one; only a program
-/// that marks a copy by itself needs another.
+/// Lets this process open the logs of an unfinished copy. [`Unfinished`](crate::Unfinished) already holds a
+/// `CopyOwner`, so create one only if you write the marker file yourself.
 ///
 /// [`FsBackend`](super::FsBackend) refuses a directory that has the file [`CopyOwner::MARK`], and the directories in its
 /// `streams`.
@@ -28,7 +28,7 @@ impl CopyOwner {
     pub const REFUSAL: &str =
         "it is an unfinished copy; wait for the command that writes it, or run that command again";
 
-    /// Admits this process to the copy in `directory`, until the result is dropped.
+    /// Lets this process open the copy in `directory`, until the result is dropped.
     ///
     /// # Errors
     ///

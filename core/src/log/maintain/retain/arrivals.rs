@@ -8,12 +8,12 @@ use crate::{BackendFile, Error, Offset, error::BoxedError, log::SegmentFiles};
 /// How many bytes are read at a time.
 const READ_BYTES: usize = 256 << 10;
 
-/// Decides which times of arrival keep a record. Times are in milliseconds since 1970.
+/// Decides from its arrival time whether a record is retained. Times are in milliseconds since 1970.
 #[derive(Clone, Copy)]
 pub(super) struct Cutoff {
     age_max: Duration,
     now_ms: u64,
-    /// Later times come from a wrong clock. They are ignored, or they could keep a segment for ever.
+    /// Arrival times after this limit are ignored: they come from a wrong clock, and could retain a segment forever.
     horizon_ms: u64,
 }
 
@@ -31,13 +31,13 @@ impl Cutoff {
     }
 }
 
-/// The times of arrival of a segment's records below `next`.
+/// A summary of the arrival times of the records read so far, which are those below `next`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Arrivals {
     next: Offset,
-    /// The latest time up to the horizon.
+    /// The latest arrival time up to [`Cutoff::horizon_ms`].
     newest_ms: Option<u64>,
-    /// The earliest time beyond the horizon.
+    /// The earliest arrival time after [`Cutoff::horizon_ms`].
     ignored_ms: Option<u64>,
 }
 
@@ -54,7 +54,7 @@ impl Arrivals {
         cutoff: Cutoff,
         skips_damage: bool,
     ) -> Result<Self, BoxedError> {
-        // Start again if the horizon has moved past a record, in either direction.
+        // Discard the summary if `horizon_ms` has crossed a record's arrival time, in either direction.
         if self.newest_ms.is_some_and(|ms| ms > cutoff.horizon_ms)
             || self.ignored_ms.is_some_and(|ms| ms <= cutoff.horizon_ms)
         {

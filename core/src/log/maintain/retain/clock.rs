@@ -14,8 +14,8 @@ const RECORDS_READ_MAX: usize = 64;
 /// The clock by which the ages of a log's records are counted. It does not trust a wall clock that jumps ahead.
 ///
 /// The clock keeps an expected time: the last time it trusted, plus the time that has passed since then. A wall clock
-/// that is more than a day ahead of the expected time may be wrong, as on a machine that has just started. Or it is
-/// right, and the log was not used for a long time. The expected time therefore counts until the wall clock has kept
+/// that is more than a day ahead of the expected time may be wrong, as on a machine that has just started. It may also
+/// be right, if the log was not used for a long time. The expected time is therefore used until the wall clock has kept
 /// its new time for an hour. A wall clock that goes back is trusted at once, because that only makes records younger.
 ///
 /// [`Log::enforce_retention`](crate::Log::enforce_retention) uses a clock of its own. Create one if you pass the time
@@ -59,7 +59,7 @@ impl Reading {
 
 impl AgeClock {
     /// Creates the clock for a log that was just opened and has records at these offsets. `appended_ms` returns [when
-    /// the log got](crate::Record::appended_ms) the record at an offset, if that is known. It is called for a few
+    /// the log received](crate::Record::appended_ms) the record at an offset, if that is known. It is called for a few
     /// offsets only.
     ///
     /// The expected time starts at the time of the log's last record. But if the records of the last hour came more
@@ -127,9 +127,9 @@ impl AgeClock {
         wall_ms
     }
 
-    /// Reads the clock like [`AgeClock::now_ms`], and returns the retention to enforce at the time `wall_ms`: while
-    /// the wall clock is doubted, its age is longer by the jump. Unlike passing the expected time, this also protects
-    /// the records that arrived since the jump.
+    /// Reads the clock like [`AgeClock::now_ms`], and returns the retention to enforce at the time `wall_ms`. While the
+    /// wall clock is not trusted, `age_max` is extended by the size of the jump. Enforcing the original retention at
+    /// the expected time instead would not protect the records that arrived since the jump.
     ///
     /// ```
     /// use std::time::Duration;
