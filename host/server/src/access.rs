@@ -1,7 +1,7 @@
 //! The tokens of a server, and their rights.
 //!
-//! A token is a line of the tokens file, a JWT of an identity provider, or a short-lived token that the server has
-//! signed for the holder of another. The [`Verifier`] turns each into a [`Caller`].
+//! A token is a line of the tokens file, an identity provider's JWT, or a short-lived token that this server issued to
+//! the holder of another token. The [`Verifier`] turns each kind into a [`Caller`].
 
 mod cache;
 mod caller;
@@ -124,7 +124,7 @@ impl Tokens {
     ///
     /// # Errors
     ///
-    /// Returns the errors of these functions.
+    /// Returns the errors of [`Tokens::add`] or [`Tokens::add_another`].
     pub fn add_with_rights(
         file: &Path,
         token: &Token,
@@ -135,7 +135,7 @@ impl Tokens {
     }
 }
 
-/// Returns a hash of several values, which also depends on where each one ends.
+/// Hashes several values. Each is prefixed with its length, so that moving a boundary changes the hash.
 fn fingerprint(parts: &[&[u8]]) -> [u8; 32] {
     let mut hash = Sha256::new();
     for part in parts {

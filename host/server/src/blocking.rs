@@ -75,19 +75,19 @@ async fn run_as<T: Send + 'static>(
     done.await.unwrap_or(Err(ServerError::Bug))
 }
 
-/// Runs a search, and keeps its tenant's turn for some time afterwards.
+/// Runs a search, then holds the tenant's permit for a cooldown, to limit the tenant's processor use.
 fn rest_after<T>(turn: OwnedSemaphorePermit, search: impl FnOnce() -> T) -> T {
     let began = Instant::now();
     let found = search();
     let rest = tenant::current().map(|it| it.rest_after(began.elapsed()));
-    // Timers count whole milliseconds.
+    // Skip a cooldown below the timer resolution of 1 ms.
     if let Some(rest) = rest.filter(|it| it.as_millis() > 0) {
         tokio::spawn(sleep(rest).map(|()| drop(turn)));
     }
     found
 }
 
-/// Waits until it is the running request's turn among its tenant's requests. Returns `None` if it has no tenant.
+/// Waits for a permit from the current request's tenant. Returns `None` if the request has no tenant.
 pub(crate) async fn turn(kind: Work) -> Outcome<Option<OwnedSemaphorePermit>> {
     let Some(tenant) = tenant::current() else {
         return Ok(None);
@@ -145,7 +145,7 @@ type Task = Box<dyn FnOnce() + Send>;
 pub(crate) struct SecondThread(Option<mpsc::Sender<Task>>);
 
 impl SecondThread {
-    /// Runs `here` on the caller's thread and `there` at the same time. If no thread can be started, they take turns.
+    /// Runs `here` on the caller's thread and `there` in parallel, or sequentially if no thread can be started.
     pub(crate) fn join<T, U: Send + 'static>(
         &mut self,
         here: impl FnOnce() -> T,

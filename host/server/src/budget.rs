@@ -20,7 +20,7 @@ const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 /// Appends that need up to this much memory use a separate pool, so that they do not queue behind large ones.
 const SMALL_APPEND_BYTES: usize = 256 << 10;
-/// A shared response of up to this size counts for no tenant. The limit on live readers bounds these.
+/// Shared responses up to this size are not charged to a tenant. The limit on live readers bounds their total.
 const UNCOUNTED_RESPONSE_BYTES: usize = 1 << 10;
 /// The most records in one append: 1 MiB of one-byte values, which is a full batch of a Durable Streams producer.
 pub(crate) const RECORDS_MAX: u64 = 1 << 20;
@@ -89,7 +89,7 @@ pub(crate) struct Budget {
     pub(crate) engine_bytes_max: u64,
     /// The size of a server's journal, whose records are also in memory.
     pub(crate) journal_bytes_max: u64,
-    /// How many unused streams a joined server keeps. It has no journal, so they get a part of that memory.
+    /// How many unused streams a joined server caches. They use part of the budget of the journal, which it lacks.
     pub(crate) cached_streams_max: usize,
     /// File descriptors, shared by connections and open streams.
     pub(crate) descriptors: Pool,
@@ -207,7 +207,7 @@ impl Pool {
         }
     }
 
-    /// Returns an empty count for the running request's tenant.
+    /// Returns an empty reservation for the current request's tenant.
     fn held(&self) -> Option<Held> {
         let purpose = self.purpose?;
         Some(Held::nothing(tenant::current()?, purpose))

@@ -72,7 +72,7 @@ pub(crate) enum ServerError {
         reason: String,
         advice: &'static str,
     },
-    /// A verdict no longer holds. The log has this many of the request's first records.
+    /// A backend's verdict is stale. Holds the number of the request's leading records that the log already has.
     #[error(
         "the stream kept changing while the application's backend checked this request; try again"
     )]

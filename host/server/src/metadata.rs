@@ -74,7 +74,7 @@ pub fn is_json_stream(directory: &Path) -> bool {
 }
 
 /// Runs `read` on one of the [`stream_directories`] of a server that may be running. Returns `None` if the server
-/// removes the stream before `read` is done: its error or its result may then be due to that.
+/// removes the stream before `read` is done, because the outcome of `read` is then unreliable.
 ///
 /// # Errors
 ///
@@ -83,7 +83,7 @@ pub fn unless_removed<T, E: From<Error>>(
     directory: &Path,
     read: impl FnOnce() -> std::result::Result<T, E>,
 ) -> std::result::Result<Option<T>, E> {
-    // While the directory is open, no other can get its inode.
+    // Hold the directory open, so that its inode number cannot be reused.
     let held = match FsBackend::open_read_only(directory) {
         Err(proglog::Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             return Ok(None);
@@ -91,7 +91,7 @@ pub fn unless_removed<T, E: From<Error>>(
         held => held.map_err(Error::from)?,
     };
     let is_removed = || matches!(held.is_in_place(), Ok(false));
-    // Another stream may have taken the name since the listing.
+    // Wait for the files: the stream may have been recreated since the listing.
     let read = wait_for_files(directory)
         .map_err(E::from)
         .and_then(|()| read());
@@ -201,7 +201,7 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
         .canonicalize()
         .unwrap_or_else(|_| directory.to_owned());
     let encoded = path.file_name().unwrap_or_default().to_string_lossy();
-    // The copy of a single stream may have any name.
+    // Outside `streams/`, as in a copy of one stream, the directory's name need not match the stream's.
     let is_alone = !(path.parent()).is_some_and(|it| it.ends_with(STREAMS));
     let name = member::<String>(damaged, "name")
         .filter(|it| directory_name(it).is_some_and(|it| is_alone || it == encoded));

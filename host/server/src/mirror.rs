@@ -40,9 +40,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
 /// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
 ///
-/// A new copy is unfinished until the mirror has caught up once: servers and commands refuse it. From then on it stays
-/// usable, because each log only grows, and a new stream appears with all its records. Only while a summary replaces
-/// records that the copy lacks is it unfinished again.
+/// A new copy is marked as unfinished, so servers and commands refuse it, until the mirror has caught up once. It then
+/// stays usable, because each log only grows, and a new stream appears with all its records. It is marked again only
+/// while the mirror skips uncopied records that a summary has replaced.
 ///
 /// ```
 /// use std::ops::ControlFlow;
@@ -89,7 +89,7 @@ pub struct Mirrored {
     pub lag: u64,
 }
 
-/// Is called with the progress, and decides whether copying continues.
+/// A callback that receives the progress, and decides whether copying continues.
 type GoOn<'a> = dyn FnMut(Mirrored) -> ControlFlow<()> + 'a;
 
 /// The names and contents of metadata files. A withdrawn summary has no content.
@@ -116,7 +116,7 @@ struct Pair {
     summary: Option<Summary>,
     /// The base and size of each sealed segment whose redactions have been applied to the copy.
     searched: BTreeSet<(Offset, u64)>,
-    /// The time of the original's directory when `source` was opened.
+    /// The modification time of the original's directory when `source` was opened.
     modified: Option<SystemTime>,
 }
 
@@ -206,8 +206,8 @@ impl Mirror {
         written.and(self.copy_all(mark, go_on))
     }
 
-    /// Like [`Mirror::catch_up`], for calls in a loop. Of an original on NATS it examines only the logs that have announced
-    /// a change, and one more each second, so it may return before the copies have all acknowledged records.
+    /// Like [`Mirror::catch_up`], for calls in a loop. On NATS, examines only the logs that have announced a change,
+    /// plus one other log per second. So it may return before the copies have all acknowledged records.
     ///
     /// # Errors
     ///
@@ -234,7 +234,7 @@ impl Mirror {
         copied.map(drop)
     }
 
-    /// Returns what a server's journal has of the originals now.
+    /// Returns the originals' current backlog in a server's journal, if any.
     fn backlog(&self) -> Result<Option<Backlog>> {
         let Some(path) = self.from.backend.path() else {
             return Ok(None);
@@ -248,7 +248,7 @@ impl Mirror {
         if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
             mark.set()?;
             if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_none()) {
-                // Leave no mark on a name where the cluster has refused to create a log.
+                // Remove the mark if the cluster has definitely refused to create the log.
                 own.open_copy().inspect_err(|error| {
                     let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove());
                 })?;
@@ -429,7 +429,7 @@ impl Pair {
         };
         self.source.refresh()?;
         self.reopen_if_changed()?;
-        // Otherwise the files are those of a later stream of the same name.
+        // Check the id: the files just read may belong to a newer stream of the same name.
         if let Some(id) = self.id
             && (self.from.backend.path().is_some() || files.iter().any(|it| it.0 == CONFIG_FILE))
         {
@@ -438,8 +438,8 @@ impl Pair {
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }
 
-    /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`. `mark` is `None`
-    /// while the copy does not show this log.
+    /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`. `mark` is
+    /// `None` while this log's copy is still hidden.
     fn catch_up(
         &mut self,
         files: ChangedFiles,
@@ -556,7 +556,7 @@ impl Pair {
         Ok(flow)
     }
 
-    /// Opens a stream's copy that has not appeared yet. Begins again if the original has changed too much.
+    /// Reopens a stream's hidden, partial copy. Starts over if it has a summary or no longer matches the original.
     fn resume(&mut self) -> Result<()> {
         self.open_copy()?;
         let has_summary = summary::describe(&self.to)?.is_some();
@@ -601,7 +601,7 @@ impl Pair {
                 self.from.backend.read(summary::FILE)?.unwrap_or_default(),
             ));
         }
-        // On NATS, a stream appears with its `stream.json`, so that is last.
+        // Put `stream.json` last: on NATS, writing it makes the stream visible.
         let files = METADATA_FILES.iter().rev();
         let files =
             files.filter(|it| it.name != summary::FILE && !(it.is_of_server && self.id.is_some()));

@@ -90,7 +90,7 @@ pub struct FollowerRequest {
     pub is_loading: bool,
 }
 
-/// The released name of [`FollowerRequest`].
+/// The name of [`FollowerRequest`] in earlier releases, kept for compatibility.
 pub type Request = FollowerRequest;
 
 /// The response to a follower.
@@ -99,7 +99,7 @@ pub type Request = FollowerRequest;
 pub struct Response {
     /// The positions that were asked for, and those that are ahead of the ones that were sent.
     pub files: Vec<FilePosition>,
-    /// If set, a file that is older than this time may have had lines in the log although it has no position.
+    /// If set, files older than this time may have been appended even though they have no stored position.
     pub incomplete_ms: Option<u64>,
     /// Whether the log is a stream that takes only JSON.
     pub is_json: bool,
@@ -201,7 +201,7 @@ pub(crate) fn update(
     for state in [&found].into_iter().chain(state) {
         note(log, state, end, &mut files)?;
     }
-    // Removed records may have had a file's last lines, unless the checkpoint says where the file ended.
+    // Mark positions as in doubt if removed records may have held later lines of the file.
     for (key, file) in files.iter_mut().filter(|it| it.1.offset < absent_below) {
         file.is_in_doubt |= file.is_open || file.origin.is_none() || cut.contains(key);
     }
@@ -311,8 +311,8 @@ impl FilePosition {
         Err(Error::new(ErrorKind::InvalidArgument, message))
     }
 
-    /// Takes over what a follower has sent. Moves the position only forward, and only to a record that was removed:
-    /// the search has found all others.
+    /// Merges a follower's position into this one. Advances only to a removed or damaged record, because the search of
+    /// the log has already found all readable ones.
     fn merge(&mut self, sent: Self, log: &dyn Engine, end: Offset, is_loading: bool) -> Result<()> {
         let is_taken = match sent.offset {
             _ if sent.sequence <= self.sequence => sent.sequence == self.sequence,

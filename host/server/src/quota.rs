@@ -3,7 +3,7 @@
 
 use crate::ServerError;
 
-/// The key of a token of the tokens file is this prefix and the token's name.
+/// The tenant key of a token from the tokens file is this prefix followed by the token's name.
 pub(crate) const TENANT_PREFIX: &str = "token:";
 
 /// The limits of a server. Pass them to [`Streams::with_quotas`](crate::Streams::with_quotas).
@@ -24,7 +24,7 @@ pub struct Quotas {
     /// The limits of each user of an identity provider. The request, live-read and share limits also apply to users
     /// named by a token from the tokens file, within that token's own limits.
     pub user: Quota,
-    /// The named readers of one log, of all tenants together. Each change rewrites the file that has them all.
+    /// The maximum number of named readers per log, across all tenants. Each change rewrites the file that lists them.
     pub readers_max: u64,
     /// The size of a header that a stream stores: `Content-Type`, `Stream-Expires-At` and `Stream-Seq`.
     pub header_bytes_max: u64,
@@ -102,7 +102,7 @@ pub(crate) fn is_token(tenant: &str) -> bool {
     tenant.starts_with(TENANT_PREFIX)
 }
 
-/// Returns what messages and flags call a tenant.
+/// Returns the word for a tenant in messages and flags: "token" or "user".
 pub(crate) fn noun(tenant: &str) -> &'static str {
     if is_token(tenant) { "token" } else { "user" }
 }
@@ -112,7 +112,7 @@ pub(crate) fn raise(tenant: &str, limit: &str) -> String {
     format!("raise `proglog serve --{}-{limit}`", noun(tenant))
 }
 
-/// Returns the error for a limit that waiting does not lift.
+/// Returns the error for an exceeded quota, where retrying later does not help.
 pub(crate) fn exceeded(message: String) -> ServerError {
     ServerError::protocol(507, "quota_exceeded", message)
 }

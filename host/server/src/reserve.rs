@@ -8,13 +8,13 @@ use crate::Home;
 
 /// A stream's directory, `stream.json`, store and index.
 pub(crate) const INODES_PER_STREAM: u64 = 4;
-/// The reserve has one inode in 50, but at most this many.
+/// Caps the inode reserve, which is otherwise 2 % of the disk's inodes.
 const INODES_MAX: u64 = 10_000;
 
 /// The space that streams leave free on the server's disk.
 pub(crate) struct Reserve {
     server: Home,
-    /// With 0 there is no reserve of inodes either.
+    /// The reserve in bytes. 0 also disables the inode reserve.
     bytes: u64,
     /// How many new streams in the journal may still need their files.
     unwritten_streams: AtomicU64,
@@ -56,7 +56,7 @@ impl Reserve {
         }
     }
 
-    /// Creations stop at the reserve. Appends may use half of its inodes, since they seldom need one.
+    /// Unlike creations, appends may use half of the reserved inodes, since they seldom need one.
     pub(crate) fn refuses_appends(&self) -> bool {
         self.bytes > 0 && {
             let Headroom { free, reserve, .. } = self.headroom();

@@ -95,7 +95,7 @@ pub(crate) struct ServedLog {
     /// all later ones are hidden from readers, because their offsets could be reused after a crash.
     hidden_from: AtomicU64,
     pub(crate) readers: Readers,
-    /// Allocated for the first round or waiting reader.
+    /// The shared reads and waiting readers. Allocated on first use.
     audience: OnceLock<Box<Audience>>,
     calls: Arc<Semaphore>,
     /// Separate permits for calls that wait for `maintenance`, so that they cannot starve readers of threads.
@@ -188,7 +188,7 @@ impl ServedLog {
         Self::new(label, policy, Some(engine), home, None, resting, peers)
     }
 
-    /// Returns a log that cannot be opened, so that the journal carries its tail forward.
+    /// Returns a placeholder log that cannot be opened, so that checkpoints keep its records in the journal.
     pub(crate) fn held_back(home: Home, member: Membership) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
         let resting = Resting::new(false);

@@ -1,4 +1,4 @@
-//! Walks through the records of a log, past its gaps and its damage.
+//! Iterates over a log's *sound* (undamaged) records, skipping gaps and damage.
 
 use std::ops::Range;
 
@@ -35,8 +35,8 @@ pub fn sound_records(
     Ok(damage)
 }
 
-/// Calls `visit` with the offset of each record within `offsets`, and with the record or its damage. The last damage
-/// may lie beyond them, after a gap.
+/// Calls `visit` with each record's offset in `offsets`, and the record or its corruption error. After a gap, the last
+/// error may be for an offset beyond the range.
 pub(crate) fn walk(
     engine: &dyn Engine,
     offsets: Range<Offset>,

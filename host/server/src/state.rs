@@ -38,7 +38,7 @@ pub(crate) struct State {
     #[serde(rename = "producers")]
     senders: HashMap<String, Sender>,
     stream_seq: Option<String>,
-    /// The state may lack producers of the records below this offset. Earlier versions have stored none at all.
+    /// The state may lack the producers of records below this offset. Earlier releases stored no record producers.
     #[serde(default = "State::all_unseen")]
     pub(crate) unseen_below: Offset,
 }
@@ -190,7 +190,7 @@ impl State {
         self.remember(effect);
     }
 
-    /// Applies only an effect's sender. Never moves it back: a replay also visits requests that were already applied.
+    /// Updates only the effect's sender. Never rewinds a sender, because a replay also visits applied requests.
     pub(crate) fn remember(&mut self, effect: Effect) {
         let Some(ProducerSeq { id, epoch, seq }) = effect.producer else {
             return;
@@ -201,7 +201,7 @@ impl State {
         }
         (sender.epoch, sender.seq, sender.offset, sender.mark) = (epoch, seq, offset, effect.mark);
         if let Some(first) = effect.batch {
-            // A copy may begin again at a lower sequence.
+            // Drop batches that are not below the new one: copied records may restart at a lower sequence.
             sender.batches.retain(|[_, last]| last.0 < first.0);
             sender
                 .batches

@@ -100,7 +100,7 @@ pub struct Streams {
     conditions: Conditions,
     /// Why the journal could not be read. No stream is served then, because each may lack records.
     journal_error: Option<Error>,
-    /// The streams that have records in the journal, but could not be read at the start. They wait for the next one.
+    /// Streams that have records in the journal but were unreadable at startup. They are unavailable until a restart.
     held_back: BTreeMap<String, Error>,
     remains: Remains,
     removed_kept: Duration,
@@ -291,7 +291,7 @@ impl Streams {
             return Ok(None);
         };
         if config.is_deleted && home.backend.path().is_some() {
-            // The server may have been killed before the file was durable. Ignore errors: the disk may be full.
+            // Rewrite the file: a killed server may not have synced it. Ignore errors: the disk may be full.
             let _ = config.write(home);
         }
         let stream = self.stored_stream(config, home.clone(), Origin::Files);
@@ -316,7 +316,7 @@ impl Streams {
         Ok(Some(config))
     }
 
-    /// Returns a stream that is stored already. Notes its life, and counts it for its owner.
+    /// Builds the [`Stream`] for a stored stream. Records its life number, and charges it to its owner.
     fn stored_stream(&self, mut config: Config, home: Home, origin: Origin) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
         let usage = self.settings.accounts.count(&mut config);
@@ -408,7 +408,7 @@ impl Streams {
             (true, false) if !stream.is_deleted() => Err(ServerError::Leaving(
                 Arc::<ServedLog>::downgrade(&stream.log()),
             )),
-            // A joined server does not know all forks, but keeps a deleted stream only for them.
+            // A joined server does not know all forks, but it keeps a deleted stream only if forks exist.
             _ if self.is_joined() || self.has_forks(&stream) => Err(ServerError::Deleted),
             _ => Err(ServerError::NoSuchStream),
         }

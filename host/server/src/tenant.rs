@@ -1,11 +1,11 @@
 //! Keeps each tenant's running requests within its share of the server.
 //!
-//! A request with a token runs in the scope of its [`Admission`], and so do its body and its blocking work. The budget and
-//! the threads find the tenant there. Work outside any scope, such as all work of a server without tokens, is limited only
-//! by the budget. What tenants store is counted in `streams/accounts.rs`.
+//! A request with a token runs in the task-local scope of its [`Admission`], as do its body and its blocking work. The
+//! memory and thread limits look up the tenant in that scope. Unscoped work, as on a server without tokens, is limited
+//! only by the budget. `streams/accounts.rs` counts the tenants' storage.
 //!
-//! A user that a token of the file has named is a tenant within that token's, its *maker*. Requests, connections, live
-//! reads and memory count for both. Threads and storage count only for the maker.
+//! A token from the tokens file can issue tokens for users. Each user is a tenant nested in the issuer, its *maker*.
+//! Requests, connections, live reads and memory are charged to both. Threads and storage are charged only to the maker.
 
 mod memory;
 mod rate;
@@ -79,10 +79,10 @@ pub(crate) enum Work {
 /// A running request of a tenant. It counts until its response and its blocking work have ended.
 pub(crate) struct Admission {
     tenant: Arc<Tenant>,
-    /// The same request, as it counts for the tenant's maker.
+    /// This request's admission under the limits of the tenant's maker.
     of_maker: Option<Arc<Admission>>,
     live_readers: AtomicUsize,
-    /// Whether the tenant has used up seven eighths of its connections or requests. Live reads do not get the rest.
+    /// Whether the tenant uses over seven eighths of its connections or requests. If so, live reads are refused.
     pub(crate) is_crowded: bool,
 }
 
@@ -116,7 +116,7 @@ impl Drop for Connected {
 }
 
 impl Tenants {
-    /// Returns the tenant with this key, or else the `user` that it has named.
+    /// Returns the tenant with this key or, if `user` is given, that user's nested tenant.
     pub(crate) fn of(
         &self,
         key: &Arc<str>,
@@ -152,7 +152,7 @@ impl Tenants {
         let mut all = self.by_key.write().unwrap_or_else(PoisonError::into_inner);
         if all.len() == all.capacity() {
             all.retain(|_, it| Arc::strong_count(it) > 1 || !it.rate.is_rested());
-            // Reserve room for as many tenants again, so that sweeps stay rare.
+            // Double the capacity relative to the remaining tenants, so that sweeps stay rare.
             let kept = all.len();
             all.reserve(kept);
         }
@@ -181,7 +181,7 @@ impl Tenant {
     /// Admits a request, or refuses it.
     pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, Refusal> {
         let is_new = self.connect();
-        // The user comes first, so that her refused requests cost the maker nothing.
+        // Check the user's limits first, so that refused requests are not charged to the maker.
         let mut admission = self.admit_alone(room, is_new)?;
         if let Some(maker) = admission.tenant.maker.clone() {
             let of_maker = maker.admit_alone(room, is_new)?;
@@ -209,7 +209,7 @@ impl Tenant {
             let connections = self.connections.load(SeqCst);
             let connections_max = self.quota.share_of(free + connections).max(CONNECTIONS_MIN);
             if is_new && connections > connections_max {
-                // On HTTP/2 further requests may have arrived already. They are refused too.
+                // Stop counting the connection, so that its pending HTTP/2 requests are refused too.
                 drop(CONNECTION.try_with(|last| lock(last).take()));
                 return Err(refusal(self.busy("too many connections", "share"), true));
             }
@@ -245,7 +245,7 @@ impl Tenant {
         [self].into_iter().chain(self.maker.as_deref())
     }
 
-    /// Returns the tenant that threads and storage count for.
+    /// Returns the tenant that is charged for threads and storage.
     pub(crate) fn outermost(&self) -> &Self {
         self.maker.as_deref().unwrap_or(self)
     }
@@ -278,7 +278,7 @@ impl Tenant {
         Arc::clone(&self.outermost().turns[kind as usize])
     }
 
-    /// Returns the error for a tenant that has `what`. `limit` is the end of the flag that raises the limit.
+    /// Returns the 429 error for a problem such as "too many connections". `limit` is the suffix of the flag to raise.
     pub(crate) fn busy(&self, what: &str, limit: &str) -> ServerError {
         let (who, advice) = (noun(&self.key), raise(&self.key, limit));
         ServerError::TooManyRequests {
@@ -383,7 +383,7 @@ pub(crate) fn connection<F: Future>(connection: F) -> impl Future<Output = F::Ou
     CONNECTION.scope(Arc::default(), connection)
 }
 
-/// Makes a request that will run in a task of its own a part of this task's connection.
+/// Wraps a request that will run in its own task, so that it still belongs to this task's connection.
 pub(crate) fn on_connection<F: Future>(request: F) -> impl Future<Output = F::Output> {
     CONNECTION.scope(CONNECTION.try_with(Arc::clone).unwrap_or_default(), request)
 }

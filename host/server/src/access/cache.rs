@@ -11,10 +11,10 @@ use super::Caller;
 
 /// The size of each of the two generations. When the newer one is full, the older one is dropped.
 const GENERATION_BYTES_MAX: usize = 8 << 20;
-/// The memory of an entry besides its token and its patterns, and of a pattern besides its text.
+/// The estimated memory overhead per cache entry and per pattern, excluding their text.
 const ENTRY_BYTES: usize = 400;
 const PATTERN_BYTES: usize = 64;
-/// Only the end of a token is hashed. It is a part of the signature.
+/// How many trailing bytes of a token are hashed for the cache key. They are part of the signature.
 const HASHED_BYTES: usize = 32;
 
 #[derive(Default)]

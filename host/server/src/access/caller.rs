@@ -25,7 +25,7 @@ pub(crate) struct Caller {
     /// The name of the token's line or of its user. Empty if it has none.
     pub(crate) name: String,
     pub(super) rights: Rights,
-    /// Why a provider's token lacks rights that the rules could give.
+    /// The rules that a provider's token did not meet. Used to explain a refusal.
     pub(super) unmet_rules: Vec<UnmetRule>,
     /// The key that the token's usage is counted under. It is stable across restarts, and not secret. Each line of the
     /// tokens file and each subject of an identity provider has a key. A short-lived token uses its maker's.
@@ -78,7 +78,7 @@ impl Caller {
         self.require_any(&[right], log)
     }
 
-    /// Fails with status 403 unless the token has one of these rights. An empty list asks for none.
+    /// Fails with status 403 unless the token has one of these rights. An empty list always passes.
     pub(crate) fn require_any(&self, rights: &[Right], log: LogName<'_>) -> Outcome<()> {
         if rights.is_empty() || rights.iter().any(|&it| self.rights.allow(it, log)) {
             return Ok(());
@@ -134,23 +134,23 @@ impl Caller {
         }
     }
 
-    /// Returns whether an answer may name this stream.
+    /// Returns whether a response to this caller may reveal the stream's name.
     pub(crate) fn knows(&self, stream: &str) -> bool {
         self.rights.allow(Right::Read, LogName::Stream(stream))
     }
 
-    /// Returns the patterns of the logs that it [knows](Caller::knows).
+    /// Returns the patterns of the logs that the caller [may read](Caller::knows).
     pub(crate) fn readable(&self) -> impl Iterator<Item = &str> {
         (self.rights.read.iter().chain(&self.rights.admin)).map(String::as_str)
     }
 
-    /// Returns the user's key if a token from the tokens file named this user. Such users have their own limits within
-    /// that token's.
+    /// Returns the user's key if this token was issued by the holder of a token from the tokens file. Such a user has
+    /// separate limits, nested within the issuer's.
     pub(crate) fn named_user(&self) -> Option<&Arc<str>> {
         (self.user.as_ref()).filter(|_| !self.name.is_empty() && is_token(&self.tenant))
     }
 
-    /// Returns `false` only for the tokens of the file.
+    /// Returns `false` only for tokens from the tokens file.
     pub(crate) fn is_user(&self) -> bool {
         self.user.is_some()
     }
@@ -184,8 +184,8 @@ impl Caller {
     }
 }
 
-/// Runs `work`, which may wait long, unless the token ends first. Drops a result that is ready only after that end.
-/// Use it only within an answer that has begun: a request whose token was valid at its start must not get status 401.
+/// Runs `work` until it finishes or the token expires or is revoked. Discards a result that arrives too late. Use only
+/// after the response has begun: a request that started with a valid token must not get status 401.
 pub(crate) async fn while_valid<T>(
     caller: Option<&Caller>,
     work: impl Future<Output = Outcome<T>>,
@@ -194,7 +194,7 @@ pub(crate) async fn while_valid<T>(
         return work.await;
     };
     tokio::select! {
-        // Work that is ready at once starts no timer.
+        // Poll `work` first, so that no timer is started if it is already done.
         biased;
         done = work => caller.check().and(done),
         error = caller.ended() => Err(error),

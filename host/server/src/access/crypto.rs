@@ -17,7 +17,7 @@ static RING: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Makes ring the provider of this process, unless the program around the server has chosen one.
+/// Installs ring as the process's crypto provider, unless the embedding program has installed one.
 pub(super) fn install() {
     if CryptoProvider::try_get_default().is_none() {
         // Ignore an error: another thread was first.
@@ -48,7 +48,7 @@ fn signer(&algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner
 }
 
 fn verifier(&algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
-    // Otherwise a public key could be used as a shared secret.
+    // The algorithm must match the key type, or a public key could be used as a shared secret.
     if algorithm.family() != key.family() {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }

@@ -134,7 +134,7 @@ pub(super) fn add(
         false => Vec::new(),
     };
     let (present, flaw) = parse(&bytes);
-    // Without a valid line, this is probably another kind of file.
+    // Refuse a file with only invalid lines: it is probably not a tokens file.
     if let Some(flaw) = flaw.filter(|_| present.is_empty()) {
         return Err(format!("{name}, {flaw}"));
     }
@@ -188,7 +188,7 @@ fn parse(bytes: &[u8]) -> (Vec<(Hash, Line)>, Option<String>) {
 }
 
 fn parse_line(line: &[u8]) -> Result<(Hash, Line), String> {
-    // Serde's message would quote the line, which may be a token that was pasted here.
+    // Check before parsing: serde's error would quote the line, which may be a token pasted by mistake.
     if !line.starts_with(b"{") {
         return Err("it is not a JSON object".to_owned());
     }

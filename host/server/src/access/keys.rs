@@ -15,7 +15,7 @@ use super::{caller::Anchor, fingerprint, source::Parsed};
 /// RFC 7518 asks for this length. A shorter secret could be guessed by anyone who has a token.
 const SECRET_BYTES_MIN: usize = 32;
 const RSA_BYTES_MIN: usize = 2048 / 8;
-/// A token without a key id is tried with every key.
+/// Bounds the verification cost, because a token without a key id is tried with every key.
 const KEYS_MAX: usize = 100;
 const KEYS_ADVICE: &str = "give RSA keys of 2,048 bits or more, P-256, P-384 or Ed25519, whose `alg`, `use` and `key_ops` allow that";
 
@@ -27,7 +27,7 @@ pub(super) struct ProviderKey {
     pub(super) anchor: Arc<Anchor>,
 }
 
-/// Parses keys. Their fingerprints include `settings`, so short-lived tokens end when the provider's settings change.
+/// Parses keys. Fingerprints include `settings`, so changing the provider's settings invalidates short-lived tokens.
 pub(super) struct KeyParser {
     pub(super) settings: [u8; 32],
 }
@@ -44,7 +44,7 @@ impl KeyParser {
             keys: Vec<Value>,
         }
         let bytes = without_bom(bytes);
-        // Serde's message might quote a secret from a file that was given by mistake.
+        // Discard serde's error: if the wrong file was given, it might quote a secret.
         let set: KeySet = serde_json::from_slice(bytes).map_err(
             |_| match serde_json::from_slice::<Value>(bytes)
                 .is_ok_and(|it| it["jwks_uri"].is_string())
@@ -96,7 +96,7 @@ impl KeyParser {
             AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => {
                 vec![Algorithm::EdDSA]
             }
-            // This includes symmetric keys: a JWKS is public.
+            // Skip other key types, including symmetric keys: a JWKS is public.
             _ => return None,
         };
         let (decoding, common) = (DecodingKey::from_jwk(&jwk).ok()?, jwk.common);

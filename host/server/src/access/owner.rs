@@ -11,7 +11,7 @@ use crate::{Outcome, ServerError, posted::PostedRecord};
 
 /// A user's key is `~`, 16 characters of base64, and `:`.
 const KEY_BYTES: usize = 18;
-/// The part of a hash that stands for a user, or for a producer of one user.
+/// The length of the truncated hash that identifies a user, or one of a user's producers.
 const HASH_BYTES: usize = 12;
 const _: () = assert!(KEY_BYTES + HASH_BYTES <= Producer::ID_BYTES_MAX);
 
@@ -20,7 +20,7 @@ const _: () = assert!(KEY_BYTES + HASH_BYTES <= Producer::ID_BYTES_MAX);
 pub(crate) enum Owner {
     /// The server checks no tokens.
     Anyone,
-    /// The tokens of the file share one namespace.
+    /// All tokens from the tokens file share one namespace.
     File,
     User(Arc<str>),
 }
@@ -54,7 +54,7 @@ impl Owner {
         }
     }
 
-    /// Fails if a user claims an author. This holds even in the log at `/`, which reserves no other header.
+    /// Fails if a user sets the author header, even in the log at `/`, which reserves no other header.
     pub(crate) fn check_headers<'a>(
         &self,
         mut names: impl Iterator<Item = &'a str>,
@@ -75,7 +75,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Returns the stored form of a reader's name. The tokens of the file may use that form, to manage users' readers.
+    /// Returns a reader's stored name. Tokens from the tokens file can pass a stored name to manage a user's reader.
     pub(crate) fn reader(&self, name: &str) -> String {
         match self {
             Self::User(key) => [key, name].concat(),

@@ -58,8 +58,8 @@ pub enum ProviderKeys {
 impl IdentityProvider {
     /// Accepts tokens that are signed with one of `keys`, have an expiry, and name `issuer` and `audience`.
     ///
-    /// `audience` may list several, separated by commas. A token names one in `aud`, or without that claim in `azp` or
-    /// `client_id`.
+    /// `audience` may be a comma-separated list. A token must name one entry in `aud` or, if it has no `aud`, in `azp`
+    /// or `client_id`.
     ///
     /// The patterns of `rules` may have claims in braces, such as `user/{sub}/*`. A claim that is missing or empty, or
     /// has `/` or `*` in it, gives no right. An array gives one for each element. `{/groups}` also takes paths such as
@@ -122,9 +122,9 @@ impl IdentityProvider {
         Ok(None)
     }
 
-    /// `azp` and `client_id` name the app that asked for a token. With an `aud`, that token may be for another service.
+    /// Falls back to `azp` and `client_id` only without `aud`: they name the requesting app, not the target service.
     fn check_audience(&self, claims: &Claims) -> Outcome<()> {
-        // A single audience may have a comma too.
+        // Also try the unsplit value, because a single audience may contain a comma.
         let own = || self.audience.split(',').chain([&*self.audience]);
         let is_own = |named: &Value| named != "" && own().any(|it| named == it.trim());
         let has_own = |claim| claims.get(claim).is_some_and(is_own);

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::{Right, Rights};
 
-/// The most patterns that one token can get. Two arrays in one rule multiply.
+/// The most patterns that one token can get. A rule with two array claims yields every combination.
 const PATTERNS_MAX: usize = 10_000;
 
 pub(super) type Claims = Map<String, Value>;

@@ -1,7 +1,7 @@
 //! Short-lived tokens: JWTs that the server signs for the holder of another token, their *maker*.
 //!
-//! The key of such a token is derived from the server's key and from the maker's [`Anchor`]. So the token ends with
-//! that anchor, and reveals nothing about it.
+//! Each token's signing key is derived from the server's key and the maker's [`Anchor`]. So revoking the anchor
+//! invalidates the token, and the token reveals nothing about the anchor.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{Outcome, ServerError};
 
-/// The `typ` in the header, which tells these tokens from a provider's.
+/// The JWT header's `typ`, which distinguishes these tokens from an identity provider's.
 pub(super) const TYPE: &str = "proglog+jwt";
-/// The longest life of a token that may be sent in a URL, and the default for all.
+/// The maximum lifetime of a token that may be sent in a URL. Also the default lifetime.
 pub(crate) const URL_SECONDS_MAX: u64 = 15 * 60;
 const SECONDS_MAX: u64 = 30 * 24 * 60 * 60;
 
@@ -54,7 +54,7 @@ pub(super) struct ShortLived {
 }
 
 impl ShortLived {
-    /// Fails unless `maker` may make the token. Shortens its life to the maker's.
+    /// Fails unless `maker` may issue the token. Caps the token's expiry at the maker's.
     pub(super) fn new(request: TokenRequest, maker: &Caller) -> Outcome<Self> {
         let (rights, seconds) = (
             request.rights,

@@ -21,7 +21,7 @@ pub(crate) const FILE: &str = "signing-key.json";
 pub(super) struct SigningKey {
     /// `None` for a server without streams, which makes no tokens.
     home: Option<Home>,
-    /// The key, and the era in which it was read. The storage of joined servers may lose the file with its era.
+    /// The cached key and the storage era in which it was read. In a new era, joined servers may have lost the file.
     key: Mutex<Option<(u64, Arc<hmac::Key>)>>,
     /// Whether the file is known to have no key. Held while it is read or written.
     is_missing: Mutex<bool>,
@@ -64,7 +64,7 @@ impl SigningKey {
                 .then_some((era, stored))
                 .ok_or_else(lost_race)
         })?;
-        // Another server may create the key at any time.
+        // A joined server never caches the key's absence: another server may create it at any time.
         *is_missing = stored.is_none() && !home.is_joined();
         if let Some(KeyFile { key }) = stored {
             let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
@@ -75,7 +75,7 @@ impl SigningKey {
 
     fn read(home: &Home, creates: bool) -> Result<Option<KeyFile>> {
         let (version, content) = (home.version()?, home.backend.read(FILE)?);
-        // The parser's message could quote a part of the key.
+        // Discard the parser's error, which could quote part of the key.
         let mut stored = content.and_then(|content| {
             let stored = home.parse_json::<KeyFile>(FILE, &content).ok();
             if stored.is_none() {

@@ -37,7 +37,7 @@ const UNKNOWN_MAX: usize = 50_000;
 
 pub(super) struct Reloaded<T> {
     place: Address,
-    /// What the source has, for messages: "tokens" or "keys".
+    /// The name of the source's entries in messages: "tokens" or "keys".
     noun: &'static str,
     parse: Box<Parse<T>>,
     content: RwLock<Arc<T>>,
@@ -142,7 +142,7 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
         None
     }
 
-    /// Reads the source again for an unknown token. Fails with status 503 if the content may still be older than the token.
+    /// Rereads the source for an unknown token. Fails with status 503 if the content may still predate the token.
     pub(super) async fn refresh(self: &Arc<Self>, token: &[u8]) -> Outcome<()> {
         let (noun, was_read) = (self.noun, self.read_after(token).await);
         let reason = match self.has_failed.load(SeqCst) {
@@ -177,7 +177,7 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
             _ => {}
         }
         let this = Arc::clone(self);
-        // The thread holds the lock, so that the others go on waiting if this request's client leaves.
+        // Move the lock into the thread, so that other requests keep waiting even if this one is cancelled.
         let read = blocking::spawn(move || {
             let began = Instant::now();
             pace.began = Some(began);

@@ -22,7 +22,7 @@ use crate::{Home, Outcome, ServerError, blocking, quota::is_token};
 /// Longer tokens are not parsed.
 const JWT_BYTES_MAX: usize = 32 << 10;
 
-/// Has `None` if no line or key verifies the token.
+/// `Ok(None)` if no line or key verifies the token.
 type Attempt = Outcome<Option<Caller>>;
 
 pub(crate) struct Verifier {
@@ -48,7 +48,7 @@ impl Verifier {
 
     /// Returns the caller of a valid token that is in memory. Otherwise call [`verify`](Self::verify).
     pub(crate) fn known(&self, token: &[u8]) -> Option<Arc<Caller>> {
-        // A JWT begins with the base64 of `{`. Most tokens of the file skip the cache that way.
+        // Use the cache only for possible JWTs: they begin with `e`, from the base64 of `{`.
         let cached = token.starts_with(b"e").then(|| self.cache.get(token));
         let in_file = || self.tokens.file.as_ref()?.get().find(token);
         (cached.flatten().or_else(in_file)).filter(|it| it.check().is_ok())
@@ -69,7 +69,7 @@ impl Verifier {
             }
             (jwt, _) => return self.of_file(token, jwt.is_some()).await,
         };
-        // The wait for keys does not count against the token.
+        // Compare with the arrival time, so that a token cannot expire while the server fetches keys.
         if caller.expires_ms.is_some_and(|it| it <= arrived_ms) {
             return Err(expired());
         }
@@ -148,7 +148,7 @@ impl Verifier {
         caller.ok_or_else(ended)
     }
 
-    /// Tries a token with the lines or keys in memory, and then with the newest. Returns `None` if it is invalid.
+    /// Verifies a token against the cached lines or keys, then against refreshed ones. Returns `None` if it is invalid.
     ///
     /// If the source cannot be refreshed, fails with status 503, unless the token was revoked or `has_key` finds its
     /// key.

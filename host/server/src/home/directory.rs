@@ -23,7 +23,7 @@ pub(crate) const UNFINISHED: &str = ".unfinished-";
 pub(crate) const REMOVED: &str = ".removed-";
 /// The file that reserves disk space so that data can still be removed when the disk is full.
 const SPARE_FILE: &str = "streams.spare";
-/// The directory whose empty files do the same for inodes.
+/// The directory whose empty files reserve inodes for removals on a full disk.
 const SPARE_DIRECTORY: &str = "streams.spare-inodes";
 /// Enough for a part of the journal, and for the files of a stream that only the journal has.
 pub(crate) const SPARE_INODES: u64 = 16;
@@ -39,7 +39,7 @@ struct ServerDirectory {
     path: PathBuf,
     /// The directory's device and inode numbers. Set by `take_over` if the directory exists.
     identity: OnceLock<Identity>,
-    /// The same for `streams/`, from the first check that finds it.
+    /// The device and inode numbers of `streams/`. Set by the first check that finds the directory.
     streams: OnceLock<Identity>,
 }
 
@@ -79,7 +79,7 @@ impl Directory {
 
     /// Fails unless `path` is the directory that was first found there.
     fn check_same(&self, path: &Path, first: &OnceLock<Identity>) -> Result<()> {
-        // Another thread may create and note the directory while this one finds none.
+        // Read `first` before the disk: another thread may create the directory and set `first` in between.
         let was_found = first.get().is_some();
         let is_same = match self.disk.identity(path) {
             Some(now) => *first.get_or_init(|| now) == now,
@@ -94,7 +94,7 @@ impl Directory {
         })
     }
 
-    /// Removes a file, and what an interrupted replacement has left of it. Syncs nothing.
+    /// Removes a file, and any temporary file left by an interrupted replacement. Does not sync.
     fn unlink(&self, file: &str) -> Result<()> {
         self.check_in_charge()?;
         for file in [&format!("{file}.new"), file].map(|name| self.path.join(name)) {
@@ -286,7 +286,7 @@ impl HomeBackend for Directory {
             return self.check_in_charge();
         }
         match self.disk.remove_directory(&self.path) {
-            // Another thread may delete it at the same time.
+            // Fail only if the directory remains: another thread may have deleted it concurrently.
             Err(error) if self.disk.exists(&self.path).unwrap_or(true) => {
                 Err(failed("delete", &self.path, &error))
             }

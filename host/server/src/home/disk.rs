@@ -28,7 +28,7 @@ pub(crate) type Guard = Box<dyn Send>;
 /// Makes everything on a file system durable. Fails if any write has failed since this value was created.
 pub(crate) type SyncAll = Box<dyn Fn() -> io::Result<()>>;
 
-/// How often to try for a lock that another program takes only for a moment, with 10 ms between the attempts.
+/// The number of attempts, 10 ms apart, to take a lock that another program may hold briefly.
 const LOCK_ATTEMPTS: u32 = 50;
 
 /// Files, directories and the logs in them. A new or changed name is durable only after [`Disk::sync_directory`].
@@ -52,7 +52,7 @@ pub(crate) trait Disk: Send + Sync {
     fn read_start(&self, file: &Path, _bytes: usize) -> io::Result<Vec<u8>> {
         self.read(file)
     }
-    /// Returns what can be read of a file, with zeros in the place of the other blocks.
+    /// Reads a file, and fills its unreadable blocks with zeros.
     fn salvage(&self, file: &Path) -> Vec<u8>;
     /// Returns the names in a directory.
     fn names(&self, path: &Path) -> io::Result<Vec<String>>;
@@ -73,7 +73,7 @@ pub(crate) trait Disk: Send + Sync {
     fn subdirectories(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
     /// Returns `None` if nothing is at this path.
     fn identity(&self, path: &Path) -> Option<Identity>;
-    /// Unlike [`Disk::identity`], tells a failing disk from a missing file.
+    /// Unlike [`Disk::identity`], distinguishes a disk error from a missing file.
     fn exists(&self, path: &Path) -> io::Result<bool>;
     fn space(&self, path: &Path) -> DiskSpace;
 
@@ -87,7 +87,7 @@ pub(crate) trait Disk: Send + Sync {
     fn inspect_log(&self, path: &Path) -> Result<Box<dyn Engine>>;
     /// Creates or overwrites a file, without syncing it.
     fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()>;
-    /// Appends to a file without syncing it. Fails unless the file has `position` bytes and no other name.
+    /// Appends to a file without syncing it. Fails unless the file has `position` bytes and no other hard link.
     fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()>;
     /// Shortens a file without syncing it.
     fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()>;
@@ -134,7 +134,7 @@ impl Disk for FileSystem {
     }
 
     fn read_start(&self, file: &Path, bytes: usize) -> io::Result<Vec<u8>> {
-        // A whole file gets a buffer of its size at once.
+        // For a whole file, use `read`, which allocates the right buffer size up front.
         if bytes == usize::MAX {
             return self.read(file);
         }
@@ -173,7 +173,7 @@ impl Disk for FileSystem {
     }
 
     fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
-        // An existing file would keep its mode. Ignore errors: the creation then fails.
+        // Remove any old file, which would keep its permissions. If that fails, so does the creation below.
         let _ = fs::remove_file(file);
         let mut file = FsBackend::create_file(file, 0o600)?;
         file.write_all(content)?;
@@ -297,8 +297,8 @@ impl Disk for FileSystem {
     fn file_system(&self, _path: &Path) -> Option<SyncAll> {
         #[cfg(target_os = "linux")]
         {
-            // Linux reports failed writes to `syncfs` since 5.8. Network and FUSE file systems may not pass it on.
-            // These are ext4, XFS, Btrfs, F2FS and tmpfs.
+            // `syncfs` reports write errors since Linux 5.8, but may not work on network and FUSE file systems. So
+            // allow only these magic numbers: ext4, XFS, Btrfs, F2FS and tmpfs.
             const LOCAL: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994];
             let system = rustix::system::uname();
             let mut numbers = system
@@ -313,7 +313,7 @@ impl Disk for FileSystem {
             if version >= (5, 8) && LOCAL.contains(&kind) {
                 return Some(Box::new(move || {
                     rustix::fs::syncfs(&directory)?;
-                    // Without a journal of its own, ext4 may flush the disk's cache before its last writes.
+                    // Sync again: ext4 without journaling may flush the disk's cache before its last writes.
                     directory.sync_all()
                 }));
             }
@@ -341,14 +341,14 @@ impl Disk for FileSystem {
     }
 }
 
-/// Creates a file for the owner of its directory, or empties the one that exists.
+/// Creates a file with the same owner as its directory, or truncates the existing file.
 fn create(file: &Path) -> io::Result<File> {
     let new = || FsBackend::create_file(file, 0o666);
     match new() {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => return created,
     }
-    // An empty file may still belong to root, if a command was killed before changing its owner.
+    // Recreate an empty file: it may still belong to root, if a command was killed before changing its owner.
     let is_empty = fs::symlink_metadata(file).is_ok_and(|it| it.is_file() && it.len() == 0);
     match open_to_change(file, File::options().write(true).truncate(true)) {
         Ok(opened) if !is_empty => Ok(opened),
@@ -357,7 +357,7 @@ fn create(file: &Path) -> io::Result<File> {
     }
 }
 
-/// Opens an existing file of a log. Like the engines, this follows no symbolic link and waits for no pipe.
+/// Opens an existing log file. Like the engines, does not follow symbolic links or block on named pipes.
 fn open_to_change(file: &Path, options: &mut fs::OpenOptions) -> io::Result<File> {
     #[cfg(unix)]
     {

@@ -1,4 +1,4 @@
-//! Changes by compare-and-set, for the homes of joined servers. In any other home a change simply succeeds.
+//! Compare-and-set updates for joined servers, which share their storage. In other homes, updates are unconditional.
 
 use std::{
     thread,
@@ -11,12 +11,12 @@ use serde::Serialize;
 use super::Home;
 use crate::{Error, ErrorKind, Result, random};
 
-/// How long a change is repeated while it loses races.
+/// How long to retry an update that keeps losing races.
 const RACING_MAX: Duration = Duration::from_secs(20);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 impl Home {
-    /// Returns this home for one of several servers that answer for the same logs. Only a server can use its logs.
+    /// Returns this home in joined mode, in which several servers serve the same logs. Only a server can use it.
     ///
     /// # Errors
     ///
@@ -41,7 +41,7 @@ impl Home {
         pinned.unwrap_or(self)
     }
 
-    /// Returns the version of the metadata files. Call this before reading what a change depends on.
+    /// Returns the version of the metadata files. Call this before reading the data for a conditional write.
     pub(crate) fn version(&self) -> Result<u64> {
         self.joined().map_or(Ok(0), JoinedHome::version)
     }
@@ -88,7 +88,7 @@ pub(crate) fn until_won<T, E: Racing>(mut attempt: impl FnMut() -> Result<T, E>)
                     && began.get_or_insert_with(Instant::now).elapsed() < RACING_MAX => {}
             done => return done,
         }
-        // Pause for a random time from the third loss on, so that rivals get out of step.
+        // From the third loss on, back off with jitter, so that competing servers stop colliding.
         losses += 1;
         let limit = Duration::from_micros(250 << losses.min(10)).min(PAUSE_MAX);
         if losses > 2 {

@@ -29,7 +29,7 @@ impl Home {
             .inspect_err(|error| METRICS.report_damage("metadata", error))
     }
 
-    /// Parses the content of a metadata file, and reports nothing.
+    /// Parses the content of a metadata file, without logging or counting damage.
     pub(crate) fn parse_json<T: DeserializeOwned>(&self, file: &str, content: &[u8]) -> Result<T> {
         match checksum_matches(content) == Some(false) {
             true => Err(self.damaged(file, &"its checksum does not match")),

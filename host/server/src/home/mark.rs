@@ -1,4 +1,4 @@
-//! The mark of an unfinished copy, in any home: see [`CopyOwner`].
+//! The marker file of an unfinished copy, in any home: see [`CopyOwner`].
 
 use proglog::CopyOwner;
 
@@ -10,7 +10,7 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Io`] if it is one; the errors of reading from the home.
+    /// [`ErrorKind::Io`] if the copy is unfinished; any error from reading the home.
     pub fn check_finished(&self) -> Result<()> {
         let message = || format!("could not open {self}: {}", CopyOwner::REFUSAL);
         (self.mark()?).map_or(Ok(()), |_| Err(Error::new(ErrorKind::Io, message())))

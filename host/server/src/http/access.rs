@@ -67,7 +67,7 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
     Ok(())
 }
 
-/// Returns whether a script has sent the request with a token, and will get a new one if that is refused.
+/// Returns whether the request has a bearer or URL token. Such clients renew a refused token themselves.
 pub(super) fn is_bearer(head: &Parts) -> bool {
     bearer_in(&head.headers).is_some() || token_in_url(&head.uri).is_some()
 }
@@ -87,7 +87,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (text(&FETCH_SITE), text(&header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
-            // A page of another site cannot send a proxy's headers without a preflight.
+            // Trusting the proxy headers is safe: another site's page cannot send them without a preflight.
             origin.split_once("://").map(|(_, authority)| authority) != text(&header::HOST)
                 && origin != forwarded::origin(headers, origin.starts_with("https:"))
         }
@@ -118,14 +118,14 @@ fn credentials<'a>(headers: &'a HeaderMap, scheme: &[u8]) -> Option<&'a [u8]> {
     (given.eq_ignore_ascii_case(scheme)).then(|| rest.trim_ascii())
 }
 
-/// The tokens that are allowed here need no escapes.
+/// Does not percent-decode: tokens that are allowed in a URL contain no escapes.
 fn token_in_url(uri: &Uri) -> Option<&[u8]> {
     let mut parameters = uri.query()?.split('&');
     let token = parameters.find_map(|it| it.strip_prefix(URL_TOKEN));
     token.map(str::as_bytes)
 }
 
-/// Removes the token, so that no handler can refuse or repeat it.
+/// Removes the token from the query, so that no handler rejects it as an unknown parameter or echoes it.
 fn without_token(uri: &Uri) -> Option<Uri> {
     let parameters = uri.query()?.split('&');
     let others: Vec<_> = parameters.filter(|it| !it.starts_with(URL_TOKEN)).collect();

@@ -1,4 +1,4 @@
-//! Runs a request as a part of its tenant, or refuses it with status 429.
+//! Runs a request under its tenant's limits, or refuses it with status 429.
 
 use std::{
     pin::Pin,

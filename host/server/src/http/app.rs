@@ -1,6 +1,6 @@
 //! Answers a request: checks its host and origin, finds its route, and measures it.
 //!
-//! [`App`] does that without axum's router, with which the row `1-stream` of `make bench-server` loses 20 %.
+//! [`App`] bypasses axum's router, which costs 20 % in the row `1-stream` of `make bench-server`.
 
 use std::{
     convert::Infallible,
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{Engine, Streams, metrics::METRICS};
 
-/// The routes of a server, to be served without additions.
+/// A server's routes, for use without additional routes or middleware.
 ///
 /// It gives the same answers as the router of [`app_with_streams`](super::app_with_streams), but takes less processor
 /// time for each request, and for a server-sent event.
@@ -110,14 +110,14 @@ impl App {
         }
         match &self.handler {
             Handler::Own(server) => Either::Left(server.answer(request, lender.cloned())),
-            // A router is always ready. Its future is boxed because it is large, and every request would move that much.
+            // A router needs no `poll_ready`. Box its large future, or every request would pay to move it.
             Handler::Foreign(router) => Either::Right(Box::pin(router.clone().call(request))),
         }
     }
 }
 
 impl Server {
-    /// Returns a router that passes all requests to [`Server::answer`]. It has each path, so that it can be merged and nested.
+    /// Returns a router that calls [`Server::answer`]. Registers every path, so the router can be merged and nested.
     pub(super) fn into_router(self: Arc<Self>) -> Router {
         let paths = self.routes.paths.clone();
         let answer = any(move |request| self.answer(request, None));
@@ -133,7 +133,7 @@ impl Server {
         lender: Option<Lender>,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
         let (began, is_head) = (Instant::now(), request.method() == Method::HEAD);
-        // HTTP/2 has the host in the URI, and all later checks read the header.
+        // Copy the host from an HTTP/2 URI to the `Host` header, which all later checks read.
         if let Some(host) = request
             .uri()
             .authority()
@@ -142,7 +142,7 @@ impl Server {
             request.headers_mut().entry(header::HOST).or_insert(host);
         }
         let asked = tracing::enabled!(Level::DEBUG).then(|| {
-            // A mistyped URL may have its token in the path.
+            // Strip any token that a mistyped URL has put in the path.
             let path = request.uri().path().split("access_token").next();
             format!("{} {}", request.method(), path.unwrap_or_default())
         });
@@ -178,7 +178,7 @@ impl Server {
             if let Some(grant) = grant {
                 grant.add_to(headers);
             }
-            // No cache stores the empty answer to an append.
+            // An append's empty response needs no `Cache-Control`: caches never store it.
             if !(is_post && bytes == Some(0)) {
                 let no_store = const { HeaderValue::from_static("no-store") };
                 headers.entry(header::CACHE_CONTROL).or_insert(no_store);

@@ -94,7 +94,7 @@ pub(super) async fn producer(call: Call) -> Outcome<Response> {
     };
     let (log, key) = (Arc::clone(&call.server.root), id.clone());
     let mut last = log.call(move |log| log.producer_last(&key)).await?;
-    // The server may not have seen all records.
+    // Scan the log if asked to: the server's state may not cover all records.
     if last.is_none() && searches {
         let search = move |abandoned: &_| log.inspect(|engine, _| search(engine, &id, abandoned));
         last = blocking::run_long(Work::Search, &call.server.searches, search).await?;

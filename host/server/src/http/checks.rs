@@ -42,7 +42,7 @@ impl Call {
         for _ in 0..ROUNDS_MAX {
             let about = json!({ "action": action });
             let asked = self.ask(about, request.clone(), known, &mut memory).await;
-            // Queue the request after a failure too, because it may be a retry.
+            // Queue the request even if the check failed: it may be a retry of a stored append.
             let verdict = asked.clone().unwrap_or_else(|error| Verdict {
                 objection: Some(error),
                 ..Verdict::default()
@@ -77,7 +77,7 @@ impl Call {
         self.approve(about, Messages::default(), memory).await
     }
 
-    /// Asks about all but the first `known` records. Meanwhile, the request's memory counts in the backend's own pool.
+    /// Asks the backend about the records after the first `known`. Charges `memory` to the backend's pool meanwhile.
     async fn ask(
         &mut self,
         mut about: Value,

@@ -23,7 +23,7 @@ use crate::{
 
 /// A smaller body fits into one packet anyway.
 const BYTES_MIN: usize = 1 << 10;
-/// A large body is compressed only if its beginning of this size shrinks.
+/// A large body is compressed only if a prefix of this size shrinks.
 const SAMPLE_BYTES: usize = 16 << 10;
 /// The memory of an encoder, besides its output.
 const ENCODER_BYTES: usize = 1 << 20;
@@ -88,7 +88,7 @@ impl Coding {
         let take = |bytes| BUDGET.responses(bytes).try_take(bytes);
         let turn = tenant::current().map(|it| it.turns(Work::Thread).try_acquire_owned());
         let turn = turn.transpose().ok()?;
-        // The encoder's memory does not count for the tenant's rate: a small read would cost as much as five.
+        // Do not charge the encoder's memory to the tenant: a small read would count as five requests.
         let memory = tenant::sync_scope(None, || take(body.len() + ENCODER_BYTES))?;
         let held = (turn, THREADS.try_acquire().ok()?, memory);
         let encode = move || {

@@ -27,7 +27,7 @@ static ALLOWED: LazyLock<String> = LazyLock::new(|| {
     let others = "cache-control,content-encoding,content-type,authorization,if-match,if-none-match";
     list(others, SentIn::Request)
 });
-/// The response headers that they may read.
+/// The response headers that pages of other origins may read.
 static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| {
     let standard = "age,content-encoding,retry-after,www-authenticate,etag,location";
     let others = format!(
@@ -36,7 +36,7 @@ static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| {
         records::SKIPPED,
         records::LOG_ID
     );
-    // A static value is cloned without counting references.
+    // Leak the string: a static header value is cloned without reference counting.
     HeaderValue::from_static(list(&others, SentIn::Response).leak())
 });
 

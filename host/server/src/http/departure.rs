@@ -1,7 +1,7 @@
-//! Notices that a client has left while its request runs, so that the request's work can stop.
+//! Detects that a client has disconnected during a request, so that the request's work can stop.
 //!
-//! The end of a client's bytes does not prove that: some clients close only their sending side, and still wait for the
-//! answer. One that has left answers the server's next write with a reset.
+//! End of input does not prove a disconnect: some clients half-close the connection and still wait for the response. A
+//! client that has disconnected answers the server's next write with a TCP reset.
 
 use std::{
     io,
@@ -44,7 +44,7 @@ pub(super) fn has_ended(stream: &TcpStream, cx: &mut Context<'_>) -> io::Result<
     let Poll::Ready(unread) = stream.poll_peek(cx, &mut ReadBuf::new(&mut [0]))? else {
         return Ok(false);
     };
-    // The end may lie behind unread bytes, such as the last message of TLS.
+    // Check readiness too: unread bytes, such as TLS's closing alert, hide the end of input from a peek.
     let ready = || stream.ready(Interest::READABLE).now_or_never();
     Ok(unread == 0 || ready().transpose()?.is_some_and(|it| it.is_read_closed()))
 }

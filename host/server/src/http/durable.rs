@@ -39,7 +39,7 @@ use crate::{
     tenant,
 };
 
-/// The messages that have a header.
+/// Whether a header occurs in requests, responses or both.
 #[derive(PartialEq, Eq)]
 pub(super) enum SentIn {
     Request,
@@ -100,7 +100,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         .map(|name| call.require(Right::Read, LogName::Stream(name)))
         .transpose()?;
     let author = call.author()?;
-    // A fork is an import: its first records may have any author, or none.
+    // Require `admin` as for an import: a fork's inherited records may have any author, or none.
     if source.is_some() && author.is_some() && call.require(Right::Admin, call.log_name()).is_err()
     {
         let message = "a user needs the right `admin` to create a stream with authors as a fork; let the backend create it";

@@ -47,7 +47,7 @@ pub(super) fn origin(headers: &HeaderMap, is_encrypted: bool) -> String {
     }
 }
 
-/// Returns the beginning of the path that a proxy has removed, such as `/logs`, or an empty string.
+/// Returns the path prefix that a proxy has stripped, such as `/logs`, or an empty string.
 pub(super) fn prefix(headers: &HeaderMap) -> &str {
     let is_path = |it: &&str| {
         it.starts_with('/')

@@ -137,7 +137,7 @@ impl Client {
     }
 }
 
-/// Starts a task that is a part of the running request.
+/// Spawns a task that counts toward the current request's tenant.
 fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(tenant::scope(tenant::admission(), task));
 }

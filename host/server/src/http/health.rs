@@ -25,7 +25,7 @@ pub(super) struct Health {
     status: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
-    /// Only their names: these routes are public, and the causes may name streams.
+    /// The conditions' names only: these routes are public, and the full messages may name streams.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     conditions: Vec<&'static str>,
     lowest_offset: Offset,
@@ -45,7 +45,7 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
             .map_or_else(|| log.last_failure(), Result::err)
             .map(ServerError::from)
             .or_else(|| log.check_metadata().err())
-            // Without streams, the log at `/` decides, and it follows its directory by itself.
+            // A replaced directory matters only to streams: the log at `/` tracks its own directory.
             .or_else(|| {
                 streams
                     .filter(|it| it.has_any())?

@@ -1,7 +1,7 @@
 //! Serves HTTP/1, and frees the buffers of a connection that waits.
 //!
-//! hyper's buffer grows to 400 KiB with a large request, and never shrinks. So hyper has a connection only while it is
-//! busy. It is taken back between two requests once it is idle, and before a `GET`, which may wait for long.
+//! hyper's buffer grows to 400 KiB with a large request, and never shrinks. To free it, this module takes the
+//! connection back from hyper when it is idle between requests, and before a `GET`, which may wait a long time.
 
 use std::{
     future::{pending, poll_fn},
@@ -43,7 +43,7 @@ use crate::lock;
 const BUFFER_BYTES: usize = 8 << 10;
 /// How long an idle connection keeps its buffers.
 const KEPT: Duration = Duration::from_secs(1);
-/// The same once they have grown: just long enough for a client that sends one large request after the other.
+/// How long an idle connection keeps enlarged buffers: just long enough for back-to-back large requests.
 const GROWN_KEPT: Duration = Duration::from_millis(10);
 
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -57,14 +57,14 @@ pub(super) struct Connection {
     progress: Arc<Progress>,
 }
 
-/// What hyper has done with a connection. Only the connection's task uses it.
+/// hyper's progress on a connection. Used only by the connection's task.
 #[derive(Default)]
 struct Progress {
     /// How many requests have begun.
     requests: AtomicU64,
     /// Whether hyper waits for the headers of a request.
     is_between: AtomicBool,
-    /// The bytes that it has read since it last began to wait for headers.
+    /// The bytes that hyper has read since it last began to wait for headers.
     bytes_read: AtomicUsize,
     has_grown: AtomicBool,
     is_unflushed: AtomicBool,
@@ -193,7 +193,7 @@ fn may_wait(request: &Request<Incoming>) -> bool {
         && request.body().is_end_stream()
 }
 
-/// Returns a request without a body that shares no bytes with hyper's buffer.
+/// Copies a request's head, so that it no longer references hyper's buffer. Drops the body.
 fn copy_of(request: Request<Incoming>) -> Request {
     let (mut head, _) = request.into_parts();
     head.uri = head.uri.to_string().parse().unwrap_or(head.uri);
@@ -205,7 +205,7 @@ fn copy_of(request: Request<Incoming>) -> Request {
     Request::from_parts(head, Body::empty())
 }
 
-/// Returns the short request that makes hyper send the answer to a postponed one.
+/// Returns a dummy request to feed to hyper, so that hyper sends the response to the postponed `request`.
 fn placeholder_for(request: &Request) -> Vec<u8> {
     let mut head = b"GET / HTTP/1.1\r\n".to_vec();
     for name in [header::CONNECTION, header::TE] {

@@ -48,11 +48,11 @@ const OWN_REQUESTS: usize = 6;
 /// The bytes of request bodies that a client may send before they are read, and so charged to the budget. An HTTP/1.1
 /// connection buffers about as much.
 const CONNECTION_WINDOW_BYTES: u32 = 512 << 10;
-/// The same for one request, so that it cannot block the others.
+/// The flow-control window of one request. Smaller than the connection's, so that it cannot block other requests.
 const REQUEST_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 2;
 /// The limit for a request's headers, which may have large cookies and tokens.
 const HEAD_BYTES_MAX: u32 = 48 << 10;
-/// A response is passed to the connection in pieces of this size, which shows its progress.
+/// A response is passed to the connection in pieces of this size, so that a stall can be detected.
 const PIECE_BYTES: usize = 16 << 10;
 /// A piece of up to this size is copied.
 const COPIED_BYTES: usize = 1 << 10;
@@ -61,7 +61,7 @@ const COPIED_BYTES: usize = 1 << 10;
 static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(BUDGET.http2_requests_max));
 
 tokio::task_local! {
-    /// When the connection took the last piece of this task's response, unless it has asked for the next one.
+    /// When the connection took the latest piece of this task's response. `None` once it asks for the next piece.
     static TAKEN: Cell<Option<Instant>>;
 }
 
@@ -147,7 +147,7 @@ impl Requests {
         app: &App,
         request: Request,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
-        // A consumer of gRPC may pause for any time.
+        // Exempt gRPC consumers from the write timeout: they may pause indefinitely.
         let may_pause = cfg!(feature = "grpc") && request.uri().path().starts_with("/log.v1.Log/");
         let admitted = self
             .begin(&PLACES)
@@ -196,8 +196,8 @@ impl Requests {
 
 /// A response's body, in pieces.
 ///
-/// The connection queues a piece as soon as the client has room for all earlier ones, and keeps the last even after the
-/// request's task has ended. That piece is always a small copy, so it holds no share of the budget.
+/// The connection queues a piece once all earlier pieces fit the client's window, and may keep the last piece after the
+/// request's task has ended. So the last piece is always a small copy, which holds no budgeted memory.
 struct Pieces {
     body: Body,
     rest: Bytes,

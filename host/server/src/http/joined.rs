@@ -13,16 +13,16 @@ use crate::{
     served::{Need, ServedLog},
 };
 
-/// How fresh a route needs the log that its path names.
+/// The state of a route's log that must be *confirmed*, that is, refreshed from the shared storage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fresh {
-    /// The route names no log, or its handler confirms that itself.
+    /// Nothing: the route names no log, or its handler confirms the log itself.
     Any,
     /// Only confirms that the stream exists. The log at `/` needs no check.
     Stream,
     /// The end of the log.
     Log,
-    /// The same, without counting as a use that extends a stream's time to live.
+    /// Like `Log`, but does not extend a stream's time to live.
     Peek,
     /// The end, the summary and the revision.
     Metadata,
@@ -46,7 +46,7 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
     Box::pin(async move {
         let _pin = pin;
         match confirmed.await {
-            // A damaged stream can be deleted.
+            // Ignore damage for `DELETE`, so that a damaged stream can be deleted.
             Err(error)
                 if error.log_kind() == Some(ErrorKind::Corrupt)
                     && call.head.method == Method::DELETE => {}
@@ -63,7 +63,7 @@ pub(super) async fn load(server: &Server, name: &str) -> Outcome<()> {
         let stream = streams.read_stream(&name)?;
         match stream.map(|it| it.log().inspect(|_, _| Ok(()))) {
             Some(Err(error)) if error.log_kind() == Some(ErrorKind::Unavailable) => Err(error),
-            // After another error, the request opens the stream again.
+            // Ignore other errors: the request will try to open the stream again.
             _ => Ok(()),
         }
     };

@@ -12,8 +12,8 @@ use crate::{
     served::{Chunk, Format, Read, ServedLog},
 };
 
-/// Reads like [`ServedLog::read`]. If the token ends during a wait, the chunk is empty. Clients would take status 401
-/// as final, although they may have a new token for their next request.
+/// Reads like [`ServedLog::read`], but returns an empty chunk if the token expires or is revoked during the wait.
+/// Clients would treat status 401 as final, even if they have a new token for their next request.
 pub(super) async fn read(
     caller: Option<&Caller>,
     log: &Arc<ServedLog>,
@@ -30,7 +30,7 @@ pub(super) async fn read(
     if caller.check().is_ok() {
         return Ok((chunk, body));
     }
-    // The records may have arrived after the token's end. Leave them to the next request.
+    // Withhold the records until the next request: they may have arrived after the token became invalid.
     (chunk.is_empty, chunk.next) = (true, chunk.bounds.lives.cursor(chunk.from));
     Ok((chunk, Bytes::new()))
 }

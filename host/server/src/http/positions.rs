@@ -13,7 +13,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let body = call.records_body().await?;
     let parse = |body: Vec<u8>| {
         let body = without_bom(&body);
-        // Serde would also take the fields as an array.
+        // Require an object: serde would also accept the fields as an array.
         let parsed = match body.trim_ascii_start().starts_with(b"{") {
             true => serde_json::from_slice(body).map_err(|error| error.to_string()),
             false => Err("the body is not an object".to_owned()),
@@ -31,10 +31,10 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         // Excludes cuts and other exchanges. Appends continue.
         let _alone = log.pause_maintenance();
         let version = log.home().map_or(Ok(0), Home::version)?;
-        // The end must not be older than the file.
+        // Refresh the log after reading the version, so that its end is at least as new as `positions.json`.
         log.confirm_now(false)?;
         let (response, changed) = log.inspect(|engine, _| {
-            // Take both between the same two commits: the state has only each file's last record.
+            // Read the end and the state under one lock: the state has only each file's last record.
             let (end, state) = log.with_state(|state| (engine.next_offset(), state.clone()))?;
             let end = end?;
             if engine.durable_offset()? < end {

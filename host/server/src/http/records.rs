@@ -74,7 +74,7 @@ fn from(query: &mut Query) -> Outcome<Option<Start>> {
     Ok(query.offset("from")?.map(|it| Start::At(it.into())))
 }
 
-/// Parses `offset`. Unlike `from` it has a life, so the read fails if the records below it were replaced.
+/// Parses the cursor in `offset`. Unlike `from`, it names a life, so the read fails if earlier records were replaced.
 fn after_cursor(query: &mut Query) -> Outcome<Option<Start>> {
     let message = "`offset` is invalid; give the Stream-Next-Offset of an earlier answer, or a number as `from`";
     let parse = |text: String| parse_cursor(&text).map_err(|_| ServerError::invalid(message));
@@ -119,7 +119,7 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
     }
     headers.extend(id);
     add_skipped(&mut headers, &chunk);
-    // Live readers share a body, and each would compress it again.
+    // Do not compress for live readers: they share one body, and each would compress it again.
     Ok(match waits && chunk.is_at_end() {
         true => (headers, body).into_response(),
         false => compress::answer(&call.head.headers, headers, body).await,
@@ -365,7 +365,7 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
     if end == Offset(u64::MAX) {
         return log.call(find).await;
     }
-    // This may read all records below `before`.
+    // Run as a search, because `find` may read all records below `before`.
     blocking::run_long(tenant::Work::Search, &call.server.searches, move |_| {
         find(&log)
     })

@@ -126,7 +126,7 @@ pub(super) struct Routes {
     pub(super) paths: Vec<String>,
 }
 
-/// The routes of one path, or the page's file there.
+/// The target of a path: its routes, or a file of the web page.
 enum Place {
     Routes(Vec<&'static Route>),
     File(&'static page::File),

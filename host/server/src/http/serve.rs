@@ -25,7 +25,7 @@ use crate::{
     tenant,
 };
 
-/// The first bytes of a client of HTTP/2.
+/// The first bytes that an HTTP/2 client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a TLS handshake may take.
 #[cfg(feature = "tls")]
@@ -151,7 +151,7 @@ fn serve_connection(
     Box::pin(async move {
         #[cfg(feature = "tls")]
         if let Some(tls) = &app.tls {
-            // Boxed, so that it takes no memory afterwards.
+            // Box the handshake's future, so that its memory is freed once it completes.
             let accepting = Box::pin(async {
                 let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
                 let accepted = timeout(HANDSHAKE_WAIT, accepting).await.ok()?;
@@ -247,7 +247,7 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         let never = std::future::pending();
         tokio::spawn(super::serve(listener, Router::new(), never, Duration::ZERO));
-        // The paused clock jumps to the next timer, even while a socket is about to be ready.
+        // Retry on timeout: tokio's paused clock jumps to the next timer even if a socket is about to be ready.
         for _ in 0..1000 {
             if let Ok(read) = timeout(Duration::from_secs(1), client.read(&mut [0])).await {
                 return assert_eq!(read.unwrap(), 0);

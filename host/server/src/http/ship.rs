@@ -68,7 +68,7 @@ struct Shipped {
     source: Option<String>,
 }
 
-/// The answer to a part that does not complete its frames.
+/// The response to a part of an upload that is still incomplete.
 #[derive(Serialize)]
 struct Received {
     /// The position of the next part.
@@ -180,7 +180,7 @@ struct Push {
     source: Source,
     author: Option<Header>,
     after: Option<Receipt>,
-    /// Where the stream may end, if the request has new records.
+    /// If the request has new records, the stream must currently end at one of these cursors.
     expected_ends: Option<Vec<Cursor>>,
     /// How many records of consecutive batches may be appended as one batch.
     group_records_max: usize,
@@ -215,7 +215,7 @@ impl Request for Push {
             let batch = batches.next()?.filter(|batch| batch.is_whole);
             let mut records = batch.map(|it| it.records).unwrap_or_default();
             let is_last = records.is_empty();
-            // A cut may have left the first records of a batch here.
+            // Skip known records one by one: after a cut, this log may have only the start of a batch.
             let is_known = |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
             known += records.drain(..records.partition_point(is_known)).len();
             let (verdict, count) = (commit.verdict.as_deref(), group.len() + records.len());
@@ -303,8 +303,8 @@ fn copy_of<'a>(record: &'a Record, headers: &'a [Header]) -> NewRecord<'a> {
     (new.headers(headers)).timestamp_ms(record.timestamp_ms().unwrap_or_default())
 }
 
-/// Returns a parameter of the request's `Content-Type`. In the query, it would cost a browser a CORS preflight for each
-/// request. In a header of its own, browsers would not send the request to an older server.
+/// Returns a parameter of the request's `Content-Type`. A query parameter would instead cost a CORS preflight per
+/// request, and a custom header would fail the preflight of an older server.
 fn parameter<'a>(call: &'a Call, name: &str) -> Option<&'a str> {
     let content_type = call.head.headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
     let mut parameters = content_type.split(';').filter_map(|it| it.split_once('='));

@@ -1,6 +1,6 @@
 //! A connection's socket. hyper reads and writes it, and can lend it to another task while a response is idle.
 //!
-//! Only `durable/broadcast.rs` borrows it, and says what that saves.
+//! The only borrower is `durable/broadcast.rs`, which documents the speedup.
 
 use std::{
     future::poll_fn,
@@ -200,7 +200,7 @@ impl AsyncWrite for Socket {
         // hyper flushes only after writing its whole buffer, and a TCP stream has no buffer to flush.
         self.poll_in_order(cx, |wire, cx| {
             wire.is_flushed = true;
-            // hyper flushes whenever its task runs, but does not read while a request is being answered.
+            // Check for a disconnect here: during a response, hyper flushes on every poll but does not read.
             Poll::Ready(wire.departure.check(&wire.stream, cx))
         })
     }

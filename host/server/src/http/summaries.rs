@@ -127,7 +127,7 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
     let memory = BUDGET.responses(bytes).take(bytes).await?;
     let reader = Arc::clone(&stream);
     let (bounds, body) = (log.call(move |_| reader.read_summary()).await?).ok_or_else(none)?;
-    // The summary may have been replaced meanwhile.
+    // Use the new bounds: the summary may have been replaced during the read.
     let (summary, next) = summary_in(&bounds, &stream)?.ok_or_else(none)?;
     let (_, mut headers) = describe(&summary, next)?;
     set(&mut headers, header::CONTENT_TYPE, BYTES);

@@ -62,14 +62,14 @@ impl Coding {
         }
     }
 
-    /// Returns what a body unpacks to. Stops as soon as `extend` refuses a part, or the request is dropped.
+    /// Decompresses a body. Stops as soon as `extend` refuses a part, or the request is dropped.
     pub(super) async fn unpack(
         self,
         packed: Charged,
         extend: impl Fn(&mut Charged, &[u8]) -> Outcome<()> + Send + 'static,
     ) -> Outcome<Charged> {
         let unpack = move |abandoned: &Abandoned| {
-            // One share holds both, so that they count as one request in their tenant's share.
+            // Use one reservation for the packed and the unpacked body, so that they count as one request.
             let Charged(packed, memory) = packed;
             let (mut body, mut part) = (Charged(Vec::new(), memory), vec![0; PART_BYTES]);
             let mut add = |decoder: &mut dyn Read| loop {

@@ -16,17 +16,17 @@ use crate::{
     budget::{Charged, Pool},
 };
 
-/// A body of up to this size is received even if its pool is empty. Its connection has a buffer of about that size.
+/// A body up to this size is accepted even if its pool is exhausted. The connection's buffer is about as large.
 const SMALL_BYTES: usize = 16 << 10;
 /// How long a client may pause while it sends a body, and how long the whole body may take.
 const PATIENT: (Duration, Duration) = (Duration::from_secs(90), Duration::from_secs(60 * 60));
-/// The same for a body that is not small, while more than half of the pool is in use.
+/// Replaces [`PATIENT`] for a body above [`SMALL_BYTES`] while more than half of the pool is in use.
 const IMPATIENT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(120));
 /// How long to keep reading and discarding the body of a refused request. Closing the connection at once would lose the
 /// answer for a client that sends its whole body before reading.
 const DISCARD_WAIT: Duration = Duration::from_secs(2);
 
-/// The limits on a body. They apply to its bytes as they are sent, and again to what these unpack to.
+/// The limits on a body. They apply both before and after decompression.
 #[derive(Clone, Copy)]
 pub(super) struct Upload {
     pub(super) bytes_max: usize,

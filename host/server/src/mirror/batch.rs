@@ -146,7 +146,7 @@ fn write(
         )
     });
     let mut all = segments.chain(metadata);
-    // Ignore errors: there is a directory only after an interruption.
+    // Remove any leftover of an interrupted run. Ignore errors: usually there is none.
     let _ = disk.remove_directory(directory);
     (disk.create_directory(directory))
         .and_then(|()| {

@@ -1,4 +1,4 @@
-//! Repeats in a copy the redactions of records that were copied earlier.
+//! Applies the original's redactions to records that were already copied.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -80,7 +80,7 @@ impl<'a> Attempt<'a> {
             }
             METRICS.committed(self.began.elapsed(), self.answers.len());
             match self.answers.as_slice() {
-                // Confirming the turn would wait for the unavailable storage a second time.
+                // Fail at once: checking the log's end would wait for the unavailable storage again.
                 [Err(error)]
                     if !self.commit.is_grouped
                         && error.log_kind() == Some(ErrorKind::Unavailable) =>

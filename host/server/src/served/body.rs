@@ -1,7 +1,7 @@
 //! The buffers of response bodies: charges them to the memory budget, and reuses the large ones.
 //!
-//! The allocator returns a freed large buffer to the system. For a reader that catches up, the page faults of new ones
-//! would cost more than verifying the records.
+//! The allocator returns large freed buffers to the system. Without reuse, a catch-up read would spend more time on
+//! page faults than on verifying records.
 
 use std::{mem, sync::Mutex};
 

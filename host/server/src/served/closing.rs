@@ -14,7 +14,7 @@ impl ServedLog {
         if writer.staging.is_some()
             && (writer.open.is_some() || writer.policy.files().is_ok_and(|it| it.is_slow_to_load()))
         {
-            // Closing the engine stores the policy's state, which must not be ahead of the files.
+            // Store the tail first: closing saves the policy's state, which must not be ahead of the files.
             let stored = self.ready(&mut writer).map(drop);
             self.report(&mut writer, &stored);
         }

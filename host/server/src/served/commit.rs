@@ -26,7 +26,7 @@ use crate::{
 pub(crate) trait Request: Send + Sync + 'static {
     /// Returns the approximate size of the records, or `None` if they cannot share a commit with other logs.
     fn journal_bytes(&self) -> Option<u64>;
-    /// Makes the request's appends. Runs again if it is passed on by the journal, or loses a race.
+    /// Performs the request's appends. Called again if the journal hands the request back, or after a lost race.
     fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended>;
 }
 
@@ -164,7 +164,7 @@ impl<'a> Commit<'a> {
     fn durability(&self, append: &Append<'_>, engine: &dyn Engine) -> Durability {
         match append.options.durability {
             _ if self.is_grouped => Durability::Synced,
-            // A buffered record may still lose its offset to another server's.
+            // Always sync on a joined server: another server could still take a buffered record's offset.
             Some(Durability::Buffered) if self.log.is_joined() => Durability::Synced,
             Some(asked) => asked,
             None if self.log.is_shared => engine.durability(),

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::blocking;
 
-/// A larger append would delay the others.
+/// The largest append in a group commit. A larger one would delay the other logs.
 const APPEND_BYTES_MAX: u64 = 32 << 10;
 const JOBS_MAX: usize = 256;
 /// While one group waits for the storage, another can use the processor.
@@ -38,7 +38,7 @@ struct Group {
     is_stalled: AtomicBool,
 }
 
-/// A log's place in a group.
+/// A log's membership in a commit group.
 pub(crate) struct Seat {
     group: Arc<Group>,
     /// How many of the log's jobs the group has not yet answered or passed on.
@@ -78,7 +78,7 @@ impl ServedLog {
                     .as_ref()
                     .is_some_and(|it| it.can_send())
         };
-        // Neither commit runs on this thread, because it waits for the network.
+        // Never commit on this thread: in either queue, the commit waits for the network.
         match self
             .seat()
             .filter(|it| it.jobs.load(SeqCst) > 0 || suits(&it.group))
@@ -148,7 +148,7 @@ impl Worker for Group {
                 }
                 jobs[logs.len() - 1].push(job);
             }
-            // These must not overtake the jobs of their logs in this commit.
+            // On a stall, holds the later jobs of this commit's logs, so that each log's jobs stay in order.
             let mut later = Vec::new();
             commit(&logs, jobs, || {
                 self.is_stalled.store(true, SeqCst);

@@ -1,8 +1,8 @@
 //! A served log that other servers append to as well.
 //!
-//! A commit first follows the log: it passes the others' records to the policy. Its appends are conditional on that end.
-//! After a lost race it forgets their effects, follows again, and checks each request again. A commit that appends
-//! nothing confirms the end with the leader instead, as every read does before it begins.
+//! A commit first *follows* the log: it passes other servers' records to the policy. Its appends succeed only if the
+//! log still ends there. After a lost race, it undoes their effects, follows again, and rechecks each request. Reads,
+//! and commits that append nothing, instead *confirm* the log's end by asking the storage's leader.
 
 use std::{
     sync::{
@@ -100,7 +100,7 @@ impl Need {
     }
 }
 
-/// The notices of other servers.
+/// Change notifications from other servers.
 #[derive(Default)]
 struct News {
     unread: AtomicU8,
@@ -177,11 +177,11 @@ impl ServedLog {
                     let writer = &mut *lock(&self.writer);
                     let open = self.ready(writer)?;
                     if with_metadata {
-                        // The log at `/` has no such files.
+                        // `files` fails for the log at `/`, which has no stream metadata.
                         if let Ok(files) = writer.policy.files() {
                             files.follow_metadata(open.engine())?;
                         }
-                        // The end must not be older than the summary.
+                        // Force a new query, so that the log's end is at least as new as the summary.
                         since = Instant::now();
                     }
                     open
@@ -356,7 +356,7 @@ impl ServedLog {
                 let message = "a full stream cannot be deleted on a condition; leave out If-Match";
                 Err(Error::new(ErrorKind::Full, message))
             }
-            // A deletion must work on a full log, because it is the way to make room.
+            // Erase a log that is too full for the mark: deleting is how users free space.
             Err(error) if error.kind() == ErrorKind::Full => log.erase(),
             marked => marked,
         })
@@ -425,7 +425,7 @@ impl ServedLog {
         self.change_at(None, |_| Ok(()))
     }
 
-    /// Returns how long ago this server last used the log, if other servers may believe that it was much earlier.
+    /// Returns the time since this server last used the log, if the last-use time known to other servers is too old.
     fn unshared_use(&self) -> Option<Duration> {
         let joined = self.joined.as_ref()?;
         let ago = self.unused_for().unwrap_or_default();
@@ -447,8 +447,8 @@ pub(crate) fn edition_of(engine: &dyn Engine) -> Edition {
         .unwrap_or_default()
 }
 
-/// Fails as a lost race unless the stored log still has this edition. A new edition changes the version of the files too.
-/// So call this between reading that version and a conditional write of anything that was derived from the records.
+/// Fails as a lost race unless the stored log still has this edition. Call this between reading the metadata version
+/// and conditionally writing data derived from the records. A later edition changes the version, so that write fails.
 pub(crate) fn check_edition(engine: &dyn Engine, edition: Edition) -> Result<()> {
     match engine.joined().filter(|it| it.rewritable().is_some()) {
         Some(log) if log.look()?.edition != edition => Err(lost_race()),
@@ -496,7 +496,7 @@ async fn keep(log: Weak<ServedLog>, news: Arc<News>, use_step: Option<Duration>)
                 let tip = log.confirm(since, unread & METADATA != 0)?;
                 used.map_or(Ok(()), |ago| log.share_use(&tip, ago))
             };
-            // Readers see errors in their own requests.
+            // On an error, only retry: readers get the error from their own requests.
             if !matches!(blocking::spawn(confirm).await, Ok(Ok(()))) {
                 news.unread.fetch_or(unread, SeqCst);
                 pause = pause.min(RETRY_AFTER);

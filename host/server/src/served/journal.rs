@@ -51,7 +51,7 @@ use crate::{
     reserve::{Reserve, Space},
 };
 
-/// How many zeros a part writes ahead. Larger steps delay more than one commit in a hundred.
+/// How many bytes a part preallocates with zeros at a time. Larger steps delay more than 1 % of commits.
 const PREPARE_BYTES: u64 = 256 << 10;
 /// The suffix of a part whose files are being removed.
 const REMOVED: &str = ".removed";
@@ -62,7 +62,7 @@ const CARRIED_FILE: &str = "carried.json";
 /// When the journal is used, and how large it may become.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalLimits {
-    /// Up to this many busy logs sync their own files.
+    /// The journal is used only when more than this many logs are busy.
     pub(crate) few_logs: u32,
     /// Logs count as busy together if they get appends within the same window of this length.
     pub(crate) window_ms: u32,
@@ -113,7 +113,7 @@ pub(crate) struct Journal {
     is_simulated: bool,
     queue: Queue<(Arc<ServedLog>, Job)>,
     crowd: Crowd,
-    /// How many members were made.
+    /// The number of memberships created so far.
     members: AtomicU64,
     /// Held during a checkpoint. Take it before any log's `writer`.
     checkpointing: Mutex<()>,
@@ -150,7 +150,7 @@ struct Parts {
     used: Option<Instant>,
     /// The size of the parts that an earlier server has left, until they are removed.
     replayed_bytes: u64,
-    /// Whether the last entries of those parts may not be durable. No append may follow them in the journal then.
+    /// Whether the last replayed entries may not be durable. If so, the journal must take no new appends.
     is_in_doubt: bool,
     /// Whether the last checkpoint has kept the old parts, because the disk is full.
     lacks_space: bool,
@@ -163,7 +163,7 @@ struct Parts {
 struct Active {
     number: u64,
     engine: Box<dyn Engine>,
-    /// Created with the first copy.
+    /// The part that holds backup copies of entries. Created when the first copy is written.
     twin: Option<Box<dyn Engine>>,
     twin_thread: SecondThread,
     /// Whether the twin may have files, even if its creation has failed.
@@ -256,7 +256,7 @@ impl Journal {
         self.opening.load(SeqCst)
     }
 
-    /// Creates the journal's directory unless it exists, and returns the number of this opening.
+    /// Creates the journal's directory unless it exists, and returns the value of `opening`.
     pub(super) fn open(&self) -> Result<u64> {
         match self.opening() {
             0 => self.open_with(&mut lock(&self.parts)),
@@ -269,7 +269,7 @@ impl Journal {
             return Err(proglog::Error::Closed.into());
         }
         if self.opening() == 0 {
-            // Start the thread first: it also removes what a failed attempt has left.
+            // Start the checkpoint thread first: it also cleans up if `claim` fails.
             self.start_checkpoints()?;
             parts.used = Some(Instant::now());
             self.claim(parts).inspect_err(|_| self.crowd.pause())?;
@@ -288,7 +288,7 @@ impl Journal {
             none => none.insert((None, disk.own_journal(&self.streams).map_err(create)?)),
         };
         self.make_directory(&self.path)?;
-        // A killed server may have left names that are not durable yet.
+        // Sync the directory: a killed server may have left entries that are not durable yet.
         disk.sync_directory(&self.path).map_err(create)?;
         if claim.0.is_none() {
             claim.0 = Some(disk.lock_directory(&self.path)?);
@@ -315,7 +315,7 @@ impl Journal {
         // Skip logs that are being deleted: a void entry would tell a replay that their deletion is finished.
         let deleting = BTreeSet::from_iter(parts.deleting().iter().map(|it| it.name().to_owned()));
         (names.iter().filter(|it| !deleting.contains(**it))).for_each(|name| entries.void(name));
-        // A removal must work on a disk without room for a new part.
+        // On a full disk, skip unneeded void entries: a removal must work without space for a new part.
         match self.opening() == 0
             || entries.is_empty()
             || self.is_out_of_space() && self.has_nothing_of(names)
@@ -336,7 +336,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns whether the disk has hardly more room than the server sets aside for removals.
+    /// Returns whether the disk's free space is at most a little more than the spare space for removals.
     pub(crate) fn is_out_of_space(&self) -> bool {
         !self.server.backend.space().free.covers(Space {
             bytes: 2 << 20,
@@ -354,7 +354,7 @@ impl Journal {
         // Take the time now: a slow sync is not a pause between appends.
         parts.used = Some(Instant::now());
         if appended.is_err() {
-            // Syncing the part again could succeed without writing what the failed sync has lost.
+            // Stop using the part: another sync could succeed without writing the data that the failed one lost.
             parts.end_active();
             self.crowd.pause();
         }
@@ -412,7 +412,7 @@ impl Journal {
     }
 
     fn open_part(&self, path: &Path) -> Result<Box<dyn Engine>> {
-        // Opening would create a directory that was moved.
+        // Check first: opening the part would recreate the server's directory if it was moved.
         self.server.backend.check_in_charge()?;
         let options = Options::new()
             .segment_bytes_max(self.limits.segment_bytes)
@@ -485,7 +485,7 @@ impl Journal {
     pub(crate) fn close(&self) -> Result<()> {
         self.crowd.disperse();
         let mut stored = self.checkpoint();
-        // The first checkpoint misses a commit that was under way.
+        // Checkpoint again, for a commit that was in progress during the first checkpoint.
         if stored.is_ok() && self.opening() != 0 {
             stored = self.checkpoint();
         }

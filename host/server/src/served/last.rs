@@ -78,8 +78,8 @@ fn count_down(offsets: &[Offset], count: &mut u64) -> Option<Offset> {
 }
 
 impl ServedLog {
-    /// Returns where the last `count` records or messages begin. `files` is an engine with the offset from which the
-    /// tail takes over. Returns `None` if the search needs records that neither has.
+    /// Returns the offset of the first of the last `count` records or messages. `files` holds the engine and the offset
+    /// at which the tail begins. Returns `None` if the search needs records that are in neither.
     pub(super) fn start_of_last(
         &self,
         mut count: u64,
@@ -108,7 +108,7 @@ impl ServedLog {
                 let count = pieces.partition_point(|it| it.offsets.start < below);
                 pieces[..count].last().cloned()
             };
-            // A checkpoint has taken the piece meanwhile.
+            // The piece is missing if a concurrent checkpoint has moved it to the files.
             let Some(piece) = piece else { return Ok(None) };
             below = piece.offsets.start;
             let records = Frames::new(piece.frames.into_vec()).flatten();

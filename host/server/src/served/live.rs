@@ -1,8 +1,8 @@
 //! Lets readers share their reads. All readers that ask for the same records in the same format join one *round*. The
 //! round's task waits for the records, reads and renders them once, and then wakes the readers.
 //!
-//! Its readers own a round, so its body is freed as soon as the last of them has sent it. Only the newest rounds with a
-//! full chunk linger for a moment, for readers that catch up a little behind.
+//! A round is owned by its readers, so its body is freed once the last reader has sent it. The newest rounds with a
+//! full chunk *linger*: they stay cached briefly for readers that are slightly behind.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -35,7 +35,7 @@ use crate::{
 
 /// How often to poll for records that the embedding program has appended directly to the engine.
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// A reader may join a round whose read began before the newest append. The next round then has that append.
+/// The most rounds per read. A reader's first round may predate the newest append, but its second cannot.
 const ROUNDS_MAX: usize = 2;
 /// The longest time that a round lingers. Its body holds a share of the budget meanwhile.
 const LINGER: Duration = Duration::from_secs(1);
@@ -124,11 +124,11 @@ impl Round {
     }
 }
 
-/// Ends a round without a result if its task ends without one, for example by a panic.
+/// A guard that ends a round with `None` if the round's task stops early, for example by a panic.
 struct Ending(Weak<Round>);
 
 impl Ending {
-    /// Returns the round, unless it has ended before or has no readers.
+    /// Sets the round's result and returns the round. Returns `None` if it has already ended or has no readers.
     fn end(&self, result: Option<(Chunk, Bytes)>) -> Option<Arc<Round>> {
         (self.0.upgrade()).filter(|round| round.result.set(Mutex::new(result)).is_ok())
     }
@@ -214,7 +214,7 @@ impl ServedLog {
             is_live: timer.is_some(),
         };
         for _ in 0..ROUNDS_MAX {
-            // A round has no tenant. If it reads at once, its thread counts for the reader that starts it.
+            // A round has no tenant. If it will read without waiting, charge its thread to the reader that starts it.
             let turn = match from.offset < next_min {
                 true => Box::pin(blocking::turn(Work::Thread)).await.ok()?,
                 false => None,

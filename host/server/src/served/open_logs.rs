@@ -54,7 +54,7 @@ impl OpenLog {
         log: &Weak<ServedLog>,
         open: impl FnOnce() -> Outcome<Box<dyn Engine>>,
     ) -> Outcome<Arc<Self>> {
-        // A joined log has no files, and the cache of streams bounds their number.
+        // A joined log needs no descriptors: it has no files, and the stream cache limits how many are open.
         let is_joined = log.upgrade().is_some_and(|it| it.is_joined());
         let descriptors = take_descriptors(if is_joined { 0 } else { DESCRIPTORS })?;
         let engine = Arc::new(open()?);

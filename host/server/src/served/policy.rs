@@ -132,7 +132,7 @@ pub(crate) trait Policy: Send {
     }
 }
 
-/// The part of a stream's policy that opens and closes its log, and works with its files while that is closed.
+/// The part of a stream's policy that opens and closes the log, and accesses the files of the closed log.
 pub(crate) trait StreamFiles {
     fn open(&mut self) -> Outcome<Box<dyn Engine>>;
     /// Writes a checkpoint, so that the next opening is fast.
@@ -148,8 +148,8 @@ pub(crate) trait StreamFiles {
     fn options(&self) -> Options;
     /// Returns where the log will end once [`Policy::recover`] has finished an interrupted cut.
     fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>>;
-    /// Like [`Policy::recover`], but from a read-only engine and the records that follow its own. Returns `false` if
-    /// the log must be opened for writing.
+    /// Like [`Policy::recover`], but from a read-only engine followed by `tail`. Returns `false` if the log must be
+    /// opened for writing.
     fn load(&mut self, engine: &dyn Engine, tail: &Tail) -> Outcome<bool>;
     /// Like [`Policy::begin_life`], but stores nothing. Returns the new *description*: the content that the log's
     /// configuration file must get. [`StreamFiles::open`] stores it, unless a checkpoint has.

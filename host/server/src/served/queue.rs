@@ -136,7 +136,7 @@ impl<J> Queue<J> {
         let all = jobs.waiting.len() + jobs.last.jobs;
         let enough = match jobs.last {
             Batch { jobs, .. } if jobs < GATHERED_MIN => 1,
-            // On a fast disk two groups of clients do better than one: each is served while the other waits for a sync.
+            // On a fast disk, wait for half of the clients: one half is then served while the other waits for a sync.
             Batch { took, .. } if took < 4 * GATHER => all / 2,
             _ => all,
         };

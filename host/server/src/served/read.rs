@@ -45,10 +45,10 @@ pub(crate) struct Read {
 }
 
 impl Read {
-    /// The usual `bytes_max`. A read of more waits for its memory before it begins.
+    /// The usual `bytes_max`. A larger read reserves its memory before it begins.
     pub(crate) const BYTES_MAX: usize = LARGE_BYTES;
 
-    /// Returns whether the read can do without an engine that has all records.
+    /// Returns whether the read can use the in-memory tail, instead of needing all records in the engine.
     fn can_use_tail(&self) -> bool {
         self.scope != Scope::OneRecord && !matches!(self.start, Start::Since(_))
     }
@@ -115,7 +115,7 @@ impl ServedLog {
         self.read_live(read, stopping, format, timer).await
     }
 
-    /// Returns where a read of messages begins and where the log ends, if enough lies between to share the read.
+    /// Returns a message read's start and the log's end, if they are far enough apart to make sharing worthwhile.
     fn far_behind(&self, read: &Read) -> Option<(Cursor, Offset)> {
         let bounds = self
             .known_bounds()

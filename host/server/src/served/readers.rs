@@ -38,7 +38,7 @@ pub(crate) struct Readers {
 }
 
 type Positions = BTreeMap<String, Position>;
-/// Changes the positions, which were read before the given time.
+/// A function that edits the positions. Its second argument is a time after they were read.
 type Apply = Box<dyn Fn(&mut Positions, Instant) -> Outcome<()> + Send>;
 
 /// A change, and the place for the result of [`Readers::edit`].
@@ -59,7 +59,7 @@ pub(crate) struct Position {
     /// When the position was stored, in milliseconds since 1970.
     #[serde(rename = "told_ms")]
     pub(crate) stored_ms: u64,
-    /// A hash of the key of the tenant that stored the first position. The reader counts for that tenant.
+    /// The hashed key of the tenant that created the reader, and whose quota it counts toward.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<u32>,
 }
@@ -135,7 +135,7 @@ impl Readers {
         }))?
     }
 
-    /// Like [`Readers::move_back_to`], if the files still have this version. Returns whether it has changed them.
+    /// Like [`Readers::move_back_to`], conditional on the metadata `version`. Returns whether any position changed.
     pub(crate) fn move_back_if(home: &Home, end: Offset, version: u64) -> Result<bool> {
         let mut positions = match home.read_json(FILE) {
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(false),
@@ -247,7 +247,7 @@ impl ServedLog {
         if cursor.offset > open.engine().durable_offset()? {
             self.flush()?;
         }
-        // A single server may close the log while this waits.
+        // Keep the engine only if `check_history` needs it, so that a single server can close the log meanwhile.
         let open = Some(open).filter(|it| rewritable(it.engine()).is_some());
         let log = self.this.upgrade().ok_or(ServerError::Bug)?;
         self.readers.edit(Box::new(move |positions, since| {

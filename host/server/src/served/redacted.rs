@@ -1,4 +1,4 @@
-//! The offsets of a stream's redacted records. They outlast the gaps, which are removed with their segments.
+//! The offsets of a stream's redacted records. Stored separately, because gaps disappear with their segments.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ const RANGES_MAX: usize = 10_000;
 /// A first and a last offset.
 pub(crate) type OffsetRange = (u64, u64);
 
-/// Sorted ranges that do not touch. Clones share them.
+/// Sorted ranges that neither overlap nor adjoin. Clones share the allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<OffsetRange>", into = "Vec<OffsetRange>")]
 pub(crate) struct Redacted(Option<Arc<Vec<OffsetRange>>>);

@@ -44,7 +44,7 @@ pub(crate) struct Messages {
     parts: Vec<Range<usize>>,
     /// The headers of the first and of the last record, if the request has an effect there.
     headers: [Vec<Header>; 2],
-    /// A header for each record. Set it before the effect.
+    /// The author header to add to each record. Set it before calling [`Messages::with_effect`].
     pub(crate) author: Option<Header>,
     pub(crate) options: AppendOptions,
     pub(crate) expected_ends: Option<Vec<Cursor>>,

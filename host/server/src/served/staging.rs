@@ -1,8 +1,8 @@
-//! A served log's side of the journal: appends to its tail in memory.
+//! *Staging* appends records to a served log's in-memory tail and to the journal, instead of to the log's files.
 //!
-//! `loading.rs` prepares a log for that, and `storing.rs` writes the tail to the log's files. Neither opens the log for
-//! writing if it can be avoided. Whatever needs the engine calls [`ServedLog::ready`], which first stores the tail.
-//! If that fails, reads go on through `overlay.rs`.
+//! `loading.rs` prepares a log for staging, and `storing.rs` writes the tail to the log's files. Both avoid opening the
+//! log for writing. Code that needs the engine calls [`ServedLog::ready`], which first stores the tail. If storing
+//! fails, `overlay.rs` serves the reads.
 
 mod loading;
 mod overlay;
@@ -80,8 +80,8 @@ impl ServedLog {
         Ok(offsets)
     }
 
-    /// Shows the staged records to readers if the journal has them. Otherwise they stay hidden until the next request
-    /// stores them in the log's own files: the journal may have them after all, so their offsets must not be reused.
+    /// Publishes the staged records if the journal append succeeded. After a failure they may still be in the journal,
+    /// so their offsets must not be reused: they stay hidden until the next request stores them in the log's own files.
     /// Returns whether the log has a tail.
     pub(super) fn finish_staging(&self, writer: &mut Writer, appended: &Result<()>) -> bool {
         if let Err(error) = appended.clone().and_then(|()| self.publish(writer)) {

@@ -10,11 +10,11 @@ use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS};
 /// The newest frames of a log, and its newest description.
 #[derive(Clone, Default)]
 pub(crate) struct Tail {
-    /// The content that the log's configuration file must get.
+    /// The pending content of the log's configuration file.
     pub(crate) description: Option<Arc<[u8]>>,
     /// In the order of their offsets. They leave a gap only if the journal was damaged.
     pub(super) pieces: Vec<Piece>,
-    /// Whether the log has, or may have, a gap before or among the pieces. Readers then cannot take them as they are.
+    /// Whether there may be a gap before or between the pieces. If so, reads cannot use the pieces directly.
     pub(super) has_gap: bool,
 }
 
@@ -71,7 +71,7 @@ impl Tail {
         self.pieces.iter().map(|it| it.frames.len()).sum()
     }
 
-    /// Returns all frames.
+    /// Returns all frames, concatenated.
     pub(super) fn joined(&self) -> Vec<u8> {
         join(&self.pieces)
     }
@@ -80,8 +80,8 @@ impl Tail {
         Frames::new(self.joined()).flatten()
     }
 
-    /// Returns the frames of the first `offsets`, up to `bytes_max`, and the offset after them. The first frame is returned
-    /// even if it is larger.
+    /// Returns up to `bytes_max` of frames from the start of `offsets`, and the offset after them. The first frame is
+    /// returned even if it is larger.
     pub(super) fn read(&self, offsets: Range<Offset>, bytes_max: usize) -> (Frames, Offset) {
         let skipped = self
             .pieces
@@ -99,8 +99,8 @@ impl Tail {
         (Frames::new(read), next)
     }
 
-    /// Appends the frames that the log lacks, durably. Where the log has other records at their offsets, the frames are
-    /// set aside in a file beside it. Offsets that neither has become a gap.
+    /// Durably appends the frames that the log lacks. Frames that conflict with the log's records are saved to a
+    /// separate file in `home`. Offsets missing from both the log and the tail become a gap.
     pub(crate) fn store(&self, engine: &dyn Engine, home: &Home) -> Result<()> {
         let differing = self.differing(engine, engine.next_offset()?)?;
         differing.set_aside(home, "")?;

@@ -34,7 +34,7 @@ impl Verdict {
 pub(crate) struct Judged(pub(crate) Arc<dyn Request>, pub(crate) Verdict);
 
 impl Request for Judged {
-    /// Storing a refusal needs the engine.
+    /// A refused request bypasses the journal, because storing the refusal needs the engine.
     fn journal_bytes(&self) -> Option<u64> {
         let is_refused = matches!(self.1.objection, Some(ServerError::Refused { .. }));
         self.0.journal_bytes().filter(|_| !is_refused)

@@ -44,7 +44,7 @@ pub(super) struct Staging {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Files {
-    /// The engine has them open.
+    /// The engine has the files open.
     Open,
     Closed(LogEnd),
     /// The log exists only in the journal.
@@ -83,14 +83,14 @@ impl ServedLog {
         })
     }
 
-    /// Returns the last record of a producer, which is durable then.
+    /// Returns a producer's last record, after making sure that it is durable.
     pub(crate) fn producer_last(&self, id: &[u8]) -> Outcome<Option<ProducerLast>> {
         let sender = record_sender(id);
         let known = self.with_state(|state| state.last(&sender));
         self.inspect_anyway(|engine, _| match known {
             Ok(Some(last)) if last.offset < engine.durable_offset()? => Ok(Some(last)),
             Ok(Some(last)) => self.flush().map(|()| Some(last)),
-            // The log may have no state, or be unable to load it on a full disk. NATS has older producers.
+            // Ask the engine: the state may be missing or unloadable on a full disk, and NATS knows older producers.
             _ => Ok(engine.producer_last(id)?),
         })
     }
@@ -129,7 +129,7 @@ impl ServedLog {
         if let Change::Skip = change {
             self.settle(&mut writer, engine)?;
         }
-        // `ready` has stored the tail, and no replay may bring it back.
+        // Void the journal's entries, so that no replay restores the cut records. `ready` has stored the tail.
         if is_cut && let Some(member) = &self.member {
             member.journal.void(&[member.name()])?;
         }
@@ -176,7 +176,7 @@ impl ServedLog {
                 Ok(())
             }
         });
-        // Only a policy has a durable revision, and after a failure the view may lack it.
+        // The log at `/` stores no revision, so pick a new one. After a failure, a stream's view may have a stale one.
         if self.is_shared {
             (self.view).send_modify(|view| view.bounds.revision = crate::random());
         } else if followed.is_err() {
@@ -188,7 +188,7 @@ impl ServedLog {
 
     /// Makes all records as durable as the engine can. After a failure, the next call opens the log again.
     pub(crate) fn flush(&self) -> Outcome<()> {
-        // A joined server stores the records of each commit.
+        // Nothing to flush: a joined server never buffers records beyond a commit.
         if self.is_joined() {
             return Ok(());
         }
@@ -244,7 +244,7 @@ impl ServedLog {
         writer.note(outcome);
         if let Err(ServerError::Log(error)) = outcome
             && !error.is_lost_race()
-            // A server that stops closes the log at `/` without waiting for background work.
+            // `Closed` is expected: shutdown closes the log at `/` without waiting for background work.
             && error.kind() != ErrorKind::Closed
         {
             tracing::warn!("{}: {error}", self.label);
@@ -326,7 +326,7 @@ impl ServedLog {
             let is_cut = next < before.1 || edition.history() != view.bounds.edition.history();
             let has_changed = (lowest, next) != before || !view.is_current || is_cut;
             view.bounds.cuts += u64::from(is_cut);
-            // A stream's policy replaces this revision.
+            // For a stream, `describe` below overwrites this revision.
             view.bounds.revision ^= view.bounds.edition.rewrite ^ edition.rewrite;
             view.bounds.edition = edition;
             (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
@@ -336,7 +336,7 @@ impl ServedLog {
                 None if view.open.is_none() => view.open.clone_from(&writer.open),
                 None => {}
             }
-            // A reader that subscribes later sees the change by itself.
+            // Notify only if readers are subscribed. Later subscribers read the new view anyway.
             (has_changed || revision != view.bounds.revision) && self.view.receiver_count() > 0
         });
         Ok(())

@@ -15,7 +15,7 @@ const PRODUCER_SEQ: &str = ":seq";
 /// Takes the place of [`PRODUCER_ID`] and [`PRODUCER_EPOCH`] in a record that was shipped from another log.
 const SOURCE: &str = ":source";
 const STREAM_SEQ: &str = ":stream-seq";
-/// In the first of several records: the effect as JSON, with the distance to the last record as its offset. It counts
+/// A backup of the effect, as JSON in the first record of a batch. Its offset is the distance to the last record. Used
 /// only if the last record is lost.
 pub(super) const ANNOUNCED: &str = ":effect";
 pub(crate) const HEADERS: [&str; 7] = [
@@ -114,7 +114,7 @@ impl ProducerSeq {
         self.id.starts_with([SOURCE_PREFIX, RECORD_PREFIX])
     }
 
-    /// Returns how the sender goes on once this sequence is refused for good. A source needs no advice.
+    /// Returns advice on how to continue after a permanent refusal of this sequence. Empty for a source.
     pub(super) fn advice_after_refusal(&self) -> &'static str {
         match self.id.chars().next() {
             Some(SOURCE_PREFIX) => "",

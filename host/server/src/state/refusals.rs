@@ -19,7 +19,7 @@ pub(crate) struct Refusals(pub(crate) Vec<Refusal>);
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Refusal {
     user: String,
-    /// The epoch and the sequence of that stored request.
+    /// The epoch and the sequence of the sender's last stored request.
     after: Option<(u64, u64)>,
     last: ProducerSeq,
     reason: String,
@@ -58,7 +58,7 @@ impl Refusals {
 
     pub(crate) fn add(&mut self, new: Refusal) {
         let all = &mut self.0;
-        // Keep a later refusal: a joined server may be behind the file, and a cut moves a sender back.
+        // Keep refusals of higher sequences: a joined server may lag behind the file, and a cut rewinds a sender.
         all.retain(|it| it.last.id != new.last.id || order(&it.last) > order(&new.last));
         let mut of_user = (0..all.len()).filter(|&at| all[at].user == new.user);
         let oldest = of_user.nth_back(SENDERS_PER_USER_MAX - 1);

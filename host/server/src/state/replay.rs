@@ -14,9 +14,9 @@ pub(crate) struct Replay<'a, F> {
     /// Reserved headers count only from this offset on.
     own: Offset,
     visit: F,
-    /// The latest record, unless it has ended its batch, and the [`Effect::batch`] of the records that lead to it.
+    /// The latest record of an unfinished batch, with the [`Effect::batch`] so far.
     unfinished: Option<(Record, Option<(u64, Offset)>)>,
-    /// The first record of that batch, if it announces an effect.
+    /// The first record of the unfinished batch, if it has the header [`ANNOUNCED`].
     announcing: Option<Record>,
     /// The base offsets of the log's segments. A cut begins a segment, so a batch ends at each.
     bases: OnceCell<Option<Vec<Offset>>>,
@@ -121,8 +121,8 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
         (self.visit)(effect);
     }
 
-    /// Returns the effect that a record announces, unless a cut has shortened its batch. A segment then begins within the
-    /// batch, and in a copy the batch is shorter than announced.
+    /// Returns the effect in a record's [`ANNOUNCED`] header, unless a cut has shortened the batch. A cut shows as a
+    /// segment that begins within the batch or, in a copy, as a batch that is shorter than announced.
     fn announced_by(&self, first: &Record) -> Option<Effect> {
         let (_, json) = first.headers().find(|it| it.0 == ANNOUNCED)?;
         let effect: Effect = serde_json::from_slice(json).ok()?;

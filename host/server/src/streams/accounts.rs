@@ -1,7 +1,7 @@
 //! Counts the streams, forks and bytes of each tenant. A stream counts for its *owner*, the tenant that created it.
 //!
-//! Only the owner is stored, in `stream.json`. A start counts the streams as it loads them, but opens no log. So an
-//! account's bytes are measured when they are first compared with a limit. On joined servers the storage counts.
+//! Only the owner is stored, in `stream.json`. Startup counts the streams but opens no log, so an account's bytes are
+//! measured at its first quota check. For joined servers, the storage keeps the totals.
 
 use std::{
     collections::HashMap,
@@ -37,7 +37,7 @@ pub(super) struct Accounts {
 pub(super) struct Account {
     pub(super) owner: Arc<str>,
     pub(super) bytes: AtomicU64,
-    /// How many streams are missing in `bytes`.
+    /// The number of streams whose sizes `bytes` does not include yet.
     pub(super) unmeasured: AtomicUsize,
     pub(super) slots: Mutex<Slots>,
     /// When the last review ended. Held during a review.

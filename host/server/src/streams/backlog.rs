@@ -30,7 +30,7 @@ pub fn report_waits_to(report: fn(&str)) {
 }
 
 /// Waits until a stream's directory has all records that its server acknowledged before this call. The directory need
-/// not exist yet. Returns at once if the journal has nothing of this stream, or if this is not a stream's directory.
+/// not exist yet. Returns at once if the journal has no entries for it, or if it is not a stream's directory.
 ///
 /// # Errors
 ///
@@ -130,7 +130,7 @@ impl Backlog {
                 if self.has_entries() == Some(false) {
                     break;
                 }
-                // The server may have removed its journal and created another one meanwhile.
+                // Check again: a running server may have removed and recreated its journal meanwhile.
                 if !self.journal.is_in_use() && self.is_pending() {
                     let message = format!(
                         "the newest records are in the journal of a stopped server; start the server, or run \
@@ -192,8 +192,8 @@ impl Backlog {
     }
 }
 
-/// Returns the homes of a server's streams, except those whose files a checkpoint is still creating. After a wait for
-/// the [`Backlog`], those streams are newer than the backlog, or were carried.
+/// Returns the homes of a server's streams, except those whose files a checkpoint is still creating. If the caller has
+/// waited for the [`Backlog`], the omitted streams are newer than it, or could not be written.
 pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
     let mut homes = server.streams()?;
     let Some(path) = server.backend.path() else {

@@ -43,7 +43,7 @@ pub(crate) struct Checkpoint {
     last: Option<String>,
     /// The effects of removed records, in offset order. Missing in files written by the first release.
     pub(super) removed: Option<Vec<Effect>>,
-    /// Has at least the redacted offsets below the log's lowest.
+    /// The redacted offsets. Includes at least those below the log's lowest offset.
     #[serde(default, skip_serializing_if = "Redacted::is_empty")]
     pub(super) redacted: Redacted,
     #[serde(default)]
@@ -110,7 +110,7 @@ impl Checkpoint {
         let Some(log) = engine.joined() else {
             return Self::load_once(engine, home, own, adopted);
         };
-        // Another server may write the file at any time, so repeat until a load has seen one state of the log.
+        // Another server may write the file at any time, so retry until the log does not change during a load.
         loop {
             let (lowest, next) = (engine.lowest_offset()?, log.published());
             let loaded = Self::load_once(engine, home, own, adopted);
@@ -124,7 +124,7 @@ impl Checkpoint {
                 log.look()?;
                 log.catch_up()?;
             }
-            // The effects of records that were removed meanwhile are only in a later checkpoint.
+            // Retry if the bounds moved: only a newer checkpoint has the effects of records removed meanwhile.
             if (lowest, next) == (engine.lowest_offset()?, log.published()) {
                 let undo = Some(Vec::new());
                 return loaded.map(|it| Self { undo, ..it });
@@ -277,8 +277,8 @@ impl Checkpoint {
         (self.state.senders() as u64 * SENDER_BYTES).max(self.file_bytes)
     }
 
-    /// Gives a new fork the redacted offsets that it inherits. With `has_no_producers_below`, its first load need not read
-    /// the records below that offset.
+    /// Writes a new fork's first checkpoint, with the inherited redacted offsets. If `has_no_producers_below` is set,
+    /// the fork's first load skips the records below that offset.
     pub(super) fn bequeath(
         redacted: Redacted,
         has_no_producers_below: Option<Offset>,
@@ -338,7 +338,7 @@ impl Checkpoint {
                 if offset <= lowest {
                     return Ok(false);
                 }
-                // NATS has one segment, and removes blocks of it.
+                // Use `locate` to find the first kept offset: NATS lists one segment, but removes it block by block.
                 let kept = engine
                     .locate(offset)
                     .map_or(offset, |it| it.segment.min(offset));
@@ -347,7 +347,7 @@ impl Checkpoint {
                 for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
                     is_noted |= self.note_removal(engine, segment.base..segment.next.min(kept))?;
                 }
-                // A load must be able to tell that no producer was removed unseen.
+                // Also write if the removal passes the checkpoint's end, or a load would suspect lost producers.
                 Ok(is_noted || kept > self.end && !self.state.is_empty())
             }
             Change::Redact(offset) => self.note_removal(engine, offset..offset.next()),

@@ -30,7 +30,7 @@ impl Claims {
         self.claim_keys(keys_of(names)).await
     }
 
-    /// Waits until the name that leads to this home is free.
+    /// Waits until the name of the stream in this home is unclaimed.
     pub(super) async fn wait_for(self: &Arc<Self>, home: &Home) {
         drop(self.claim_keys(key_of_home(home)).await);
     }
@@ -55,7 +55,7 @@ impl Claims {
         claim.try_extend(names).then_some(claim)
     }
 
-    /// Claims the name that leads to this home.
+    /// Claims the name of the stream in this home, unless it is taken.
     pub(super) fn try_claim_home(self: &Arc<Self>, home: &Home) -> Option<Claim> {
         let mut claim = self.empty_claim();
         claim.take(&mut key_of_home(home)).then_some(claim)

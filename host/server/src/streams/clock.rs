@@ -62,7 +62,7 @@ impl ServerClock {
         let (stored, trace) = match server.read_json::<ClockFile>(FILE) {
             Ok(None) => (None, Trace::default()),
             Ok(Some(ClockFile { times, trace })) => {
-                // The last server rewrote the file every hour while it ran.
+                // Estimate when the previous server stopped: it rewrote the file every hour while it ran.
                 let stopped_ms = wall_ms.min(times.wall_ms.saturating_add(HOUR_MS));
                 let trace = trace.unwrap_or_else(|| Trace::after(life_at(stopped_ms)));
                 (Some(times), trace)
@@ -146,7 +146,7 @@ impl ServerClock {
         Ok(())
     }
 
-    /// Notes that any stream of the past may have been removed.
+    /// Records that any stream created before now may have been removed.
     pub(super) fn forget_removals(&self) {
         let life = life_at(self.wall_ms());
         lock(&self.trace).add_unnamed(life);
@@ -166,7 +166,7 @@ impl ServerClock {
         readings.last_life
     }
 
-    /// Treats a new era of joined servers like a start: the storage may have lost the latest lives of other servers.
+    /// Handles a new storage era like a restart: the storage may have lost other servers' latest life numbers.
     pub(super) fn note_era(&self, era: u64) {
         let readings = &mut *lock(&self.readings);
         if mem::replace(&mut readings.era, era) != era {

@@ -1,4 +1,4 @@
-//! Compacts a stream by key: on request, or by itself whenever it has doubled.
+//! Compacts a stream by key: on request, or automatically whenever its size has doubled.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl Stream {
             log.confirm_now(true)?;
             let bounds = log.inspect(|_, bounds| Ok(bounds))?;
             let mut compaction = compaction.clone();
-            // The summary may have the key that a tombstone deletes.
+            // Keep all tombstones while there is a summary, which may still contain their keys.
             if bounds.summary.is_some() {
                 compaction.tombstones_kept = Duration::from_millis(FOR_EVER_MS);
             }
@@ -35,7 +35,7 @@ impl Stream {
                 let Some(joined) = rewritable(engine) else {
                     return engine.compact(&compaction);
                 };
-                // The stored state includes the records in `bounds`, but no later ones.
+                // Stop at `bounds.next`: the stored state does not cover later records.
                 joined.compact_if(&compaction, bounds.next, &|| {
                     let has_changed = joined.edition().history() != bounds.edition.history()
                         || bounds.summary.is_none()
@@ -60,7 +60,7 @@ impl Stream {
         else {
             return Ok(());
         };
-        // Another server may have compacted the stream.
+        // Check again after catching up: another server may have compacted the stream.
         if log.confirm_now(true)?.is_some() && !log.needs_compaction() {
             return Ok(());
         }

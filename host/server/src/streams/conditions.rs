@@ -23,7 +23,7 @@ pub(crate) const DISK_FULL: &str = "disk_full";
 pub(crate) const INODES_FULL: &str = "inodes_full";
 pub(crate) const DIRECTORY_REPLACED: &str = "directory_replaced";
 
-/// Returns what is wrong and what to do, if a condition holds.
+/// Returns a message with the problem and its remedy, if the condition holds.
 type Probe = fn(&Streams) -> Option<String>;
 
 const CONDITIONS: [(&str, Probe); 6] = [
@@ -94,7 +94,7 @@ impl Streams {
     }
 
     fn directory_replaced(&self) -> Option<String> {
-        // On NATS the check takes a request, and a server that was replaced stops.
+        // Check only on a local disk. On NATS the check costs a request, and a replaced server stops anyway.
         let error = (self.home().disk.as_ref()).and_then(|_| self.check_in_charge().err());
         (self.conditions.is_replaced).store(error.is_some(), Relaxed);
         error.map(|it| it.to_string())
@@ -131,7 +131,7 @@ impl Streams {
         }
     }
 
-    /// Fails if the server's directory is known to be replaced. What the server remembers of its streams is then wrong.
+    /// Fails if the server's directory is known to be replaced, which invalidates the cached state of its streams.
     pub(crate) fn check_not_replaced(&self) -> Outcome<()> {
         match self.conditions.is_replaced.load(Relaxed) {
             true => Ok(self.check_in_charge()?),

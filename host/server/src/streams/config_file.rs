@@ -22,7 +22,7 @@ use crate::{
 /// The `stream.json` of a stream that is being served.
 pub(super) struct ConfigFile {
     pub(super) home: Home,
-    /// The stream in its owner's account.
+    /// The stream's entry in its owner's account.
     pub(super) usage: Option<Usage>,
     stored: Mutex<Arc<Config>>,
     /// Whether `stored` may be only in the journal, with the file outdated or missing. Changed under `stored`.
@@ -55,7 +55,7 @@ impl ConfigFile {
         lock(&self.stored).clone()
     }
 
-    /// Passes the size that counts for the stream's owner to the catalog of joined servers.
+    /// Reports the stream's size, as charged to its owner, to the catalog of joined servers.
     pub(super) fn note_size(&self) {
         if let Some(home) = self.home.joined()
             && let Some(usage) = &self.usage
@@ -65,7 +65,7 @@ impl ConfigFile {
         }
     }
 
-    /// Adopts a configuration that the file has.
+    /// Replaces the in-memory configuration with one that is already in the file.
     pub(super) fn set(&self, config: Config) {
         *lock(&self.stored) = Arc::new(config);
     }

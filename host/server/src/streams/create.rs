@@ -96,7 +96,7 @@ impl Streams {
             let wanted = (create.messages.bytes(), create.fork.is_some());
             reviewed = Some(self.review_for_creation(owner, wanted, &threads).await?);
         }
-        // A task continues if the client leaves. A stream that is in the journal must also be registered.
+        // Spawn a task that survives a disconnect: a stream that reaches the journal must also be registered.
         let created = tokio::spawn(tenant::scope(tenant::admission(), async move {
             let _held = (memory, turn, reviewed);
             // The source of a fork must be neither removed nor redacted meanwhile. Joined servers need no lock for that.
@@ -110,7 +110,7 @@ impl Streams {
                     blocking::run(&threads, move || this.create_with_files(&name, create)).await
                 }
                 Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
-                    // The journal may have the stream after all. Until it is voided, it counts as being deleted.
+                    // The creation may have reached the journal, so void it. Until then it counts as being deleted.
                     let void = move || {
                         this.void_entries(&[&name])?;
                         Ok(this.named().remove(&name))
@@ -157,7 +157,7 @@ impl Streams {
             .create(stream.config.content(&stream.file.home)?, request)
             .await;
         if created.is_err() {
-            // The journal's thread may refer to the stream for a moment longer.
+            // Release the quota now, not on drop: the journal's thread may briefly keep a reference.
             stream.file.usage.iter().for_each(Usage::release);
         }
         match created {
@@ -226,7 +226,7 @@ impl Streams {
             let stream = stream.map_err(|error| match error.log_kind() {
                 // The source was erased meanwhile.
                 Some(ErrorKind::NotFound) => lost_race().into(),
-                // A refusal does not apply if the stream exists.
+                // Retry after checking whether the stream exists, in which case the refusal does not apply.
                 None if !is_confirmed => lost_race().into(),
                 _ => as_race(error),
             })?;
@@ -369,7 +369,7 @@ impl Streams {
                 && log.with_state(|it| it.record_producers().next().is_none())?;
             log.inspect(|engine, bounds| {
                 self.copy(source, engine, home, config)?;
-                // A later redaction on another server finds this fork in its source's list.
+                // Fail if the source was rewritten during the copy. Later redactions find the fork in its list.
                 check_edition(engine, edition)?;
                 Checkpoint::bequeath(bounds.redacted.below(own), is_plain.then_some(own), home)?;
                 source.bequeath_summary(&bounds, own, home)
@@ -395,7 +395,7 @@ impl Streams {
         config: &Config,
     ) -> Outcome<()> {
         let (lowest, end) = (engine.lowest_offset()?, config.own_start());
-        // A fork begins only where a read can. Retention may have passed the offset since the request arrived.
+        // A fork must begin at a readable offset. Retention may have removed it since the request arrived.
         let source_end = source.log().known_bounds().map_or(lowest, |it| it.end());
         if end < lowest.min(source_end) {
             let offsets = lowest.min(source_end)..source_end;
@@ -525,7 +525,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Mess
             .find(|it| it.offset() == offset)
             .ok_or_else(too_high)?;
         let author = user_of(&record).map(|it| Header::new(USER_HEADER, it));
-        // Only an import can put the requests of several users into one batch.
+        // A change of author ends the request: an imported batch can combine several users' requests.
         if messages.count() > 0 && messages.author != author {
             return Err(too_high());
         }

@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    /// The core has its own list of the names that a copy may have.
+    /// Checks that the core's separate list of a copy's file names covers all metadata files.
     #[test]
     fn an_interrupted_copy_with_every_file_is_replaced() {
         let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());

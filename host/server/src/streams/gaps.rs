@@ -1,5 +1,5 @@
-//! `gaps.json`: a cache of a stream's gaps, for replicas. It is made when first needed in a revision, by reading the
-//! segments that have changed since an earlier one.
+//! `gaps.json`: a cache of a stream's gaps, for replicas. It is updated on first use in each revision, by reading only
+//! the segments that have changed.
 
 use std::{collections::HashMap, ops::Range};
 
@@ -102,7 +102,7 @@ fn find(engine: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Gap>> {
             Some(frame) if frame.offsets().end <= next => continue,
             Some(Frame::Record(_)) => None,
             Some(Frame::Gap(gap)) => Some(gap),
-            // A batch leaves out the gaps at its start.
+            // Ask the engine, because a batch read omits leading gaps.
             None => unless_damaged(engine.locate(next))?.and_then(|it| it.gap),
         };
         let after = gap.map_or(next.next(), |it| it.next().clamp(next.next(), end));

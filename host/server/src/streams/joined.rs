@@ -60,7 +60,7 @@ impl Streams {
         self.get(name)
     }
 
-    /// Makes [`Streams::get`] and the stream's bounds as new as the cluster's. Removes the stream if it has expired.
+    /// Refreshes the cached stream and its bounds from the shared storage. Removes the stream if it has expired.
     pub(crate) fn confirm(&self, name: &str, mut need: Need) -> Outcome<()> {
         let mut without_log: Option<(u64, Instant)> = None;
         until_won(|| {
@@ -76,7 +76,7 @@ impl Streams {
                 return examined;
             };
             self.forget(&stream);
-            // A log is erased after its configuration.
+            // Erasing removes the configuration first, so one that stays without its log indicates damage.
             without_log.take_if(|(id, _)| *id != stream.config.id);
             let (_, first_missed) = without_log.get_or_insert((stream.config.id, need.since));
             let missed = need.since - *first_missed;
@@ -108,7 +108,7 @@ impl Streams {
                 }
                 return Ok(());
             }
-            // An append or a use that comes first keeps the stream alive.
+            // For a time to live, mark conditionally, so that a concurrent append or use keeps the stream alive.
             let version = Some(tip.version).filter(|_| !by_time.is_zero());
             match log.mark(Mark::End, version) {
                 // A full log cannot record its uses either, so do not expire it.
@@ -138,7 +138,7 @@ impl Streams {
             }
             match self.finish_removal(&stream, false) {
                 Err(ServerError::NoSuchStream) => self.forget(&stream),
-                // The next attempt meets the damage first, and discards the stream.
+                // Retry: the next attempt detects the damage earlier, and discards the stream.
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {
                     return Err(lost_race().into());
                 }
@@ -155,7 +155,7 @@ impl Streams {
         stream.log().mark_deleted();
         let mut is_released = false;
         let is_kept: Result<bool> = until_won(|| {
-            // A new fork changes the version too.
+            // Read the version first: a concurrent fork changes it, and so makes `erase_if` fail.
             let version = home.version()?;
             if home.backend.can_rewrite() {
                 stream.check_still_deleted()?;
@@ -195,13 +195,13 @@ impl Streams {
         Err(ServerError::NoSuchStream)
     }
 
-    /// Stops counting a deleted stream in the cache, if its owner has no fork of it any more.
+    /// Stops charging a cached, deleted stream to its owner once that owner has no forks of it.
     fn recount(&self, name: &str) -> Outcome<()> {
         let deleted = self.find(name).filter(|it| it.is_deleted());
         deleted.map_or(Ok(()), |it| self.finish_removal(&it, true))
     }
 
-    /// Like [`time_left`]. Uses may be lost when the storage recovers, so the time to live then begins again.
+    /// Like [`time_left`], but restarts the time to live after a storage recovery, which may lose last-use times.
     fn time_left(&self, config: &Config, idle: Duration, now_ms: u64) -> (Duration, Duration) {
         let (mut by_ttl, by_time) = time_left(config, &self.settings.clock, idle, now_ms);
         if let Some((ttl, catalog)) = config.expiry.ttl_seconds.zip(self.catalog())
@@ -305,7 +305,7 @@ fn time_left(
     idle: Duration,
     now_ms: u64,
 ) -> (Duration, Duration) {
-    // Other servers may learn of a use up to two steps late.
+    // Add a margin: other servers may learn of a use up to two `use_step` intervals late.
     let lasts = |ttl| Duration::from_secs(ttl).saturating_add(2 * use_step(ttl));
     let until =
         |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(clock.now_ms().min(now_ms)));
@@ -321,8 +321,8 @@ pub(super) fn binding(home: &Home, identity: u64) -> Option<NonZero<u64>> {
 }
 
 impl ConfigFile {
-    /// Checks that a log is this stream's. The first server to see it after a cut, or in a new era, begins a life. If the
-    /// log may be a copy or was a single server's, its uses are unknown, so its time to live begins again too.
+    /// Checks that a log belongs to this stream. The first server to open it after a cut or in a new era begins a life.
+    /// Also restarts the time to live if the last use is unknown: the log may be a copy, or from a single server.
     pub(super) fn bind(&self, engine: &dyn Engine, clock: &ServerClock) -> Result<()> {
         let Some(log) = engine.joined() else {
             return Ok(());
@@ -337,7 +337,7 @@ impl ConfigFile {
         }
         let (version, mut config) = (self.home.version()?, self.read_own()?);
         if config.binding != binding {
-            // No server appends before the binding is stored.
+            // The log's end is stable here: no server appends until the binding is stored.
             if let Some(edition) = edition {
                 check_edition(engine, edition)?;
                 clock.note_era(edition.era);

@@ -14,7 +14,7 @@ use crate::{
     sound::store_bytes,
 };
 
-/// How many entries are read at once. With a delimiter most of them may be in one group.
+/// Bounds on the entries per read. With a delimiter, reads are small, because most entries may collapse into one group.
 const READ_MAX: usize = 1000;
 const READ_MIN: usize = 32;
 /// How many logs one page may open to check for expiry. Any further streams are listed unchecked.
@@ -53,7 +53,7 @@ impl Streams {
         }
         let mut from = selection.past(&selection.after);
         if selection.after.is_empty() {
-            // In a catalog, damaged streams have the empty name.
+            // Include the empty name, under which a catalog lists damaged streams.
             from.clear();
         }
         for names in selection.ranges() {
@@ -122,7 +122,7 @@ impl Streams {
                 *opened += 1;
                 let found = self.get_confirmed(&config.name, Need::end());
                 if let Err(ServerError::Log(_)) = found {
-                    // Each further stream might wait for the same outage.
+                    // Open no more logs: each might wait for the same outage.
                     *opened = OPENED_MAX;
                 }
                 matches!(found, Err(ServerError::NoSuchStream | ServerError::Deleted))
@@ -170,12 +170,12 @@ impl Selection {
         Some(&name[..name.len() - rest.len()])
     }
 
-    /// Returns the lowest bytes that sort after a name and its group.
+    /// Returns the smallest key that sorts after a name and its group.
     fn past(&self, name: &str) -> Vec<u8> {
         (self.group_of(name)).map_or_else(|| followed_by(name, 0), |it| starting_with(it).end)
     }
 
-    /// Returns the names that have the prefix and that the caller may read, sorted by their starts.
+    /// Returns the ranges of names that match the prefix and that the caller may read, sorted by start.
     fn ranges(&self) -> Vec<Range<Vec<u8>>> {
         let all = starting_with(&self.prefix);
         let Some(caller) = &self.caller else {
@@ -192,7 +192,7 @@ impl Selection {
 }
 
 fn starting_with(prefix: &str) -> Range<Vec<u8>> {
-    // UTF-8 never has this byte.
+    // 0xFF never occurs in UTF-8, so this bound sorts after every name with the prefix.
     prefix.into()..followed_by(prefix, u8::MAX)
 }
 

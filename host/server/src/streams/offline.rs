@@ -83,7 +83,7 @@ pub fn remove_records<T>(
         }
     }
     if !matches!(removal, Removal::After(_)) && directory.join(positions::FILE).exists() {
-        // A follower may have been killed since it stored its positions. Ignore errors: a removal must work on a full disk.
+        // Update positions that a killed follower left stale. Ignore errors: a removal must work on a full disk.
         let now_ms = Clock::default().now_ms().unwrap_or_default();
         let request = positions::FollowerRequest::default();
         let _ = positions::exchange(log, Some(&home), request, now_ms);
@@ -120,7 +120,7 @@ pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()>
         return Ok(());
     }
     match checkpoint.store(log, home) {
-        // A removal is the way out of a full storage.
+        // Skip a dispensable checkpoint on full storage: the removal is needed to free space.
         Err(error) if error.kind() == ErrorKind::Full && is_dispensable => Ok(()),
         stored => stored,
     }
@@ -165,7 +165,7 @@ pub fn export_effects(
         Err(error) if error.kind() == ErrorKind::Corrupt => report(&error),
         read => found.summary = read?.and_then(|(it, bytes)| Some((it.offset?, bytes))),
     }
-    // Joined servers keep the file of a summary that retention has passed.
+    // Omit a summary below the lowest offset: joined servers do not delete its file.
     found.summary.take_if(|it| it.0 < lowest);
     let all = found.into_list();
     Ok((!all.is_empty()).then(|| serde_json::json!(all).to_string()))
@@ -216,7 +216,7 @@ fn load(home: &Home, log: &dyn Engine) -> Result<Option<Checkpoint>> {
     let own = match Config::read(home)? {
         Some(config) => config.own_start(),
         None if has(home, checkpoint::FILE)? => NO_HEADERS,
-        // An earlier version has stored no state of the log at `/`. It needs one only if it has senders.
+        // Earlier releases stored no state for the log at `/`. The log needs a state only if it has senders.
         None if has(home, clock::FILE)? => {
             let loaded = Checkpoint::load(log, home, NO_HEADERS, &[])?;
             return Ok(Some(loaded).filter(|it| !it.state.is_empty()));

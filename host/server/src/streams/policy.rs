@@ -54,7 +54,7 @@ pub(super) struct StreamPolicy {
     config: Arc<Config>,
     lives: Arc<Lives>,
     checkpoint: Checkpoint,
-    /// The summary in the stream's home. It is void if a cut or retention has separated it from the records.
+    /// The stored summary. It is invalid if a cut or retention has moved its offset out of the log's range.
     summary: Option<Arc<Summary>>,
     /// Whether the summary's file may have a change that is not durable.
     is_summary_in_doubt: bool,
@@ -134,7 +134,7 @@ impl StreamPolicy {
             (self.store_bytes - freed).saturating_add(bytes) <= bytes_max
                 && self.check_owner(bytes.saturating_sub(freed)).is_ok()
         };
-        // Retention spares the active segment, which one large append can make as large as a limit.
+        // As a last resort, remove the active segment too. Retention skips it, but one large append can fill the limit.
         let is_spared = self.bytes_since_retention == 0 && self.exceeds(&retention);
         if is_spared && !fits(0) && fits(self.record_bytes()) {
             self.remove_all(engine)?;
@@ -171,7 +171,7 @@ impl StreamPolicy {
         (self.settings.accounts).check_room(self.file.usage.as_ref(), bytes)
     }
 
-    /// Returns whether the stream's owner has no room for `bytes` more, but retention may make some.
+    /// Returns whether `bytes` more would exceed the owner's quota, and retention might free some space.
     fn must_retain_for_owner(&self, bytes: u64) -> bool {
         let retention = self.config.retention.of_log();
         retention != Retention::new()
@@ -195,12 +195,12 @@ impl StreamPolicy {
         self.changed(engine)
     }
 
-    /// Updates the sizes after a removal, and drops a summary that it has separated from the records.
+    /// Updates the sizes after a removal, and drops a summary whose offset is now outside the log.
     fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
         let (segments, lowest) = (engine.segments()?, engine.lowest_offset()?);
         if self.summary_offset().is_some_and(|it| it < lowest) {
             self.summary = None;
-            // Another server may have replaced the file.
+            // A joined server keeps the file, because another server may have stored a newer summary in it.
             if self.following.is_none() {
                 // Ignore errors: the lowest offset never falls, so the summary stays void.
                 let _ = self.file.home.backend.remove(summary::FILE);
@@ -344,7 +344,7 @@ impl Policy for StreamPolicy {
             return Ok(false);
         };
         self.count(bytes);
-        // A summary may have replaced the records.
+        // If the lowest offset moved, reload the metadata: a new summary may have replaced the removed records.
         if self.following.as_ref().map(|it| it.lowest) != Some(engine.lowest_offset()?) {
             self.follow_files(engine)?;
         }
@@ -472,7 +472,7 @@ impl Policy for StreamPolicy {
                 self.checkpoint.compacted_bytes = u64::MAX;
             }
             Change::StoreSummary | Change::WithdrawSummary => self.read_summary()?,
-            // The recovery after a cut has begun a revision.
+            // A cut needs no new revision here: the recovery after it has started one.
             Change::CutAfter(_) | Change::RemoveBefore(_) | Change::ReplaceState => {}
         }
         self.changed(engine)?;
@@ -491,7 +491,7 @@ impl Policy for StreamPolicy {
     }
 
     fn maintain(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        // A full segment keeps its files open until it is synced.
+        // Sync to release file descriptors: a full segment keeps its files open until it is synced.
         if engine.durable_offset()? < self.checkpoint.next {
             flush(engine)?;
         }

@@ -98,8 +98,8 @@ impl Streams {
         if record.is_none() && !may_have_value(stream, offset)? {
             return Err(self.missing(family, offset, visible));
         }
-        // Empty the journal first, so that no crash can leave the record there. It cannot return: `record_at` has
-        // stored the stream's tail.
+        // Empty the journal first, so that no crash can leave the record there. The checkpoint cannot carry the record
+        // forward, because `record_at` has stored the stream's tail.
         if let Some(journal) = &self.settings.journal {
             journal.checkpoint()?;
         }
@@ -119,7 +119,7 @@ impl Streams {
                 Ok(Some(_)) | Err(_) => holders.push(member),
             }
         }
-        // Another joined server may create a fork at any time.
+        // A joined server always stores the intent, because another server may create a fork at any time.
         if self.is_joined() {
             joined::store_intent(stream, offset)?;
         } else if !dependents.is_empty() {
@@ -172,8 +172,8 @@ impl Streams {
         self.remains.delete_related(ids.collect())
     }
 
-    /// Returns the copy that `member` has of a stream's record, or `Some(None)` if the member once had one. `record` is
-    /// `None` if it is damaged, or only the stream's summary has it.
+    /// Returns `member`'s copy of a record of `stream`, or `Some(None)` if that copy is gone. `record` is `None` if the
+    /// original is damaged, or survives only in the summary.
     fn copy_in(
         &self,
         member: &Arc<Stream>,
@@ -251,8 +251,8 @@ impl Streams {
             .update(|config| drop(config.redacting.take_if(|it| *it == intent)))?)
     }
 
-    /// Returns whether an intent means the record that `member` has, or once had, at its offset. `origin` is the intent's
-    /// stream, if that still knows the record's life.
+    /// Returns whether `intent` targets the record that `member` has, or had, at the intent's offset. `origin` is the
+    /// stream that stores the intent, or `None` if that stream no longer knows the record's life.
     fn is_intended(
         &self,
         intent: &Intent,
@@ -348,7 +348,7 @@ impl Streams {
     }
 }
 
-/// Returns the intent to redact what a stream has at an offset: the record, or else the summary.
+/// Builds the intent to redact the record at an offset or, if the record is gone, the summary.
 fn intent_at(engine: &dyn Engine, bounds: &Bounds, offset: Offset) -> Outcome<Intent> {
     let summary = bounds
         .summary
@@ -379,7 +379,7 @@ fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
     stream.log().inspect(|engine, _| Ok(read(engine, offset)?))
 }
 
-/// Returns whether a stream without a sound record at this offset may still store its value: in a summary, or damaged.
+/// Returns whether an unreadable record's value may still be stored: in a summary, or in a damaged record.
 fn may_have_value(stream: &Stream, offset: Offset) -> Outcome<bool> {
     Ok(is_summarized(stream, offset)?
         || stream

@@ -1,7 +1,7 @@
 //! The files of removed streams. They are kept for a while, so that an operator can put them back by hand.
 //!
-//! A removed stream's directory is renamed to `.removed-ID-TIME-LIFE-SOURCE`. That name has all that a later server
-//! must know, so a start reads none of these directories.
+//! A removed stream's directory is renamed to `.removed-ID-TIME-LIFE-SOURCE`. The name holds all the metadata that a
+//! server needs, so startup reads none of these directories.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -36,9 +36,9 @@ pub(super) struct Remains {
     server: Home,
     /// Oldest first, each with whether a thread is deleting it. An entry stays until its files are gone.
     kept: Mutex<BTreeMap<Remnant, bool>>,
-    /// Discarded homes without such a name: unfinished creations, those of earlier versions, and those on NATS.
+    /// Discarded homes not named like a [`Remnant`]: from unfinished creations, from earlier releases, or on NATS.
     leftovers: Mutex<BTreeMap<String, Home>>,
-    /// Held while one of them is renamed.
+    /// Held while a leftover is renamed.
     renaming: Mutex<()>,
     /// How many renames or syncs have failed, and how many of those failures a later sync has covered.
     failures: AtomicU64,
@@ -128,7 +128,7 @@ impl Remains {
         self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
     }
 
-    /// Gives the leftover directories their names, and deletes the leftovers on NATS, until `go_on` returns `false`.
+    /// Renames leftover directories like removed streams, and deletes leftovers on NATS, until `go_on` returns `false`.
     pub(super) fn sort_leftovers(
         &self,
         claims: &Arc<Claims>,
@@ -138,7 +138,7 @@ impl Remains {
         let leftovers = lock(&self.leftovers).clone();
         for (place, home) in leftovers.into_iter().take_while(|_| go_on()) {
             let _alone = lock(&self.renaming);
-            // On NATS a new stream of the same name would use the same storage.
+            // Claim the name: on NATS, a new stream of the same name would use the same storage.
             let claim = claims.try_claim_home(&home);
             let is_gone = match home.backend.path() {
                 Some(_) => {
@@ -153,8 +153,8 @@ impl Remains {
         }
     }
 
-    /// Deletes the files of streams that were removed at `from_ms` or later, oldest first, as long as `is_due` accepts
-    /// that time. Skips those that another thread is deleting. Calls `prepare` between choosing a batch and deleting it.
+    /// Deletes the files of streams removed at or after `from_ms`, oldest first, while `is_due` accepts the removal
+    /// time. Skips streams that another thread is deleting. Calls `prepare` between choosing a batch and deleting it.
     /// Returns the first error.
     pub(super) fn delete_while(
         &self,

@@ -28,7 +28,7 @@ pub(crate) struct Remnant {
     /// The bytes of the summary that ends at the effect's offset, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     summary: Option<String>,
-    /// The first of the redacted offsets that end with the effect's offset.
+    /// The start of a range of redacted offsets. The effect's offset is the last in the range.
     #[serde(skip_serializing_if = "Option::is_none")]
     redacted_from: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]

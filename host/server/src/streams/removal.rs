@@ -30,7 +30,7 @@ pub(crate) const FILE: &str = "expired.json";
 const BATCH_STREAMS: usize = 512;
 /// On NATS, each removal takes several requests, and batching saves nothing.
 const BATCH_STREAMS_ON_NATS: usize = 8;
-/// How many of them are closed in parallel.
+/// How many streams of a batch are closed in parallel.
 const CLOSED_AT_ONCE: usize = 8;
 
 /// The content of [`FILE`].
@@ -101,7 +101,7 @@ impl Streams {
             }
             (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                 let home = home_of(self.home(), name)?;
-                // The lives of a damaged stream are unknown.
+                // A damaged stream's life numbers are unknown, so use a new one as an upper bound.
                 let life = self.settings.clock.next_life(0);
                 lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
                 self.with_space(|| {
@@ -167,7 +167,7 @@ impl Streams {
         let _no_stop = self.removing.read().unwrap_or_else(PoisonError::into_inner);
         let begun = blocking::map(batch, CLOSED_AT_ONCE, |stream| {
             let claim = self.claims.try_claim(&[&stream.config.name])?;
-            // A checkpoint stores a tail much more cheaply than a removal.
+            // Postpone a stream that has a tail: a checkpoint stores it much more cheaply than a removal does.
             let is_ready =
                 || stream.is_leaving() || stream.awake_log().is_none_or(|it| it.is_at_rest());
             (!self.is_stopping() && self.is_named(&stream) && self.is_due(&stream) && is_ready())
@@ -217,7 +217,7 @@ impl Streams {
         for Stream { file, .. } in streams.iter().map(|it| &***it) {
             let add = || self.remains.add(&file.home, Some(&file.get()), now_ms);
             let added = shared.clone().and_then(|()| add());
-            // Each further stream would wait for the same outage.
+            // After an outage, fail the remaining streams at once, so that they do not each wait for it.
             if (added.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Unavailable) {
                 shared.clone_from(&added);
             }
@@ -244,7 +244,7 @@ impl Streams {
         results
     }
 
-    /// Returns what is known of a name that has no stream. A joined server asks its storage, and blocks.
+    /// Returns the removal history of a name that has no stream. On a joined server, blocks on the storage.
     pub(crate) fn absence(&self, name: &str) -> Outcome<Option<Absence>> {
         Ok(match self.find(name) {
             _ if let Some(catalog) = self.catalog() => match catalog.removed(name)? {
@@ -262,8 +262,8 @@ impl Streams {
         })
     }
 
-    /// Stores the latest removals. Until then only the [remains](super::remains) of their streams account for them, so
-    /// call this before deleting those.
+    /// Stores the latest removals. Call this before deleting the streams' [remains](super::remains), which are until
+    /// then the only durable evidence of the removals.
     pub(super) fn store_trace(&self) {
         // Lock first, in order to wait for a write that another thread has begun.
         let _alone = lock(&self.spare);

@@ -1,4 +1,4 @@
-//! Takes the state of removed records along when a log is copied record by record.
+//! Transfers the state of removed records when a log is copied record by record.
 
 use std::{collections::HashSet, ops::Range};
 
@@ -25,7 +25,7 @@ pub(crate) fn removed_effects(
     let find = |engine: &dyn Engine, _| {
         let end = engine.next_offset()?;
         let latest = match log.with_state(|it| it.effects(end)) {
-            // A log that cannot be written must still be exported.
+            // Load the state read-only, so that a log that cannot be written can still be exported.
             Err(_) if !log.is_joined() => {
                 let loaded = Checkpoint::load(engine, home, own, &[])?;
                 loaded.state.effects(loaded.next)
@@ -62,7 +62,7 @@ pub(crate) fn adopt_effects(
     until_won(|| {
         let tip = log.confirm_now(false)?;
         log.mutate(Change::ReplaceState, adopt)?.transpose()?;
-        // A server that has appended meanwhile may write a later checkpoint without the effects.
+        // Retry if another server has appended meanwhile: it may write a later checkpoint without the effects.
         tip.map_or(Ok(()), |tip| log.mark(Mark::Reload, Some(tip.version)))
     })?;
     let summary = stream.zip(remnants.summary.as_ref());
@@ -82,7 +82,7 @@ impl Remnants {
         let (earlier, mut effects) = (engine.lowest_offset()?..copied.start, Vec::new());
         let last = latest.last().cloned().unwrap_or_default();
         if last.offset >= copied.end {
-            // Records after the copy have changed the state, so only a replay shows what it was.
+            // Records after the copied range have changed the state, so replay to find the earlier state.
             replay(engine, earlier.clone(), own, |effect| {
                 if effects.len() == effects.capacity() {
                     drop_overridden(&mut effects);
@@ -95,7 +95,7 @@ impl Remnants {
         let stored = Checkpoint::read(home)?;
         effects.extend(stored.removed.unwrap_or_default());
         let noted: HashSet<_> = effects.iter().map(|it| it.offset).collect();
-        // The state does not say which record has set `Stream-Seq`. If the copy gets that record, it sets it again.
+        // The record that set `Stream-Seq` is unknown, so place the effect just before the copied range.
         if last.stream_seq.is_some() && last.offset < copied.end && !earlier.is_empty() {
             let effect = Effect {
                 offset: Offset(copied.start.0 - 1),

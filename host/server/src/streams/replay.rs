@@ -1,4 +1,4 @@
-//! Gives the streams the records and configurations that an earlier server has left in the journal.
+//! Restores the streams' records and configurations from the journal of the previous server run.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -74,7 +74,7 @@ impl Streams {
         self.remains.sync()
     }
 
-    /// Returns the stream that a replayed tail belongs to, and sets the tail's description to what its file must get.
+    /// Returns the stream of a replayed tail. Sets the tail's description if `stream.json` needs rewriting.
     fn restore(&self, home: &Home, replayed: &mut ReplayedLog) -> Result<Option<Arc<Stream>>> {
         let Some((config, origin)) = self.config_of(home, replayed)? else {
             return Ok(None);
@@ -84,13 +84,13 @@ impl Streams {
             .then(|| config.content(home))
             .transpose()?;
         let stream = self.stored_stream(config, home.clone(), origin);
-        // Wake it on this thread, in parallel with the others.
+        // Create the served log now, while the streams are being restored in parallel.
         stream.log();
         Ok(Some(stream))
     }
 
-    /// Returns the newest configuration of a stream that has entries in the journal. If it has none, stores the
-    /// stream's records at once and returns `None`.
+    /// Returns the newest configuration of a stream that has entries in the journal. Without a usable configuration,
+    /// stores the stream's records at once and returns `None`.
     fn config_of(
         &self,
         home: &Home,

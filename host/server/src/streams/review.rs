@@ -47,8 +47,8 @@ impl Streams {
         }
     }
 
-    /// Likewise for a new stream. The size of a fork is not known yet, so it counts as too large. Hold the result
-    /// until the creation ends.
+    /// Like [`Streams::review_for_append`], for a new stream. A fork's size is not known yet, so it is assumed to
+    /// exceed the quota. Hold the result until the creation ends.
     pub(super) async fn review_for_creation(
         self: &Arc<Self>,
         owner: &mut OwnerKey,
@@ -146,7 +146,7 @@ impl Streams {
 }
 
 impl Stream {
-    /// Counts the new size of the stream's positions of followed files. Fails if its owner has no room for their growth.
+    /// Charges the new size of `positions.json` to the stream's owner. Fails if the growth exceeds the quota.
     pub(crate) fn count_positions(&self, bytes: usize) -> Outcome<()> {
         let Some(usage) = &self.file.usage else {
             return Ok(());
@@ -189,7 +189,7 @@ impl Streams {
                 let removed = checkpoint.unwrap_or_default().removed_bytes();
                 let summary = summary::describe(&stream.file.home).ok().flatten();
                 let removed = removed + summary.map_or(0, |it| it.bytes);
-                // Appends count an estimate of their frames.
+                // Allow a factor of two, because appends only estimate the size of their frames.
                 if let Ok(stored) = stream.log().inspect(|log, _| Ok(store_bytes(log)?))
                     && !(stored / 2..=(stored + removed) * 2).contains(&bytes)
                 {

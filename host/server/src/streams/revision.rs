@@ -1,7 +1,7 @@
-//! A stream's *revision*: a random number that is drawn again whenever records are removed other than from the start.
+//! A stream's *revision*: a random number that changes whenever records are removed, except from the log's start.
 //!
-//! It is stored with the sizes of the segments. A removal shrinks a segment, so the sizes reveal one that the stored
-//! number does not include: that of another program, or one just before a crash.
+//! The revision is stored with the segments' sizes. A removal shrinks a segment, so a size mismatch reveals a removal
+//! that the stored revision missed: one made by another program, or just before a crash.
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The [`Policy`] of the log at `/`: remembers the producers of its records, and enforces its retention.
 //!
-//! The log gets no reserved headers, and the program around the server may change it at any time. Its state is loaded
-//! only once a producer or a removal needs it, and catches up with that program before each use.
+//! This log has no reserved headers, and the embedding program may change it at any time. The state is loaded only when
+//! a producer or a removal needs it, and catches up with the log before each use.
 
 use std::{
     mem,
@@ -210,7 +210,7 @@ impl Policy for RootPolicy {
             Change::RemoveBefore(_) | Change::Redact(_) | Change::Compact => {
                 (self.current(engine)?).note_change(engine, change)?
             }
-            // The state is loaded again after a cut, and a replay cannot read the producer of a damaged record.
+            // Store first if a producer's last record is damaged: the replay after the cut could not restore it.
             Change::CutAfter(last) => {
                 self.must_store()
                     || self.checkpoint.as_ref().is_some_and(|it| {

@@ -73,7 +73,7 @@ pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     check_server(server)?;
     let disk = Arc::new(FileSystem(EngineKind::Native));
     let mut copy = DirectoryCopy::within(disk, server, copy)?;
-    // The caller has copied the log before, so the positions of followed files may be beyond its end by now.
+    // Skip `positions.json`: the caller copied the log earlier, so the positions may now be beyond the copy's end.
     let (from, to) = (copy.home(&copy.from), copy.home(&copy.to));
     for file in (METADATA_FILES.iter()).filter(|it| it.is_of_server || it.name == READERS_FILE) {
         from.copy_file(file.name, &to)?;
@@ -231,7 +231,7 @@ impl DirectoryCopy {
         Ok(())
     }
 
-    /// Lets all programs open the copy, durably.
+    /// Durably marks the copy as finished, so that other programs can open it.
     ///
     /// # Errors
     ///
@@ -243,7 +243,7 @@ impl DirectoryCopy {
         }
         match self.unfinished {
             Some(unfinished) => Ok(unfinished.finish()?),
-            // Another mark is the caller's.
+            // Leave a mark with other content in place: the caller has set it.
             None if self.home(&self.to).mark()?.as_deref() != Some(MARK.as_bytes()) => Ok(()),
             None => self.home(&self.to).remove_mark(),
         }
@@ -291,7 +291,7 @@ impl DirectoryCopy {
         }
         let [from, to] = [&self.from, &self.to].map(|it| it.join(STREAMS));
         (self.disk.create_directory(&to)).map_err(|error| failed("create", &to, &error))?;
-        // Begin before the first write: only then does the sync report all errors of writing back.
+        // Open the file system before the first write, or its sync could miss write-back errors.
         let sync_all = (streams.len() > SYNCED_SINGLY_MAX).then(|| self.disk.file_system(&to));
         let sync_all = sync_all.flatten();
         let syncs = sync_all.is_none();

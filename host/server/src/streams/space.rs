@@ -33,7 +33,7 @@ pub(super) struct Spare {
     bytes: u64,
     /// How many removals are running.
     removals: usize,
-    /// Whether the space was freed for them, so that the last one reserves it again.
+    /// Whether the space was freed for the running removals. If so, the last to finish reserves it again.
     is_lent: bool,
 }
 
@@ -45,8 +45,8 @@ impl Streams {
         self
     }
 
-    /// Deletes the files of removed streams whose time is over, and further ones while the disk is low, until `go_on`
-    /// returns `false`.
+    /// Deletes the files of streams removed more than `removed_kept` ago, and newer ones while disk space is low. Stops
+    /// when `go_on` returns `false`.
     pub(super) fn delete_remains(&self, go_on: impl Fn() -> bool) -> Result<()> {
         let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
         self.store_trace();
@@ -63,7 +63,7 @@ impl Streams {
             let age = Duration::from_millis(now_ms.saturating_sub(removed_ms));
             go_on() && (age >= self.removed_kept || is_low(self.settings.reserve.headroom()))
         })?;
-        // A time far in the future comes from a wrong clock. Such files count as removed at the start.
+        // A removal time far in the future comes from a wrong clock. Measure such files' age from server startup.
         let is_due = |_| go_on() && clock.uptime() >= self.removed_kept;
         self.delete_remains_while(wall_ms + 24 * HOUR_MS, is_due)
     }
@@ -142,7 +142,7 @@ impl Streams {
             .max(SPARE_BYTES_MIN)
     }
 
-    /// Returns whether the disk has this many times the spare space free.
+    /// Returns whether the disk's free space is at least the spare space multiplied by `times`.
     fn has_spare_space(&self, times: u64) -> bool {
         self.home().backend.space().free.covers(Space {
             bytes: times * self.spare_bytes_wanted(),

@@ -30,12 +30,12 @@ pub(crate) struct Stream {
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
-    /// Set if the stream has expired whatever its settings and the clock say now.
+    /// Forces the stream to count as expired, regardless of its settings and the clock.
     is_marked_expired: AtomicBool,
     pub(super) settings: Arc<Settings>,
     /// The content of `gaps.json`, while requests use the stream.
     gaps: Mutex<Option<Arc<Gaps>>>,
-    /// The details that a list has last shown.
+    /// The cached details from the last listing.
     pub(super) details: Mutex<Option<Box<Details>>>,
 }
 
@@ -90,7 +90,7 @@ impl Stream {
         stream
     }
 
-    /// Returns the stream's served log, and wakes it if it rests. Touches no files.
+    /// Returns the stream's served log, and recreates it if it was dropped while idle. Touches no files.
     pub(crate) fn log(&self) -> Arc<ServedLog> {
         let served = &mut *lock(&self.log);
         let log = match served {
@@ -99,7 +99,7 @@ impl Stream {
                 let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
                 let policy = Box::new(StreamPolicy::new(settings, &self.file));
                 let home = self.file.home.clone();
-                // A replay looks for a stream only in the directory that is named after it.
+                // Use the journal only if the directory is named after the stream: a replay looks nowhere else.
                 let directory = home.backend.path().and_then(|it| it.file_name()?.to_str());
                 let is_in_place = directory == directory_name(name).as_deref();
                 let journal = settings.journal.as_ref().filter(|_| is_in_place);
@@ -127,7 +127,7 @@ impl Stream {
         usize::try_from(self.settings.options.index_bytes_max / ENTRY_BYTES).unwrap_or(usize::MAX)
     }
 
-    /// Returns the stream's served log, unless it rests.
+    /// Returns the stream's served log, or `None` if it is not in memory.
     pub(crate) fn awake_log(&self) -> Option<Arc<ServedLog>> {
         match &*lock(&self.log) {
             Served::Awake(log) => Some(Arc::clone(log)),
@@ -155,7 +155,7 @@ impl Stream {
     /// Returns the stream's bounds, and its gaps in that revision.
     pub(crate) fn gaps(&self) -> Outcome<(Bounds, Arc<Gaps>)> {
         let (log, home) = (self.log(), &self.file.home);
-        // This also makes other requests wait for the result, instead of reading the log too.
+        // The lock also makes concurrent requests wait for this result, instead of each reading the log.
         let _unchanged = log.pause_maintenance();
         let mut bounds = log.current_bounds()?;
         if let Some(gaps) = self.known_gaps(&bounds) {

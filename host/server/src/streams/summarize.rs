@@ -48,7 +48,7 @@ impl Stream {
         if let Some(found) = read_in(log.current_bounds()?)? {
             return Ok(found);
         }
-        // The summary is being replaced, or another program has changed the closed log.
+        // Retry under the lock: the summary is being replaced, or another program has changed the closed log.
         let _unchanged = log.pause_maintenance();
         let gone = || self.file.home.damaged(FILE, &"another program changed it");
         until_won(|| {
@@ -74,7 +74,7 @@ impl Stream {
         let (log, offset) = (self.log(), request.end.offset);
         let (summary, content) = encode(&self.file.home, offset, bytes)?;
         let alone = log.pause_maintenance();
-        // No crash may leave a summary of records that the log has lost.
+        // Sync first, so that a crash cannot lose records that the summary covers.
         log.flush()?;
         let cursor = until_won(|| -> Outcome<_> {
             let version = self.confirm_summary(&log)?;
@@ -94,7 +94,7 @@ impl Stream {
                 engine.truncate_before(offset)?;
                 begin_segment(engine)
             };
-            // The summary is stored, so a failure only leaves some history for the next one.
+            // Only warn on failure: the summary is stored, and the next summary removes the leftover records.
             if let Err(error) =
                 until_won(|| log.mutate_alone(&alone, Change::RemoveBefore(offset), remove))
             {
@@ -120,8 +120,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Fails unless the stream, its owner and the disk have room for what a summary adds. One that frees as much as it
-    /// takes is always accepted, so that a full stream can recover.
+    /// Fails if a summary's net growth exceeds the stream's limit, the owner's quota or the free disk space. A summary
+    /// that frees as much as it adds is always accepted, so that a full stream can recover.
     fn check_room_for_summary(
         &self,
         engine: &dyn Engine,
@@ -150,7 +150,7 @@ impl Stream {
         (log.mutate_alone(alone, Change::WithdrawSummary, remove)).map(drop)
     }
 
-    /// Gives the summary to a fork that inherits all records below it. Fails if an earlier fork would lack history.
+    /// Copies the summary to a fork at or after its offset. A fork before that offset fails if it would lack history.
     pub(super) fn bequeath_summary(
         &self,
         bounds: &Bounds,

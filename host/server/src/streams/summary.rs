@@ -1,7 +1,7 @@
 //! A stream's *summary*: an application's state up to an offset, which replaces the records below it.
 //!
-//! The file `summary` has a line of JSON, and then the application's bytes. Its rename stores a summary, and its removal
-//! withdraws one. History is removed only after the rename, and a record is redacted only after the withdrawal.
+//! The file `summary` has a line of JSON, then the application's bytes. Renaming the file into place stores a summary,
+//! and deleting it withdraws the summary. History is removed only after the rename, and redaction follows withdrawal.
 
 use proglog::{GapCause, Offset};
 use serde::{Deserialize, Serialize};
@@ -81,8 +81,8 @@ pub(super) fn encode(home: &Home, offset: Offset, bytes: &[u8]) -> Result<(Summa
     Ok((parse(home, &json)?.0, [&json, &b"\n"[..], bytes].concat()))
 }
 
-/// Returns whether a summary may contain the record at `offset`. A summary that is newer than the record's redaction
-/// cannot, and an older one was withdrawn then.
+/// Returns whether a summary may contain the record at `offset`. Never true for a redacted record: the redaction
+/// withdrew any older summary, and newer summaries were made without the record.
 pub(super) fn may_contain(summary: &Summary, log: &dyn Engine, offset: Offset) -> bool {
     summary.covers(offset) && !is_redacted(log, offset)
 }
@@ -92,7 +92,7 @@ pub(super) fn is_redacted(log: &dyn Engine, offset: Offset) -> bool {
     gap.is_some_and(|it| it.cause == GapCause::Redacted)
 }
 
-/// Removes what an interrupted write has left of a summary that was never stored.
+/// Removes the temporary file of an interrupted summary write.
 pub(super) fn remove_leftover(home: &Home) -> Result<()> {
     match home.backend.path().is_some() && home.backend.read_start(LEFTOVER, 0)?.is_some() {
         true => home.backend.remove(LEFTOVER),

@@ -14,7 +14,7 @@ use crate::{Result, ServerError, blocking, lock, served::ServedLog};
 
 /// A stream's log is closed and dropped after this time without use.
 const IDLE: Duration = Duration::from_secs(30);
-/// The pause between two searches for expired streams is this long for each stream, so that they take little time.
+/// The pause between scans for expired streams grows by this much per stream, to keep their share of time small.
 const PAUSE_PER_STREAM: Duration = Duration::from_micros(25);
 /// How long a backlog of removed streams' files may delay the other background work.
 const DELETING_MAX: Duration = Duration::from_secs(1);
@@ -153,7 +153,7 @@ impl Streams {
         iter::once(emptied).chain(closed).collect()
     }
 
-    /// Finishes the redactions, and undoes the changes of settings, that a failure or a crash has interrupted.
+    /// Finishes interrupted redactions, and rolls back failed configuration updates.
     pub(super) fn finish_operations(&self, streams: &[Arc<Stream>]) {
         for stream in streams.iter().filter(|_| !self.is_joined()) {
             let mut done = self.try_to_finish_redaction(stream);

@@ -34,14 +34,14 @@ pub(super) enum Cause {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Absence {
-    /// A stream of this name that had a later life was not removed, but lost.
+    /// If the client knows a higher life number for this name, its stream was lost rather than removed.
     pub(super) removed_life: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) removal: Option<Cause>,
 }
 
 impl Trace {
-    /// Returns a trace that knows nothing of the streams up to this life.
+    /// Returns a trace in which any stream with a life number up to `forgotten_life` may have been removed.
     pub(super) fn after(forgotten_life: u64) -> Self {
         Self {
             forgotten_life,
@@ -81,7 +81,7 @@ impl Trace {
     }
 }
 
-/// A name may be private, and must not outlast its stream.
+/// Names are stored as hashes, because a name may be private and must not outlast its stream.
 fn hash(name: &str) -> u64 {
     u64::from_str_radix(&sha256(name.as_bytes())[..16], 16).unwrap_or_default()
 }

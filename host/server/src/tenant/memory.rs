@@ -1,7 +1,7 @@
-//! Counts what a tenant holds of each pool of memory.
+//! Tracks each tenant's usage of each memory pool.
 //!
-//! A tenant may hold its share of what the other tenants leave free. So some memory stays free however many tenants
-//! stall, and a fixed number of tenants need not be known. One request alone may exceed the share.
+//! A tenant may hold a percentage of the memory that other tenants leave free. So some memory stays free however many
+//! tenants stall, and the number of tenants need not be known. A tenant's only request may exceed the share.
 
 use std::{
     collections::HashMap,
@@ -23,7 +23,7 @@ use crate::{Outcome, ServerError, lock};
 
 /// This much memory counts as one request in a tenant's rate.
 const REQUEST_BYTES: u64 = 256 << 10;
-/// Up to this much memory is counted in the rate as of the request's admission.
+/// Reservations up to this size are charged to the rate limit without reading the clock again.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 /// How often a waiting request checks whether other tenants have freed memory.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -111,7 +111,7 @@ impl Held {
                 let releases = portion.releases.load(SeqCst);
                 seen.take_if(|(seen, _)| *seen != releases);
                 let (_, since) = seen.get_or_insert_with(|| (releases, Instant::now()));
-                // Appends end by themselves, but responses only if the client reads them.
+                // Refuse early only for responses: appends always finish, but a response needs the client to read it.
                 if self.purpose.is_response() && since.elapsed() >= STALL_MAX {
                     return Err(self.refusal());
                 }
@@ -170,7 +170,7 @@ impl Held {
         if let Some(adopted) = all.get(&address).and_then(Weak::upgrade) {
             return Some(Bytes::from_owner(AdoptedBody(adopted)));
         }
-        // The pool has counted the body already.
+        // Add the body's size back to `free`, because the pool has already subtracted it.
         if !self.try_grow(body.len(), free + body.len()) {
             return None;
         }
@@ -205,7 +205,7 @@ impl Drop for Adopted {
     fn drop(&mut self) {
         let mut all = lock(&self.held.tenant.memory.adopted);
         let address = self.body.as_ptr().addr();
-        // Another reader may have adopted the body again.
+        // Remove only a dead entry: another reader may have adopted the body again.
         if all.get(&address).is_some_and(|it| it.strong_count() == 0) {
             all.remove(&address);
         }

@@ -1,5 +1,5 @@
-//! Limits a rate with the generic cell rate algorithm: each unit of work moves a time forward, which may be at most one
-//! second ahead of the clock.
+//! Limits a rate with the generic cell rate algorithm: each unit of work advances a virtual time, which may be at most
+//! one second ahead of the clock.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -14,7 +14,7 @@ pub(super) struct Rate {
     /// The cost of one unit. 0 if there is no limit; the clock is never read then.
     unit_ns: u64,
     began: Instant,
-    /// When all work so far is paid for, in nanoseconds since `began`.
+    /// The virtual time: when all work so far would end at the allowed rate, in nanoseconds since `began`.
     paid_ns: AtomicU64,
 }
 
@@ -44,7 +44,7 @@ impl Rate {
         let _ = self.add(self.unit_ns.saturating_mul(amount) / per_unit, u64::MAX);
     }
 
-    /// Does the same for a fraction of a unit that was admitted just now, without reading the clock.
+    /// Like `spend`, but without reading the clock. For a fraction of a unit, just after its admission.
     pub(super) fn spend_at_once(&self, amount: u64, per_unit: u64) {
         (self.paid_ns).fetch_add(self.unit_ns * amount / per_unit, Relaxed);
     }
@@ -55,7 +55,7 @@ impl Rate {
         Some(Duration::from_nanos(ns))
     }
 
-    /// Returns whether this is as good as a new one.
+    /// Returns whether the limiter has its full burst available, like a new one.
     pub(super) fn is_rested(&self) -> bool {
         self.ahead_ns() == 0
     }
@@ -67,7 +67,7 @@ impl Rate {
         }
     }
 
-    /// Moves the time forward and returns how far it is ahead. If that would be too far, returns by how much.
+    /// Advances the virtual time, and returns its lead over the clock. Fails with the excess over `ahead_ns_max`.
     fn add(&self, cost_ns: u64, ahead_ns_max: u64) -> Result<Duration, Duration> {
         if cost_ns == 0 {
             return Ok(Duration::ZERO);

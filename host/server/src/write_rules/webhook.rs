@@ -34,7 +34,7 @@ use crate::{
 
 /// How long a check may take. It is shorter than the grace period at shutdown.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Node.js and uvicorn close a connection after five idle seconds, which would fail a request that is sent just then.
+/// Below the five-second idle timeout of Node.js and uvicorn, so that no request is sent on a closing connection.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const CONNECTIONS_MAX: usize = 256;
 const SECRET_BYTES_MIN: usize = 24;
@@ -44,7 +44,7 @@ type Transport = BoxCloneSyncService<Request, Response, BoxError>;
 pub(crate) struct Webhook {
     url: Uri,
     keys: Vec<hmac::Key>,
-    /// The simulator replaces this.
+    /// Sends the requests. The simulator substitutes its own.
     pub(crate) transport: Transport,
     connections: Semaphore,
     /// The memory pool for requests that wait for the backend. It is separate, so a hanging backend cannot drain other
@@ -109,7 +109,7 @@ impl Webhook {
             Ok(body) => body.and_then(|it| parse(&it)),
             Err(_) => Err(format!("it takes more than {WAIT_MAX:?}").into()),
         };
-        // The query may have a secret.
+        // Log only the host and the path: the query may contain a secret.
         let (host, path) = (self.url.host().unwrap_or_default(), self.url.path());
         match (&answer, self.is_failing.swap(answer.is_err(), Relaxed)) {
             (Err(error), false) => {

@@ -47,8 +47,8 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     }
 }
 
-/// Appends to the cached stream without confirming it first. An append to a deleted stream fails, so only refusals need
-/// confirming.
+/// Appends to the cached stream without first checking the shared storage. That is safe, because an append to a deleted
+/// stream fails. Only refusals are checked against the storage.
 async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
     use ServerError::{Closed, ContentType, Deleted, Invalid, NoSuchStream};
     let need = Need {

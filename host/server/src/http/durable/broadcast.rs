@@ -34,7 +34,7 @@ const EVENTS_BYTES_MAX: usize = 8 << 10;
 /// The most sockets that one task writes to. Several threads can then serve a large group, and none for long.
 const SOCKETS_MAX: usize = 256;
 
-/// The groups of a server. Each has a task that will remove it.
+/// A server's groups of idle readers. Each group is removed by its own task.
 #[derive(Default)]
 pub(in crate::http) struct Groups(Mutex<HashMap<GroupKey, Vec<IdleReader>>>);
 
@@ -59,9 +59,9 @@ struct IdleReader {
 
 /// How a reader continues after leaving its group.
 pub(super) enum Left {
-    /// It must read from here by itself.
+    /// The reader must do its own read from this cursor.
     At(Cursor),
-    /// It must send these events, and continue after them.
+    /// The reader must send these events, then continue after them.
     Before(Chunk, Bytes),
 }
 
@@ -145,7 +145,7 @@ impl IdleReader {
     }
 }
 
-/// Returns the read of a reader that follows a stream.
+/// Returns the parameters of a live read from `cursor`.
 pub(super) fn read_from(cursor: Cursor) -> Read {
     Read {
         start: Start::At(cursor),

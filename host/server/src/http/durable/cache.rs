@@ -19,9 +19,9 @@ use crate::{
 const CURSOR_SECONDS: u64 = 20;
 const CURSORS_SINCE: u64 = 1_728_432_000;
 
-/// Returns the ETag of the messages in a range. It changes when messages are removed, when the stream is created again,
-/// and with the headers that say whether more follow: a cache keeps those after a 304. `form` tells apart the forms of
-/// the same messages.
+/// Returns the ETag of the messages in a range. It changes when messages are removed or the stream is recreated. It
+/// also covers the headers that say whether more messages follow, because a cache keeps those after a 304. `form`
+/// distinguishes representations of the same messages.
 pub(super) fn etag(bounds: &Bounds, from: Offset, to: Offset, form: &str) -> String {
     let place = match bounds.closed_at {
         _ if to < bounds.end() => "part",
@@ -32,8 +32,8 @@ pub(super) fn etag(bounds: &Bounds, from: Offset, to: Offset, form: &str) -> Str
     format!("\"{content:x}-{from}-{}-{place}{form}\"", cursor_text(to))
 }
 
-/// Returns the ends that `If-Match` allows. The header has offsets, or the ETags of answers that
-/// ended there.
+/// Returns the stream ends that `If-Match` allows. Each is given as an offset, or as the ETag of a read that ended
+/// there.
 pub(in crate::http) fn expected_ends(request: &HeaderMap) -> Outcome<Option<Vec<Cursor>>> {
     if !request.contains_key(header::IF_MATCH) {
         return Ok(None);

@@ -1,10 +1,10 @@
 //! Follows many streams in one response of server-sent events, at `/v1/follow`.
 //!
-//! The streams take turns. One that has more to read queues for its next turn at once, and one at its end waits in the
-//! log's shared round. Only the stream whose turn it is reads a large chunk, and only when the connection is ready for
-//! it. So a client that stalls holds little memory.
+//! The streams take turns. A stream with unread records requeues at once. A stream at its end waits for a read shared
+//! with the log's other readers. Large chunks are read one at a time, and only when the connection is ready to send. So
+//! a stalled client holds little memory.
 //!
-//! The streams of a `list` are independent: each may have a token of its own, and is alone refused at a limit.
+//! The streams of a `list` are independent: each may have its own token, and a limit refuses only that stream.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -57,7 +57,7 @@ use crate::{
 const QUERY_STREAMS_MAX: usize = 100;
 /// The most streams in a body.
 const BODY_STREAMS_MAX: usize = 1000;
-/// The limit for a body. It has room for that many names, each with a token of the usual size.
+/// The body size limit. Fits [`BODY_STREAMS_MAX`] names, each with a token of the usual size.
 const BODY_BYTES_MAX: usize = 2 << 20;
 /// How long a stream pauses after an error with status 429 or 503.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
 /// How many streams of one request a joined server confirms at a time.
 const CONFIRMED_AT_ONCE: usize = 8;
-/// No stream has a longer name.
+/// An upper bound on the size of a stream's name.
 const NAME_BYTES_MAX: usize = 1024;
 /// In an event's id, stands for a stream that has ended.
 const ENDED: &str = "x";
@@ -89,7 +89,7 @@ enum Form {
     /// The events have ids.
     Query,
     Map,
-    /// A stream ends instead of getting a notice of more than `bytes_max`.
+    /// A stream is no longer followed once one of its notices would exceed `bytes_max`.
     List {
         bytes_max: Option<usize>,
     },
@@ -317,7 +317,7 @@ fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered
     Ok(turns.collect())
 }
 
-/// Confirms the streams that their callers may read. A stream's first turn reports its damage.
+/// On a joined server, refreshes the streams that their callers may read. Damage is reported in a stream's first turn.
 async fn confirm_all(
     server: &Arc<Server>,
     caller: Option<&Caller>,
@@ -457,7 +457,7 @@ enum Wait {
     After(Arc<ServedLog>, Chunk, Payload, watch::Receiver<bool>),
 }
 
-/// A stream that may have news.
+/// A stream that may have changes to report.
 struct Turn {
     index: usize,
     /// Whether the stream has waited at its end.

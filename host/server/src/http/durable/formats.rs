@@ -172,7 +172,7 @@ fn control(chunk: &Chunk, client_cursor: Option<u64>, out: &mut Vec<u8>) -> Outc
         stream_closed: chunk.is_last(),
     };
     let json = serde_json::to_string(&control).map_err(|_| ServerError::Bug)?;
-    // Only a client that has received this event knows of the closure, so only this id may stop it.
+    // Mark only this event's id as closed: a client that resumes from an earlier id has not seen the closure yet.
     let mark = if chunk.is_last() { CLOSED_MARK } else { "" };
     let id = [control.stream_next_offset.as_bytes(), mark.as_bytes()];
     event("control", &json, &id, out);

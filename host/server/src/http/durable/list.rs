@@ -106,7 +106,7 @@ fn answer(streams: &Streams, selection: &Selection, with_details: bool) -> Outco
     })
 }
 
-/// Leaves out what cannot be read. An outage clears `with_details`, because each further stream would wait for it.
+/// Omits unreadable details. An outage clears `with_details`, so that the remaining streams do not each wait for it.
 fn describe<'a>(streams: &Streams, config: &'a Config, with_details: &AtomicBool) -> Listed<'a> {
     let stream = streams
         .get(&config.name)

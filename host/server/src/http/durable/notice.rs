@@ -1,4 +1,4 @@
-//! Renders what `/v1/follow` reports about a chunk of one stream.
+//! Renders a *notice*: the `/v1/follow` event for one chunk of one stream.
 
 use std::io::Write as _;
 

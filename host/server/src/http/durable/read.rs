@@ -54,7 +54,7 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         wait: Duration::ZERO,
     };
     match live.as_deref() {
-        // Some clients make only this request.
+        // Allow a larger response: some clients read once from the beginning and never ask for more.
         None if read.start == Start::Beginning => {
             let bytes = call.server.catch_up_bytes_max.load(Relaxed);
             read.bytes_max = bytes.min(BUDGET.responses(bytes).size).max(Read::BYTES_MAX);
@@ -107,12 +107,12 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         Joined::Bytes | Joined::Array => (&*stream.config.content_type, ""),
     };
     if !is_now {
-        // An empty answer is never reused, because its client asks the same again.
+        // Never let caches reuse an empty response: the client polls the same URL again.
         if !(is_fixed && !chunk.is_empty && allow_reuse(&call, u32::MAX, &mut headers)) {
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         }
         let mut etag = etag(&chunk.bounds, chunk.from, chunk.next.offset, form);
-        // A strong tag would promise the same bytes, whether or not they are compressed.
+        // Use a weak ETag: the compressed and the plain body differ in their bytes.
         if coding.is_some() {
             etag.insert_str(0, "W/");
         }

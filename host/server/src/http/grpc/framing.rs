@@ -1,5 +1,5 @@
-//! The messages of the streaming calls that carry records. tonic would keep a buffer of the largest message's size for as
-//! long as such a call stays open.
+//! Frames the messages of streaming calls that carry records. Replaces tonic's framing, which keeps a buffer as large
+//! as the largest message until the call ends.
 
 use std::{convert::Infallible, mem};
 

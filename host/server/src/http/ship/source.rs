@@ -17,11 +17,11 @@ use crate::{
 pub(super) enum Source {
     /// In the log at `/`, a source is the producer with this id.
     Producer(Vec<u8>),
-    /// In a stream, it has this name in the header `:source`.
+    /// In a stream, a source is identified by this value of the header `:source`.
     Named(String),
 }
 
-/// The last record that a sender saw acknowledged. It may be of an earlier source of the same sender.
+/// The last record that a sender saw acknowledged. It may come from a source that the sender used earlier.
 pub(super) struct Receipt {
     source: Source,
     last: ProducerLast,

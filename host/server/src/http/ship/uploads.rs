@@ -1,7 +1,7 @@
 //! Collects the parts of frames that are too large for one request.
 //!
-//! The parts stay in memory, and count towards the budget for bodies. Nothing is promised about them: if they are
-//! gone, the answer makes the sender begin again.
+//! The parts stay in memory, and count toward the budget for bodies. They are not durable: if they are lost, the
+//! response tells the sender to start over.
 
 use std::{
     collections::HashMap,
@@ -21,7 +21,7 @@ use crate::{
 
 /// Parts are dropped if the next one does not arrive within this time.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
-/// The least size of each part but the last. It bounds the memory that the budget does not count.
+/// The minimum size of each part but the last. Bounds the per-part overhead, which the budget does not count.
 const PART_BYTES_MIN: usize = 1024;
 
 /// The incomplete uploads of a server: at most one for each log, tenant and source.
@@ -30,7 +30,7 @@ pub(in crate::http) struct Uploads(Arc<Mutex<HashMap<UploadKey, Assembly>>>);
 
 type UploadKey = (String, Option<Arc<str>>, Source);
 
-/// The place of a request's body in the frames.
+/// The position of one request's body within a multi-part upload.
 #[derive(Clone, Copy)]
 pub(super) struct Part {
     /// The sequence of the last record. Together with `bytes`, it identifies the frames.
@@ -48,7 +48,7 @@ pub(super) enum Assembled {
 struct Assembly {
     next: Part,
     bodies: Vec<Charged>,
-    /// Counts all of `bodies`: a small body may have no share of its own.
+    /// One reservation for all of `bodies`, because a small body may have none of its own.
     memory: Option<Share>,
     expires: Instant,
     /// The task that drops the parts when they expire.
@@ -73,7 +73,7 @@ impl Part {
 
     /// Returns the position after this part.
     fn end(self, body: &Charged) -> Outcome<usize> {
-        // Leave room for the requests of others. Beyond its tenant's share, an upload could never finish.
+        // Cap an upload at half the pool, to leave memory for others, and at its tenant's share, so that it can finish.
         let (bytes, size) = (self.bytes, BUDGET.bodies.size);
         let share = tenant::current().map(|it| it.share_max(size));
         let (bytes_max, advice) = (share.filter(|it| it.0 < size / 2))
@@ -137,7 +137,7 @@ impl Uploads {
             return Ok(Assembled::Incomplete(parts.next.position));
         }
         let mut bodies = std::mem::take(&mut parts.bodies);
-        // The share lasts until the bodies are joined.
+        // Pass the reservation on in an empty body, so that it lasts until the bodies are concatenated.
         bodies.push(Charged(Vec::new(), parts.memory.take()));
         uploads.remove(&key);
         Ok(Assembled::Complete(bodies))

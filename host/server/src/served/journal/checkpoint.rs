@@ -1,7 +1,7 @@
 //! Writes the tails of all logs to their own files, and then removes the journal's parts.
 //!
-//! The order is: stores and descriptions; sync; index entries; sync; tails that could not be written go to a new part;
-//! the old parts are removed, oldest first.
+//! Steps: write the stores and configuration files, sync, write the index entries, sync, copy unwritten tails to a new
+//! part, and remove the old parts, oldest first.
 
 use std::{
     mem,
@@ -34,7 +34,7 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(20);
 /// A checkpoint also begins once this many new logs need directories, because delaying those saves no work.
 const CREATED_MAX: usize = 1024;
-/// The pause after a checkpoint that has failed, or has left a log behind.
+/// The pause after a checkpoint that failed, or could not write every log.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// How far the running checkpoint is.
@@ -142,7 +142,7 @@ impl Journal {
     pub(super) fn wait_for_room(&self) -> bool {
         let has_room = || {
             let parts = lock(&self.parts);
-            // A crash may leave the journal full, and the checkpoint after it is the slowest: it loads every log.
+            // Allow extra space after a crash: the journal may be full, and the first checkpoint must load every log.
             let extra = parts.replayed_bytes.min(self.limits.bytes_max) / 5 * 3;
             let room = (self.limits.bytes_max + extra).saturating_sub(parts.ended_bytes());
             parts.active_bytes() < self.progress.share_of(room)
@@ -200,7 +200,7 @@ impl Journal {
         let ended = parts.ended.len();
         self.progress.begin(logs.len());
         drop((parts, engine));
-        // Neighbours in this order were often created together, and so lie close to each other on the disk.
+        // Logs created at about the same time tend to be close together on the disk.
         logs.sort_by_key(|log| log.created);
         let (behind, cause, synced) = self.store_tails(&logs, between);
         self.reserve.remove_unwritten(created);
@@ -238,7 +238,7 @@ impl Journal {
             behind.push(Arc::clone(log));
             first_error.get_or_insert(format!("{}: {cause}", log.label));
         };
-        // Begin before the first write: only then does the sync report all errors of writing back.
+        // Open the file system before the first write, or its sync could miss write-back errors.
         let file_system = (logs.len() > self.limits.synced_singly_max)
             .then(|| self.disk.file_system(&self.streams))
             .flatten();
@@ -285,9 +285,9 @@ impl Journal {
 
     /// Appends the tails of logs to the journal again, so that its older parts can be removed.
     fn carry_forward(&self, logs: &[Arc<ServedLog>]) -> Result<()> {
-        // List all first: after an error the next checkpoint must store them before it removes any part.
+        // Mark all logs dirty first: after an error, the next checkpoint must store them before removing any part.
         logs.iter().for_each(|log| lock(&self.parts).list(log));
-        // Copies would take the space that the logs need, and failed attempts would pile up.
+        // Check for space first: on a nearly full disk, repeated copies would use up the space that the logs need.
         let tails = logs.iter().map(|it| it.view.borrow().tail.bytes() as u64);
         let needed = Space {
             bytes: 2 * tails.sum::<u64>() + (4 << 20),
@@ -337,7 +337,7 @@ impl Journal {
     /// Removes the oldest parts, in order: a void entry must outlast the entries that it voids.
     fn remove_parts(&self, count: usize) -> Result<()> {
         let ended = lock(&self.parts).ended[..count].to_vec();
-        // Retire all before deleting any: a twin without a trace of its part shows that the part was lost.
+        // Retire all parts before deleting any: a replay treats a twin whose part is missing as data loss.
         for step in [Self::retire_part, Self::delete_part] {
             for &(number, _) in &ended {
                 let done = step(self, number);
@@ -362,7 +362,7 @@ fn run(journal: &Weak<Journal>) {
     while let Some(journal) = journal.upgrade()
         && let Some(is_due) = journal.is_due()
     {
-        // The journal remembers the cause.
+        // Discard the error: `Journal::failure` reports it.
         let has_failed = is_due && journal.run_checkpoint(&mut || ()) != Ok(true);
         drop(journal);
         thread::sleep(if has_failed { RETRY_AFTER } else { POLL_EVERY });

@@ -60,13 +60,13 @@ impl Crowd {
         now < self.crowded_until.load(Relaxed) && now >= self.paused_until.load(Relaxed)
     }
 
-    /// Keeps all logs away from the journal for a while.
+    /// Disables the journal for [`WINDOWS_HELD`] windows.
     pub(super) fn pause(&self) {
         self.paused_until
             .fetch_max(self.now() + WINDOWS_HELD, Relaxed);
     }
 
-    /// Keeps all logs away from the journal for good.
+    /// Disables the journal permanently.
     pub(super) fn disperse(&self) {
         self.paused_until.store(u64::MAX, Relaxed);
     }

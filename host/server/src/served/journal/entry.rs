@@ -115,7 +115,6 @@ impl Entries {
     }
 }
 
-/// A record of the journal.
 pub(super) struct Entry<'a> {
     kind: u8,
     id: u64,
@@ -166,7 +165,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Applies the entry to the ids of the deleted logs, by name. Any later entry of the name shows that a deletion is finished.
+    /// Updates the ids of pending deletions, keyed by log name. Any later entry for a name ends its pending deletion.
     pub(super) fn update_deleted(&self, deleted: &mut BTreeMap<String, u64>) {
         if self.is_certain && (self.kind != VOID || self.id == 0) {
             deleted.remove(&*self.name);
@@ -180,7 +179,7 @@ impl<'a> Entry<'a> {
         self.kind != VOID && names.contains(&*self.name)
     }
 
-    /// Applies the entry to the names of the logs whose directories a replay may have to write or remove.
+    /// Updates `names`, the set of logs whose directories a replay may have to write or remove.
     pub(super) fn update_names(&self, names: &mut BTreeSet<String>) {
         if self.kind == VOID && self.id == 0 {
             names.remove(&*self.name);

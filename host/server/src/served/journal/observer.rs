@@ -20,7 +20,7 @@ use crate::{
 };
 
 const DISK: FileSystem = FileSystem(EngineKind::Native);
-/// How often the journal is read if a checkpoint removes a part during each attempt.
+/// The maximum number of attempts to read the journal while checkpoints keep removing parts.
 const ATTEMPTS: usize = 3;
 
 /// The directory of a journal, which need not exist. Its server may be running.

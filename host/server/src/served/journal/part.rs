@@ -1,4 +1,4 @@
-//! Reads the records of one part of the journal, whatever is left of its files. Writes nothing.
+//! Reads the records of one journal part, even if its files are damaged or missing. Writes nothing.
 //!
 //! Normal log recovery is not enough. It needs all files, and after a power cut it may mistake everything after a block
 //! of zeros for a torn tail. In a part, each batch is synced before the next is written. So only the last batch can be
@@ -26,7 +26,7 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 /// The condition of a part.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// The size of the sound records.
+    /// The total size of the undamaged records.
     pub(super) bytes: u64,
     /// Whether records are missing that were durable.
     pub(super) is_damaged: bool,
@@ -34,7 +34,7 @@ pub(super) struct Findings {
     pub(super) unreadable: Option<Error>,
     /// Whether the last records may be only in the operating system's memory.
     pub(super) is_unconfirmed: bool,
-    /// The offset after the last sound record.
+    /// The offset after the last undamaged record.
     next: Offset,
 }
 
@@ -44,7 +44,7 @@ impl Findings {
     }
 }
 
-/// Calls `visit` for each entry that is left of the part's durable batches, in order.
+/// Calls `visit` for each surviving entry of the part's durable batches, in order.
 pub(super) fn read_part(
     disk: &dyn Disk,
     path: &Path,
@@ -134,8 +134,8 @@ impl StoredSegment {
         found.is_damaged |= self.confirmed(first_missing).is_some();
     }
 
-    /// Returns the position that the index has for an offset. The first entry looks like unwritten space, so it counts
-    /// only if the file ends after it, or has the second.
+    /// Looks up an offset's position in the index. The first entry is all zeros, like unwritten space, so it counts
+    /// only if the file ends after it or has a valid second entry.
     fn confirmed(&self, offset: Offset) -> Option<usize> {
         let number = u32::try_from(offset.0.checked_sub(self.base.0)?).ok()?;
         if number == 0 {
@@ -150,7 +150,7 @@ impl StoredSegment {
         u64::from_be_bytes(position).try_into().ok()
     }
 
-    /// Returns the first sound record from this position and this offset on, with its position.
+    /// Returns the first undamaged record at or after `position` and the offset `next`, with its position.
     fn next_record(&self, position: usize, next: Offset) -> Option<(usize, Record<&[u8]>)> {
         let with_offset = |at: usize, offset| {
             let record = Record::first_in(self.store.get(at..)?).ok()?;

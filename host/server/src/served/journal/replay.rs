@@ -19,7 +19,7 @@ use crate::{
     metrics::METRICS,
 };
 
-/// What a replay does about bytes that the disk cannot read.
+/// How a replay handles unreadable bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unreadable {
     /// Fails, because the disk may read them later.
@@ -27,7 +27,7 @@ pub(crate) enum Unreadable {
     GiveUp,
 }
 
-/// What an earlier server has left in the journal.
+/// The journal's contents from the previous server run.
 #[derive(Default)]
 pub(crate) struct ReplayedJournal {
     /// The tail of each log, by name. Pass each served log with such a tail to [`Journal::resume`].
@@ -76,12 +76,12 @@ impl Journal {
                     path.display()
                 );
                 METRICS.report_damage("the journal", &Error::new(ErrorKind::Corrupt, message));
-                // Opening the part for writing could cut it at the damage.
+                // Sync the stores directly: opening the part for writing could truncate it at the damage.
                 let stores = self.disk.names(&path).unwrap_or_default();
                 let mut stores = stores.iter().filter(|it| it.ends_with(".store"));
                 parts.is_in_doubt |= stores.any(|it| self.disk.sync(&path.join(it)).is_err());
             } else if found.is_unconfirmed {
-                // This makes the last records durable, before anybody can read them.
+                // Open the part for writing, which makes its last records durable before clients can read them.
                 let open = || self.open_part(&path).map(drop);
                 parts.is_in_doubt |= open().or_else(|_| open()).is_err();
             }
@@ -166,7 +166,7 @@ pub(super) fn read_parts(
         all.push((number, found));
         if let Some(mut twin) = twin.filter(|_| has_twin) {
             rest.next();
-            // A directory that cannot be listed cannot be removed either, so that needs a repair.
+            // Tolerate read errors in an unneeded twin, unless it cannot be listed, and so cannot be removed.
             let is_listed = || disk.names(&journal.join((number + 1).to_string())).is_ok();
             twin.is_damaged |= twin
                 .unreadable

@@ -33,7 +33,7 @@ impl ServedLog {
         let Some((member, _, path)) = self.journaled() else {
             return Ok(false);
         };
-        // A redaction or a compaction uses the engine without the writer's lock.
+        // Do not stage during maintenance: a redaction or a compaction uses the engine without the writer's lock.
         if writer.is_deleted || writer.failure.is_some() || self.maintenance.try_lock().is_err() {
             return Ok(false);
         }
@@ -125,7 +125,7 @@ impl ServedLog {
         staging.is_described = !writer.is_settled || tail.description.is_none();
         writer.is_settled &= next >= self.view.borrow().bounds.next;
         writer.staging = Some(staging);
-        // Readers that have seen a higher end must start again before they can use the new tail.
+        // If the end has moved back, count a cut, so that running reads restart before using the new tail.
         self.view.send_modify(|view| {
             view.bounds.cuts += u64::from(next < view.bounds.next);
             view.tail = tail;
@@ -152,7 +152,7 @@ impl ServedLog {
             return opening != 0;
         }
         let writer = &mut *lock(&self.writer);
-        // Ignore errors: opening the log reports them, or overcomes them.
+        // Ignore errors: opening the log for writing then reports them or recovers.
         writer.open.is_none() && self.load(writer, opening).unwrap_or(false)
     }
 

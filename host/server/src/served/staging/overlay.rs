@@ -79,7 +79,7 @@ impl ServedLog {
                 (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
                 writer.policy.describe(&mut view.bounds);
                 view.tail.has_gap = tail.start().is_some_and(|it| {
-                    // A replay also brings records that a compaction has removed from the files since.
+                    // A replayed tail may include records that a compaction has since removed from the files.
                     it < overlay.start && view.bounds.may_have_gaps
                         || tail.end_from(it.min(overlay.start)) != Some(next)
                 });

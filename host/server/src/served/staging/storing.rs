@@ -37,7 +37,7 @@ impl ServedLog {
         self.store_or_fail(writer).map(|()| false)
     }
 
-    /// Stores the tail through the engine. A log that cannot be written must not fill the journal with more appends.
+    /// Stores the tail through the engine. On an error, marks the log as failed, so that it cannot fill the journal.
     fn store_or_fail(&self, writer: &mut Writer) -> Outcome<()> {
         let stored = self.ready(writer).map(drop);
         if let Err(ServerError::Log(error)) = &stored {
@@ -66,7 +66,7 @@ impl ServedLog {
             Files::Closed(end) => end,
             _ => LogEnd::default(),
         };
-        // A power cut may destroy the old description, so the journal must have the new one.
+        // Overwrite the description only if the journal has the new one: a power cut may tear the file.
         let files = writer.policy.files()?;
         let extension = end.extension(&frames, &files.options());
         let Some(extension) = extension.filter(|_| staging.is_described || description.is_none())
@@ -191,7 +191,7 @@ impl ServedLog {
         if !may_be_dropped {
             return self.ready(writer).map(drop);
         }
-        // The tail could take all the space that is set aside for the removal.
+        // On a full disk, drop the tail: storing it could use up the spare space that the removal needs.
         if member.journal.is_out_of_space() || self.ready(writer).is_err() {
             member.journal.delete(self, member)?;
             writer.staging = None;

@@ -21,13 +21,13 @@ impl Checkpoint {
     }
 
     pub(super) fn store_joined(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
-        // This fails if the state has effects of records that have lost their race.
+        // The flush fails if the state includes effects of appends that lost a race.
         flush(engine)?;
         let (lowest, end) = (engine.lowest_offset()?, self.next);
         (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
         until_won(|| {
             let version = home.version()?;
-            // Only the caller can catch up, so do not repeat this here.
+            // Return a stale edition's error without retrying: only the caller can catch up.
             if let Err(error) = check_edition(engine, edition_of(engine)) {
                 return Ok(Err(error));
             }
@@ -37,7 +37,7 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Merges this checkpoint with the file, if the files still have this version.
+    /// Merges this checkpoint into the file, conditional on the metadata `version`.
     fn merge(&mut self, home: &Home, lowest: Offset, version: u64) -> Result<()> {
         let (mut stored, end) = (Self::read(home)?, self.end);
         self.revision.number = stored.revision.number;

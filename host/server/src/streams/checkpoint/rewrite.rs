@@ -1,7 +1,7 @@
 //! Keeps the metadata of joined servers in step with cuts, redactions and compactions.
 //!
-//! The state of the records is stored before they are removed. A cut happens in the log alone. Any server that then loads
-//! the log adjusts the files before it answers or appends, so the server that has made the cut may die at any time.
+//! The records' state is stored before they are removed. A cut changes only the log. The next server to load the log
+//! adjusts the metadata before it answers or appends, so the server that made the cut may safely crash at any time.
 
 use std::num::NonZero;
 
@@ -31,7 +31,7 @@ impl Checkpoint {
         self.store(engine, home)?;
         let lowest = engine.lowest_offset()?;
         let stored = Self::change_stored(home, |stored| {
-            // Do this in the file, because a merge would bring back the effects that it drops.
+            // Drop the effects from the stored checkpoint. If dropped only in memory, a merge would restore them.
             if let Change::Compact = change {
                 stored.note_compaction(engine, lowest);
                 stored.tidy(lowest);

@@ -19,7 +19,7 @@ pub(in crate::streams) struct Cache {
     pins: Mutex<HashMap<String, usize>>,
 }
 
-/// Keeps the stream of a name in the cache, until it is dropped.
+/// A guard that prevents the named stream's eviction from the cache.
 pub(crate) struct Pin(Arc<Cache>, String);
 
 impl Streams {
@@ -68,7 +68,7 @@ impl Streams {
             let Some(stream) = stream.upgrade().filter(|it| self.is_named(it)) else {
                 continue;
             };
-            // The request that has queued a stream uses it a moment later, so only recent uses count.
+            // Count only recent uses: every stream is used just after it is queued, by the request that loaded it.
             let is_busy = (stream.awake_log()).is_some_and(|it| it.idle() < queued.elapsed() / 2);
             if is_busy && attempt < ATTEMPTS_MAX / 2 || !self.evict(cache, &stream) {
                 cache.enqueue(&stream);

@@ -34,9 +34,9 @@ impl Streams {
             return Ok(());
         };
         self.check_due()?;
-        // A request for the metrics must not wait for an outage.
+        // Update the count in the background, so that a metrics request never blocks during an outage.
         METRICS.streams.set(catalog.count()?);
-        // The server that has ended a log may have died before it erased the stream.
+        // Finish removals: the server that marked a log as ended may have died before erasing the stream.
         let mut ended = self.all();
         ended.retain(|it| !it.is_leaving() && it.awake_log().is_some_and(|it| it.is_deleted()));
         for stream in ended.iter().take_while(|_| !self.is_stopping()) {
@@ -107,7 +107,7 @@ impl Streams {
             return None;
         }
         match (self.known_time_left(&config, log)?, retention_age(&config)) {
-            // A fork must also leave its source's list.
+            // An expired fork cannot just be erased: it must also be removed from its source's list.
             (Duration::ZERO, _) => config.fork.is_none().then_some(Duration::ZERO),
             (left, None) => Some(left),
             (left, Some(age)) => (log.is_empty).then(|| left.min(age.clamp(RETAIN_EVERY, RARELY))),

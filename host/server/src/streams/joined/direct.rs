@@ -1,4 +1,4 @@
-//! Lets the command line list, create and delete streams directly in the storage. It joins the servers for that.
+//! Lets the command line list, create and delete streams directly in the storage, by acting as a joined server.
 
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use proglog::Options;
@@ -24,7 +24,7 @@ impl DirectStreams {
         Ok(Self { server, streams })
     }
 
-    /// Returns the name that a part of a URL stands for, or `None` if it is not UTF-8.
+    /// Percent-decodes a stream's name. Returns `None` if the result is not UTF-8.
     pub fn unescape(name: &str) -> Option<String> {
         Some(percent_decode_str(name).decode_utf8().ok()?.into_owned())
     }

@@ -87,7 +87,7 @@ pub(super) fn add_all(server: &Home, catalog: &dyn Catalog) -> Result<()> {
 }
 
 impl Streams {
-    /// Takes an erased fork off its source's list, and erases a deleted source that has no other.
+    /// Removes an erased fork from its source's list. Erases the source too, if it is deleted and has no other fork.
     pub(super) fn release_source(&self, config: &Config) -> Outcome<()> {
         set_listed(self.home(), config, false)?;
         self.confirm_deleted_source(config)

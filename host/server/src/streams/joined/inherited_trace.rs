@@ -22,7 +22,7 @@ pub(in crate::streams) fn last_life(server: &Home) -> Result<u64> {
     Ok(server.read_json::<Inherited>(FILE)?.map_or(0, |it| it.life))
 }
 
-/// Takes over the trace of a single server. Does nothing in a new home, or if the catalog remembers no removals.
+/// Imports a single server's record of removals. Does nothing in a new home, or if the catalog tracks no removals.
 pub(super) fn store(server: &Home, catalog: &dyn Catalog) -> Result<()> {
     let content = server.backend.read(clock::FILE)?;
     if catalog.removed("")?.is_none() || content.is_none() && catalog.count()? == 0 {

@@ -21,7 +21,7 @@ const FEW_STREAMS: u64 = 256;
 #[derive(Default)]
 pub(in crate::streams) struct CopiedTotals {
     pub(in crate::streams) totals: Totals,
-    /// When the storage was asked for them.
+    /// When the totals were last requested from the storage.
     asked: Option<Instant>,
     /// The size of this server's appends since then.
     appended_bytes: u64,

@@ -32,7 +32,7 @@ impl StreamPolicy {
             return Ok(());
         };
         let lowest = engine.lowest_offset()?;
-        // Read the summary first: a withdrawal changes the revision before it.
+        // Read the summary before the revision, because a withdrawal changes them in the opposite order.
         if let Some(version) = joined.changed_after(summary::FILE, following.summary_version)? {
             self.summary = summary::describe(home)?.map(Into::into);
             following.summary_version = version;

@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl StreamPolicy {
-    /// Fails unless the append may be made. A sender's refusal is then durable, and binds all servers.
+    /// Fails unless the append is allowed. A sender's refusal is stored durably, and applies on all servers.
     pub(super) fn enforce(
         &mut self,
         engine: Option<&dyn Engine>,
@@ -17,7 +17,7 @@ impl StreamPolicy {
         verdict: &Verdict,
     ) -> Outcome<()> {
         let (checkpoint, next_offset) = (&self.checkpoint, self.checkpoint.next);
-        // This comes first, because such a conflict is how a client without a producer recognizes its retry.
+        // Check the expected offset first: a client without a producer relies on this conflict to detect its retry.
         if let Some(expected) =
             (append.options.expected_next_offset).filter(|&it| it != next_offset)
         {

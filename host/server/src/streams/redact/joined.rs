@@ -1,7 +1,7 @@
 //! Redacts a record while other servers append, fork, store summaries and redact too.
 //!
-//! No lock keeps them out. The intent in `stream.json` stays until the stream is redacted, and a later search of its family
-//! has found no further copy. Any server can finish an intent, and each step can be repeated.
+//! No lock excludes other servers. The intent stays in `stream.json` until the stream is redacted and a later search of
+//! its fork family finds no further copy. Any server can finish an intent, and each step is idempotent.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -27,7 +27,7 @@ impl Streams {
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
         let (copies, done) = until_won(|| -> Outcome<_> {
-            // A stream can store only one intent at a time. A repeated request continues its own.
+            // Finish any other pending intent first, because a stream stores only one. A retry resumes its own intent.
             if let Some(pending) = stream.file.read_own()?.redacting
                 && *pending != current_intent(stream, offset)?
             {
@@ -69,7 +69,7 @@ impl Streams {
         intent: &Intent,
         mut done: HashSet<u64>,
     ) -> Outcome<()> {
-        // A member may have been forked just before its copy was redacted.
+        // Repeat until no copy is found: a member may have been forked just before its copy was redacted.
         while until_won(|| self.redact_copies(stream, intent, &mut done))? {}
         replace_intent(stream, Some(intent), None).map(drop)
     }
@@ -219,7 +219,7 @@ pub(super) fn redact_in(
             false => Ok(()),
         };
         match withdrawn.and_then(|()| log.mutate_alone(&alone, Change::Redact(offset), redact)) {
-            // A stream that was deleted just now may be kept for its forks.
+            // Retry: the stream was just deleted, but its records may be kept for its forks.
             Err(ServerError::NoSuchStream) => Err(lost_race().into()),
             redacted => redacted.map(drop),
         }

@@ -20,7 +20,7 @@ use crate::{
     streams::{Config, METADATA_FILES, backlog::is_being_created, checkpoint, summary},
 };
 
-/// How often a log is copied if it is truncated, summarized or replaced meanwhile.
+/// The maximum number of attempts to copy a log that keeps being truncated, summarized or replaced.
 const ATTEMPTS: usize = 10;
 
 /// Holds the first disk-full error of the destination, after which other logs would fail too.
@@ -71,7 +71,7 @@ impl LogCopy<'_> {
 
     fn fill_stream(&self) -> Result<Option<Option<Error>>> {
         for _ in 0..ATTEMPTS {
-            // The stream that was listed is gone, and one in its place is newer than the snapshot.
+            // Skip a stream that was removed since the listing. Any replacement is newer than the snapshot.
             if !self.disk.exists(self.from).unwrap_or(true) || is_being_created(self.from) {
                 return Ok(None);
             }
