@@ -1,5 +1,10 @@
 //! Tests `Log::redact` and `Log::apply_gaps`. No file has the record's bytes afterwards, and all other records are as before.
 
+use std::{
+    pin::pin,
+    task::{Context, Poll, Waker},
+};
+
 use proglog::{
     Durability, Error, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset, Options, Result,
 };
@@ -142,5 +147,30 @@ fn gaps_out_of_order_change_nothing() -> Result<()> {
         assert!(matches!(refused, Err(Error::InvalidArgument(_))));
     }
     assert_eq!(log.scan(..).count(), 3);
+    Ok(())
+}
+
+#[test]
+fn a_cut_during_a_redaction_neither_keeps_the_record_nor_erases_its_successor() -> Result<()> {
+    for last in [0, 1, 2, 25] {
+        let files = MemoryBackend::new();
+        let log = Log::open_on(files.clone(), options())?;
+        for n in 0..30 {
+            log.append(if n == 1 { SECRET } else { b"public" })?;
+        }
+        let mut redaction = pin!(log.redact_in_steps(Offset(1)));
+        let mut step = || (redaction.as_mut()).poll(&mut Context::from_waker(Waker::noop()));
+        assert!(step().is_pending());
+        log.truncate_after(Offset(last))?;
+        let successor = log.append("after the cut")?;
+        loop {
+            if let Poll::Ready(result) = step() {
+                result?;
+                break;
+            }
+        }
+        assert!(!has(&files, SECRET), "cut after {last}");
+        assert_eq!(log.read(successor)?.value(), b"after the cut");
+    }
     Ok(())
 }

@@ -53,18 +53,30 @@ impl<B: Backend> Log<B> {
             .compacting
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        self.read(offset)?;
-        let entry = self.sealed_entry_of(offset)?;
-        let name = store_name(entry.base);
-        let is_shared = shared
-            .backend
-            .open(&name, Access::Read)
-            .and_then(|store| store.is_shared())
-            .map_err(|e| Error::io("open", name, e))?;
-        // Ignore a `None` result: another thread truncated the log in the meantime.
-        let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
-        shared.rewrite(&entry, &[], &mut goes).await?;
-        Ok(is_shared)
+        let frame = self.read(offset)?.frame().to_vec();
+        loop {
+            let entry = self.sealed_entry_of(offset)?;
+            let name = store_name(entry.base);
+            let is_shared = shared
+                .backend
+                .open(&name, Access::Read)
+                .and_then(|store| store.is_shared())
+                .map_err(|e| Error::io("open", name, e))?;
+            let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
+            // Any truncation cancels the rewrite, even one that keeps the record.
+            if shared.rewrite(&entry, &[], &mut goes).await?.is_some()
+                || !self.has_frame(offset, &frame)?
+            {
+                return Ok(is_shared);
+            }
+        }
+    }
+
+    fn has_frame(&self, offset: Offset, frame: &[u8]) -> Result<bool> {
+        match self.read(offset) {
+            Err(Error::Gap { .. } | Error::OffsetOutOfRange { .. }) => Ok(false),
+            read => Ok(read?.frame() == frame),
+        }
     }
 
     /// Removes the records in these gaps for good, as [`Log::redact`] removes one, but rewrites each segment only once.
@@ -114,8 +126,11 @@ impl<B: Backend> Log<B> {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    let rewritten = finish(shared.rewrite(&entry, &[], &mut goes))?;
-                    removed += rewritten.map_or(0, |it| it.records);
+                    let Some(rewritten) = finish(shared.rewrite(&entry, &[], &mut goes))? else {
+                        // A truncation cancelled the rewrite, but may have kept the records.
+                        continue;
+                    };
+                    removed += rewritten.records;
                     entry.next.unwrap_or(end)
                 }
             };
@@ -125,10 +140,16 @@ impl<B: Backend> Log<B> {
 
     /// Returns the segment of a record, and seals it first, because only sealed segments can be rewritten.
     fn sealed_entry_of(&self, offset: Offset) -> Result<Arc<SegmentEntry<B>>, BoxedError> {
-        self.seal_with(offset)?;
-        let list = self.shared.segments.load_full();
-        let entry = list.entry_of(offset).cloned();
-        entry.ok_or_else(|| list.out_of_range(offset))
+        loop {
+            self.seal_with(offset)?;
+            let list = self.shared.segments.load_full();
+            match list.entry_of(offset) {
+                Some(entry) if entry.next.is_some() => return Ok(Arc::clone(entry)),
+                // A truncation has made the segment active again.
+                Some(_) if offset < list.next_offset() => {}
+                _ => return Err(list.out_of_range(offset)),
+            }
+        }
     }
 
     /// Seals the segment of a record.
