@@ -54,7 +54,6 @@ use self::{
     plan::Plan,
     simulation::{Checked, Simulation, Violation, violation},
     steps::Step,
-    warnings::WarningCounter,
 };
 
 const STEPS_DEFAULT: u64 = 100_000;
@@ -152,7 +151,6 @@ fn variable(name: &str, default: u64) -> u64 {
 
 #[test]
 fn the_server_follows_its_model() {
-    let _counting = tracing::subscriber::set_default(WarningCounter);
     let first = variable("PROGLOG_SIMULATOR_SEED", 0);
     let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(STEPS_PER_RUN);
     for run in (first..first + runs).map(Run::new) {
@@ -165,7 +163,6 @@ fn the_server_follows_its_model() {
 /// Runs that once found a rare fault. They show it only as long as the choice of steps stays the same.
 #[test]
 fn rare_faults_stay_mended() {
-    let _counting = tracing::subscriber::set_default(WarningCounter);
     let seeds = [
         48_016_471, // A start needs a new segment on a full disk.
         48_033_541, // A redaction hides the cut of a followed file's record.
@@ -181,6 +178,8 @@ fn rare_faults_stay_mended() {
         61_020_079, // A reader meets a removal just before a deletion.
         61_078_176, // A producer whose last record is damaged appends during a cut.
         61_087_821, // A failed append is removed before anybody has read it.
+        83_064_971, // A redaction leaves a fork's damaged copy, and more damage follows that copy.
+        83_067_839, // An index is lost after a failed sync, so later damage looks like a torn write.
     ];
     let without_journal = [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal);
     for run in without_journal.into_iter().chain(seeds.map(Run::new)) {
@@ -192,7 +191,6 @@ fn rare_faults_stay_mended() {
 
 #[test]
 fn a_seed_decides_the_whole_run() {
-    let _counting = tracing::subscriber::set_default(WarningCounter);
     for run in (0..30).map(Run::new) {
         let [first, second] = [(); 2].map(|()| {
             let simulation = run.execute(false).1;

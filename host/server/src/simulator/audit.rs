@@ -317,10 +317,13 @@ impl Audit<'_> {
                 }) {
                     slot.condition = Condition::Removed;
                 }
-                from = log
-                    .damage_from(from)
-                    .ok_or("a sound record cannot be read")?
-                    + 1;
+                let damaged = (log.damage_from(from)).ok_or("a sound record cannot be read")?;
+                let is_named = |it| answer.body.contains(&format!("record {it} is damaged"));
+                require(
+                    !(from..damaged).any(is_named),
+                    || "a removed record is reported as damaged",
+                )?;
+                from = damaged + 1;
                 continue;
             }
             let next = answer

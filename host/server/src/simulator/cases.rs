@@ -6,13 +6,8 @@ use fastrand::Rng;
 use proglog::{Fault, Options, Retention};
 
 use super::{
-    client::Call,
-    journal::JOURNAL,
-    plan::Plan,
-    server::RECORD_BYTES_MAX,
-    simulation::Simulation,
-    volume::DiskFault,
-    warnings::{WarningCounter, warnings},
+    client::Call, damage::sync_indexes, journal::JOURNAL, plan::Plan, server::RECORD_BYTES_MAX,
+    simulation::Simulation, volume::DiskFault, warnings::warnings,
 };
 use crate::{EngineKind, Mode, StreamLimits, Streams, home::disk::Disk, served::JournalLimits};
 
@@ -213,6 +208,39 @@ fn nothing_is_lost_wherever_a_replay_a_commit_or_a_checkpoint_fails() {
 }
 
 #[test]
+fn damage_after_a_failed_checkpoint_is_not_taken_for_a_torn_write() {
+    let runs = (0..40).flat_map(|operations| (0..8).map(move |seed| (operations, seed)));
+    for (operations, seed) in runs {
+        let mut simulation = Simulation::journaling();
+        simulation.empty_journal().unwrap();
+        simulation.disk.volume().unsynced = (seed % 2 == 0).then(Vec::new);
+        assert_eq!(simulation.call("PUT", "one").0, 201);
+        assert_eq!(simulation.call("POST", "two").0, 204);
+        (simulation.disk.volume()).plan(operations, DiskFault::Once(Fault::Error));
+        let _ = simulation.empty_journal();
+        simulation.disk.volume().heal();
+        simulation.shut_down(None).unwrap();
+        let files = simulation.disk.volume().files(STREAM.as_ref()).unwrap();
+        sync_indexes(&files);
+        let end = files.get("0.store").unwrap().len();
+        simulation.flip(
+            &mut Rng::with_seed(seed),
+            STREAM.as_ref(),
+            "0.store",
+            end - 1..end,
+        );
+        simulation.disk.volume().cut_power(seed);
+        simulation.start().unwrap();
+        let info = simulation.ask(&Call::new("GET", "/v1/info/a".to_owned()));
+        assert_eq!(
+            info.json()["next_offset"],
+            2,
+            "after {operations}, seed {seed}"
+        );
+    }
+}
+
+#[test]
 fn a_stream_that_a_checkpoint_cannot_open_refuses_appends() {
     let mut simulation = Simulation::journaling();
     assert_eq!(simulation.call("PUT", "").0, 201);
@@ -228,7 +256,6 @@ fn a_stream_that_a_checkpoint_cannot_open_refuses_appends() {
 
 #[test]
 fn retention_does_not_warn_of_a_log_that_a_stop_has_closed() {
-    let _counting = tracing::subscriber::set_default(WarningCounter);
     let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
     let root = Arc::new(crate::open(kind, directory.path(), Mode::Write, Options::new()).unwrap());
     let streams = Streams::open(

@@ -35,7 +35,6 @@ use super::{
     server::Server,
     simulation::{Checked, Simulation, violation},
     variable,
-    warnings::WarningCounter,
 };
 use crate::{IdentityProvider, ProviderKeys, Rights, Tokens, WriteRules, http::Guards, lock};
 
@@ -356,7 +355,6 @@ fn message_of(record: &Value) -> Message {
 
 #[test]
 fn a_refused_record_is_never_stored_and_a_stored_one_never_refused() {
-    let _counting = tracing::subscriber::set_default(WarningCounter);
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, SECRET).unwrap();
     let rights = Rights {

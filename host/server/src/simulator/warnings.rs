@@ -1,6 +1,6 @@
 //! Counts the warnings that the server logs on this thread.
 
-use std::cell::Cell;
+use std::{cell::Cell, sync::Once};
 
 use tracing::{
     Event, Level, Metadata, Subscriber,
@@ -12,10 +12,16 @@ thread_local! {
 }
 
 pub(super) fn warnings() -> u64 {
+    // With a subscriber for one thread only, `tracing` can disable a warning that another thread reaches first.
+    static SUBSCRIBED: Once = Once::new();
+    SUBSCRIBED.call_once(|| {
+        tracing::subscriber::set_global_default(WarningCounter).unwrap();
+        tracing::callsite::rebuild_interest_cache();
+    });
     WARNINGS.get()
 }
 
-pub(super) struct WarningCounter;
+struct WarningCounter;
 
 impl Subscriber for WarningCounter {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {

@@ -272,7 +272,12 @@ impl Journal {
                     leave_behind(log, error);
                 }
             }
-            synced = synced.and(sync_all());
+            let indexes = sync_all();
+            if indexes.is_err() {
+                // Each log keeps its own error, and the journal keeps its parts.
+                self.for_each(&written, ServedLog::rewrite_index);
+            }
+            synced = synced.and(indexes);
         }
         let cause = first_error.map(|error| {
             format!(

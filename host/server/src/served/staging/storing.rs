@@ -136,7 +136,8 @@ impl ServedLog {
             let disk = &*member.journal.disk;
             let appended = disk.append(&index, end.index_bytes(), &extension.entries);
             appended.map_err(|error| failed("write to", &index, &error))?;
-            sync_each(disk, &[index], syncs)?;
+            sync_each(disk, &[index], syncs)
+                .inspect_err(|_| mark_index_unsynced(disk, path, extension.end))?;
         }
         staging.files = Files::Closed(extension.end);
         // The stored frames are freed outside the view's lock.
@@ -152,6 +153,17 @@ impl ServedLog {
             files.description_stored();
         }
         Ok(true)
+    }
+
+    /// Rewrites the index through the engine. Call it if the file system's sync fails after [`ServedLog::confirm_tail`].
+    pub(in crate::served) fn rewrite_index(&self) -> Outcome<()> {
+        let writer = &mut *lock(&self.writer);
+        let files = writer.staging.as_ref().map(|it| it.files);
+        let (Some((member, _, path)), Some(Files::Closed(end))) = (self.journaled(), files) else {
+            return Ok(());
+        };
+        mark_index_unsynced(&*member.journal.disk, path, end);
+        self.store_or_fail(writer)
     }
 
     /// Durably creates the directory of a log that may exist only in the journal.
@@ -211,6 +223,13 @@ fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> 
         disk.sync(path)
             .map_err(|error| failed("sync", path, &error))
     })
+}
+
+/// Appends one byte to the last index, so that recovery rewrites it (see `FORMAT.md`). After a failed sync, the
+/// operating system may show entries that the disk lacks. Without them, later damage would look like a torn write.
+fn mark_index_unsynced(disk: &dyn Disk, path: &Path, end: LogEnd) {
+    // The caller already has the sync's error.
+    let _ = disk.append(&path.join(end.index_name()), end.index_bytes(), &[0]);
 }
 
 #[cfg(test)]
