@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod engine;
+mod guarded;
 mod nats;
 mod postgres;
 pub(crate) mod streams;
@@ -28,7 +29,7 @@ use proglog_host::{
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{cluster::Cluster, engine::EngineArgs},
+    open::{cluster::Cluster, engine::EngineArgs, guarded::GuardedStream},
     output::{findings::verify_advice, note, progress::Progress},
     text::count,
     url::url_in,
@@ -146,7 +147,7 @@ impl EngineArgs {
         Ok((to, is_json))
     }
 
-    fn is_stream_in_cluster(&self, log: &Path) -> bool {
+    pub(crate) fn is_stream_in_cluster(&self, log: &Path) -> bool {
         self.is_in_cluster(log) && log.iter().any(|it| it == STREAMS)
     }
 
@@ -160,10 +161,11 @@ impl EngineArgs {
             let is_json = log.is_json();
             return Ok((Destination { log, home: None }, is_json));
         }
-        let (log, home) = self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
+        let (mut log, home) =
+            self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
         // Call `remover` for its side effect: after lost commits, it begins a new life before offsets are reused.
-        if self.is_stream_in_cluster(directory) {
-            self.remover(directory)?;
+        if self.is_stream_in_cluster(directory) && self.remover(directory)?.is_some() {
+            log = Box::new(GuardedStream::new(log, home.clone()));
         }
         let home = Some(home);
         Ok((Destination { log, home }, self.takes_only_json(directory)?))

@@ -171,7 +171,7 @@ pub fn export_effects(
     Ok((!all.is_empty()).then(|| serde_json::json!(all).to_string()))
 }
 
-/// Like [`Engine::adopt_effects`], for a log in a directory. Returns `false` if the log belongs to no server.
+/// Like [`Engine::adopt_effects`], in a directory or on NATS. Returns `false` if the log belongs to no server.
 pub fn import_effects(home: &Home, log: &dyn Engine, json: &str) -> Result<bool> {
     let own = match Config::read(home)? {
         Some(config) => config.own_start(),

@@ -9,7 +9,10 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
-use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
+use proglog_host::{
+    Engine, Error, ErrorKind, Streams,
+    metadata::{check_not_closed, import_effects},
+};
 
 pub(super) use self::args::Import;
 use self::{
@@ -407,13 +410,18 @@ impl Importer<'_> {
         let mut is_kept = is_adopted && url_in(dir).is_some();
         if let (Some(log), true) = (&self.log, is_adopted && !effects.is_empty()) {
             let json = serde_json::json!(effects).to_string();
-            match engine.is_remote(dir) {
-                true => log.adopt_effects(&json)?,
-                false => is_kept = import_effects(&engine.home(dir)?, &**log, &json)?,
+            if url_in(dir).is_some() {
+                log.adopt_effects(&json)?;
+            } else if let Some(remover) = engine.remover(dir)? {
+                remover.adopt_effects(&json)?;
+                is_kept = true;
+            } else {
+                is_kept = import_effects(&engine.metadata_home(dir)?, &**log, &json)?;
             }
         }
-        let is_stream =
-            dir.to_string_lossy().contains("/v1/stream/") || dir.join("stream.json").exists();
+        let is_stream = dir.to_string_lossy().contains("/v1/stream/")
+            || dir.join("stream.json").exists()
+            || is_kept && engine.is_stream_in_cluster(dir);
         if !(is_adopted && is_stream) && effects.iter().any(|it| it.get("summary").is_some()) {
             note(
                 "the export's summary was left out; to keep it, import to a stream's URL, without --renumber",
@@ -471,6 +479,15 @@ impl Importer<'_> {
     fn prepare_write(&mut self) -> Result<(), Failure> {
         self.pass(|overlap, _| overlap.finish())?;
         self.create_log()?;
+        let Import { dir, engine, .. } = self.import;
+        // Check at the first write, not on opening, so that `--resume` accepts a complete copy of a closed stream.
+        let is_first = self.summary.imported.records == 0 && self.summary.absent == 0;
+        if let Some(log) = &self.log
+            && is_first
+            && engine.is_stream_in_cluster(dir)
+        {
+            check_not_closed(&engine.metadata_home(dir)?, &**log)?;
+        }
         if self.unsynced_bytes == 0 {
             self.synced = (self.summary, self.next);
         }

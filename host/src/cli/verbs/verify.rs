@@ -110,7 +110,12 @@ impl Verify {
     }
 
     fn verify(&self, dir: &Path, is_stream: bool) -> Result<Verdict, Failure> {
-        let log = self.engine.open_without_waiting(dir)?;
+        let log = match self.engine.open_without_waiting(dir) {
+            Err(failure) if indexes_without_store(dir).is_empty() => {
+                return Err(failure.needing_log(dir));
+            }
+            opened => opened?,
+        };
         let threads = self
             .threads
             .or_else(|| thread::available_parallelism().ok())

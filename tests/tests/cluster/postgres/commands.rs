@@ -1,9 +1,15 @@
 //! Commands that work on streams without asking a server.
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    io::{Write, read_to_string},
+    process::Command,
+};
 
 use proglog::{NewRecord, Options};
 use proglog_host::{ErrorKind, Mode};
+use proglog_tests::program::{Running, proglog};
+use serde_json::json;
 
 use super::{Postgres, rewrites::fork};
 use crate::{
@@ -12,7 +18,11 @@ use crate::{
     store::{Store, on_each_store},
 };
 
-on_each_store!(plain: append_refuses_a_closed_stream_but_not_its_fork);
+on_each_store!(plain:
+    append_refuses_a_closed_stream_but_not_its_fork,
+    import_carries_senders_summary_and_refusals,
+    a_closed_stream_and_its_copy_refuse_new_records,
+);
 
 /// Checks a command's exit code, and returns all that it has printed.
 #[track_caller]
@@ -46,6 +56,111 @@ fn append_refuses_a_closed_stream_but_not_its_fork(store: &dyn Store) {
             assert!(printed(append.current_dir(&directory), code).contains(text));
         }
     }
+}
+
+fn import_carries_senders_summary_and_refusals(store: &dyn Store) {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |words: &str| printed(store.on_engine(words).current_dir(&directory), 0);
+    let source = Served::in_directory(&directory.path().join("source"));
+    let record = r#"{"value":"MQ==","producer":{"id":"cA==","sequence":0}}"#;
+    source.ok("POST /v1/records", record);
+    source.ok("DELETE /v1/records?before=1", "");
+    source.ok("PUT /v1/stream/s", "");
+    source.produce("s", "gone", 0, "1");
+    source.ok(&source.summary_request("s"), "sum");
+    source.produce("s", "kept", 0, "2");
+    run(&format!("export {} root", source.url));
+    run(&format!("export {}/v1/stream/s stream", source.url));
+    let (file, list) = (directory.path().join("stream"), r#""removed_effects":["#);
+    let last = json!({"id": "refused", "epoch": 0, "seq": 0});
+    let refusal = json!({"offset": 0, "refusal": {"user": "u", "last": last, "reason": "no"}});
+    let export = fs::read_to_string(&file).unwrap();
+    fs::write(file, export.replace(list, &format!("{list}{refusal},"))).unwrap();
+
+    let server = Served::start(store, "--dir shop");
+    server.ok("PUT /v1/stream/s", "");
+    // Only PostgreSQL lets a command write beside a server.
+    let server = (store.engine() == "postgres").then_some(server);
+    for words in ["shop root", "shop/streams/s stream"] {
+        let said = run(&format!("import {words} --append --keep-gaps"));
+        assert!(!said.contains("left out"), "{words}: {said}");
+    }
+    let server = server.unwrap_or_else(|| Served::start(store, "--dir shop --join"));
+    let retries = ["gone", "kept", "refused"].map(|id| server.produce("s", id, 0, "0"));
+    assert_eq!(retries, [204, 204, 400]);
+    assert_eq!(server.ok("GET /v1/summary/s", ""), "sum");
+    assert_eq!(server.json("POST /v1/records", record)["offset"], 0);
+}
+
+fn a_closed_stream_and_its_copy_refuse_new_records(store: &dyn Store) {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(
+        directory.path().join("new"),
+        r#"{"offset":1,"value":"Mg=="}"#,
+    )
+    .unwrap();
+    let server = Served::start(store, "--dir shop");
+    for name in ["kept", "gone"] {
+        server.ask(
+            &format!("PUT /v1/stream/{name}"),
+            &[("stream-closed", "true")],
+            "1",
+        );
+        server.ok(&format!("PUT /v1/stream/{name}-copy"), "");
+    }
+    server.ok("DELETE /v1/records/gone?before=1", "");
+    drop(server);
+    for name in ["kept", "gone"] {
+        for (words, code) in [
+            ("export shop/streams/NAME NAME", 0),
+            ("import shop/streams/NAME-copy NAME --append --keep-gaps", 0),
+            ("import shop/streams/NAME-copy NAME --resume", 0),
+            ("import shop/streams/NAME new --append", 4),
+            ("import shop/streams/NAME-copy new --renumber", 4),
+            ("append shop/streams/NAME new", 4),
+            ("append shop/streams/NAME-copy new", 4),
+        ] {
+            let mut command = store.on_engine(&words.replace("NAME", name));
+            let said = printed(command.current_dir(&directory), code);
+            assert_eq!(said.contains("is closed"), code == 4, "{words}: {said}");
+        }
+    }
+}
+
+#[test]
+fn a_running_command_stops_at_a_closure_whose_record_is_removed() {
+    let postgres = Postgres::shared();
+    let server = Served::start(&postgres, "--dir shop");
+    for (verb, flag) in [("append", ""), ("import", "--renumber")] {
+        server.ok(&format!("PUT /v1/stream/{verb}"), "");
+        let words = format!("{verb} shop/streams/{verb} {flag}");
+        let mut command = Running::start(&mut postgres.on_engine(&words));
+        let (mut input, _output, errors) = command.pipes();
+        let next = || server.json(&format!("GET /v1/info/{verb}"), "")["next_offset"].take();
+        writeln!(input, r#"{{"offset":0,"value":"MQ=="}}"#).unwrap();
+        wait_until("the record arrives", || next() == 1);
+        server.ask(
+            &format!("POST /v1/stream/{verb}"),
+            &[("stream-closed", "true")],
+            "2",
+        );
+        server.ok(&format!("DELETE /v1/records/{verb}?before=2"), "");
+        writeln!(input, r#"{{"offset":1,"value":"MQ=="}}"#).unwrap();
+        drop(input);
+        let said = read_to_string(errors).unwrap();
+        assert!(said.contains("is closed"), "{verb}: {said}");
+        assert_eq!(next(), 2);
+    }
+}
+
+#[test]
+fn verify_asks_for_a_missing_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let said = printed(
+        proglog().arg("verify").arg(directory.path().join("backup")),
+        4,
+    );
+    assert!(said.contains("give the directory of a log"), "{said}");
 }
 
 #[test]

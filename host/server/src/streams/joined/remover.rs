@@ -1,4 +1,5 @@
-//! Lets the command line remove records beside running servers. It joins them, and takes the same steps as a request.
+//! Lets the command line remove records, or import the state of removed ones, beside running servers. It joins them,
+//! and takes the same steps as a request.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::{
     Copies, Engine, Home, Mode, Result, ServerError, Streams,
     home::until_won,
     served::{Change, Need, ServedLog},
-    streams::{Config, Stream},
+    streams::{Config, Remnants, Stream, adopt_effects},
 };
 
 /// One log of joined servers. Its methods work like those of [`Engine`], and keep the metadata and the forks in step.
@@ -64,6 +65,11 @@ impl Remover {
             Some(stream) => plain(stream.compact(compaction)).map(Option::unwrap_or_default),
             None => self.mutate(Change::Compact, |it| it.compact(compaction)),
         }
+    }
+
+    pub fn adopt_effects(&self, json: &str) -> Result<()> {
+        let remnants = Remnants::parse(json.as_bytes())?;
+        plain(adopt_effects(&self.log, self.stream.as_deref(), &remnants))
     }
 
     fn mutate<T: Default>(

@@ -1,0 +1,82 @@
+//! Stops a command when a server closes the stream that it writes to. Only PostgreSQL lets both write at once.
+
+use std::{ops::Range, sync::Mutex};
+
+use proglog::{AppendOptions, GapCause, NewRecord, Offset, Record};
+use proglog_engine::{Subscription, forward, lock, wire::CLOSED_HEADER};
+use proglog_host::{Engine, Home, Result, metadata::check_not_closed};
+
+/// A stream that refuses writes once it is closed. The engine's own check skips copied records, and needs the closing
+/// record, which may have been removed.
+pub(super) struct GuardedStream {
+    log: Box<dyn Engine>,
+    home: Home,
+    /// The offset after this command's last write.
+    own_end: Mutex<Option<Offset>>,
+}
+
+impl GuardedStream {
+    pub(super) fn new(log: Box<dyn Engine>, home: Home) -> Self {
+        let own_end = Mutex::default();
+        Self { log, home, own_end }
+    }
+
+    /// Loads the stream's state only if another writer's last record may have closed it.
+    fn check_open(&self) -> Result<()> {
+        self.log.refresh()?;
+        let end = self.log.next_offset()?;
+        let is_plain = |last: Record| last.headers().all(|it| it.0 != CLOSED_HEADER);
+        if end == Offset(0)
+            || *lock(&self.own_end) == Some(end)
+            || self.log.read(Offset(end.0 - 1)).is_ok_and(is_plain)
+        {
+            return Ok(());
+        }
+        check_not_closed(&self.home, &*self.log)
+    }
+
+    fn with_log<T>(&self, call: impl FnOnce(&dyn Engine) -> T) -> T {
+        call(&*self.log)
+    }
+}
+
+impl Engine for GuardedStream {
+    forward!(reads to Self::with_log);
+    forward!(summaries to Self::with_log);
+    forward!(changes to Self::with_log);
+    forward!(long work to Self::with_log, Self::with_log);
+
+    fn append_batch_with(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>> {
+        self.check_open()?;
+        let offsets = self.log.append_batch_with(records, options)?;
+        *lock(&self.own_end) = Some(offsets.end);
+        Ok(offsets)
+    }
+
+    fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
+        self.check_open()?;
+        self.log.skip_to_because(next, cause)?;
+        *lock(&self.own_end) = Some(next);
+        Ok(())
+    }
+
+    fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
+        self.log.subscribe(from)
+    }
+
+    fn generation(&self) -> u64 {
+        self.log.generation()
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.log.sync()
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        self.log.close()
+    }
+}
