@@ -484,7 +484,7 @@ impl Importer<'_> {
         let is_first = self.summary.imported.records == 0 && self.summary.absent == 0;
         if let Some(log) = &self.log
             && is_first
-            && engine.is_stream_in_cluster(dir)
+            && (engine.is_stream_in_cluster(dir) || dir.join("stream.json").exists())
         {
             check_not_closed(&engine.metadata_home(dir)?, &**log)?;
         }
