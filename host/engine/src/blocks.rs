@@ -1,4 +1,4 @@
-//! Shared by the engines that store a log as *blocks*, which are runs of consecutive frames, in another system.
+//! Code for the engines that store a log in NATS or PostgreSQL, as *blocks*: runs of consecutive frames.
 
 mod following;
 mod producers;
@@ -24,7 +24,7 @@ pub fn frames_from(block: &[Frame], offset: Offset) -> &[Frame] {
     &block[block.partition_point(|it| it.offsets().end <= offset)..]
 }
 
-/// Locates an offset of a block. The block counts as its segment, because a truncation removes whole blocks.
+/// Locates `offset` in `block`. Reports the block as the segment, because truncation removes whole blocks.
 pub fn locate(block: &[Frame], offset: Offset) -> Location {
     let rest = frames_from(block, offset);
     let before = &block[..block.len() - rest.len()];
@@ -38,7 +38,7 @@ pub fn locate(block: &[Frame], offset: Offset) -> Location {
     }
 }
 
-/// Returns the frames that move a log's end from `first` to `next`.
+/// Returns a gap frame that covers `first..next`, or no frames if that range is empty.
 pub fn gap_until(first: Offset, next: Offset, cause: GapCause) -> Result<Vec<Frame>> {
     if next < first || next.0 == u64::MAX {
         let message =
@@ -50,7 +50,7 @@ pub fn gap_until(first: Offset, next: Offset, cause: GapCause) -> Result<Vec<Fra
     Ok(gap.map(Frame::Gap).into_iter().collect())
 }
 
-/// Returns whether a batch may be a retry of some of these frames.
+/// Returns whether `batch` may be a retry: its producer has already reached the batch's sequence number in `frames`.
 pub fn may_repeat<'a>(
     batch: &[NewRecord<'_>],
     frames: impl DoubleEndedIterator<Item = &'a Frame>,

@@ -10,15 +10,15 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{Result, home::HomeBackend, wire::time_of};
 
-/// Lists the forks of a stream.
+/// The metadata file that lists the forks of a stream.
 pub const FORKS_FILE: &str = "forks.json";
-/// After this time without progress, a creation, a removal or a check counts as abandoned.
+/// A stream's creation, removal or expiry check counts as abandoned after this long without progress.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 /// The minimum interval between two runs of age-based retention on an idle stream.
 pub const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// The maximum delay of a check, because a very long time to live could overflow a clock.
+/// Caps the time until a stream's next expiry check, because a very long TTL could overflow the deadline.
 pub const CHECK_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// The highest life number that a server derives for a configuration that lists no lives.
+/// Upper bound on the life number that a server assigns to a stream whose configuration lists no lives.
 const DERIVED_LIFE_MAX: u64 = 1_000_000_000;
 
 /// An index of a server's streams: by name, by owner, and by the time of their next *check* for expiry and retention.
@@ -28,22 +28,22 @@ pub trait Catalog: Sync {
     fn refresh(&self) -> Result<()> {
         Ok(())
     }
-    /// Returns the first `count` streams whose names are in this range, in bytewise order.
+    /// Returns the first `count` streams whose names are in `names`, in bytewise order.
     fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>>;
     /// Returns the homes of all streams that are forks.
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
     /// Returns some streams whose checks are due, preferably different ones for each server. A stream keeps being
     /// returned until it is erased or postponed.
     fn take_due(&self) -> Result<Vec<Entry>>;
-    /// Sets the time until the next check of streams from [`Catalog::take_due`], unless their configurations have
-    /// changed. `None` means never.
+    /// Schedules the next check of each entry from [`Catalog::take_due`]. A delay of `None` means never. Skips a stream
+    /// whose configuration has changed since its entry was read.
     fn postpone(&self, checked: &[(Entry, Option<Duration>)]) -> Result<()>;
     /// Erases streams from [`Catalog::take_due`] in bulk, if their logs have not changed and they have no
     /// [`FORKS_FILE`]. Returns the streams that the caller must remove one by one.
     fn erase_unchanged(&self, expired: Vec<Entry>) -> Result<Vec<Entry>> {
         Ok(expired)
     }
-    /// Looks up the removed streams of this name. Always `None` if the storage does not track removals.
+    /// Returns what is known about removed streams called `name`. Always `None` if the storage does not track removals.
     fn removed(&self, _name: &str) -> Result<Option<RemovedName>> {
         Ok(None)
     }
@@ -57,9 +57,9 @@ pub trait Catalog: Sync {
     fn count(&self) -> Result<u64>;
     /// Returns the total usage of this owner's streams.
     fn totals(&self, owner: &str) -> Result<Totals>;
-    /// Refines totals that are based on [noted sizes](crate::home::JoinedHome::note_size): schedules the owner's
-    /// unmeasured streams for measuring. With `is_at_limit`, also schedules streams that may have shrunk. Returns
-    /// whether the totals may have changed already.
+    /// Schedules a size measurement for each stream of `owner` that has no [noted
+    /// size](crate::home::JoinedHome::note_size). If `is_at_limit`, also remeasures streams that may have shrunk.
+    /// Returns whether this call may have changed the result of [`Catalog::totals`].
     fn measure(&self, _owner: &str, _is_at_limit: bool) -> Result<bool> {
         Ok(false)
     }
@@ -86,7 +86,7 @@ pub struct Entry {
     pub log: Option<LogState>,
 }
 
-/// A log's [identity](crate::joined::JoinedLog::identity), and a part of its [`Tip`](crate::joined::Tip).
+/// A log's [identity](crate::joined::JoinedLog::identity), and a summary of its [`Tip`](crate::joined::Tip).
 #[derive(Clone, Copy)]
 pub struct LogState {
     pub identity: u64,
@@ -111,12 +111,12 @@ pub struct Keys {
     pub name: String,
     pub owner: Option<String>,
     pub is_fork: bool,
-    /// The number of the latest life, or an upper limit if the configuration does not give it.
+    /// The number of the stream's latest life (generation of offsets), or an upper bound if no lives are listed.
     pub life: u64,
     pub expires: bool,
     /// The latest life's [binding](crate::joined::Edition::binding). `None` until a joined server uses the stream.
     pub binding: Option<u64>,
-    /// The time from the write of the configuration to the first check. `None` if the stream needs none.
+    /// The delay from writing the configuration to the first expiry or retention check. `None` if no check is needed.
     pub check_in: Option<Duration>,
 }
 

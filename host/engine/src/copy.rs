@@ -51,7 +51,6 @@ pub fn copy_portion(source: &dyn Engine, target: &dyn Engine, end: Offset) -> Re
     Ok(records.count() as u64)
 }
 
-/// Concatenates frames.
 pub fn joined(frames: &[Frame]) -> Vec<u8> {
     frames.iter().map(Frame::bytes).collect::<Vec<_>>().concat()
 }

@@ -46,9 +46,9 @@ pub trait Engine: Send + Sync {
     }
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
-    /// Lends verified records with consecutive offsets to `visit`, from the start of `offsets`, until it returns
+    /// Calls `visit` with each verified record in `offsets`, in order, until `visit` returns
     /// `false`. This is the fastest way to read many records. `offsets` must lie within the log, and `bytes_hint` is
-    /// the size of the frames that the caller expects to take.
+    /// the number of bytes that the caller expects to read.
     ///
     /// The engine may stop before any record, even the first: at a gap, at damage, or where it has no fast path.
     /// [`Engine::read_batch`] continues from there, and reports any error.
@@ -96,8 +96,8 @@ pub trait Engine: Send + Sync {
     fn removed_effects(&self) -> Result<Option<String>> {
         Ok(None)
     }
-    /// Like [`Engine::removed_effects`], for a copy of only these offsets. If they end before the log does, the server may
-    /// have to read all earlier records.
+    /// Like [`Engine::removed_effects`], for a partial copy that holds only the offsets in `copied`. If `copied` ends
+    /// before the log does, the server may have to read all records below `copied.end`.
     fn effects_for(&self, copied: Range<Offset>) -> Result<Option<String>> {
         let _ = copied;
         self.removed_effects()
@@ -196,7 +196,7 @@ pub trait Engine: Send + Sync {
     fn generation(&self) -> u64 {
         0
     }
-    /// Returns `None` unless other servers write to the log too.
+    /// Returns the interface for sharing this log with other servers, or `None` if the log is not shared.
     #[doc(hidden)]
     fn joined(&self) -> Option<&dyn crate::joined::JoinedLog> {
         None
@@ -239,7 +239,8 @@ pub struct Copies {
         skip_serializing_if = "Not::not"
     )]
     pub is_summary_withdrawn: bool,
-    /// Whether the withdrawn summary had replaced records. If so, their state is lost until an application restores it.
+    /// Whether the records that the withdrawn summary covered were already removed. If so, the application must restore
+    /// the state that the summary held.
     #[serde(rename = "history_gone", default, skip_serializing_if = "Not::not")]
     pub is_history_gone: bool,
 }

@@ -139,14 +139,14 @@ impl Error {
         Some(self.answer.as_ref()?.status)
     }
 
-    /// Returns the `kind` in the server's answer, such as `stream_full` or `forbidden`. It tells more errors apart than
-    /// [`Error::kind`]. Returns `None` unless a proglog server answered.
+    /// Returns the `kind` field of the server's response, such as `stream_full`. The field is more specific than
+    /// [`Error::kind`]. Returns `None` unless the response came from a proglog server.
     #[must_use]
     pub fn server_kind(&self) -> Option<&str> {
         self.answer.as_ref()?.kind.as_deref()
     }
 
-    /// Returns how long the server asks to wait before the request is sent again, from its `Retry-After`.
+    /// Returns how long to wait before retrying, from the response's `Retry-After` header.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.answer.as_ref()?.retry_after
@@ -197,7 +197,7 @@ impl From<Status> for ErrorKind {
     }
 }
 
-/// Returns the error for an action on a file, such as "read" or "write to".
+/// Builds the error for a failed file operation. `action` is a verb such as "read" or "write to".
 pub fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
     let message = format!("could not {action} {}: {error}", path.display());
     Error::new(ErrorKind::Io, message)

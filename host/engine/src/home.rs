@@ -13,10 +13,10 @@ pub const CONFIG_FILE: &str = "stream.json";
 /// A stream's summary, which may be far larger than its other files.
 pub const SUMMARY_FILE: &str = "summary";
 
-/// A callback that receives a changed home's display name, and whether anything besides its records changed. The
-/// callback must not block.
+/// A change callback, which must not block. Its arguments are the display name of the home that changed, and whether
+/// that home's metadata changed.
 pub type Wake = Box<dyn Fn(&str, bool) + Send + Sync>;
-/// Ends [`HomeBackend::watch`] when it is dropped.
+/// A guard that stops the callbacks of [`HomeBackend::watch`] when dropped.
 pub type Watching = Box<dyn Send + Sync>;
 
 /// An amount of disk space.
@@ -27,7 +27,7 @@ pub struct Space {
 }
 
 impl Space {
-    /// Stands for an amount that has no limit, or is unknown.
+    /// An unlimited or unknown amount.
     pub const UNLIMITED: Self = Self {
         bytes: u64::MAX,
         inodes: u64::MAX,
@@ -52,7 +52,7 @@ impl DiskSpace {
     };
 }
 
-/// The place where a log is stored (its home): a directory, or a name on NATS.
+/// The place where a log is stored (its home): a directory, or a name in NATS or PostgreSQL.
 pub trait HomeBackend: fmt::Display + Send + Sync {
     fn open(&self, mode: Mode, options: Options, report: OutageReporter)
     -> Result<Box<dyn Engine>>;
@@ -101,7 +101,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn space(&self) -> DiskSpace {
         DiskSpace::UNLIMITED
     }
-    /// Reserves `bytes` of disk space and a few inodes, so that removals work on a full disk. Pass 0 to release the space.
+    /// Reserves `bytes` of disk space and a few inodes, so that removals work on a full disk. Pass 0 to release them.
     fn set_aside(&self, _bytes: u64) -> Result<()> {
         Ok(())
     }
@@ -125,8 +125,8 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;
     /// Deletes the files of a discarded stream.
     fn delete(&self) -> Result<()>;
-    /// Calls `wake` when another program changes this log or, `with_streams`, any log of its server. Calls may be
-    /// missed. Returns `None` if the home cannot be watched.
+    /// Calls `wake` when another program changes this log. If `with_streams` is set, also watches all streams of the
+    /// same server. Changes may be missed. Returns `None` if the home cannot be watched.
     fn watch(&self, _with_streams: bool, _wake: Wake) -> Option<Watching> {
         None
     }
@@ -134,7 +134,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
         None
     }
-    /// Returns `None` unless this home comes from [`HomeBackend::to_joined`].
+    /// Returns the interface for shared homes, or `None` unless this home comes from [`HomeBackend::to_joined`].
     fn joined(&self) -> Option<&dyn JoinedHome> {
         None
     }
@@ -150,18 +150,18 @@ pub trait JoinedHome {
     /// Returns a view of this home that is pinned to one stream id. The view never creates a log, and never changes the
     /// files of a later stream of the same name.
     fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
-    /// Returns the version of the files. Fails with [`NotFound`](crate::ErrorKind::NotFound) if the home is pinned to a stream
-    /// that is gone.
+    /// Returns the version of the files. Fails with [`NotFound`](crate::ErrorKind::NotFound) if the home is pinned to a
+    /// stream that is gone.
     fn version(&self) -> Result<u64>;
-    /// Returns a file's version if it is higher than `version`. Otherwise the file is not downloaded.
+    /// Returns the version of `file` if the file has changed since `version`. An unchanged file is not downloaded.
     fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
-    /// Replaces a file if the files still have this version. Also reports a lost race if the answer was lost and
-    /// another write has replaced the file since.
+    /// Replaces `file` if the metadata files are still at `version`, and otherwise fails as a lost race. A successful
+    /// write can also be reported as a lost race, if its response was lost and the file was overwritten since.
     fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
-    /// Erases the stream if its files still have this version.
+    /// Erases the stream if its metadata files are still at `version`.
     fn erase_if(&self, version: u64) -> Result<()>;
-    /// Extends the lease of the home that [`HomeBackend::begin`] has returned. The log in that home has the stream's id as
-    /// its [identity](crate::joined::JoinedLog::identity).
+    /// Extends the lease that reserves a stream's name during creation. Call it on the home from
+    /// [`HomeBackend::begin`], whose `id` is also the new log's [identity](crate::joined::JoinedLog::identity).
     fn renew(&self) -> Result<()>;
     /// Returns the catalog of streams. Call this on the server's home, not on a stream's.
     fn catalog(&self) -> &dyn Catalog;
@@ -169,7 +169,7 @@ pub trait JoinedHome {
     fn note_size(&self, _bytes: u64) {}
 }
 
-/// Returns the error for an append to the closed stream in a home.
+/// Returns the error for an append to a closed stream.
 pub fn closed_stream(home: &dyn HomeBackend) -> crate::Error {
     let message = format!(
         "{home} is closed and takes no more messages; append to another stream, or to a fork"

@@ -7,7 +7,7 @@ use proglog::{Compacted, Compaction, Offset};
 
 use crate::{Error, ErrorKind, Result};
 
-/// Returns the error of a change that was certainly not made, because another server's came first.
+/// Returns the error for a change that was definitely not stored, because another server changed the log first.
 #[must_use]
 pub fn lost_race() -> Error {
     let message = "other servers kept changing the log during this request; send it again";
@@ -33,13 +33,13 @@ pub struct Tip {
     pub now_ms: u64,
     /// Changes with every [`Mark::Reload`].
     pub reloads: u16,
-    /// Whether the log has [`Mark::End`].
+    /// Whether [`Mark::End`] has marked the log as deleted.
     pub has_ended: bool,
     pub edition: Edition,
 }
 
-/// Identifies the content of a log, apart from appends and from removals at its start. Always the default unless the log
-/// is [`Rewritable`].
+/// Identifies a revision of a log's existing records. Appends and removals of the oldest records do not change the
+/// edition. Only a [`Rewritable`] log has a non-default edition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Edition {
     /// The home's [era](crate::home::JoinedHome::era). It changes whenever the storage may have lost commits.
@@ -57,22 +57,23 @@ impl Edition {
         self.era ^ self.cut
     }
 
-    /// Returns the number that ties a stream's configuration to this log and history. Appends require a match.
+    /// Combines the log's `identity` and [history](Self::history) into one number. A stream accepts appends only while
+    /// its configuration holds the same number.
     #[must_use]
     pub fn binding(self, identity: u64) -> u64 {
         self.history() ^ identity
     }
 }
 
-/// A change without records, which is ordered among the appends.
+/// A control entry without records. Marks are ordered with the log's appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// The log is in use.
+    /// Records that the log is in use, which resets [`Tip::idle`].
     Use,
     /// The log's metadata files have changed, so servers must reload their derived state. Catching up with this mark
     /// changes the [generation](crate::Engine::generation).
     Reload,
-    /// The log is deleted. No append follows.
+    /// Marks the log as deleted. Later appends fail.
     End,
 }
 
@@ -89,7 +90,8 @@ pub trait JoinedLog: Any {
     /// Advances to the latest known end, querying the storage first if that end is known to be outdated. Returns
     /// whether the log has ended.
     fn catch_up(&self) -> Result<bool>;
-    /// Yields to servers that lost an earlier race. Needed only to prevent starvation.
+    /// Begins a *turn*: one round of catching up, appending and confirming. May first wait for servers that lost an
+    /// earlier race, so that they do not starve.
     fn begin_turn(&self);
     /// Returns whether the storage supports [`JoinedLog::send_all`] and this log is caught up. Never blocks.
     fn can_send(&self) -> bool {
@@ -103,13 +105,13 @@ pub trait JoinedLog: Any {
     /// Stores the buffered records. Fails unless this server's view of the log's end was correct at some point during
     /// the turn.
     fn confirm(&self) -> Result<()>;
-    /// Ends the turn, unless its race was lost.
+    /// Ends the turn. After a lost race, this server keeps its turn for the retry.
     fn end_turn(&self);
     /// Stores a mark. If `version` is given, it must still be the log's current version.
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()>;
     /// Erases the log, but not its metadata files. Unlike [`Mark::End`], it is unconditional and needs no free space.
     fn erase(&self) -> Result<()>;
-    /// Returns `None` unless the log can be cut, redacted and compacted.
+    /// Returns the interface for cuts, redactions and compactions, if the storage supports them.
     fn rewritable(&self) -> Option<&dyn Rewritable> {
         None
     }
@@ -126,15 +128,15 @@ pub type Precondition<'a> = &'a dyn Fn() -> Result<()>;
 pub trait Rewritable {
     /// Returns the edition that this server has caught up with.
     fn edition(&self) -> Edition;
-    /// Like [`Engine::redact`](crate::Engine::redact).
+    /// Like [`Engine::redact`](crate::Engine::redact), but aborts if `precondition` fails.
     fn redact_if(&self, offset: Offset, precondition: Precondition<'_>) -> Result<bool>;
-    /// Like [`Engine::compact`](crate::Engine::compact), for the records below `end`.
+    /// Like [`Engine::compact`](crate::Engine::compact), for the records below `end`. Aborts if `precondition` fails.
     fn compact_if(
         &self,
         compaction: &Compaction,
         end: Offset,
         precondition: Precondition<'_>,
     ) -> Result<Compacted>;
-    /// Removes a metadata file if the log's files still have this version.
+    /// Removes `file` if the log's metadata files are still at `version`.
     fn remove_file_if(&self, file: &str, version: u64) -> Result<()>;
 }

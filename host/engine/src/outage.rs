@@ -63,7 +63,6 @@ impl Outage {
         let _ = self.reporter.set(reporter);
     }
 
-    /// Records that a change to the log failed.
     pub(crate) fn failed(&self, error: &Error) {
         let (directory, cause) = (&self.directory, cause_of(error));
         let line = format!(
@@ -97,7 +96,6 @@ impl Outage {
         });
     }
 
-    /// Records that an append succeeded.
     #[inline]
     pub(crate) fn appended(&self) {
         if self.is_on() {

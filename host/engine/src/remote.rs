@@ -106,10 +106,10 @@ pub fn short_lived_token(
     Ok(issued.token)
 }
 
-/// Fails if the server forbids an import into the stream at `url`, which does not exist yet. Creates nothing.
+/// Checks for permission to import into a new stream at `url`, without creating the stream.
 pub fn check_import(url: &str, access: &RemoteAccess) -> Result<()> {
     let connection = Connection::new(Address::parse(url)?, access)?;
-    // Probe with a request that needs the same right as an import. The server checks rights before existence.
+    // Probe with a request that needs the same permission. The server checks permissions before it looks up the stream.
     match connection.change(Method::POST, "effects", b"[]") {
         Err(error) if error.server_kind() == Some("forbidden") => Err(error),
         _ => Ok(()),
@@ -119,11 +119,11 @@ pub fn check_import(url: &str, access: &RemoteAccess) -> Result<()> {
 impl RemoteLog {
     /// Connects to a log. A URL such as `http://127.0.0.1:8080` selects the server's own log, and
     /// `http://127.0.0.1:8080/v1/stream/orders` selects a stream. In [`Mode::Write`] a missing stream is created.
-    /// The server may have a path prefix, and the URL a login, which is sent unless `access` has a token.
+    /// The URL may include a path prefix and `USER:PASSWORD@`. A token in `access` overrides the user and password.
     ///
     /// Proxies are read from the environment as curl reads them: `http_proxy`, `HTTPS_PROXY`, `ALL_PROXY` and
     /// `NO_PROXY`. Redirects are not followed. A request fails if its connection is silent for a minute, or for ten
-    /// during a removal or a compaction. After status 429 it waits and is sent again, for up to ten seconds.
+    /// minutes during a removal or a compaction. After status 429 a request is retried for up to ten seconds.
     ///
     /// Uses only two of the `options`: the durability, and the initial offset of a new stream. The server's
     /// configuration determines the rest.
@@ -240,7 +240,7 @@ impl Engine for RemoteLog {
                 ErrorKind::OffsetOutOfRange,
                 format!("record {offset} was removed while it was being read"),
             ),
-            // The server skips gaps, so the damaged record may be a later one.
+            // Check for a gap before reporting damage: the server skips gaps, so the damage may be in a later record.
             Err(error) if error.kind() == ErrorKind::Corrupt => error,
             Err(error) => return Err(error),
         };
@@ -312,7 +312,7 @@ impl Engine for RemoteLog {
 
     fn adopt_effects(&self, effects: &str) -> Result<()> {
         let adopted = (self.connection).change(Method::POST, "effects", effects.as_bytes());
-        // Older servers have the route only for streams.
+        // For the server's own log, ignore a missing route: older servers have the route only for streams.
         match self.connection.is_for_stream() {
             true => adopted,
             false => if_routed(adopted).map(drop),

@@ -25,7 +25,7 @@ use crate::{
 
 /// The minimum time between two attempts to reopen a log.
 pub const PAUSE: Duration = Duration::from_secs(1);
-/// How long to wait for running calls to release the failed log's lock.
+/// How long to wait for the directory lock, which the failed log holds until its running calls end.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
 /// How often to poll when waiting for a condition that sends no notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -98,8 +98,7 @@ pub(crate) struct State<L> {
     /// Shared with running calls. `None` once the log is closed.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
-    /// The new generation and the log's next offset at the time of reopening. Set if synced records were found to be
-    /// missing or changed.
+    /// Set if reopening found synced records missing or changed. Holds the reopened log's generation and next offset.
     pub(crate) shortened: Option<(u64, Offset)>,
 }
 
@@ -217,7 +216,7 @@ impl<O: Opener> Reopening<O> {
     /// Waits for running calls and closes the log.
     pub fn close(&self, lost_offsets: LostOffsets) -> Result<()> {
         let _reopening = lock(&self.retry_at);
-        // Reopening syncs the records that were written but may not be durable.
+        // Reopen a failed log first, because reopening syncs records that were written but may not be durable.
         let reopened = self.reopen_now(lost_offsets);
         let closed = self.take().map_or(Ok(()), OpenLog::close);
         reopened.and(closed)
@@ -249,7 +248,7 @@ impl<O: Opener> Reopening<O> {
             if error.kind() != ErrorKind::Poisoned {
                 return error;
             }
-            // The write that poisoned the log may have been part of this call.
+            // Report the outcome as unknown: the failed write may have been part of this call.
             let message = format!(
                 "a write or sync failed ({}); this call may or may not have been carried out, and the next append \
                  opens the log again",
@@ -320,7 +319,7 @@ impl<O: Opener> Reopening<O> {
             Some(acknowledged) => acknowledged,
             none => {
                 let acknowledged = Acknowledged::by(&*self.log()?);
-                // The failed log releases its lock when its last running call ends.
+                // Swap in a read-only log. The failed log then unlocks the directory once its running calls end.
                 let read_only = opener.open(Mode::Read, &self.options)?;
                 let _failed = self.replace(&mut self.state_mut(), read_only);
                 none.insert(acknowledged)

@@ -8,21 +8,21 @@ use proglog::{Offset, Record};
 const PIECE_BYTES: usize = 96 << 10;
 /// The size of the first read, per requested record. A live reader usually wants one small record.
 const PIECE_BYTES_MIN: usize = 4 << 10;
-/// A visit stops before a larger frame, so that a damaged length cannot take much memory.
+/// A visit stops at any frame above this size, so that a damaged length prefix cannot cause a huge allocation.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 const LENGTH_BYTES: usize = 8;
 
-/// A request for unchecked bytes of a store.
+/// A request to read raw, unverified bytes from a store file.
 pub struct Piece {
-    /// The record at whose frame the piece begins.
+    /// The offset of the first record to read.
     pub from: Offset,
     /// The distance in bytes from the visit's first frame to the frame of `from`.
     pub distance: u64,
     pub bytes_max: usize,
 }
 
-/// Visits records while they have a valid checksum and the next offset. `read` copies a piece to the start of the
-/// buffer, and returns its size. A piece that is shorter than requested is the last.
+/// Visits records until one has a bad checksum or a non-consecutive offset. `read` copies a piece to the start of the
+/// buffer, and returns its size. A short read marks the end of the store.
 pub fn visit_pieces(
     offsets: Range<Offset>,
     bytes_hint: usize,

@@ -1,5 +1,5 @@
 //! A block is a run of consecutive log frames, stored in one NATS message. A frame that is too large for a message is
-//! a block of its own, split into several. See core/FORMAT.md for the format.
+//! a block of its own, split across several messages. See core/FORMAT.md for the format.
 
 use bytes::Bytes;
 use proglog::{Frame, Frames, Offset};
@@ -15,7 +15,7 @@ pub(super) const SUBJECT: &str = "frames";
 const END_SUBJECT: &str = "end";
 /// JetStream stores at most this many messages atomically.
 pub(super) const BATCH_MESSAGES_MAX: u64 = 1000;
-/// The versions of the header: for a whole block, and for a part of one.
+/// The header's version field: `WHOLE` if the message holds a whole block, `PART` if the block is split.
 const WHOLE: u64 = 1;
 const PART: u64 = 2;
 /// The number of random low bits in the header's ninth field. The higher bits hold [`Head::reloads`].
@@ -32,9 +32,9 @@ pub(super) struct Block {
 /// the next, so blocks can be searched by any of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
-    /// The sequence of the block's last message.
+    /// The JetStream sequence number of the block's last message.
     pub(super) sequence: u64,
-    /// How many messages the block has before its last.
+    /// The number of messages in the block, minus one.
     pub(super) splits: u64,
     pub(super) first: Offset,
     pub(super) next: Offset,
@@ -49,7 +49,7 @@ pub(super) struct Head {
     pub(super) following: u64,
     /// Whether this empty block marks the log as deleted. No joined server publishes after it.
     pub(super) is_end: bool,
-    /// Changes with each block that makes joined servers read the log's metadata again.
+    /// A wrapping counter. When it changes, joined servers reload the log's metadata.
     pub(super) reloads: u16,
 }
 
@@ -129,7 +129,7 @@ impl Block {
         }
     }
 
-    /// Reads a block from its messages, of which there is at least one. Checks the checksum and offset of every frame.
+    /// Decodes a block from `messages`, which must not be empty. Checks the checksum and offset of every frame.
     pub(super) fn of(messages: &[Message], head: Head) -> Result<Self> {
         let message = &messages[0];
         let payload = match messages {
@@ -168,12 +168,11 @@ impl Block {
         self.frames.push(frame);
     }
 
-    /// Returns the frame that contains `offset`, and all later frames of the block.
     pub(super) fn from(&self, offset: Offset) -> &[Frame] {
         frames_from(&self.frames, offset)
     }
 
-    /// Gives the block as many messages as it needs.
+    /// Updates `head` so that the block spans enough messages of at most `payload_bytes_max` bytes each.
     pub(super) fn split(&mut self, payload_bytes_max: u64) {
         let head = &mut self.head;
         let splits = head.bytes.saturating_sub(1) / payload_bytes_max;

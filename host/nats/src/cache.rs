@@ -1,4 +1,4 @@
-//! Keeps the blocks that were last published or downloaded, for all logs of a connection. Blocks never change.
+//! Caches recently published or downloaded blocks for all logs of a connection. Blocks are immutable.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,7 +24,7 @@ pub(super) struct BlockCache {
     entries: Mutex<Entries>,
 }
 
-/// A number that identifies an open log, and the offset after a block.
+/// A cache key: the id of an open log, and the block's end offset (exclusive).
 type Place = (u64, Offset);
 
 #[derive(Default)]
@@ -63,8 +63,7 @@ impl BlockCache {
         }
     }
 
-    /// Returns the block that contains `offset`, and as many of the next ones as make up `bytes_max` bytes. Stops at
-    /// the first that is not cached.
+    /// Returns about `bytes_max` bytes of blocks, starting with the one that contains `offset`. Stops at a cache miss.
     pub(super) fn blocks(&self, log: u64, offset: Offset, bytes_max: usize) -> Vec<Block> {
         let (mut found, mut next, mut bytes) = (Vec::new(), offset, 0);
         let places = (log, offset.next())..=(log, Offset(u64::MAX));

@@ -14,7 +14,8 @@ use super::{NatsCluster, cluster::Fault, jet_stream::JetStream};
 use crate::{Error, ErrorKind, random};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// Replaces [`ANSWER_WAIT`] while a wildcard subscriber exists, because requests for unclaimed logs then time out.
+/// A shorter [`ANSWER_WAIT`], used while a wildcard subscriber exists. NATS then cannot report "no responders", so
+/// every request for an unclaimed log waits until it times out.
 const OBSERVED_WAIT: Duration = Duration::from_millis(250);
 
 /// A joined server's reply to a claim request. Other writers send an empty reply.
@@ -22,7 +23,7 @@ const JOINED: &[u8] = b"joined";
 
 /// The right to write to a log. Dropping the claim releases it.
 pub(super) struct Claim {
-    /// Whether another writer may still be connected, even though the claim request got no reply.
+    /// Whether the claim request timed out, so that an unresponsive writer may still be connected.
     pub(super) has_silent_rival: bool,
     cluster: NatsCluster,
     release: Option<oneshot::Sender<()>>,

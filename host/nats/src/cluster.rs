@@ -46,7 +46,7 @@ pub struct NatsCluster {
     pub(super) monitors: Arc<Monitors>,
     pub(super) hedging: Arc<Hedging>,
     pub(super) cache: Arc<BlockCache>,
-    /// A random number if this is the connection of a joined server.
+    /// The random id of the joined server that uses this connection. `None` for any other client.
     pub(super) member: Option<u64>,
     runtime: Handle,
     /// The hosts and ports, without credentials.
@@ -161,12 +161,12 @@ impl NatsCluster {
         wait(&self.runtime, async { timeout(time, future).await.ok() })
     }
 
-    /// Blocks until a future is done. The future must limit its own time.
+    /// Blocks until `future` is done. The future needs its own timeout.
     pub(super) fn run<T>(&self, future: impl Future<Output = T>) -> T {
         wait(&self.runtime, future)
     }
 
-    /// Calls a function of JetStream's API once.
+    /// Sends one request to the JetStream API, without retries.
     pub(super) fn api<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T, Fault> {
         self.request(format!("$JS.API.{call}"), None, body.to_string().into())
     }
@@ -221,7 +221,7 @@ impl NatsCluster {
         limit: Duration,
         mut attempt: impl FnMut() -> Result<T, Fault>,
     ) -> Result<T> {
-        // Begin with short pauses: the fault may only be another server's publish that is being stored.
+        // Start with short pauses: the fault may last only until NATS has stored another server's publish.
         let (began, mut pause) = (Instant::now(), RETRY_AFTER / 64);
         loop {
             match attempt() {
@@ -348,8 +348,8 @@ impl ApiError {
     }
 
     fn is_out_of_space(&self) -> bool {
-        // Check the description too, because two JetStream codes are ambiguous. One means a full stream or a failing
-        // node. The other means that nodes are full or missing.
+        // Check the description too, because two codes are ambiguous. `NOT_STORED` means a full stream or a failing
+        // node. `NO_PLACEMENT` means that nodes are full or missing.
         NO_SPACE.contains(&self.err_code)
             || (self.err_code == NOT_STORED && self.description.starts_with("maximum"))
             || self.description.contains("insufficient storage")

@@ -20,7 +20,7 @@ use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
-/// The file that is written to [confirm](Files::confirm) a read.
+/// A dummy file, as (log, file). [`Files::confirm`] writes it to prove that a read was not stale.
 const CONFIRMATION: (&str, &str) = ("//", "read");
 /// How many changed files are read one by one before a consumer fetches the rest in bulk.
 const READ_SINGLY: usize = 4;
@@ -114,7 +114,7 @@ impl Files {
         })
     }
 
-    /// Returns the present message of a subject.
+    /// Returns the only message on `subject`. On a joined server, also checks that the read was not stale.
     fn only(&self, stream: &JetStream, subject: &str) -> Result<Option<Message>, Fault> {
         let (term, found) = (stream.settled_term(), stream.only(subject)?);
         let sequence = found.as_ref().map_or(0, |it| it.sequence);
@@ -122,8 +122,9 @@ impl Files {
         Ok(found)
     }
 
-    /// On a joined server, fails if `sequence` was read from a stale leader. `term` is the settled term from before
-    /// that read. If the term has changed, verifies `sequence` with a conditional write, which needs a majority.
+    /// On a joined server, checks that a stale leader did not answer the read that found `subject` at `sequence`.
+    /// `term` is the settled [`Term`] from before that read. If the term has changed, makes a write that is conditional
+    /// on `sequence`, because a write needs a majority.
     fn confirm(
         &self,
         stream: &JetStream,
@@ -191,13 +192,13 @@ impl Files {
         Ok(())
     }
 
-    /// Returns the sequence of the last message of any file of a log, or 0.
+    /// Returns the version of a log's files: the highest sequence among their messages, or 0 if there are none.
     pub(super) fn version(&self, log: &str) -> Result<u64> {
         let last = self.ask(|stream| stream.last(&all_of(log)))?;
         Ok(last.map_or(0, |it| it.sequence))
     }
 
-    /// Returns the sequence of a file if that is higher than `sequence`.
+    /// Returns the JetStream sequence of `file`, if the file was written after `sequence`.
     pub(super) fn changed_after(
         &self,
         log: &str,
@@ -219,7 +220,7 @@ impl Files {
         })
     }
 
-    /// Writes a file if the log's files have this [version](Files::version), and returns the new one.
+    /// Writes `file` if the log's files are still at `version`. Returns their new [version](Files::version).
     pub(super) fn write_if(
         &self,
         log: &str,
@@ -254,7 +255,7 @@ impl Files {
         Ok(written)
     }
 
-    /// Returns the files of this name written after `sequence`, oldest first, each with its sequence and its log.
+    /// Returns (sequence, log, content) for each log whose `file` was written after `sequence`, oldest first.
     pub(super) fn all_after(
         &self,
         sequence: u64,
@@ -262,7 +263,7 @@ impl Files {
     ) -> Result<Vec<(u64, String, Vec<u8>)>> {
         let (filter, mut found) = (format!("*.{}.0", token(file)), Vec::new());
         let next = |found: &[Message]| found.last().map_or(sequence, |it| it.sequence) + 1;
-        // Finish by asking the leader, because a consumer may stop early.
+        // Loop until the leader has no more messages, because the bulk read may stop early.
         while let Some(message) = self.ask(|stream| stream.next(next(&found), &filter))? {
             found.push(message);
             if found.len() == READ_SINGLY {
@@ -280,8 +281,7 @@ impl Files {
         found.into_iter().map(whole).collect()
     }
 
-    /// Removes the parts that a longer version of a file has left behind. The present one has `count` parts, the last at
-    /// this sequence.
+    /// Removes leftover parts of an older, longer version of `file`. The new one has `count` parts, up to `sequence`.
     fn remove_old_parts(&self, log: &str, file: &str, count: usize, sequence: u64) {
         // Purge only for a summary: other files are too small to justify an extra request per write.
         if file == SUMMARY_FILE
@@ -310,7 +310,7 @@ impl Files {
         self.remove_below(log, last + 1)
     }
 
-    /// Removes the files of a log that are older than this sequence.
+    /// Removes the files of `log` that were written before `sequence`.
     pub(super) fn remove_below(&self, log: &str, sequence: u64) -> Result<()> {
         (self.stream()?).map_or(Ok(()), |it| it.purge(sequence, Some(&all_of(log))))?;
         self.announce(log);
@@ -318,7 +318,7 @@ impl Files {
     }
 }
 
-/// Publishes messages if the last one that matches `filter` has this sequence.
+/// Publishes `messages` only if the stream's last message that matches `filter` is at `sequence`.
 fn publish_if(
     stream: &JetStream,
     messages: &[Message],

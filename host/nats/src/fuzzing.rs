@@ -1,4 +1,4 @@
-//! The properties of blocks, for `make fuzz`.
+//! Checks the invariants of block encoding, for `make fuzz`.
 
 use proglog::{Frames, Offset};
 
@@ -9,7 +9,7 @@ use crate::{
     message::Message,
 };
 
-/// Returns the header of a log's first block, if that has these frames. With `is_split`, the block has two messages.
+/// Returns the header for a log's first block, built from `frames`. If `is_split`, the block spans two messages.
 pub fn header_for(frames: &[u8], is_split: bool) -> String {
     let mut block = Block::after(Head::default());
     for frame in Frames::new(frames.to_vec())
@@ -24,8 +24,8 @@ pub fn header_for(frames: &[u8], is_split: bool) -> String {
     block.to_messages().next().unwrap().header
 }
 
-/// Returns whether a header and the payloads of its messages, joined, are a block. A block survives a round trip in any
-/// number of parts, and has a frame for each of its offsets. Any other message is foreign or corrupt.
+/// Returns whether `header` and `payload` (all parts, concatenated) decode to a block. If so, asserts that the block
+/// survives splitting and decoding again, and that its frames cover all its offsets.
 pub fn check(header: &str, payload: &[u8]) -> bool {
     let message = Message {
         sequence: BATCH_MESSAGES_MAX,

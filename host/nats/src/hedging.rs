@@ -1,6 +1,6 @@
 //! Repeats a read that is not answered in the usual time (a hedged request).
 //!
-//! NATS passes each read to a random replica, and goes on choosing a node that hangs for more than a minute.
+//! NATS routes each read to a random replica, and takes over a minute to stop routing to a hung node.
 
 use std::{
     future::poll_fn,
@@ -24,13 +24,13 @@ pub(super) struct Hedging(Mutex<Latency>);
 
 #[derive(Default)]
 struct Latency {
-    /// The moving average of the time to an answer.
+    /// The moving average of the response time.
     average: Duration,
     last_late: Option<Instant>,
 }
 
 impl Hedging {
-    /// Returns the time after which an answer is late.
+    /// Returns how long to wait for a response before it counts as late and the read is repeated.
     pub(super) fn delay(&self) -> Duration {
         (4 * lock(&self.0).average).clamp(DELAY_MIN, DELAY_MAX)
     }

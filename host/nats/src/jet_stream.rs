@@ -33,16 +33,16 @@ const HEADER: &str = "Proglog";
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// A replica counts as running if the leader heard from it within this time. Replicas respond every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(1500);
-/// How long leadership is certain after contact with a majority. An election needs at least four seconds of silence.
+/// No other leader can exist this soon after a majority responded: elections need at least four seconds of silence.
 const LEADS_FOR: Duration = Duration::from_secs(3);
 const READ_MESSAGES_MAX: u64 = 4096;
-/// The cap on `bytes_max` for a stream that is not a log, in an account that requires size limits.
+/// Caps the size limit of a metadata stream. Used only if the NATS account requires a limit on every stream.
 const RESERVED_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) struct JetStream {
     pub(super) cluster: NatsCluster,
     pub(super) name: String,
-    /// Whether the log is a stream of a server that runs in this process, and so has no other server as its writer.
+    /// Whether the log is a stream of this process's server. If so, no other server is expected to hold its claim.
     pub(super) is_served: bool,
     /// Whether a joined server has just created the stream, and nobody else publishes to it yet.
     pub(super) is_new: bool,
@@ -124,7 +124,7 @@ struct Replica {
     /// Nanoseconds since the leader last heard from this replica, or 0 for never.
     #[serde(default)]
     active: u64,
-    /// Whether the replica has all that the leader has committed.
+    /// Whether the replica has caught up with the leader.
     #[serde(default)]
     current: bool,
 }
@@ -135,8 +135,9 @@ pub(super) fn token(text: &str) -> String {
     utf8_percent_encode(text, ENCODED).to_string()
 }
 
-/// Returns the number for a new stream that several clients may create at once. It is random, except among joined
-/// servers: NATS may accept two streams with the same subjects if they have different names and arrive together.
+/// Returns the numeric suffix for a new stream's name. Joined servers hash `prefix`, so that they all pick one name:
+/// NATS may let concurrent requests create two differently named streams for the same subjects. Other clients pick a
+/// random number.
 pub(super) fn number_for(cluster: &NatsCluster, prefix: &str) -> u64 {
     // FNV-1a hash.
     let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
@@ -150,7 +151,7 @@ impl JetStream {
     }
 
     /// Creates a stream from `config` plus the settings common to all streams. If another client creates the stream
-    /// first, returns that stream. `number` ends the name: see [`number_for`].
+    /// first, returns that stream. `number` is the name's suffix: see [`number_for`].
     pub(super) fn create(
         cluster: &NatsCluster,
         prefix: &str,
@@ -245,7 +246,7 @@ impl JetStream {
         // Without a leader, the answer comes from a replica, which may be stale.
         let why = match &status.cluster {
             Some(Replicas { leader: None, .. }) => "the stream has no leader",
-            // A partitioned leader keeps answering, while other servers already write through its successor.
+            // Distrust a leader without a majority: other servers may already be writing through its successor.
             Some(replicas) if self.cluster.member.is_some() && !replicas.follow_their_leader() => {
                 "the stream's leader has no majority"
             }
@@ -259,12 +260,12 @@ impl JetStream {
         Err(Fault::Transient(why.to_owned()))
     }
 
-    /// Returns the last term that was seen to be settled.
+    /// Returns the latest term in which all replicas were seen to follow the leader.
     pub(super) fn settled_term(&self) -> Option<Term> {
         *lock(&self.settled_term)
     }
 
-    /// Returns whether a previously settled term is still current. If so, all answers since then came from its leader.
+    /// Returns whether `settled` is still the current term. If so, no stale leader has answered since it was observed.
     pub(super) fn has_led_alone(&self, settled: Option<Term>) -> Result<bool, Fault> {
         let term = self.status()?.term();
         Ok(term.is_some() && term == settled)
@@ -367,8 +368,8 @@ impl JetStream {
         }))
     }
 
-    /// Asks any replica for one message. This is much faster than [`JetStream::next`], but returns `None` if the replica
-    /// is behind.
+    /// Asks any replica for one message. This is much faster than [`JetStream::next`], but returns `None` if the
+    /// replica is behind.
     pub(super) fn of_replica(&self, sequence: u64) -> Option<Message> {
         let (client, hedging) = (&self.cluster.client, &self.cluster.hedging);
         let ask = || async {
@@ -453,7 +454,7 @@ impl JetStream {
         format!("$JS.API.DIRECT.GET.{}", self.name)
     }
 
-    /// Reads a replica's answer. Returns `None` for a status, which marks a missing message or the end of a batch.
+    /// Parses a direct-get response. Returns `None` for a status message, which means "not found" or "end of batch".
     fn direct_message(&self, answer: async_nats::Message) -> Option<Message> {
         let headers = answer.headers.filter(|_| answer.status.is_none())?;
         let text = |name: &str| headers.get_last(name).map_or("", |it| it.as_str());
@@ -465,7 +466,7 @@ impl JetStream {
         })
     }
 
-    /// Publishes messages if the stream ends at this sequence.
+    /// Publishes `messages` only if the stream's last sequence is `last`.
     pub(super) fn publish_after(&self, messages: &[Message], last: u64) -> Result<u64, Fault> {
         let last = last.to_string();
         self.publish_if(messages, &[("Nats-Expected-Last-Sequence", &last)])

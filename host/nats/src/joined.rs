@@ -1,8 +1,8 @@
 //! The homes of joined servers: any number of them create, change and erase the same streams.
 //!
 //! Every write of a log's metadata is conditional on the *version* of all its files: the sequence of their last
-//! message. Whoever has written the placeholder [`DISCARDED`] in place of `stream.json` holds a *lease* on the name,
-//! and may create or delete its log. Another server can always take the lease by writing the placeholder again: the
+//! message. A server takes a *lease* on a stream's name by writing the placeholder [`DISCARDED`] to `stream.json`, and
+//! may then create or delete the log. Another server can always take the lease by writing the placeholder again: the
 //! version changes, so the former holder can no longer finish. Servers wait before taking a lease only to let a running
 //! creation finish.
 
@@ -37,7 +37,7 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(5);
 const RENEW_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-/// The prefix of the [`OWNER`] file of joined servers. The era follows it.
+/// Joined servers write this prefix to the [`OWNER`] file, followed by their [era](JoinedHome::era).
 const JOINED: &str = "joined ";
 
 pub(super) struct Joined {
@@ -49,7 +49,7 @@ pub(super) struct Joined {
 #[derive(Default)]
 struct Membership {
     era: OnceLock<u64>,
-    /// Locks writers that are not joined out of the log at `/`.
+    /// The shared claim on the log at `/`. It excludes writers that run without `--join`.
     claim: OnceLock<Claim>,
     index: catalog::Index,
 }
@@ -57,11 +57,11 @@ struct Membership {
 enum Role {
     /// The server's own home.
     Server,
-    /// The home of whichever stream has the name.
+    /// The home of the stream that currently has this home's name, regardless of its id.
     Named,
     /// The home of the stream with this id.
     Pinned(u64),
-    /// The home in which the stream with this id is built.
+    /// The home of a stream that is being created, with the stream's id and the lease on its name.
     Leased(u64, Mutex<Lease>),
 }
 
@@ -96,7 +96,7 @@ impl Joined {
         Error::new(ErrorKind::NotFound, format!("{self} was deleted"))
     }
 
-    /// Returns whether `stream.json` has this id.
+    /// Returns whether `stream.json` exists and belongs to the stream with `id`.
     fn has_stream(&self, id: u64) -> Result<bool> {
         #[derive(Deserialize)]
         struct Identified {
@@ -121,7 +121,7 @@ impl Joined {
         Ok(era.strip_prefix(JOINED).and_then(|it| it.parse().ok()))
     }
 
-    /// Writes the placeholder if the files have this version. Returns the new version.
+    /// Writes [`DISCARDED`] to `stream.json` if the files are still at `version`. Returns the new version.
     fn take_lease(&self, version: u64) -> Result<u64> {
         (self.files()).write_if(&self.home.name, CONFIG_FILE, DISCARDED, version)
     }
@@ -138,7 +138,7 @@ impl Joined {
         Ok(())
     }
 
-    /// Takes the lease on a name that has no stream, and leaves nothing else under that name.
+    /// Takes the lease on an unused stream name, and deletes any leftover log and files under that name.
     fn lease_name(&self) -> Result<u64> {
         let name = &self.home.name;
         let found = self.home.find()?;
@@ -171,7 +171,7 @@ impl Joined {
         Ok(lease)
     }
 
-    /// Returns the stream of the log that is being built, and creates it the first time.
+    /// Returns the NATS stream for the log that is being created. The first call creates that stream.
     fn leased_stream(&self, id: u64, lease: &mut Lease, options: &Options) -> Result<JetStream> {
         let cluster = &self.files().cluster;
         if options.durability != Durability::Written {
@@ -365,7 +365,7 @@ impl JoinedHome for Joined {
             lease => lease?,
         };
         match self.clear(lease) {
-            // The next holder of the lease erases the rest.
+            // Another server has taken the lease, and will finish the erasure.
             Err(error) if is_lost_race(&error) => Ok(()),
             cleared => {
                 cleared?;
@@ -395,8 +395,8 @@ impl JoinedHome for Joined {
     }
 }
 
-/// Returns whether a log has ended, or has never had a record. A creation or an erasure can leave such a log behind, if
-/// NATS creates it late or fails to list it.
+/// Returns whether a log is marked as deleted, or has never had a record. Such a log can be orphaned if NATS carries
+/// out a create request late, or fails to list the log during an erasure.
 fn is_leftover(stream: &JetStream) -> Result<bool> {
     stream.cluster.retry(|| {
         let sequence = stream.status()?.state.last_seq;

@@ -98,7 +98,7 @@ impl NatsHome {
         Error::new(ErrorKind::InvalidArgument, message)
     }
 
-    /// Creates the log's stream with this number in its name, or returns the one that exists.
+    /// Creates the log's NATS stream with `number` as its name suffix, or returns the existing stream.
     fn create(&self, number: u64) -> Result<JetStream> {
         let cluster = &self.files.cluster;
         let config =
@@ -119,7 +119,7 @@ impl NatsHome {
         }
     }
 
-    /// Opens the log in this stream. The log holds `home` to access its metadata, which keeps the home's claim alive.
+    /// Opens the log stored in `stream`. The log holds `home` for its metadata, and so keeps the home's claim alive.
     fn open_stream(
         &self,
         stream: JetStream,
@@ -148,7 +148,7 @@ impl NatsHome {
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 
-    /// Fails if this stream belongs to running joined servers. Checks their log at `/`, the only one they claim.
+    /// Fails if running joined servers own this stream. They claim only their log at `/`, so that claim is checked.
     fn check_not_shared(&self) -> Result<()> {
         for (at, _) in self.name.match_indices(&format!("/{STREAMS}/")) {
             let root = self.beside(self.name[..at].to_owned()).find()?;
@@ -332,7 +332,7 @@ impl HomeBackend for NatsHome {
     }
 
     fn delete(&self) -> Result<()> {
-        // A new stream may have taken the name in the meantime.
+        // Check again before erasing, because a new stream may have taken the name.
         if !self.is_discarded()? {
             return Ok(());
         }

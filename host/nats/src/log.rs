@@ -43,7 +43,7 @@ pub(super) struct NatsLog {
     /// `Ok` if the nodes sync each write. Otherwise, holds the error returned by appends that require a sync.
     syncs: Result<()>,
     may_buffer: AtomicBool,
-    /// Set for the writer of a joined server.
+    /// `Some` only if a joined server has opened the log for writing.
     turns: Option<Turns>,
 }
 
@@ -99,7 +99,7 @@ impl NatsLog {
         });
     }
 
-    /// Makes a change, and waits until the log is as durable as requested.
+    /// Runs `change` on the writer, then publishes the buffered blocks if `durability` requires it.
     fn change<T>(
         &self,
         durability: Durability,

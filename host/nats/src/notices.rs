@@ -1,4 +1,4 @@
-//! Messages of core NATS that announce a change of a log. They may be lost, so they only wake their receivers.
+//! Announces changes to a log over core NATS (not JetStream). Notices may be lost, so they serve only as wake-ups.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ const SUBSCRIBE_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Notice {
-    /// The log's stream was published up to this sequence.
+    /// The log's NATS stream now ends at this sequence.
     Published(u64),
     /// Records were removed, a metadata file has changed, or the log was erased.
     Metadata,
-    /// The sender waits for its turn with this ticket.
+    /// The sender is waiting for its turn to publish. The value is its ticket number: see [`crate::turns`].
     Waiting(u64),
-    /// The sender has had its turn.
+    /// The sender has finished its turn, and gives up its ticket.
     Done,
 }
 
@@ -67,8 +67,8 @@ impl Notices {
         cluster.wait(SEND_WAIT, cluster.client.publish(subject, text.into()));
     }
 
-    /// Calls `receive` with the log's name, the sender and the notice. It must not block. A joined server does not
-    /// receive its own notices. Returns `None` if no node can be reached.
+    /// Calls `receive` with the log's name, the sender and the notice. `receive` must not block. A joined server does
+    /// not receive its own notices. Returns `None` if no node can be reached.
     pub(super) fn watch(
         &self,
         with_streams: bool,

@@ -25,7 +25,7 @@ pub struct NatsOptions {
     /// How long a request is retried before it fails with [`Unavailable`](crate::ErrorKind::Unavailable).
     /// 20 seconds by default.
     pub timeout: Duration,
-    /// The memory for records that were recently appended or read, shared by all logs of a connection. 64 MiB by default.
+    /// Size of the cache of recently appended or read records, shared by all logs of a connection. 64 MiB by default.
     pub cache_bytes: u64,
     /// A callback for damage that does not cause any call to fail.
     #[doc(hidden)]

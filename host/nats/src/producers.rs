@@ -1,6 +1,6 @@
 //! Finds the producers of a log's records.
 //!
-//! The server tracks the producers of removed records. Earlier versions stored them in [`FILE`], now only read.
+//! The server tracks the producers of removed records. Older versions wrote them to [`FILE`], which is still read.
 
 use std::ops::Range;
 
@@ -20,12 +20,12 @@ const FILE: &str = "producers.json";
 /// The content of [`FILE`].
 #[derive(Default, Deserialize)]
 struct Removed {
-    /// The offset of a block. No removed record from here on has a producer.
+    /// The block boundary up to which `producers` is complete. No removed record at or after it has a producer.
     end: Offset,
     producers: LastBatches,
 }
 
-/// The producers of the records below the offset of a block.
+/// The producers of all records below `end`, which is a block boundary.
 pub(super) struct Producers {
     pub(super) sequencer: Sequencer,
     pub(super) end: Offset,
@@ -55,7 +55,7 @@ impl Producers {
         }
     }
 
-    /// Returns the initial state of a search. Includes the producers of removed records if the window reaches them.
+    /// Starts a search at the beginning of the producer window. Loads [`FILE`] if the window reaches removed records.
     fn at_start(reader: &Reader, options: &Options) -> Result<Self> {
         let last = reader.bounds().last;
         let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
@@ -80,7 +80,7 @@ impl Producers {
         })
     }
 
-    /// Passes the undamaged records of whole blocks to the sequencer. Returns `false` if some were removed meanwhile.
+    /// Passes the undamaged records in `offsets` to the sequencer. Returns `false` if some were removed meanwhile.
     fn read(&mut self, reader: &Reader, offsets: Range<Offset>) -> Result<bool> {
         let end = offsets.end;
         let read = |from| {

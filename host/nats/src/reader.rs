@@ -34,7 +34,7 @@ pub(super) struct Reader {
 struct Seen {
     bounds: Bounds,
     landmarks: VecDeque<Head>,
-    /// Sorted by sequence. Grows only where interpolation search misses, so uniform blocks need no entries.
+    /// Block heads that earlier searches probed, sorted by sequence. A search whose first guess is right adds none.
     index: Vec<Head>,
     /// The blocks that were last read or published. Readers at the end of the log share them.
     recent: Arc<[Block]>,
@@ -84,7 +84,7 @@ impl Reader {
         self.stream.cluster.retry(|| self.refresh())
     }
 
-    /// Like [`Reader::refresh`], but also returns the leader's answer.
+    /// Like [`Reader::refresh`], but also returns the stream's status.
     pub(super) fn look(&self) -> Result<(Bounds, Status), Fault> {
         let known = self.bounds();
         let (mut first, mut last, sequence) = (known.first, known.last, known.sequence);
@@ -102,13 +102,13 @@ impl Reader {
         for sequence in (state.first_seq.max(sequence + 1)..=state.last_seq).rev() {
             let found = match self.stream.next(sequence, ">")? {
                 Some(message) => Head::of(&message)?.map(|head| (message, head)),
-                // A writer has removed a torn tail.
+                // Skip the missing message: it was part of an incomplete batch that a writer has removed.
                 None if status.is_single() => None,
                 // Try the replicas: the leader's copy of the message may be damaged.
                 None => Some(self.probe(sequence)?.ok_or_else(|| self.emptied())?),
             };
             if let Some((message, head)) = found.filter(|(_, head)| head.following == 0) {
-                // Keep the block for readers that follow the log.
+                // Cache the block, because subscribers will read it next.
                 if last.sequence > 0
                     && head.splits == 0
                     && let Ok(block) = Block::of(&[message], head)
@@ -210,7 +210,7 @@ impl Reader {
         read
     }
 
-    /// Reads a block from at least one of its messages, and fetches the others.
+    /// Assembles a block from `known`, which has at least one of its messages. Fetches the remaining messages.
     fn block(&self, head: Head, known: &[Message]) -> Result<Block> {
         if head.splits == 0 {
             return Block::of(known, head);
@@ -242,7 +242,7 @@ impl Reader {
         Err(self.missing(offset))
     }
 
-    /// Returns the error for a record whose message NATS does not have. It may have been removed on purpose.
+    /// Returns the error for a record that NATS lacks: `OffsetOutOfRange` if it was truncated, otherwise `Corrupt`.
     fn missing(&self, offset: Offset) -> Error {
         if let Err(error) = self.refreshed().and_then(|it| it.check(offset)) {
             return error;
@@ -320,7 +320,7 @@ impl Reader {
         Ok((end, found.filter(|(_, head)| head.start() == end)))
     }
 
-    /// Returns the first message of a block at or after `sequence`.
+    /// Returns the first proglog message at or after `sequence`, with the head of its block.
     fn probe(&self, sequence: u64) -> Result<Option<Probed>> {
         let of_replica = || {
             let message = self.stream.of_replica(sequence)?;
@@ -396,7 +396,7 @@ impl Seen {
         index.drain(..index.partition_point(|it| it.sequence < first));
         for head in heads {
             if index.len() == INDEX_MAX {
-                // Keep every second head, which leaves them spread over the log.
+                // Halve the index by dropping every second head, so that it still spans the whole log.
                 *index = index.iter().step_by(2).copied().collect();
             }
             if let Err(at) = index.binary_search_by_key(&head.sequence, |it| it.sequence) {
@@ -407,7 +407,6 @@ impl Seen {
 }
 
 impl Bounds {
-    /// Fails if the log does not have this offset.
     pub(super) fn check(&self, offset: Offset) -> Result<()> {
         let (lowest, next) = (self.first.first, self.last.next);
         if (lowest..next).contains(&offset) {

@@ -12,7 +12,7 @@ use super::{NatsOptions, lock};
 use crate::{Error, ErrorKind, Result};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// The shorter first timeout for a port that did not answer last time, so that a hung node does not delay opening.
+/// Replaces [`ANSWER_WAIT`] for a port that did not answer last time, so that a hung node does not delay opening a log.
 const SILENT_WAIT: Duration = Duration::from_millis(50);
 /// How long successful answers are cached, so that opening a log need not query every node.
 const ANSWERS_CACHED: Duration = Duration::from_secs(60);

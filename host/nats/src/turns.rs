@@ -1,8 +1,8 @@
 //! Keeps a joined server from losing every race for a log.
 //!
-//! A server that publishes without a pause always knows where the log ends, and the others never do. So a server that
-//! has lost announces a ticket, and later tickets wait for it, as in Lamport's bakery algorithm. Data safety does not
-//! depend on turns: a lost notice only causes a race, or a short wait.
+//! A server that publishes continuously would win every race, because only it knows the log's current end. So a server
+//! that loses announces a ticket number, and servers with higher numbers wait for it, as in Lamport's bakery algorithm.
+//! Data safety does not depend on turns: a lost notice only causes a race, or a short wait.
 
 use std::{
     collections::HashMap,
@@ -29,7 +29,7 @@ pub(super) struct Turns {
 
 #[derive(Default)]
 struct Heard {
-    /// The highest sequence that others have announced since it was last taken.
+    /// The highest sequence that other servers have announced since the last [`Turns::take_sequence`].
     sequence: u64,
     /// The tickets of other servers, and when they expire.
     tickets: HashMap<u64, (u64, Instant)>,
@@ -69,7 +69,7 @@ impl Turns {
         mem::take(&mut lock(&self.heard.0).sequence)
     }
 
-    /// Waits for this server's turn. Returns at once while nobody has lost a race.
+    /// Waits for this server's turn. Returns at once if `has_lost` is false and no other server holds a ticket.
     pub(super) fn begin(&self, has_lost: bool) {
         let mut heard = lock(&self.heard.0);
         heard.tickets.retain(|_, it| it.1 > Instant::now());

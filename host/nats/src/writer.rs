@@ -41,7 +41,7 @@ const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// half full.
 const BATCH_BYTES_MAX: u64 = 30 << 20;
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
-/// A joined server buffers up to this many whole blocks, so that all batches of a push win or lose their race together.
+/// A joined server's buffer limit, in full blocks. Large, so that all batches of a replica's push fit in one publish.
 const JOINED_BLOCKS_MAX: u64 = 256;
 /// How long calls fail immediately after the cluster is found to be unavailable. This keeps queued calls from each
 /// waiting for a timeout.
@@ -54,7 +54,7 @@ pub(super) struct Writer {
     report: OutageReporter,
     /// `None` after another writer has published.
     claim: Option<Claim>,
-    /// Takes the place of the claim in a joined server.
+    /// Set only in a joined server, which races with other writers instead of holding a `claim`.
     race: Option<Race>,
     notices: Notices,
     sequencer: Sequencer,
@@ -74,7 +74,7 @@ pub(super) struct Writer {
 pub(super) struct Counters {
     /// The offset after the buffered records.
     pub(super) next: AtomicU64,
-    /// In a joined server, the offset after the published records that the writer knows.
+    /// In a joined server, the end of the published records that this writer has caught up with.
     pub(super) published: AtomicU64,
     pub(super) buffered_bytes: AtomicU64,
     pub(super) generation: AtomicU64,
@@ -307,8 +307,8 @@ impl Writer {
                     block.head.sequence += found.sequence - after;
                 }
             }
-            // Another server won. If retention has removed message `after + 1`, that is certain only if the sole leader
-            // refused every attempt.
+            // Another server won the race. If message `after + 1` is gone, it might have been this writer's own, so
+            // also require that every attempt was refused and that the leader has not changed.
             Some(found)
                 if !is_ours(&found)
                     && self.race.is_some()
@@ -351,7 +351,7 @@ impl Writer {
             None => self.counters.next.store(0, SeqCst),
         }
         self.counters.buffered_bytes.store(0, SeqCst);
-        // Keep the generation after a lost race, because the caller knows exactly which records were dropped.
+        // Start a new generation to signal the loss, except after a lost race: the caller then knows what was dropped.
         (self.counters.generation).fetch_add(u64::from(!self.has_lost()), SeqCst);
     }
 
@@ -360,7 +360,6 @@ impl Writer {
         self.counters.published.store(self.published.next.0, SeqCst);
     }
 
-    /// Asks the leader for the log's bounds, with retries.
     fn refresh(&mut self) -> Result<Bounds> {
         self.retry(|writer| writer.reader.refresh())
     }

@@ -1,4 +1,4 @@
-//! Parses the URL of a database. No message quotes the URL, because it may have a password.
+//! Parses the URL of a database. Error messages never quote the URL, because it may contain a password.
 
 use std::{env, fs, path::Path, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{connection::describe, tls::Tls};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Address {
-    /// One for each host.
+    /// The connection settings for each host in the URL.
     pub(crate) hosts: Vec<Config>,
     pub(crate) tls: MakeRustlsConnect,
     /// How long one host may take to accept a login.

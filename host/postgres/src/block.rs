@@ -26,7 +26,7 @@ impl Block {
         })
     }
 
-    /// Returns the intact frames, with gaps in place of damage. Damaged offsets other than `redacted` count as lost.
+    /// Returns the intact frames, with gaps in place of damage. A gap's cause is `Redacted` at `redacted`, else `Lost`.
     pub(crate) fn salvage(&self, redacted: Offset) -> Vec<Frame> {
         let gaps = |first: Offset, next: Offset| {
             let [start, end] = [redacted, redacted.next()].map(|it| it.max(first).min(next));

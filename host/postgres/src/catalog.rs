@@ -1,7 +1,7 @@
 //! The catalog of a server's streams. Every call reads an index, so its cost does not depend on the other streams.
 //!
-//! A stream's row in `proglog.streams` is written with its configuration. Triggers keep the totals, whichever statement
-//! changes a log's size. The ticket of an entry is the time of its next check.
+//! A stream's row in `proglog.streams` is written with its configuration. Triggers update the usage totals whenever a
+//! log's size changes. [`Entry::ticket`] holds the time of the stream's next check.
 
 use std::{
     collections::HashSet,
@@ -24,10 +24,10 @@ use crate::{
     value::{Row, array},
 };
 
-/// How many due streams a server takes at once.
+/// The maximum number of streams that [`Catalog::take_due`] returns.
 const TAKEN_MAX: u64 = 500;
 
-/// An epoch, the time at which its age was read, and that age.
+/// The cache of [`Catalog::time_since_recovery`]: (epoch, time of the query, age of the epoch at that time).
 pub(crate) type Recovery = Mutex<Option<(u64, Instant, Duration)>>;
 
 impl Catalog for PostgresHome {
@@ -101,7 +101,7 @@ impl Catalog for PostgresHome {
                     server: self.place.server.clone(),
                     name: row.get::<String>("home")?.into(),
                 };
-                // A notice without a sender also wakes this server's readers.
+                // Pass 0 as the sender, so that the notice also wakes this server's own readers.
                 self.database.notices.announce(&place, 0, true);
             }
             expired.retain(|it| !erased.contains(&id_of(it)));

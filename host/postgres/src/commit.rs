@@ -25,18 +25,19 @@ use crate::{
 
 /// The size limit for a change that shares a statement with others. A larger change runs alone.
 const SHARED_BYTES_MAX: u64 = 128 << 10;
-/// The pauses before a log that was locked is tried again.
+/// The backoff range for retrying a change while the log's row is locked.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// A conditional change of a log. Without blocks and a mark, it only confirms that `before` is current and durable.
+/// A change that applies only if the log's head is still `before`. A change with neither blocks nor a mark just
+/// confirms that `before` is current and durable.
 pub(crate) struct Change {
     before: Head,
     after: Head,
     kind: &'static str,
     pub(crate) blocks: Vec<NewBlock>,
     bytes: u64,
-    /// Identifies the change after a lost answer.
+    /// A random id stored with the change. After a lost response, it shows whether the change was committed.
     nonce: u64,
     writer: u64,
 }
@@ -85,14 +86,14 @@ impl Change {
         }
     }
 
-    /// Adds a block. The change must have a mark.
+    /// Adds `frames` as one block. The change must have been created with a [`Mark`], which raises the log's version.
     pub(crate) fn push(&mut self, frames: &[Frame], now_ms: u64) {
         let (first, after, mut appended_ms) = (self.after.next, &mut self.after, 0);
         for frame in frames {
             after.next = frame.offsets().end;
             if let Frame::Record(record) = frame {
                 after.latest_ms = after.latest_ms.max(record.timestamp_ms().unwrap_or(0));
-                // A copied record with a future append time must not block retention until then.
+                // Clamp to now: a copied record with a future append time would block retention until that time.
                 appended_ms = record
                     .appended_ms()
                     .unwrap_or(now_ms)
@@ -125,8 +126,8 @@ impl Commits {
         Self { pool, group }
     }
 
-    /// Stores a change durably, and returns the log's new head. After an error other than a lost race, the change may have
-    /// been stored.
+    /// Stores a change durably, and returns the log's new head. After an error other than a lost race, the change may
+    /// have been stored.
     pub(crate) fn store(&self, change: &Arc<Change>) -> Result<Head> {
         let (began, is_large) = (Instant::now(), change.bytes > SHARED_BYTES_MAX);
         while began.elapsed() < self.pool.options.timeout {
@@ -193,8 +194,9 @@ impl Commits {
         })
     }
 
-    /// Finds the outcome of a change whose answer was lost. Its statement may still arrive, so this first fences it by
-    /// raising the log's version. The fence always writes, so its commit also makes earlier commits durable on the standby.
+    /// Finds out whether `change` was stored after its response was lost. First raises the log's version, so that the
+    /// original statement fails if it arrives late. That update always writes, so its commit also waits until the
+    /// standby has all earlier commits.
     pub(crate) fn resolve(&self, change: &Change) -> Result<Head> {
         const FENCE: &str = "
             UPDATE proglog.logs SET version = version + (version = $2)::int WHERE id = $1 AND name IS NOT NULL RETURNING *";
@@ -233,8 +235,8 @@ impl Commits {
         }
     }
 
-    /// Makes other writers wait for the next change of `writer`, for `time_ms` at most. Does nothing during another writer's
-    /// turn.
+    /// Blocks other writers until `writer` stores a change or `time_ms` passes. Does nothing if another writer holds
+    /// such a reservation.
     pub(crate) fn reserve_turn(&self, log: u64, writer: u64, time_ms: u64) -> Result<()> {
         const SQL: &str = "
             UPDATE proglog.logs SET turn = $2, turn_until_ms = proglog.now_ms() + $3

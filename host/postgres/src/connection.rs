@@ -1,4 +1,4 @@
-//! One connection. The calling thread does its I/O, so it sees each warning together with its statement.
+//! One connection. The calling thread drives the I/O, so that each warning can be matched to its statement.
 
 use std::{
     error::Error as _,
@@ -23,7 +23,7 @@ use crate::value::{Param, Row};
 
 const CANCEL_WAIT: Duration = Duration::from_secs(3);
 
-/// Watches the sockets and timers of all connections.
+/// The runtime that drives the sockets and timers of all connections.
 static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
     builder
@@ -83,7 +83,7 @@ impl Connection {
         self.query_after(None, sql, params)
     }
 
-    /// Like [`Connection::query`]. Sends `first` ahead, in the same round trip.
+    /// Like [`Connection::query`], but runs the statements in `first` before `sql`, in the same round trip.
     pub(crate) fn query_after(
         &mut self,
         first: Option<&str>,
@@ -105,13 +105,13 @@ impl Connection {
         })
     }
 
-    /// Returns whether the other side has left this idle connection open.
+    /// Returns whether this idle connection is still open. Does not block.
     pub(crate) fn is_open(&mut self) -> bool {
         let poll = poll_fn(|context| Poll::Ready(receive(&mut self.wire, context, &mut drop)));
         pollster::block_on(unconstrained(poll)).is_ok()
     }
 
-    /// Passes notification payloads to `notified` for `time`. Fails if the connection is unresponsive.
+    /// Listens until `time` has elapsed, calling `notified` with each payload. Fails if the connection is unresponsive.
     pub(crate) fn listen(
         &mut self,
         time: Duration,
@@ -135,8 +135,8 @@ impl Connection {
         )
     }
 
-    /// Closes the connection, and cancels its statement. A backend that waits for a standby or a lock does not notice that
-    /// its client has left, so such backends would use up `max_connections`.
+    /// Closes the connection, and cancels its statement. A backend that waits for a standby or a lock does not notice
+    /// that its client has left, so such backends would use up `max_connections`.
     pub(crate) fn abandon(self, tls: MakeRustlsConnect) {
         let cancel = async move {
             // Ignore errors: the host may be gone.
@@ -151,7 +151,8 @@ impl Connection {
     }
 }
 
-/// Waits for a request. A commit that has stopped waiting for its standby succeeds with a warning, but may be lost.
+/// Waits for `request`. Returns [`Fault::Unknown`] if a commit stopped waiting for the standby: PostgreSQL reports that
+/// as a success with a warning, but a failover could lose the commit.
 fn run<T>(
     wire: &mut Wire,
     time: Duration,
@@ -184,7 +185,7 @@ fn drive<T>(
     wait(time, answer)?.unwrap_or_else(|| Err(Fault::Unknown(silence(time))))
 }
 
-/// Does all I/O that is possible now.
+/// Drives the connection's I/O without blocking, and passes notices and notifications to `take`.
 fn receive(
     wire: &mut Wire,
     context: &mut Context<'_>,
@@ -197,7 +198,7 @@ fn receive(
     Ok(())
 }
 
-/// Blocks for a future, even on a thread of another runtime. Returns `None` after `time`.
+/// Blocks on `future`, even on a thread of another runtime. Returns `None` if `time` elapses first.
 pub(crate) fn wait<T>(time: Duration, future: impl Future<Output = T>) -> Result<Option<T>, Fault> {
     let runtime = RUNTIME
         .as_ref()
@@ -235,7 +236,7 @@ impl Fault {
             ("53100", _) => fail(ErrorKind::Full),
             // The host may have become a standby. `Unknown` makes the pool discard the connection.
             ("55000" | "25006", _) | (_, "08") => Self::Unknown(why),
-            // Parts of the schema are missing during a restore.
+            // Retry a missing schema, table, function or type, because a restore may still be running.
             ("3F000" | "42P01" | "42883" | "42704", _) => Self::Transient(format!(
                 "{why} (if the schema was dropped, restore it or restart this program)"
             )),

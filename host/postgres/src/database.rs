@@ -29,12 +29,13 @@ pub struct PostgresDatabase {
 impl PostgresDatabase {
     /// Connects to `postgres://USER@HOST:PORT/DATABASE`, and creates or upgrades the schema `proglog` there.
     ///
-    /// Of several hosts, separated by commas, the primary is used. The parameters `sslmode`, `sslrootcert`, `sslcert` and
-    /// `sslkey` set up TLS. If neither the URL nor the options give a password, it is taken from `PGPASSWORD`.
+    /// If the URL lists several comma-separated hosts, the primary is used. The parameters `sslmode`, `sslrootcert`,
+    /// `sslcert` and `sslkey` set up TLS. If neither the URL nor the options give a password, it is taken from
+    /// `PGPASSWORD`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::InvalidArgument`] for a wrong URL; [`ErrorKind::Refused`] if the login fails or lacks a right;
+    /// [`ErrorKind::InvalidArgument`] for a wrong URL; [`ErrorKind::Refused`] if the login fails or lacks a privilege;
     /// [`ErrorKind::Unsupported`] if a setting could lose commits, or PostgreSQL is older than 15;
     /// [`ErrorKind::Unavailable`] if no primary answers in time.
     pub fn connect(url: &str, options: PostgresOptions) -> Result<Self> {

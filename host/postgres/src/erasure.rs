@@ -4,12 +4,12 @@ use proglog_engine::{Result, catalog::ABANDONED_AFTER};
 
 use crate::{PostgresDatabase, pool::Transaction};
 
-/// The most blocks that one transaction deletes.
+/// The maximum number of blocks that one transaction deletes.
 pub(crate) const STEP_BLOCKS: u64 = 2000;
-/// The most transactions of one sweep, so that other background work is not delayed.
+/// Limits the transactions per sweep, so that a sweep does not delay other background work.
 const SWEEP_STEPS: usize = 16;
 
-/// Frees a log's name, and deletes its files and its first blocks. Returns whether nothing of it is left.
+/// Frees a log's name, and deletes its files and its oldest blocks. Returns whether the log is now fully deleted.
 pub(crate) fn detach(transaction: &mut Transaction<'_>, log: u64) -> Result<bool> {
     const DETACH: &str = "
         UPDATE proglog.logs SET name = NULL, owner = NULL, is_pending = true, has_ended = true WHERE id = $1";
@@ -26,12 +26,12 @@ pub(crate) fn detach(transaction: &mut Transaction<'_>, log: u64) -> Result<bool
 }
 
 impl PostgresDatabase {
-    /// Erases the log that `choose` has locked and returned. Returns whether there was one.
+    /// Erases a log. `choose` locks the log's row and returns its id. Returns `false` if `choose` returns `None`.
     pub(crate) fn erase(
         &self,
         mut choose: impl FnMut(&mut Transaction<'_>) -> Result<Option<u64>>,
     ) -> Result<bool> {
-        // Check in each step that the log still has no name, because a database restore may bring it back.
+        // Check in each step that the log still has no name, because a database restore may have undone the erasure.
         const LOCK: &str = "SELECT FROM proglog.logs WHERE id = $1 AND name IS NULL FOR UPDATE";
         let begun = self.transaction(|it| {
             choose(it)?

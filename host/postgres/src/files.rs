@@ -11,7 +11,7 @@ pub(crate) enum Condition {
     Version(u64),
 }
 
-/// Returns the version of a log's files. It includes the epoch, so a change from an earlier epoch loses its race.
+/// Returns the version of a log's files. It includes the epoch, so that a version from an earlier epoch never matches.
 pub(crate) fn version(head: &Head) -> u64 {
     head.files_version ^ head.epoch ^ head.id
 }

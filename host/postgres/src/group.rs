@@ -1,4 +1,4 @@
-//! Lets the requests of many threads share a statement. One of the waiting threads *leads*: it runs the statement for all.
+//! Batches the requests of many threads into one statement. One of the threads, the *leader*, runs it for all.
 
 use std::{collections::VecDeque, sync::Mutex};
 
@@ -24,7 +24,7 @@ type Waiting<R, A> = (R, oneshot::Sender<Wakeup<R, A>>);
 
 enum Wakeup<R, A> {
     Answer(Result<A, Fault>),
-    /// The thread gets its request back, and must lead.
+    /// Makes the waiting thread the next leader, and hands its request back.
     Lead(R),
 }
 
@@ -36,8 +36,8 @@ impl<R, A> Group<R, A> {
         }))
     }
 
-    /// Returns the answer of a statement that begins after this call. `run` returns one answer for each request. A large
-    /// request runs alone, so that it delays no others.
+    /// Returns the answer to `request`, from a statement that starts after this call does. `run` executes a batch, and
+    /// returns one answer per request. If `is_large`, the request runs alone, so that it delays no others.
     pub(crate) fn ask(
         &self,
         mut request: R,

@@ -1,4 +1,4 @@
-//! The home of a log: its row, which its files and blocks belong to.
+//! A log's home in PostgreSQL: a row of `proglog.logs`, which owns the log's files and blocks.
 //!
 //! A stream is built in a *pending* row, which is a lease on its name. Another server can always erase that row, and
 //! then the builder can no longer finish. Servers wait before erasing only to let a running creation finish.
@@ -30,12 +30,13 @@ use crate::{
     pool::Transaction,
 };
 
-/// A metadata file of the log at `/`. A server creates it at its start, and copying a stream in removes it.
+/// Marks the log at `/` as prepared by [`JoinedHome::join`]. Copying a stream in removes this file, so that the next
+/// server to start prepares again.
 const JOINED_FILE: &str = "joined";
-/// Exists beside the log at `/` once a server has started.
+/// A marker file of the log at `/`, written when a server first starts. Mirroring into the logs is then refused.
 const SERVED_FILE: &str = "served";
 const NAME_BYTES_MAX: usize = 400;
-/// PostgreSQL's limit for a value.
+/// PostgreSQL's size limit for a column value.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// How long a pending row must stay unchanged before another server erases it.
 const LEASE_MS: u64 = 5000;
@@ -53,16 +54,16 @@ pub(crate) struct PostgresHome {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// The home of whichever log has the name.
+    /// The home of the log that currently has this home's name, regardless of its id.
     Named,
     /// The home of the stream with this id.
     Pinned(u64),
-    /// The home in which the log with this id is built.
+    /// The home of the log with this id, while that log is being created.
     Leased(u64),
 }
 
-/// A snapshot of all that a server needs to open a stream, read in one statement. The next statement for the stream discards
-/// it, so the server never uses the snapshot after newer data.
+/// The data needed to open a stream, prefetched in one statement. The stream's next statement discards the preload, so
+/// that the server never sees older data after newer data.
 #[derive(Default)]
 struct Preload {
     log: Option<(Head, Vec<Block>)>,
@@ -135,7 +136,7 @@ impl PostgresHome {
         Error::new(ErrorKind::NotFound, message)
     }
 
-    /// Reports a change that this program has made.
+    /// Notifies watchers that this process has changed the log, and discards the preload.
     pub(crate) fn announce(&self, is_metadata: bool) {
         self.drop_preload();
         self.database
@@ -143,7 +144,7 @@ impl PostgresHome {
             .announce(&self.place, self.member, is_metadata);
     }
 
-    /// Must be called after each statement for this log.
+    /// Discards the [`Preload`]. Must be called after each statement for this log.
     pub(crate) fn drop_preload(&self) {
         let preload = &mut *lock(&self.preload);
         (preload.log, preload.files) = (None, None);
@@ -174,7 +175,7 @@ impl PostgresHome {
         Ok(found.map(|it| it.files).unwrap_or_default())
     }
 
-    /// Reads the log's end. For a server's stream, also reads its last blocks and its small files.
+    /// Reads the log's head. For a server's stream, also prefetches the last blocks and the start of each file.
     fn load(&self) -> Result<Option<Found>> {
         let mut lookup = Lookup::default();
         if self.is_joined() && self.is_stream() {
@@ -183,7 +184,7 @@ impl PostgresHome {
         Ok(self.find(&lookup)?.filter(|it| it.head.version > 0))
     }
 
-    /// Returns the log's end and its last blocks.
+    /// Returns the log's head and its last blocks, from the preload if possible.
     fn find_log(&self) -> Result<Option<(Head, Vec<Block>)>> {
         let mut preload = lock(&self.preload);
         if let Some(log) = preload.log.take().filter(|_| self.role != Role::Named) {
@@ -259,7 +260,7 @@ impl PostgresHome {
         }
     }
 
-    /// Erases the row that has this home's name, if it meets a condition. Returns whether it did.
+    /// Erases the log with this home's name if its head meets `condition`. Returns whether the log was erased.
     pub(crate) fn erase_where(&self, condition: impl Fn(&Head) -> bool) -> Result<bool> {
         let erased = self
             .database
@@ -268,7 +269,7 @@ impl PostgresHome {
         erased
     }
 
-    /// Waits for a pending creation under this name, and erases it if it stalls. Fails if the stream exists.
+    /// Waits until this home's name is free, erasing a pending row whose creation stalls. Fails if the stream exists.
     fn clear_name(&self) -> Result<()> {
         let (began, database) = (Instant::now(), &self.database);
         while let Some(Found { head, now_ms, .. }) =
@@ -288,7 +289,8 @@ impl PostgresHome {
     }
 }
 
-/// Returns a file's start, `Some(None)` if it does not exist, or `None` if too little was fetched to cover `bytes`.
+/// Returns the fetched prefix of the file `name`, or `Some(None)` if the file does not exist. Returns `None` if more
+/// must be fetched to cover `bytes`.
 fn start_of(files: &[File], name: &str, bytes: u64) -> Option<Option<Vec<u8>>> {
     let Some(file) = files.iter().find(|it| it.name == name) else {
         return Some(None);
@@ -416,7 +418,7 @@ impl HomeBackend for PostgresHome {
     }
 
     fn begin(&self, stream_id: u64) -> Result<Arc<dyn HomeBackend>> {
-        // Give a copy a random log id: it has the original's stream id, but is a different log.
+        // Outside a server, the new stream is a copy that shares the original's stream id, so pick a random log id.
         let id = if self.is_joined() {
             stream_id
         } else {

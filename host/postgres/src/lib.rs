@@ -1,10 +1,10 @@
 //! Logs in PostgreSQL. A log is a row of `proglog.logs`, and its frames are in rows of `proglog.blocks`.
 //!
-//! Nobody owns a log. Each change is conditional on the version of the log's row, and one statement commits the waiting
-//! changes of many logs. No state is kept in a session, so a pooler may stand in between.
+//! A log has no exclusive writer. Each change is conditional on the version of the log's row, and one statement commits
+//! the waiting changes of many logs. Sessions hold no state, so connection poolers work.
 //!
-//! An *epoch* is a time in which the database cannot have lost a commit. It ends with each restart, promotion or
-//! restore. Every statement checks it, and a change that is based on an earlier epoch loses its race.
+//! An *epoch* is a period in which the database cannot have lost a commit. It ends with each restart, promotion or
+//! restore. Every statement checks the epoch, and a change based on an earlier one fails as a lost race.
 
 mod address;
 mod block;

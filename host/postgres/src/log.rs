@@ -28,7 +28,7 @@ pub(crate) struct PostgresLog {
     pub(crate) home: PostgresHome,
     pub(crate) id: u64,
     pub(crate) options: Options,
-    /// Whether the caller handles lost races. Otherwise the log retries its changes itself, and buffers nothing.
+    /// Whether a joined server writes the log and handles lost races. If not, changes are unbuffered and retried here.
     is_joined: bool,
     /// The writer, or the error that writes return if the log is read-only or closed. Lock it before `seen`.
     writer: Mutex<Result<Writer>>,
@@ -169,7 +169,7 @@ impl Engine for PostgresLog {
     }
 
     fn check(&self) -> Option<Result<()>> {
-        // A server checks each stream that it opens. That first check needs no statement, because opening has just read the head.
+        // Skip the refresh on a stream's first check, which directly follows opening: the head was just read.
         let is_new = std::mem::take(&mut lock(&self.seen).is_new) && self.home.is_stream();
         Some(
             self.check_writable()

@@ -1,4 +1,4 @@
-//! Reads a log's row, with some of its blocks and files, as of one moment.
+//! Reads a log's row, and some of its blocks and files, from one consistent snapshot.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
 /// A lookup that asks for more than this many bytes of blocks or of a file gets its own statement.
 pub(crate) const SMALL_BYTES: u64 = 32 << 10;
 
-/// The key of a log.
+/// Identifies a log by its server and its name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(crate) server: Arc<str>,
@@ -94,17 +94,17 @@ impl Head {
     }
 }
 
-/// The parts of a log that are wanted besides its row.
+/// Selects the blocks and files to fetch along with a log's row.
 #[derive(Clone, Default)]
 pub(crate) struct Lookup {
     /// An offset in the first block to fetch. `None` fetches the blocks with the last 32 offsets.
     pub(crate) start: Option<Offset>,
     pub(crate) block_bytes: u64,
-    /// Whether the blocks must reach `block_bytes`, instead of staying below that size.
+    /// If true, fetches blocks until they total at least `block_bytes`. If false, `block_bytes` is an upper limit.
     pub(crate) needs_block: bool,
-    /// `None` for all files.
+    /// The name of the file to fetch, or `None` for all files.
     pub(crate) file: Option<String>,
-    /// How much of each file is wanted. `None` for no files.
+    /// How many bytes to fetch from the start of each file. `None` fetches no files.
     pub(crate) file_bytes: Option<u64>,
 }
 

@@ -1,8 +1,8 @@
-//! Announces changes to the programs that follow a log. Notices may be lost, so they only wake their receivers.
+//! Announces changes to the programs that follow a log. Notices may be lost, so they serve only as wake-ups.
 //!
-//! A transaction with `NOTIFY` locks the whole instance while it commits, so a thread sends the notices of many commits in a
-//! separate transaction. Each notice is a line with the sender, the kind, the server and the stream. Where `LISTEN` does not
-//! work, one query polls all followed logs.
+//! A transaction with `NOTIFY` locks the whole instance while it commits, so a thread sends the notices of many commits
+//! in a separate transaction. Each notice is a line with the sender, the kind, the server and the stream. Where
+//! `LISTEN` does not work, one query polls all followed logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,7 @@ use crate::{
 };
 
 const SEND_EVERY: Duration = Duration::from_millis(4);
-/// PostgreSQL's limit.
+/// PostgreSQL's size limit for a `NOTIFY` payload.
 const PAYLOAD_BYTES_MAX: usize = 7999;
 const POLL_EVERY: Duration = Duration::from_millis(25);
 /// How often the listening connection is checked.
@@ -36,7 +36,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 pub(crate) struct Notices {
     pool: Arc<Pool>,
-    /// The place, the sender, and whether more than records has changed.
+    /// The queued notices, as (log, sender's id, whether metadata changed).
     unsent: Mutex<BTreeSet<(Place, u64, bool)>>,
     /// Held while notices are sent.
     sending: Mutex<()>,
@@ -47,7 +47,7 @@ pub(crate) struct Notices {
 }
 
 struct Watcher {
-    /// The joined server that watches, or 0. It does not get its own notices.
+    /// The id of the watching joined server, or 0 for other programs. Used to filter out the server's own notices.
     member: u64,
     with_streams: bool,
     wake: Wake,
@@ -90,7 +90,7 @@ impl Notices {
         let _ = self.wake_sender.try_send(());
     }
 
-    /// Sends the announced notices now.
+    /// Sends the queued notices now.
     pub(crate) fn send(&self) {
         let (_sending, mut payloads) = (lock(&self.sending), Vec::<String>::new());
         let unsent = mem::take(&mut *lock(&self.unsent));
@@ -138,7 +138,8 @@ impl Notices {
         Some(Box::new(Watch(Arc::clone(self), key)))
     }
 
-    /// Opens a `LISTEN` connection, or returns `None` behind a pooler, which rejects or drops the custom option.
+    /// Opens a `LISTEN` connection. Returns `None` behind a connection pooler, where `LISTEN` is unreliable. Detects a
+    /// pooler by sending a custom startup option, which poolers reject or drop.
     fn listener(&self) -> Option<Connection> {
         let mut connection = self.pool.connect(Some("-c proglog.listens=on")).ok()?;
         let sql = "SELECT WHERE current_setting('proglog.listens', true) = 'on'";
@@ -215,7 +216,7 @@ impl Notices {
     }
 }
 
-/// Listens or polls until the database is dropped.
+/// Listens or polls until [`Notices`] is dropped.
 fn receive(notices: &Weak<Notices>, mut listener: Option<Connection>) {
     // Back off between attempts to listen, because a pooler logs each attempt. An outage resets the pause.
     let (mut tried, mut pause) = (Instant::now(), CHECK_EVERY);

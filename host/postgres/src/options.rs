@@ -8,10 +8,10 @@ use std::{num::NonZero, path::PathBuf, time::Duration};
 pub struct PostgresOptions {
     /// A file whose first line is the password. It is read for each new connection, and overrides the URL's password.
     pub password_file: Option<PathBuf>,
-    /// How long a request is retried before it fails with [`Unavailable`](proglog_engine::ErrorKind::Unavailable). One
-    /// statement may take half of it. 20 seconds by default.
+    /// How long a request is retried before it fails with [`Unavailable`](proglog_engine::ErrorKind::Unavailable). 20
+    /// seconds by default. A single statement times out after half this time.
     pub timeout: Duration,
-    /// The most connections for statements, 8 by default. Live readers share one more.
+    /// The size of the connection pool, 8 by default. One extra connection listens for changes.
     pub connections_max: NonZero<u16>,
 }
 

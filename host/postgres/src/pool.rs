@@ -34,7 +34,7 @@ pub(crate) struct Pool {
     permits: Semaphore,
     idle: Mutex<Idle>,
     primary: Primary,
-    /// The last epoch that was seen. 0 during the start.
+    /// The last epoch that was seen, or 0 until startup has read the first one.
     epoch: AtomicU64,
     /// Whether a call has timed out, and none has succeeded since. Calls then make only one attempt.
     is_down: AtomicBool,
@@ -106,8 +106,8 @@ impl Pool {
         Connection::open(&config, &self.address.tls, self.address.connect_timeout)
     }
 
-    /// Watches for a promotion until the pool is dropped, because the former primary may still accept writes. Each host
-    /// has a thread, so that a silent one delays no other.
+    /// Watches for a promotion until the pool is dropped, because the former primary may still accept writes. Uses one
+    /// thread per host, so that an unresponsive host does not delay the others.
     pub(crate) fn watch_hosts(self: &Arc<Self>) {
         let hosts @ 2.. = self.address.hosts.len() else {
             return;
@@ -124,7 +124,7 @@ impl Pool {
         }
     }
 
-    /// Moves to a host if it was promoted. Returns the connection for the next probe. Ignores errors: the host may be down.
+    /// Switches to `host` if it was promoted. Returns the connection for the next probe, or `None` after an error.
     fn probe(&self, host: usize, connection: Option<Connection>) -> Option<Connection> {
         if self.primary.is_at(host) {
             return None;
@@ -148,7 +148,7 @@ impl Pool {
         Some(connection)
     }
 
-    /// Lends a connection to `work`, with the epoch that its statements must expect.
+    /// Runs `work` once, passing it a pooled connection and the epoch that its statements must check.
     pub(crate) fn attempt<T>(
         &self,
         work: impl FnOnce(&mut Connection, u64) -> Result<T, Fault>,
@@ -185,7 +185,7 @@ impl Pool {
         done
     }
 
-    /// Repeats `attempt` until the timeout, even if its outcome is unknown.
+    /// Retries `attempt` until the timeout, even after [`Fault::Unknown`], so `attempt` must be safe to repeat.
     pub(crate) fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Fault>) -> Result<T> {
         let (began, mut pause) = (Instant::now(), PAUSE_MIN);
         let mut has_spare_attempt = true;
@@ -233,7 +233,7 @@ impl Pool {
         )
     }
 
-    /// Runs `work` in a transaction, and repeats it after a transient fault. An error of `work` rolls it back. If the
+    /// Runs `work` in a transaction, and repeats it after a transient fault. Rolls back if `work` fails. If the
     /// outcome of the commit is unknown, fails with [`ErrorKind::Unavailable`].
     pub(crate) fn transaction<T>(
         &self,

@@ -6,7 +6,7 @@ use proglog_engine::{ErrorKind, lock};
 
 use crate::connection::{Connection, Fault};
 
-/// The instance that was last chosen.
+/// The PostgreSQL instance that was last chosen as the primary.
 #[derive(Default)]
 pub(crate) struct Primary(Mutex<Instance>);
 
@@ -14,13 +14,14 @@ pub(crate) struct Primary(Mutex<Instance>);
 struct Instance {
     /// The host's index in the URL's list of hosts.
     host: usize,
-    /// Eight hexadecimal digits.
+    /// The WAL timeline id, as eight hexadecimal digits. Each promotion raises it.
     timeline: String,
     started: String,
 }
 
 impl Primary {
-    /// Connects to the instance that was last chosen. If that instance is gone, asks all hosts. `open` fails for a standby.
+    /// Connects to the last known primary or, if that is gone, to the writable host with the highest timeline. `open`
+    /// connects to a host by its index, and fails for a standby.
     pub(crate) fn connect(
         &self,
         hosts: usize,
@@ -62,7 +63,7 @@ impl Primary {
         lock(&self.0).host == host
     }
 
-    /// Chooses a host if it is a primary with a later timeline. Returns whether it did.
+    /// Records `host` as the primary if it has left recovery and has a higher timeline. Returns whether it did.
     pub(crate) fn choose_if_promoted(
         &self,
         host: usize,

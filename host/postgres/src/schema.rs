@@ -40,7 +40,7 @@ pub(crate) fn prepare(pool: &Pool) -> Result<()> {
     Ok(())
 }
 
-/// Checks the conditions that are not checked with each statement.
+/// Runs the startup checks: PostgreSQL's version, unlogged tables and `full_page_writes`.
 fn check(connection: &mut Connection) -> Result<(), Fault> {
     if value(
         connection,
@@ -88,7 +88,7 @@ fn upgrade(connection: &mut Connection) -> Result<(), Fault> {
     connection.execute(
         "SET LOCAL idle_in_transaction_session_timeout = '10s'; SELECT pg_advisory_xact_lock(hashtext('proglog'), 0)",
     )?;
-    // Check first: CREATE SCHEMA IF NOT EXISTS needs a right that the owner of an existing schema may lack.
+    // Check first: CREATE SCHEMA IF NOT EXISTS needs a privilege that the owner of an existing schema may lack.
     if value(
         connection,
         "NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'proglog')",

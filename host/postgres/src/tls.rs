@@ -112,8 +112,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         if let Some(trusted) = &self.trusted {
             let parsed = ParsedCertificate::try_from(certificate)?;
-            // Skip the chain check if the certificate itself is trusted. The self-signed one in PostgreSQL's manual would
-            // fail it.
+            // Skip the chain check if the certificate itself is trusted. A self-signed certificate made as PostgreSQL's
+            // manual describes would fail that check.
             if !trusted.iter().any(|it| it == certificate) {
                 let (mut roots, all) = (RootCertStore::empty(), self.algorithms.all);
                 roots.add_parsable_certificates(trusted.iter().cloned());

@@ -10,7 +10,7 @@ const SIGN: u64 = 1 << 63;
 
 /// A value that can also be an element of an array.
 pub(crate) trait Scalar {
-    /// The type of the value, and that of an array.
+    /// The SQL types of a single value and of an array of such values.
     const TYPES: [Type; 2];
     fn to_sql(&self) -> impl ToSql + Sync;
 }
@@ -61,7 +61,7 @@ impl<T: Scalar> Param for Vec<T> {
     }
 }
 
-/// Returns one field of each item.
+/// Maps `items` to a vector, usually for an SQL array parameter.
 pub(crate) fn array<'a, T, U>(items: &'a [T], field: impl Fn(&'a T) -> U) -> Vec<U> {
     items.iter().map(field).collect()
 }

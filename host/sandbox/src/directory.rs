@@ -82,22 +82,18 @@ impl GuestDir {
         self.shared.mode
     }
 
-    /// Returns the directory as the host sees it.
     pub(super) fn host(&self) -> &FsBackend {
         &self.shared.host
     }
 
-    /// Adds bytes that the host has read to [`GuestDir::bytes_read`].
     pub(super) fn count_read(&self, bytes: usize) {
         self.shared.bytes_read.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Takes the most recently opened file.
     pub(super) fn take_opened(&self) -> Option<OpenFile> {
         lock(&self.shared.opened).take()
     }
 
-    /// Returns how many bytes guests have read from the files.
     pub(super) fn bytes_read(&self) -> u64 {
         self.shared.bytes_read.load(Relaxed)
     }
@@ -142,8 +138,7 @@ impl Shared {
             let number = entities.len() as u64 + 1;
             entities.push(ReaddirEntity {
                 next: ReaddirCursor::from(number),
-                // Use any nonzero inode. The guest ignores it, but its C library would stat every file whose inode is
-                // 0.
+                // Use any nonzero inode. The guest ignores it, but its C library would stat each file with inode 0.
                 inode: number,
                 name,
                 filetype,
@@ -248,7 +243,7 @@ impl WasiDir for GuestDir {
         if listed == 0 {
             *listing = self.shared.list().map_err(for_guest)?;
         }
-        // The guest takes as many entries as its buffer holds, and calls again for the rest.
+        // Cap the entries copied per call. The guest takes only what fits its buffer, and calls again for the rest.
         const ENTITIES_MAX: usize = 4096;
         let rest = listing.iter().skip(listed).take(ENTITIES_MAX);
         let rest: Vec<_> = rest.cloned().collect();
@@ -268,7 +263,7 @@ impl WasiDir for GuestDir {
         require_plain(to)?;
         let shared = &*self.shared;
         shared.may_write()?;
-        // The guest has no other directory.
+        // Any `GuestDir` is this directory, because a guest has only one.
         if !to_dir.as_any().is::<Self>() {
             return Err(Errno::Notcapable.into());
         }

@@ -43,8 +43,8 @@ pub(super) struct GuestOpener {
 
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;
-/// A batch whose values have at least this many bytes is encoded natively and written from the request buffer. Smaller
-/// ones gain more from the guest's buffer, which joins them into large writes.
+/// If a batch's values total at least this many bytes, the host encodes the frames and the guest writes them verbatim.
+/// Smaller batches are faster through the guest's write buffer, which coalesces them.
 const VERBATIM_BYTES_MIN: usize = 16 << 10;
 /// Replaces `VERBATIM_BYTES_MIN` for a batch that is synced at once, and so gains nothing from the guest's buffer.
 const SYNCED_VERBATIM_BYTES_MIN: usize = 1 << 10;
@@ -251,8 +251,8 @@ impl Guest {
         Ok(first)
     }
 
-    /// Encodes a large batch natively, which spares the guest a copy and the checksums. Returns `None` if nothing was
-    /// appended. The guest then has to encode the records, or say what is wrong with them.
+    /// Appends a large batch as frames encoded by the host, which saves the guest from copying and checksumming.
+    /// Returns `None` if nothing was appended. The caller then falls back to a normal append, which reports any error.
     fn append_verbatim(
         &mut self,
         records: &[NewRecord<'_>],
@@ -391,7 +391,7 @@ impl Guest {
 
     pub(super) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
         (self.buffered_end, self.knows_producers) = (None, false);
-        // Clamp, after checking that the log has no records above `i64::MAX`.
+        // Clamp to `i64::MAX`. Call `next_offset` first, which fails if the log has records above that offset.
         let at = i64::try_from(offset.0).or_else(|_| self.next_offset().map(|_| i64::MAX))?;
         self.done(|exports| &exports.truncate_after, (self.handle, at))
     }

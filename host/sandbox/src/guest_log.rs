@@ -92,7 +92,7 @@ impl GuestLog {
         self.runner.call(call)
     }
 
-    /// Runs a call that appends, and enforces retention if it began a segment.
+    /// Runs `call`, which appends. Enforces retention if the append started a new segment.
     pub(super) fn extend<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         let runner = &self.runner;
         let has_retention = runner.options.retention != Retention::new();
@@ -190,7 +190,7 @@ impl Runner {
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
         };
-        // Do not report memory during long work, or a server would needlessly close other logs to make up for it.
+        // Do not report memory during a long operation, or the server would close other logs to offset the spike.
         if !guest.has_work() {
             self.memory_bytes.store(guest.grown_bytes(), Relaxed);
         }

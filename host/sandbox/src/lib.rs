@@ -55,10 +55,10 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// A log that runs in a sandbox: a wasm module that can access the log's directory and nothing else. It has no clock,
 /// no environment and no network, and its memory and time are limited.
 ///
-/// It is `Send` and `Sync`. Calls run one at a time, but a writable log compacts, redacts, verifies and searches for
-/// producers in steps, and lets other calls in between. A module that traps, returns invalid data or exceeds its time is
-/// discarded, and the log is opened again in a new one. The interrupted call fails with [`ErrorKind::Trapped`]. Opening
-/// or reopening a log takes milliseconds.
+/// The log is `Send` and `Sync`. Calls run one at a time. On a writable log, long operations (compaction, redaction,
+/// verification, producer search) run in steps, and other calls can run between the steps. A module that traps, returns
+/// invalid data or exceeds its time limit is discarded, and the log is reopened in a new instance. The interrupted call
+/// fails with [`ErrorKind::Trapped`]. Opening or reopening a log takes milliseconds.
 ///
 /// After a failed write or sync, the log is reopened before its next change; see `proglog_host::open`.
 ///

@@ -1,4 +1,4 @@
-//! Runs a guest's long work, such as compaction, in steps, and yields to waiting calls between them.
+//! Runs long operations, such as compaction, in steps. Other calls can use the guest between the steps.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Mode, Result};
 
-/// How long work runs before it yields to waiting calls. Guarantees progress on a busy log.
+/// The minimum time that an operation runs before it yields, so that it makes progress even on a busy log.
 const SLICE: Duration = Duration::from_millis(1);
 
 impl Runner {
@@ -44,8 +44,7 @@ impl Runner {
         self.change(|guest| guest.producer_last(id))
     }
 
-    /// Makes the guest search the log for producers, unless they are known. Skips a read-only log, which does not cache
-    /// them.
+    /// Loads the log's producers into the guest's cache, if needed. Skips a read-only log, which has no such cache.
     pub(super) fn find_producers(&self) -> Result<()> {
         if self.directory.mode() == Mode::Read || self.call(|guest| Ok(guest.knows_producers))? {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Reads intact records straight from a log's files, without the guest.
 //!
 //! The guest runs one call at a time, so a read through it would wait for a running sync and for all other readers.
-//! This reader only follows an index entry to its frame, and goes on while frames have the right checksum and the next
-//! offset. It leaves everything else to the guest: gaps, damage, records without a checksum or an index entry, errors.
+//! This reader only follows an index entry to its frame, and continues while frames have valid checksums and
+//! consecutive offsets. The guest handles the rest: gaps, damage, records without a checksum or an index entry, errors.
 
 use std::{
     ops::Range,
@@ -25,7 +25,7 @@ const ENTRY_BYTES: usize = 12;
 static READS_FREE: LazyLock<AtomicU64> = LazyLock::new(|| {
     #[cfg(unix)]
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    // Windows cannot replace a file that is open, so there only the guest opens files.
+    // Allow no direct reads on Windows, where an open file would keep the guest from replacing that file.
     #[cfg(not(unix))]
     let descriptors = Some(0);
     AtomicU64::new(descriptors.unwrap_or(u64::MAX) / 64)
@@ -49,7 +49,7 @@ impl Drop for Slot {
 
 #[derive(Default)]
 pub(super) struct StoreReader {
-    /// The base offsets of the segments in ascending order, and [`GuestDir::names_made`] before they were listed.
+    /// The sorted base offsets of the segments, and the [`GuestDir::names_made`] count for which the list is valid.
     bases: Mutex<Option<(Vec<Offset>, u64)>>,
 }
 
@@ -99,8 +99,8 @@ fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u
     let read = index.read_at(&mut entry, u64::from(number) * ENTRY_BYTES as u64);
     let (found, position) = entry.split_first_chunk()?;
     (read.ok()? == entry.len() && u32::from_be_bytes(*found) == number).then_some(())?;
-    // A rewrite replaces the index first, then the store. So the two match if no `store.rewritten` existed after the
-    // index was opened, and the index was not yet replaced after the store was opened.
+    // Check that the index and the store belong together. A rewrite replaces the index, then renames `store.rewritten`
+    // to the store. So `store.rewritten` reveals a rewrite in progress, and a removed index reveals a later one.
     let is_rewritten =
         !open("store.rewritten").is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
     let store = open("store").ok()?;

@@ -198,7 +198,7 @@ fn the_same_calls_leave_the_same_bytes_as_the_native_log() {
             log.append_batch(&[NewRecord::new(&value), NewRecord::new("x").key(&value)])
                 .unwrap();
         }
-        // Large records are written from the buffer in which they were framed.
+        // Also cover large batches, which the host encodes instead of the guest.
         let large = vec![7; 30_000];
         let headers = [Header::new("trace", "4bf9"), Header::new("", "")];
         for timestamp_ms in [0, 1_700_000_000_000, 1_600_000_000_000, 5] {
@@ -233,7 +233,7 @@ fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 fn opening_takes_milliseconds() {
     let directory = directory();
     let open = || WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
-    // The first opening loads the module.
+    // Time the first open separately, because it loads the module.
     let began = Instant::now();
     drop(open());
     let first = began.elapsed();
@@ -536,7 +536,6 @@ fn acknowledged_records_outlive_a_guest() {
             .unwrap()
             .start;
         assert_eq!(offset, Offset(n));
-        // Overwrite the guest's whole memory while it is in use.
         overwrite_memory(&log);
         let error = log.append_batch(&[NewRecord::new("lost")]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Trapped, "{error}");
@@ -800,7 +799,7 @@ fn closing_says_so_when_it_could_not() {
         let log = WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
         log.append_batch(&[NewRecord::new("kept")]).unwrap();
         overwrite_memory(&log);
-        // A symbolic link is not accepted as a file of a log.
+        // Make reopening fail by replacing the store with a symbolic link, which the sandbox rejects.
         fs::rename(&store, &moved).unwrap();
         std::os::unix::fs::symlink(&moved, &store).unwrap();
         let error = log.sync().unwrap_err();

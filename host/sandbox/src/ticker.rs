@@ -26,7 +26,6 @@ pub(super) struct Ticker {
 
 #[derive(Default)]
 struct Shared {
-    /// Counts of calls begun and ended.
     begun: AtomicU64,
     ended: AtomicU64,
     asleep: AtomicBool,

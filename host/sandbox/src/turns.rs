@@ -1,4 +1,4 @@
-//! Lets short calls and long work take turns in a guest.
+//! Shares the guest fairly between short calls and long operations, such as compaction.
 
 use std::{
     sync::{
@@ -11,7 +11,7 @@ use std::{
 
 use proglog_engine::lock;
 
-/// How often work checks whether the waiting calls have begun.
+/// How often [`Turns::give_way`] checks whether the waiting calls have acquired the guest's lock.
 const POLL_EVERY: Duration = Duration::from_micros(100);
 
 /// Decides whose turn it is to call the guest. Lock these mutexes before the guest's mutex.
@@ -38,7 +38,7 @@ impl Turns {
         })
     }
 
-    /// Counts the calls that wait for the guest, and sleeps until that many were admitted. Returns whether any were waiting.
+    /// Sleeps until as many calls have acquired the guest's lock as are waiting now. Returns whether any were waiting.
     pub(super) fn give_way(&self) -> bool {
         let (arrived, mut has_waited) = (self.arrived.load(SeqCst), false);
         while self.admitted.load(SeqCst) < arrived {

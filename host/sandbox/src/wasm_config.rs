@@ -6,7 +6,7 @@ fn wasm_config() -> wasmtime::Config {
     config
         // Allows the host to stop a guest that does not return.
         .epoch_interruption(true)
-        // A backtrace would show only addresses. The guest itself reports why it panicked.
+        // Disable backtraces, which would show only addresses. The guest itself reports why it panicked.
         .wasm_backtrace(false)
         .generate_address_map(false)
         // Enable only the wasm features that the guest is built with.

@@ -1,4 +1,4 @@
-//! Implements [`Subscription`] for a log whose home announces its changes.
+//! Implements [`Subscription`] for a log whose storage sends a notice after each change.
 
 use std::{
     sync::mpsc::{Receiver, SyncSender, sync_channel},
@@ -18,11 +18,11 @@ const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval after a failure, and for a writer's own buffered records, which no notice announces.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Asks for the log's end when a notice announces a change. It waits while the storage is unavailable.
+/// A subscription that refreshes the log on each change notice. Keeps waiting while the storage is unavailable.
 pub struct Following<'a, F> {
     log: &'a dyn Engine,
     home: &'a dyn HomeBackend,
-    /// Makes one attempt to refresh the log. Returns whether notices announce all its new records.
+    /// Tries once to refresh the log. Returns `false` if records can arrive without a notice, and so need fast polling.
     ask: F,
     next: Offset,
     /// `None` after an error.
@@ -92,8 +92,7 @@ impl<'a, F: Fn() -> Result<bool>> Following<'a, F> {
 
 impl<F: Fn() -> Result<bool>> Subscription for Following<'_, F> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        // With a zero timeout, ask the storage: the notice of a record that was just acknowledged may not have arrived
-        // yet.
+        // With a zero timeout, always refresh: a record may be acknowledged before its notice arrives.
         let (began, mut must_ask) = (Instant::now(), timeout.is_zero());
         while let Some(frames) = &mut self.frames {
             if self.generation != self.log.generation() {

@@ -18,8 +18,8 @@ pub struct Skipped {
     pub damage: Option<Error>,
 }
 
-/// Passes the undamaged records within `offsets` to a sequencer. `read` returns some records from an offset on, and the
-/// offset after them.
+/// Passes the undamaged records within `offsets` to `sequencer`. `lowest` returns the log's lowest offset. `read`
+/// returns a chunk of records, and the offset at which to continue.
 pub fn find_producers(
     sequencer: &mut Sequencer,
     offsets: Range<Offset>,

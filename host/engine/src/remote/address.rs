@@ -1,4 +1,4 @@
-//! Splits the URL of a log.
+//! Parses the URL of a log into its server, name and credentials.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode_str;
@@ -10,13 +10,13 @@ use crate::{Error, Result};
 pub(super) const STREAMS: &str = "/v1/stream/";
 
 pub(super) struct Address {
-    /// The server's URL with its path prefix, if it has one. It has no login and no final slash.
+    /// The server's URL, including any path prefix, without credentials or a trailing slash.
     pub(super) server: String,
     /// The log's name in paths, such as `/orders`. Empty for the log at `/`.
     pub(super) name: String,
     /// The URL's user and password, encoded for Basic authentication.
     pub(super) login: Option<String>,
-    /// Whether the path may be a mistake instead of a prefix: it has no stream and no final slash.
+    /// Whether the URL may be mistyped: it has a path that neither names a stream nor ends in `/`.
     pub(super) is_doubtful: bool,
 }
 

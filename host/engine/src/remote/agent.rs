@@ -24,7 +24,7 @@ use crate::Result;
 
 /// Timeout for resolving a name, and again for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may be silent. A busy server refuses a request after half this time.
+/// The timeout for each socket read or write. A busy server rejects a waiting request after half this time.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How a [`RemoteLog`](crate::RemoteLog) connects to its server.
@@ -50,13 +50,13 @@ impl fmt::Debug for RemoteAccess {
 
 /// Returns an agent for requests to the scheme and host of `url`, and to no others.
 ///
-/// It follows no redirect, returns every status as a response, and gives up a connection that is silent for a minute.
+/// The agent follows no redirects, returns error statuses as responses, and times out after a minute of silence.
 /// It does not send `access.token`.
 ///
 /// # Errors
 ///
-/// [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the URL, a file of `access` or the proxy's variable is
-/// invalid.
+/// [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the URL, a file in `access` or a proxy environment
+/// variable is invalid.
 pub fn agent(url: &str, access: &RemoteAccess) -> Result<Agent> {
     let url: Option<Uri> = url.parse().ok();
     let target = url.as_ref().and_then(|it| it.scheme_str().zip(it.host()));
@@ -93,7 +93,7 @@ pub fn agent(url: &str, access: &RemoteAccess) -> Result<Agent> {
     Ok(Agent::with_parts(config.build(), dialer, route))
 }
 
-/// Says why a request got no answer.
+/// Describes a transport error for the user.
 pub fn describe(error: &ureq::Error) -> String {
     use ureq::Timeout::{PerRead, PerWrite};
     match error {
@@ -118,7 +118,7 @@ struct Unconnected(String);
 #[derive(Clone, Debug)]
 struct Route {
     proxy: Option<Proxy>,
-    /// Whether to send plain HTTP to the proxy. ureq would use CONNECT, which most proxies allow only to port 443.
+    /// Whether to send plain HTTP to the proxy instead of a CONNECT tunnel, which most proxies allow only to port 443.
     forwards: bool,
 }
 
@@ -127,7 +127,7 @@ impl Route {
         self.proxy.as_ref().filter(|_| self.forwards)
     }
 
-    /// Marks an error for [`is_unsent`], and adds advice.
+    /// Wraps a failure to connect so that [`is_unsent`] recognizes it, and adds advice to the message.
     fn unconnected(&self, error: ureq::Error) -> ureq::Error {
         if is_unsent(&error) {
             return error;

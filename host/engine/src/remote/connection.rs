@@ -22,27 +22,27 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result};
 
-/// How long a removal or a compaction may take. They rewrite segments before they answer.
+/// The timeout for a removal or a compaction, during which the server rewrites segments before it responds.
 pub(super) const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The total time that one request may wait because of status 429.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A larger body is sent only after `100 Continue`. Otherwise a refusal would show up as a broken connection, which
-/// leaves the outcome unknown.
+/// A body above this size is sent only after `100 Continue`. If the server refused a request in mid-upload, the client
+/// would see only a broken connection, and not know the outcome.
 const UNASKED_BYTES_MAX: usize = 64 << 10;
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// Enough for the list of a million segments.
 const JSON_BYTES_MAX: u64 = 256 << 20;
-/// Enough for the largest frame, after the gaps before it.
+/// Fits the largest possible record frame, plus any gap frames that precede it.
 const FRAMES_BYTES_MAX: u64 = (1 << 30) + (2 << 20);
 
 #[derive(Clone)]
 pub(super) struct Connection {
     agent: Agent,
     authorization: Option<HeaderValue>,
-    /// As in [`Address`].
+    /// See [`Address`] for the format of `server` and `name`.
     pub(super) server: String,
     pub(super) name: String,
-    /// If present, the id of the only stream whose frames are accepted.
+    /// If `Some`, holds the `log-id` header of the first read. Later reads fail if their id differs.
     stream_id: Option<Arc<OnceLock<HeaderValue>>>,
 }
 
@@ -97,7 +97,7 @@ impl Connection {
         })
     }
 
-    /// Sends a request whose answer has no content.
+    /// Sends a request that expects `204 No Content`.
     pub(super) fn change(&self, method: Method, route: &str, body: &[u8]) -> Result<()> {
         let answer = self.ask(method, route, "", body)?;
         match answer.status() {
@@ -106,8 +106,8 @@ impl Connection {
         }
     }
 
-    /// Reads records. Returns their frames, and the offset at which the next read begins. The first release
-    /// does not send that offset.
+    /// Reads records. Returns their frames, and the offset at which the next read begins. Servers of proglog's first
+    /// release do not send that offset.
     pub(super) fn frames(
         &self,
         query: &str,

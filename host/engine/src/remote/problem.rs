@@ -32,7 +32,7 @@ const QUOTED_CHARS_MAX: usize = 1000;
 /// Shorter secrets are not masked in messages, because they would match ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 
-/// An error of a proglog server.
+/// The JSON body of a proglog server's error response.
 #[derive(Deserialize)]
 struct ErrorBody {
     error: String,
@@ -110,7 +110,7 @@ fn is_refusal(status: StatusCode, server_kind: Option<&str>) -> bool {
     match (status.as_u16(), server_kind) {
         (300..=499 | 501 | 505 | 511, _) => true,
         (503, Some("busy" | "stopping" | "locked" | "closed")) => true,
-        // With `full`, NATS may already have stored part of the request.
+        // Exclude `full`, because NATS may already have stored part of the request.
         (507, Some(kind)) => kind != "full",
         // A proxy's 502, 503 or 504 guarantees nothing either: the proxy may have forwarded the request.
         _ => false,

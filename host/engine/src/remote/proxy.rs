@@ -13,7 +13,7 @@ use ureq::{
 use super::invalid;
 use crate::Result;
 
-/// curl's port for an `http://` proxy that names none.
+/// The default port of an `http://` proxy, as in curl.
 const PORT_DEFAULT: u16 = 1080;
 
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ fn parse(value: &str) -> Option<ureq::Proxy> {
         .unwrap_or(("http", value.trim()));
     let authority = rest.trim_end_matches('/');
     if authority.contains('/') && authority.contains('@') {
-        // Reject the URL: if the slash is in a password, messages would show the password's start as the host.
+        // Reject the URL: with an unescaped slash in the password, credentials would be parsed and shown as the host.
         return None;
     }
     let authority = authority.split('/').next()?;

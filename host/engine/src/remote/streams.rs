@@ -35,7 +35,7 @@ pub struct StreamList {
 pub struct StreamPage {
     /// The streams of this page.
     pub streams: Vec<ListedStream>,
-    /// The name after which the next page begins, if there is one.
+    /// The value to pass as `after` for the next page. `None` on the last page.
     pub next: Option<String>,
     /// The number of streams that are not listed because they cannot be read.
     #[serde(default)]
@@ -45,9 +45,9 @@ pub struct StreamPage {
 /// An entry of a [`StreamPage`].
 #[derive(Debug, Deserialize, Serialize)]
 pub struct ListedStream {
-    /// The name, without escapes.
+    /// The stream's name, not percent-encoded.
     pub name: String,
-    /// The URL, without a login.
+    /// The stream's URL, without credentials.
     #[serde(skip_deserializing)]
     pub url: String,
     /// All other keys of the server's entry.
@@ -56,7 +56,7 @@ pub struct ListedStream {
 }
 
 impl StreamList {
-    /// Takes the URL of a server. Sends no request yet.
+    /// Creates a client for the server at `url`. Sends no request.
     pub fn at(url: &str, access: &RemoteAccess) -> Result<Self> {
         let address = Address::parse(url).ok().filter(|it| it.name.is_empty());
         let address = address.ok_or_else(|| {
@@ -66,8 +66,8 @@ impl StreamList {
         Ok(Self { connection })
     }
 
-    /// Returns up to `limit` streams whose names begin with `prefix` and sort after `after`. A server without pages
-    /// returns all such streams at once.
+    /// Returns up to `limit` streams whose names begin with `prefix` and sort after `after`. A server without
+    /// pagination returns all such streams at once.
     pub fn page(&self, prefix: &str, after: &str, limit: u64) -> Result<StreamPage> {
         let mut query = format!("?limit={limit}");
         for (key, name) in [("prefix", prefix), ("after", after)] {
@@ -76,7 +76,7 @@ impl StreamList {
             }
         }
         let mut page: StreamPage = self.connection.json(Method::GET, "streams", &query, &[])?;
-        // A cache that ignores the query would return the same page forever.
+        // Fail if `next` does not advance: an HTTP cache that ignores the query would repeat one page forever.
         if page.next.as_deref().is_some_and(|next| next <= after) {
             return Err(lacking("page after the previous one"));
         }
@@ -90,7 +90,7 @@ impl StreamList {
     }
 }
 
-/// The settings of a new stream. `docs/streams.md` describes the header of each.
+/// The settings of a new stream. Each is sent as an HTTP header, described in `docs/streams.md`.
 #[derive(Debug, Default)]
 pub struct StreamSettings {
     /// `Content-Type`. The default is the type of a fork's source, or `application/octet-stream`.
@@ -109,7 +109,8 @@ pub struct StreamSettings {
     pub tombstone_seconds: Option<u64>,
     /// `Stream-Forked-From`: the name of a stream on the same server, or its URL.
     pub forked_from: Option<String>,
-    /// `Stream-Fork-Offset`: the first offset that the fork does not share, in any life of its source.
+    /// `Stream-Fork-Offset`: the fork inherits the source's records below this offset. The server does not check
+    /// whether the source was cut or recreated since the offset was read.
     pub fork_offset: Option<Offset>,
     /// `Stream-Fork-Sub-Offset`.
     pub fork_sub_offset: Option<u64>,
@@ -124,18 +125,18 @@ pub struct RemoteStream {
 }
 
 impl RemoteStream {
-    /// Takes the URL of a stream. Sends no request yet.
+    /// Creates a client for the stream at `url`. Sends no request.
     pub fn at(url: &str, access: &RemoteAccess) -> Result<Self> {
         Connection::new(stream_address(url)?, access).map(|connection| Self { connection })
     }
 
-    /// Returns the name, without escapes.
+    /// Returns the stream's name, percent-decoded.
     #[must_use]
     pub fn name(&self) -> Cow<'_, str> {
         percent_decode_str(&self.connection.name[1..]).decode_utf8_lossy()
     }
 
-    /// Creates the stream. Returns `false` if it exists with these settings.
+    /// Creates the stream. Returns `false` if it already exists with the same settings.
     pub fn create(&self, settings: &StreamSettings) -> Result<bool> {
         let (connection, headers) = (&self.connection, self.headers_for(settings)?);
         // Allow a fork more time, because the server copies records before it responds.
@@ -147,8 +148,8 @@ impl RemoteStream {
         if !answer.headers().contains_key("stream-next-offset") {
             return Err(connection.foreign(answer.status()));
         }
-        // The first release ignores `Stream-Compact`, so verify it with HEAD. In that release, the right to create also
-        // allows HEAD.
+        // Check with HEAD that compaction is on, because servers of the first release ignore `Stream-Compact`. Ignore a
+        // failed HEAD: those servers allow HEAD to anyone who may create a stream.
         if settings.compacts
             && let Ok(head) = connection.send(Method::HEAD, "stream", "", &[], &[], SILENCE_MAX)
             && !head.headers().contains_key("stream-compact")

@@ -1,4 +1,4 @@
-//! Follows a log on a server with long polls, through the server's restarts and through lost connections.
+//! Subscribes to a remote log by long polling. Retries after server restarts and lost connections.
 
 use std::{
     sync::{

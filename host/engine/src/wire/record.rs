@@ -37,7 +37,7 @@ impl Serialize for RecordJson {
 /// The JSON form of a borrowed record. Fields that are not set are omitted.
 #[derive(Default, Serialize)]
 pub struct RecordView<'a> {
-    /// Serialized first, as in the book's Go program. Exports use `exported_value` instead.
+    /// Serialized first, as in the book *Distributed Services with Go*. Exports use `exported_value` instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Base64<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,9 +109,9 @@ impl<'a> RecordView<'a> {
     }
 }
 
-/// Adds the line of an append request for a record.
+/// Appends `record` to `lines`, the body of an append request, as one line of JSON.
 pub(crate) fn write_posted(record: &NewRecord<'_>, lines: &mut Vec<u8>) -> serde_json::Result<()> {
-    // Encode the value in place: base64 needs no escapes, and serde would search it for them.
+    // Write the value without serde, which would needlessly scan the base64 for characters to escape.
     lines.extend_from_slice(b"{\"value\":\"");
     let start = lines.len();
     lines.resize(start + record.value.len().div_ceil(3) * 4, 0);

@@ -9,7 +9,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// * a duration before now (`90m`, `7d`), `now`, or the start of `today` or `yesterday` in UTC;
 /// * a date or a time, in UTC unless it has a zone: `2026-12-31`, `2026-12-31 23:59`, `2026-12-31T23:59:59+0100`,
 ///   `20261231235959`;
-/// * milliseconds since 1970; with 16 digits microseconds, and with 19 nanoseconds.
+/// * a Unix time in milliseconds, microseconds (16 digits) or nanoseconds (19 digits).
 #[must_use]
 pub fn parse_since(text: &str) -> Option<u64> {
     let now = SystemTime::now();
@@ -18,7 +18,7 @@ pub fn parse_since(text: &str) -> Option<u64> {
         digits if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             let (number, date) = (digits.parse::<u64>().ok()?, calendar_time(digits));
             match (digits.len(), date) {
-                // Read these as dates: as milliseconds they would mean 1976 (12 digits) or after 2500 (14 digits).
+                // Prefer a date: as milliseconds, the number would mean 1976 (12 digits) or after 2500 (14 digits).
                 (12 | 14, Some(date)) if digits.starts_with("20") => date,
                 (16, _) => return Some(number / 1000),
                 (19, _) => return Some(number / 1_000_000),
@@ -36,12 +36,12 @@ pub fn parse_since(text: &str) -> Option<u64> {
     Some(milliseconds(time))
 }
 
-/// Like [`parse_since`], for what people type: also takes a date such as `20261231`, and refuses numbers that are
+/// Like [`parse_since`], for times typed by hand: also accepts a date such as `20261231`, and refuses numbers that are
 /// unlikely to be meant as milliseconds.
 ///
 /// # Errors
 ///
-/// Returns the cause and advice.
+/// Returns a message that says why `text` is invalid, and suggests valid formats.
 #[doc(hidden)]
 pub fn parse_time(text: &str) -> Result<u64, String> {
     const ADVICE: &str = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
@@ -51,7 +51,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
         _ if let (8, Some(date)) = (text.len(), calendar_time(text)) => {
             return Ok(milliseconds(date));
         }
-        // Before 1973, or after 2286.
+        // Reject numbers that, as milliseconds, fall before 1973 or after 2286.
         100_000_000..10_000_000_000 => "small: this looks like seconds; add 000",
         1..100_000_000_000 => "small",
         10_000_000_000_000.. => "large",
@@ -62,8 +62,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     ))
 }
 
-/// Parses a duration such as `90s`, `7D` or `1h 30m`. The case of a unit matters only for `m`, minutes, and `M`,
-/// months.
+/// Parses a duration such as `90s`, `7D` or `1h 30m`. Units ignore case, except for `m` (minutes) and `M` (months).
 #[doc(hidden)]
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
@@ -76,7 +75,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(&String::from_utf8(lower.collect()).ok()?).ok()
 }
 
-/// Returns a time in milliseconds since 1970, or 0 if it is earlier.
+/// Converts `time` to milliseconds since 1970. Returns 0 for times before 1970.
 #[doc(hidden)]
 pub fn milliseconds(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH);

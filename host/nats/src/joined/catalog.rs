@@ -17,19 +17,19 @@ use super::{Joined, Role};
 use crate::{CONFIG_FILE, DISCARDED, HomeBackend, Result, lock};
 
 const TAKEN_MAX: usize = 32;
-/// The pause between checks that would all be due at once. Each opens a log.
+/// The interval by which checks are staggered when many are due at once, because each check opens a log.
 const SPACING: Duration = Duration::from_millis(50);
 /// How long a new server delays its checks, so that its first requests can open their logs quickly.
 const WARM_UP: Duration = Duration::from_secs(30);
 /// The maximum delay before a running server sees a new configuration.
 const LAG: Duration = Duration::from_secs(2);
-/// How often erased streams are dropped from the copy: normally, and while an owner is at a limit.
+/// How often erased streams are pruned from the [`Index`]: normally, and while an owner is at a quota limit.
 const PRUNE_EVERY: Duration = Duration::from_secs(60);
 const PRUNE_AT_LIMIT_EVERY: Duration = Duration::from_secs(1);
-/// How many of an owner's largest streams are measured again at a limit.
+/// How many of an owner's largest streams are remeasured when the owner reaches a quota limit.
 const MEASURED_AGAIN: usize = 16;
 
-/// The maps are keyed by the names of logs. Lock the fields in this order.
+/// This server's copy of all stream configurations, keyed by log name. Lock the fields in declaration order.
 #[derive(Default)]
 pub(super) struct Index {
     /// The only one of these locks that is held during requests to NATS.
@@ -40,7 +40,7 @@ pub(super) struct Index {
 
 #[derive(Default)]
 struct Progress {
-    /// The configurations up to this sequence were read.
+    /// The JetStream sequence of the last configuration that was read.
     sequence: u64,
     /// The start time of the last update that dropped erased streams. `None` before the first read.
     pruned: Option<Instant>,
@@ -56,7 +56,7 @@ struct Indexed {
 }
 
 impl Index {
-    /// Drops a stream that this server has erased up to this sequence.
+    /// Drops the entry of an erased stream, unless its configuration was written after `sequence`.
     pub(super) fn remove(&self, log: &str, sequence: u64) {
         let mut streams = lock(&self.streams);
         if streams.get(log).is_some_and(|it| it.sequence <= sequence) {
@@ -77,7 +77,7 @@ impl Indexed {
 }
 
 impl Joined {
-    /// Reads the new configurations. Drops the erased streams, unless that was done within `prune_every`.
+    /// Reads new configurations into the index. Also prunes erased streams, at most once per `prune_every`.
     fn update_index(&self, prune_every: Duration) -> Result<()> {
         let (index, asked) = (&self.server.index, Instant::now());
         let progress = &mut *lock(&index.progress);
@@ -109,7 +109,7 @@ impl Joined {
             let mut streams = lock(&index.streams);
             streams.retain(|log, _| logs.contains(log));
             lock(&index.sizes).retain(|log, _| logs.contains(log));
-            // If a stream is missing twice in a row, a stale response pruned it. Reload all configurations.
+            // Reload everything if the index lacks the same log twice in a row: the log was pruned by mistake.
             let missing = logs
                 .into_iter()
                 .filter(|it| !streams.contains_key(it))
@@ -123,7 +123,7 @@ impl Joined {
         Ok(())
     }
 
-    /// Returns some of the streams, or of the placeholders, that are due.
+    /// Returns up to [`TAKEN_MAX`] due entries: [`DISCARDED`] placeholders if `is_placeholder`, otherwise streams.
     fn due(&self, is_placeholder: bool) -> Vec<Entry> {
         let streams = lock(&self.server.index.streams);
         let due = streams

@@ -25,8 +25,7 @@ impl NatsLog {
         call(lock(&self.writer).as_mut().map_err(|error| error.clone())?)
     }
 
-    /// Removes the blocks below an offset. This does not involve the writer,
-    /// which may be behind or in mid-turn.
+    /// Removes the blocks below `offset`. Bypasses the writer, which may be out of date or in the middle of a turn.
     pub(super) fn remove_before(&self, offset: Offset) -> Result<()> {
         let reader = &self.reader;
         if offset <= reader.bounds().first.first {

@@ -25,12 +25,12 @@ pub(super) struct Race {
     is_confirmed: bool,
     /// Whether an attempt to publish the buffered blocks has had no answer.
     pub(super) is_in_doubt: bool,
-    /// The settled term before the first attempt to publish. Kept only while every attempt has been refused.
+    /// The settled term from before the first publish attempt. Cleared if any attempt ends other than in a refusal.
     pub(super) refused_in: Option<Term>,
     /// Whether the stream may end with a part of a batch.
     is_torn: bool,
-    /// The sequencer knows the producers below this offset. Buffered records are excluded, because they could not be
-    /// rolled back.
+    /// The sequencer has seen the records below this offset. It never sees buffered records, because it could not
+    /// forget them after a lost race.
     remembered: Option<Offset>,
 }
 
@@ -85,7 +85,7 @@ impl Writer {
         Ok(self.published.is_end)
     }
 
-    /// Deletes the log's stream, which ends the turn: there is nothing left to confirm.
+    /// Deletes the log's NATS stream. Marks the turn as confirmed, because a deleted log has no end to check.
     pub(crate) fn erase(&mut self) -> Result<()> {
         self.reader.stream.delete()?;
         self.race().is_confirmed = true;
@@ -115,8 +115,8 @@ impl Writer {
         self.flush()
     }
 
-    /// Publishes the messages in `sent`. After an error the caller must drop them. An attempt that arrives late then
-    /// counts as another server's.
+    /// Publishes the messages in `sent`. After an error the caller must drop them. If NATS still stores them later,
+    /// this writer treats them as another server's messages.
     pub(super) fn race_to_publish(&mut self) -> Result<()> {
         if self.published.is_end {
             return Err(Error::new(ErrorKind::NotFound, "the log was deleted"));
@@ -158,7 +158,7 @@ impl Writer {
         let published = self.publish();
         if let Err(Fault::Transient(why)) = &published {
             self.race().is_in_doubt |= why != NO_RESPONDERS;
-            // Nobody answers a publish to a stream that was erased, so ask whether it exists.
+            // Check that the stream still exists: a publish to a deleted stream gets no response, just as in an outage.
             self.reader.stream.status()?;
         }
         published
@@ -180,7 +180,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Lets the sequencer read the published records that it has not seen.
+    /// Updates the sequencer with the published records that it has not seen yet, and returns it.
     pub(crate) fn remember_published(&mut self) -> Result<&Sequencer> {
         let end = self.published.next;
         if self.race().remembered != Some(end) {

@@ -12,7 +12,7 @@ use crate::{
     value::{Row, array},
 };
 
-/// The limits for one step of a cut, which must end long before the timeout.
+/// Size limits for one transaction of a cut, so that it finishes well within the statement timeout.
 const CUT_BYTES_MAX: u64 = 128 << 20;
 const CUT_BLOCKS_MAX: u64 = 100_000;
 
@@ -20,7 +20,7 @@ const CUT_BLOCKS_MAX: u64 = 100_000;
 pub(super) struct Removed {
     pub(super) records: u64,
     pub(super) record_bytes: u64,
-    /// The size of the changed blocks.
+    /// The total size of the changed blocks, before and after the removal.
     pub(super) bytes_before: u64,
     pub(super) bytes_after: u64,
 }
@@ -39,7 +39,7 @@ pub(super) fn remove(
     offsets: Range<Offset>,
     cause: impl Fn(Offset) -> Option<GapCause>,
 ) -> Result<Removed> {
-    // This includes the blocks with the offsets before and after the range.
+    // Also fetch the blocks that hold the two neighboring offsets, so that their gaps can be merged.
     const SQL: &str = "
         SELECT first, next, frames FROM proglog.blocks
         WHERE log = $1 AND next BETWEEN $2 AND coalesce((SELECT min(next) FROM proglog.blocks WHERE log = $1 AND next > $3), $3)
@@ -92,7 +92,7 @@ pub(super) fn remove(
     Ok(removed)
 }
 
-/// If no block covers this offset of the log, fills the hole with an empty block, which counts as damaged.
+/// If the block for `offset` is missing, inserts an empty one, so that a redaction can treat it as a damaged block.
 fn insert_if_missing(transaction: &mut Transaction<'_>, log: u64, offset: Offset) -> Result<()> {
     const SQL: &str = "
         INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, frames)
@@ -105,7 +105,7 @@ fn insert_if_missing(transaction: &mut Transaction<'_>, log: u64, offset: Offset
     transaction.query(SQL, &[&log, &offset]).map(drop)
 }
 
-/// Removes the last frames, down to `end` at most, and updates `head`.
+/// Runs one step of a cut: removes a limited number of trailing frames, none below `end`. Updates `head`.
 pub(super) fn cut_toward(
     transaction: &mut Transaction<'_>,
     head: &mut Head,
@@ -157,7 +157,7 @@ pub(super) fn cut_toward(
 
 /// Stores the blocks that have changed, and deletes those without frames. Returns their sizes before and after.
 fn replace(transaction: &mut Transaction<'_>, log: u64, blocks: &[Edited]) -> Result<(u64, u64)> {
-    // A block may take the key of a later one. The aggregation makes all deletions come before the first insertion.
+    // Aggregate the deleted rows to force all deletes before any insert: an edited block may reuse another block's key.
     const SQL: &str = "
         WITH deleted AS (
             DELETE FROM proglog.blocks WHERE log = $1 AND next = ANY ($2) RETURNING next, latest_ms, appended_ms, nonce

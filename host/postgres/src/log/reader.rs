@@ -17,26 +17,26 @@ use crate::{
 
 /// The size limit of an open log's block cache.
 const KEPT_BYTES_MAX: usize = 256 << 10;
-/// How many blocks are kept before the newest ones, for live readers that are a little behind.
+/// How many older blocks stay cached when new ones arrive, for subscribers that lag slightly.
 const EARLIER_BLOCKS: usize = 3;
-/// The most that one statement reads, unless one block is larger.
+/// The maximum number of bytes that one statement reads, unless a single block is larger.
 const FETCHED_BYTES_MAX: usize = 8 << 20;
 
 pub(super) struct Seen {
-    /// The head that the caller has caught up with.
+    /// The head that reads use. On a joined server, it may lag behind `latest` until the next catch-up.
     pub(super) head: Head,
     /// The newest head that any statement has returned.
     latest: Head,
-    /// The blocks that were last read or written. Valid for the [`Head::stamp`] of `latest`.
+    /// The most recently read or written blocks. Cleared when the [`Head::stamp`] of `latest` changes.
     blocks: Vec<Block>,
     /// The offset after the buffered records, if there are any.
     pub(super) buffered_next: Option<Offset>,
     pub(super) generation: u64,
-    /// Whether the log was not checked since it was opened.
+    /// True from opening until the first call of `Engine::check`.
     pub(super) is_new: bool,
 }
 
-/// The producers of the records up to a head.
+/// A sequencer that knows the log's producers, and the head up to which it has read.
 pub(super) struct Producers(Sequencer, Head);
 
 impl Seen {
@@ -77,7 +77,7 @@ impl Seen {
         };
     }
 
-    /// Fails unless the caller can read this offset.
+    /// Fails if `offset` is out of range, or if a cut or a new epoch has invalidated `head`.
     fn check(&self, offset: Offset) -> Result<()> {
         let Head { lowest, next, .. } = self.head;
         if !self.latest.has_offsets_of(&self.head) {
@@ -94,7 +94,7 @@ impl Seen {
         }
     }
 
-    /// Returns the cached blocks from an offset on, if they have enough bytes or reach the end.
+    /// Returns the cached blocks starting at `from`, or `None` unless they cover `bytes` bytes or reach the log's end.
     fn kept(&self, from: Offset, bytes: usize) -> Option<Vec<Block>> {
         let blocks = &self.blocks[self.blocks.partition_point(|it| it.next <= from)..];
         let (first, rest) = blocks.split_first().filter(|it| it.0.first <= from)?;
@@ -107,7 +107,6 @@ impl Seen {
 }
 
 impl PostgresLog {
-    /// Returns the head that the caller has caught up with.
     pub(crate) fn head(&self) -> Head {
         lock(&self.seen).head
     }
@@ -156,12 +155,11 @@ impl PostgresLog {
         self.see_found(self.home.find(&self.news())?)
     }
 
-    /// Asks the database for the head.
     pub(crate) fn fetch_head(&self) -> Result<Head> {
         Ok(self.fetch_news()?.head)
     }
 
-    /// Like [`PostgresLog::fetch_head`], but does not wait for the end of an outage.
+    /// Like [`PostgresLog::fetch_head`], but without retries.
     pub(super) fn refresh_once(&self) -> Result<()> {
         let database = &self.home.database;
         let found = database.lookups.attempt(&self.home.place, &self.news());
@@ -210,7 +208,7 @@ impl PostgresLog {
             .map_err(|it| self.named(&it))
     }
 
-    /// Stops before a block that is damaged or missing. The next call reports it.
+    /// Reads up to `bytes_max` bytes of frames. Stops before a damaged or missing block, which the next call reports.
     pub(super) fn batch(&self, mut from: Offset, bytes_max: usize) -> Result<Frames> {
         let (mut batch, end) = (Vec::new(), self.head().next);
         while batch.is_empty() && from != end {
@@ -237,7 +235,7 @@ impl PostgresLog {
 
     /// Returns the offset of the first record with this timestamp or a later one.
     pub(super) fn search_time(&self, timestamp_ms: u64) -> Result<Offset> {
-        // A binary search, which needs no index of times.
+        // Binary-search the blocks by offset, so that `latest_ms` needs no index.
         const SQL: &str = "
             WITH RECURSIVE search (low, high) AS (
                 SELECT lowest, next FROM proglog.logs WHERE id = $1
@@ -301,7 +299,7 @@ impl PostgresLog {
 
     /// Returns the offset at which the search for producers begins.
     fn window_start(&self, head: Head) -> Result<Offset> {
-        // Estimates a block's frames by its offsets, but at most one per 16 bytes, because a gap frame covers many offsets.
+        // Estimate one frame per offset, capped at one per 16 bytes because a single gap frame can span many offsets.
         const SQL: &str = "
             SELECT first FROM (
                 SELECT first, sum(length(frames)) OVER newer AS bytes,

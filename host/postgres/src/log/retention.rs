@@ -6,11 +6,11 @@ use proglog_engine::Result;
 use super::PostgresLog;
 use crate::lookup::Head;
 
-/// The most blocks that one statement examines.
+/// The maximum number of blocks that one statement examines.
 const EXAMINED_MAX: u64 = 20_000;
 
 impl PostgresLog {
-    /// Removes the blocks that end at or before an offset. The log's version stays the same, so no append loses its race.
+    /// Removes the blocks that end at or before `offset`. Keeps the log's version, so concurrent appends still succeed.
     pub(super) fn remove_before(&self, offset: Offset) -> Result<()> {
         const REMOVE: &str = "
             WITH step AS MATERIALIZED (SELECT proglog.step_end($1, $2) AS last),
@@ -53,8 +53,8 @@ impl PostgresLog {
         retention: &Retention,
         now_ms: Option<u64>,
     ) -> Result<Offset> {
-        // Without `now_ms`, use the earlier of this program's and the database's time, so that one fast clock expires
-        // nothing.
+        // Without `now_ms`, use the earlier of this program's and the database's time, so that a single fast clock
+        // cannot expire records early.
         const SQL: &str = "
             SELECT coalesce(block.first, logs.next) AS first, coalesce(before, 0) AS before, number = $8 IS TRUE AS has_more
             FROM proglog.logs LEFT JOIN LATERAL (

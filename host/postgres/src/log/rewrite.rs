@@ -62,7 +62,8 @@ impl PostgresLog {
         cleared.map(drop)
     }
 
-    /// Fails after a cut or a possible loss of commits, until a server has begun the stream's next life.
+    /// Fails if offsets may be reused (after a cut or in a new epoch), and no server has yet recorded a new life
+    /// (generation of offsets) in the stream's configuration.
     pub(super) fn check_life(&self, head: &Head) -> Result<()> {
         let binding = self
             .home
@@ -106,7 +107,7 @@ impl PostgresLog {
             .ok_or_else(lost_race)
     }
 
-    /// Lets `change` edit the blocks and the head, and stores a new edition if it returns `true`. Returns the head.
+    /// Runs `change` with the log's row locked. If `change` returns `true`, stores a new edition. Returns the head.
     fn rewrite(
         &self,
         known: &Head,
@@ -197,11 +198,11 @@ impl PostgresLog {
                         from = block.next;
                     }
                 }
-                // Retention has overtaken the scan.
+                // Retention has removed the records at `from`. Continue at the new lowest offset.
                 Err(error)
                     if error.kind() == ErrorKind::OffsetOutOfRange && from < self.head().lowest => {
                 }
-                // A cut has removed the rest.
+                // A concurrent cut has removed the remaining records.
                 Err(error) if error.kind() == ErrorKind::OffsetOutOfRange => {
                     return Some(Err(lost_race()));
                 }
@@ -217,7 +218,7 @@ impl Rewritable for PostgresLog {
         self.head().edition()
     }
 
-    /// Always reports copies: dead rows, the write-ahead log and backups keep the value for some time.
+    /// Always returns `true` (copies remain): dead rows, the write-ahead log and backups keep the value for some time.
     fn redact_if(&self, offset: Offset, precondition: Precondition<'_>) -> Result<bool> {
         let known = self.head_to_change()?;
         // Allow redacting a damaged record: this engine has no repair that could discard it.

@@ -24,9 +24,9 @@ use crate::{
 
 /// Well below PostgreSQL's 1 GiB limit per statement, because PostgreSQL copies a statement several times.
 const BATCH_BYTES_MAX: u64 = 256 << 20;
-/// All batches of a push win or lose their race together, up to this size.
+/// The buffer's size limit. Up to this size, all batches of a replica's push are committed together.
 const BUFFERED_BYTES_MAX: u64 = 16 << 20;
-/// After this many lost races in a row, a writer makes the others wait: longer with each loss, up to a limit.
+/// After this many lost races in a row, a writer reserves the log. Each further loss lengthens the reservation.
 const LOSSES_BEFORE_TURN: u64 = 2;
 const TURN_MS_PER_LOSS: u64 = 50;
 const TURN_MS_MAX: u64 = 1000;
@@ -41,15 +41,14 @@ pub(super) struct Writer {
     sent: Option<Box<Sent>>,
     /// The highest timestamp of the buffered records.
     latest_ms: u64,
-    /// The producers of stored records. Buffered records are left out, because they could not be taken back after a lost
-    /// race.
+    /// The producers of stored records. Excludes buffered records, which a lost race may still discard.
     pub(super) producers: Option<Producers>,
     /// Whether a race was lost since the writer last caught up.
     has_lost: bool,
     losses: u64,
     /// Whether a change was stored in this turn.
     is_confirmed: bool,
-    /// The history in which the stream is known to have begun a life. Only used outside a server.
+    /// The last `Edition::history` for which [`PostgresLog::check_life`] passed. Only used outside a server.
     checked_history: Option<u64>,
     /// The log's end when it was opened.
     opened_at: Offset,
@@ -81,7 +80,7 @@ impl Writer {
             .map_or(self.base.next, |it| it.offsets().end)
     }
 
-    /// Buffers a batch, unless it repeats one that is in the log.
+    /// Buffers a batch, unless it duplicates a batch that is already in the log.
     pub(super) fn append(
         &mut self,
         log: &PostgresLog,
@@ -107,8 +106,8 @@ impl Writer {
         Ok(offsets)
     }
 
-    /// Fails if a server has closed the stream since this writer opened it. Ignores older closing records, which a fork may
-    /// have inherited.
+    /// Fails if a server has closed the stream since this writer opened it. Ignores older closing records, which a fork
+    /// may have inherited.
     fn check_still_open(&self, log: &PostgresLog) -> Result<()> {
         let Head { lowest, next, .. } = self.base;
         if !log.home.is_stream() || [self.opened_at, lowest].contains(&next) {
@@ -150,7 +149,7 @@ impl Writer {
         self.flush(log)
     }
 
-    /// Stores the buffered frames with a mark, and drops them on failure. Without a mark, only confirms the head.
+    /// Stores the buffered frames with `mark`, or drops them on failure. Without a mark, only verifies `base`.
     fn store(&mut self, log: &PostgresLog, mark: Option<Mark>) -> Result<()> {
         let commits = &log.home.database.commits;
         let (change, stored) = match self.sent.take() {
@@ -172,7 +171,7 @@ impl Writer {
         let head = stored.inspect_err(|error| {
             self.has_lost = is_lost_race(error);
             self.losses += u64::from(self.has_lost);
-            // Keep the generation after a lost race, because the caller knows exactly which records were dropped.
+            // Start a new generation to signal the loss, unless the race was lost: then the caller knows of it.
             seen.generation += u64::from(!self.has_lost);
         })?;
         let has_changed = head.version != self.base.version;
@@ -227,8 +226,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Stores the buffered frames. Commits even if the turn has stored nothing: the turn's answers may depend on a visible
-    /// commit that the standby still lacks, and only a later commit proves that it was replicated.
+    /// Stores the buffered frames. Commits even if this turn has stored nothing, because the server's responses may
+    /// rely on data that the standby still lacks. A new commit waits until the standby has that data.
     fn confirm(&mut self, log: &PostgresLog) -> Result<()> {
         self.flush(log)?;
         match self.is_confirmed {
@@ -243,7 +242,8 @@ impl PostgresLog {
         call(lock(&self.writer).as_mut().map_err(|error| error.clone())?)
     }
 
-    /// Makes a change and stores it. Confirms the head even after an error, because a conflict reports offsets.
+    /// Runs `change` and stores its frames, unless a joined server may buffer them. Outside a server, confirms the head
+    /// even if `change` fails, because the offsets in a conflict error must be current.
     pub(super) fn change<T>(
         &self,
         may_buffer: bool,
@@ -349,7 +349,7 @@ impl JoinedLog for PostgresLog {
         self.with_writer(|writer| writer.confirm(self))
     }
 
-    /// Does nothing, because each stored change ends a turn.
+    /// Does nothing, because storing a change already releases the writer's reservation.
     fn end_turn(&self) {}
 
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {

@@ -74,8 +74,7 @@ impl Guest {
         }
     }
 
-    /// Returns a non-negative result unchanged. Converts a negative result, which is an error status, to the log's
-    /// error.
+    /// Returns a non-negative `result` unchanged. Converts a negative one, an error status, to the log's error.
     pub(super) fn checked(&mut self, result: i64) -> Result<i64> {
         if result >= 0 {
             return Ok(result);

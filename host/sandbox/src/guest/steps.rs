@@ -15,11 +15,11 @@ use crate::{Error, ErrorKind};
 /// The guest's memory limit is divided by this value to get the memory available for compaction keys.
 const COMPACT_MEMORY_PART: u64 = 4;
 
-/// Work that a guest has begun.
+/// A long operation, such as a compaction, that is in progress in a guest.
 pub(crate) struct Begun {
     work: Work,
     guest: Arc<()>,
-    /// How often the work may read or write the whole log.
+    /// The maximum number of passes that the operation makes over the log.
     scans: u64,
     /// The remaining time budget for the steps. Other calls between the steps do not count.
     time_left: Duration,
@@ -53,7 +53,7 @@ impl Guest {
         self.begin(work, [0; 3], |_| 1)
     }
 
-    /// `scans` returns the number of passes over a log of that many bytes.
+    /// Starts `work` and sets its time budget. `scans` maps the log's size in bytes to the number of passes needed.
     fn begin(
         &mut self,
         work: Work,
@@ -75,7 +75,7 @@ impl Guest {
         })
     }
 
-    /// Runs a step. Returns the work's result after the last one.
+    /// Runs one step of `begun`. Returns the operation's result, or `None` if more steps remain.
     pub(crate) fn step<T: DeserializeOwned>(&mut self, begun: &mut Begun) -> Result<Option<T>> {
         if !Arc::ptr_eq(&begun.guest, &self.identity) {
             let message = "the wasm module was discarded during another call, and this one is unfinished; repeat it";
@@ -104,7 +104,7 @@ impl Guest {
 /// keys to fill at least half of `memory_bytes_max`. In memory, a key takes at most four times the combined size of its
 /// record and index entry.
 pub(crate) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
-    /// Memory that the smallest key needs, in bytes. One key always fits.
+    /// The memory for the smallest key, in bytes. A pass handles at least one key, however low the limit is.
     const KEY_BYTES_MIN: u64 = 128;
     let parts = bytes.saturating_mul(8) / memory_bytes_max.max(KEY_BYTES_MIN);
     // Add one pass for the final, partial set of keys, and two passes to read and write the surviving records.

@@ -18,7 +18,7 @@ fn record(n: u64) -> NewRecord<'static> {
     record.timestamp_ms(time_ms).appended_ms(time_ms)
 }
 
-/// Runs `check` on both engines, for each damaged record and each part of its frame.
+/// Damages one byte of one record at a time, and runs `check` on each damaged log with both engines.
 fn with_damage(check: impl Fn(&dyn Engine, &Path, Offset)) {
     let sound = directory();
     let log = Log::open(sound.path(), options()).unwrap();
@@ -77,7 +77,7 @@ fn assert_has(log: &dyn Engine, offsets: Range<u64>, damaged: Offset) {
 fn producers_searches_and_snapshots_pass_over_it() {
     with_damage(|log, path, damaged| {
         for n in 0..=RECORDS {
-            // The damaged record's time is unknown, so a search may start there.
+            // The search may return the damaged record, because its timestamp is unknown.
             let found = log.first_since(THEN_MS + n * 1000).unwrap();
             assert!(
                 found == Offset(n) || (found == damaged && found.next() == Offset(n)),

@@ -1,4 +1,4 @@
-//! Long work lets other calls in between its steps.
+//! Tests that other calls can run between the steps of a long operation.
 
 use std::thread;
 

@@ -258,7 +258,7 @@ fn compacting_takes_no_more_memory_than_the_guest_has() {
     assert_eq!(compacted.records_removed, u64::from(keys));
 }
 
-/// The time limit of a compaction is based on this number of scans.
+/// Checks that `compaction_scans`, which sets a compaction's time limit, is an upper bound on its passes over the log.
 #[test]
 fn compacting_reads_no_more_than_there_is_time_for() {
     let directory = directory();
@@ -323,7 +323,7 @@ fn a_trap_in_the_background_is_reported_by_the_next_append() {
     // This append creates a file, so retention is enforced, which breaks the guest.
     assert_eq!(append(), Ok(Offset(0)..Offset(1)));
     assert_discarded(&log, append(), "5 instead of a status");
-    // The file exists now, so retention is not enforced.
+    // These appends create no file, so they do not trigger retention.
     for _ in 0..3 {
         assert_eq!(append(), Ok(Offset(0)..Offset(1)));
     }

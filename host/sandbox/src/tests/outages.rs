@@ -17,11 +17,11 @@ use tempfile::TempDir;
 use crate::{Engine, Error, ErrorKind, Mode, Result, WasmLog};
 
 thread_local! {
-    /// Whether the clock panics. During an append this poisons the native log, as a failed write does.
+    /// Makes the clock panic. A panic during an append poisons the native log, as a failed write does.
     static PANICS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A log in a temporary directory that can be made to fail.
+/// A log with injectable failures, in a temporary directory.
 struct Failing {
     root: TempDir,
     log: Log,
@@ -84,7 +84,7 @@ impl Failing {
         offsets.map(|offsets| offsets.start.0)
     }
 
-    /// Poisons the log, and lets a call report it.
+    /// Poisons the log, and asserts that the next append reports the failure.
     fn fail(&self) {
         match &self.log {
             Log::Native(_) => {
@@ -359,7 +359,7 @@ fn a_failure_of_the_timer_refuses_the_next_append_without_doubt() {
         println!("after {pause:?}: {error}");
         error.contains("removed or replaced") && error.contains("nothing was appended")
     };
-    // Retry with longer pauses: on a slow disk the append may overlap the timer's sync, and then its outcome is unknown.
+    // Retry with longer pauses: on a slow disk the append may overlap the timer's sync and get a different error.
     let mut pauses = [100, 1000, 10_000, 60_000]
         .map(Duration::from_millis)
         .into_iter();

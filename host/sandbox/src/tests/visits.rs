@@ -15,7 +15,7 @@ fn visited(log: &dyn Engine, offsets: Range<u64>, expected: &[Record]) -> Range<
     offsets.start..next
 }
 
-/// Appends 20 records, ten a segment. Some are larger than the pieces in which the host reads.
+/// Appends 20 records, ten per segment. Some are larger than a single read by the host.
 fn filled(path: &Path) -> (WasmLog, Vec<Record>) {
     let options = Options::new().index_bytes_max(10 * 12);
     let log = WasmLog::open(path, Mode::Write, options).unwrap();
@@ -67,7 +67,7 @@ fn a_visit_stops_before_damage_and_removed_records() {
     fs::write(store, bytes).unwrap();
     assert_eq!(visited(&log, 3..16, &records), 3..6);
 
-    // In the middle of a rewrite, the index may belong to the new store.
+    // Simulate a rewrite in progress. The visit must read nothing, because the index may not match the store.
     fs::write(directory.path().join("0.store.rewritten"), "").unwrap();
     assert_eq!(visited(&log, 3..16, &records), 3..3);
 }
