@@ -4,7 +4,7 @@ mod cli;
 
 use std::process::ExitCode;
 
-/// Requests allocate on one thread and free on another, which takes 10% of the server's time with the system allocator.
+/// Replaces the system allocator, with which the server spends 10% of its time on cross-thread allocations and frees.
 #[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

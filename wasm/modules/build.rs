@@ -1,7 +1,7 @@
 //! Compiles the crate `proglog-wasm` twice: for wasm32-wasip1, and for wasm32-unknown-unknown with JavaScript generated
 //! by wasm-bindgen, for browsers.
 //!
-//! The variable `PROGLOG_MODULES` speeds up a debug build. A module that is left out is empty.
+//! Set `PROGLOG_MODULES` to speed up a debug build. A module that is left out is written as an empty file.
 //!
 //! | value | for WASI hosts | for browsers | used by |
 //! |-|-|-|-|
@@ -34,14 +34,14 @@ export default async function init() {
 }
 "#;
 
-/// The prefix of exported functions in the source. Without it `read` would be the C library's function.
+/// Exports have this prefix in the source, so that names such as `read` do not collide with the C library.
 const EXPORT_PREFIX: &str = "proglog_";
 
 fn main() -> ExitCode {
     match build() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Print one line, because this is the first error that a newcomer may see.
+            // Report the error as one readable line: a missing wasm target is often a newcomer's first error.
             println!("cargo::error={error:#}");
             ExitCode::FAILURE
         }
@@ -132,7 +132,7 @@ fn require_targets() -> Result<()> {
     Ok(())
 }
 
-/// Returns cargo's target directory. All builds compile the guest there, so that the tests and a release share it.
+/// Returns cargo's target directory. The wasm modules are built there, so that debug and release builds share them.
 fn directory_of_all_builds(out: &Path) -> &Path {
     // Cargo runs this build with `out` at `{target directory}/{profile}/build/{package}/out`.
     let mut ancestors = out.ancestors().skip(2);
@@ -142,7 +142,7 @@ fn directory_of_all_builds(out: &Path) -> &Path {
     }
 }
 
-/// Compiles the guest for a target, and returns the path of the module.
+/// Compiles `proglog-wasm` for `target`, and returns the path of the module.
 fn compile_for(
     target: &str,
     profile: &str,
@@ -150,8 +150,7 @@ fn compile_for(
     target_directory: &Path,
 ) -> Result<PathBuf> {
     let mut cargo = Command::new(env::var_os("CARGO").context("run this with cargo")?);
-    // Choose the crate type here instead of in Cargo.toml. Otherwise cargo would use the same file name for all builds,
-    // whatever their features.
+    // Set the crate type here: with `cdylib` in Cargo.toml, builds with different features would share one output file.
     cargo
         .current_dir(workspace)
         .args(["rustc", "--package", "proglog-wasm", "--lib"])
@@ -160,15 +159,14 @@ fn compile_for(
         .args(["--target", target, "--target-dir"])
         .arg(target_directory);
     if target == BROWSER {
-        // Browsers load this module over a network, and these options make it a quarter smaller. Checksums stay fast.
+        // Optimize for size, which saves a quarter of the download, but optimize the checksum crate for speed.
         cargo.args(["--config", "profile.guest.opt-level=\"z\""]);
         cargo.args(["--config", "profile.guest.package.xxhash-rust.opt-level=3"]);
     }
     if workspace.join("Cargo.lock").exists() {
         cargo.arg("--locked");
     }
-    // Do not pass on the settings of this build or the machine's compiler flags. The module must be the same wherever
-    // it is built.
+    // Remove inherited cargo settings and compiler flags, so that the module is reproducible on any machine.
     for (name, _) in env::vars_os() {
         if is_outer(&name.to_string_lossy()) {
             cargo.env_remove(name);
@@ -176,7 +174,7 @@ fn compile_for(
     }
     // Use the same compiler as this build.
     cargo.envs(env::var_os("RUSTC").map(|rustc| ("RUSTC", rustc)));
-    // Share the job slots of this build.
+    // Share the outer cargo's jobserver.
     if let Some(jobs) = env::var_os("CARGO_MAKEFLAGS") {
         cargo.env("MAKEFLAGS", jobs);
     }
@@ -200,7 +198,7 @@ fn compile_for(
         .join("proglog_wasm.wasm"))
 }
 
-/// Whether a variable belongs to the outer build, or changes the compiler's output.
+/// Returns whether the environment variable `name` must be hidden from the nested cargo build.
 fn is_outer(name: &str) -> bool {
     const KEPT: [&str; 8] = [
         "CARGO_HOME",
@@ -238,8 +236,8 @@ fn wasi_module(path: &Path) -> Result<walrus::Module> {
     Ok(module)
 }
 
-/// Replaces the import of the clock, which hosts do not offer, with a trap. Only code that never runs calls it, but a
-/// quick build does not remove that code.
+/// Replaces the `clock_time_get` import, which hosts do not provide, with a trap. Only dead code calls it, but a quick
+/// build does not eliminate that code.
 fn remove_clock(module: &mut walrus::Module) -> Result<()> {
     if let Ok(clock) = module
         .imports

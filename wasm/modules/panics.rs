@@ -1,5 +1,5 @@
-//! Makes the browser's module trap at once when it panics. No browser shows the messages of panics, and they make the
-//! module larger. This does the same as `wasm-snip`, with the library that wasm-bindgen uses to change modules.
+//! Shrinks the browser's module by replacing its panic functions with traps, like `wasm-snip`. Browsers would not show
+//! the panic messages anyway. Uses walrus, which wasm-bindgen already depends on.
 
 use std::ops::Range;
 
@@ -9,8 +9,7 @@ use walrus::{
     passes::gc,
 };
 
-/// Parts of the names of functions that report a panic and never return. The names are those that the compiler
-/// generates.
+/// Substrings of the symbol names of functions that report a panic and never return.
 const PANICS: [&str; 8] = [
     "]::panicking::",
     "]::option::expect_failed",
@@ -22,11 +21,11 @@ const PANICS: [&str; 8] = [
     "handle_alloc_error",
 ];
 
-/// Part of the names of functions that format values for panic messages. Nothing else in the core or the module uses
-/// `{:?}`, which wasm/tests/messages.rs checks.
+/// A substring of the symbol names of `Debug` implementations. They can be removed because only panic messages use
+/// `{:?}`, as wasm/tests/messages.rs checks.
 const DEBUG: &str = "::fmt::Debug>::fmt";
 
-/// The end of a source file's path, and the maximum length of the path in bytes.
+/// The suffix and the maximum length by which source file paths are recognized in data segments.
 const PATH_END: &[u8] = b".rs";
 const PATH_BYTES_MAX: u32 = 256;
 
@@ -84,7 +83,7 @@ fn forget_places(module: &mut Module) {
     }
 }
 
-/// Whether these bytes are the path of a source file.
+/// Returns whether the memory range `path` holds the path of a source file.
 fn is_path(module: &Module, path: &Range<u32>) -> bool {
     module.data.iter().any(|data| {
         let range = start_of(data).and_then(|start| range_in(start, path));
@@ -95,7 +94,7 @@ fn is_path(module: &Module, path: &Range<u32>) -> bool {
     })
 }
 
-/// Returns the address in memory where these bytes are placed.
+/// Returns the memory address at which a data segment is loaded.
 fn start_of(data: &Data) -> Option<u32> {
     match data.kind {
         DataKind::Active {

@@ -55,7 +55,7 @@ pub const VERSION: i32 = 3;
 /// Maximum size of a buffer from `alloc`: 1 GiB.
 pub const BUFFER_BYTES_MAX: u32 = 1 << 30;
 
-/// Maximum memory for the keys of a `compact`, in bytes: a quarter of what a module can have.
+/// Maximum memory that `compact` uses for keys, in bytes: a quarter of the 4 GiB address space.
 pub const COMPACT_MEMORY_BYTES_MAX: u64 = 1 << 30;
 
 /// The reason why a call failed, returned as a negative number.
@@ -205,17 +205,17 @@ pub(crate) fn is_for_want_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-/// The numbers that explain why an append was refused.
+/// The details of a conflict that made the log refuse an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// The numbers for [`Status::Conflict`].
+    /// The details of a [`Status::Conflict`].
     Offset {
         /// The offset that was expected.
         expected: Offset,
         /// The offset that the next record would get.
         next_offset: Offset,
     },
-    /// The numbers for [`Status::SequenceConflict`], which describe the producer's last record.
+    /// The details of a [`Status::SequenceConflict`].
     Sequence {
         /// The sequence of the producer's last record.
         last_sequence: u64,
@@ -225,7 +225,7 @@ pub enum Conflict {
 }
 
 impl Conflict {
-    /// Returns the numbers of a log's error, if it is a conflict.
+    /// Returns the details of `error`, if it is a conflict.
     #[must_use]
     pub fn of(error: &Error) -> Option<Self> {
         match *error {
@@ -263,15 +263,15 @@ impl Conflict {
         }
     }
 
-    /// Returns the bytes for `last_conflict`.
+    /// Encodes the result of `last_conflict`.
     #[must_use]
     pub fn encode(self) -> [u8; 16] {
         let [first, second] = self.numbers();
         (u128::from(second) << 64 | u128::from(first)).to_le_bytes()
     }
 
-    /// Decodes the bytes from `last_conflict` after a call that failed with `status`. Returns `None` if that is not a
-    /// conflict's status, or if these are not 16 bytes.
+    /// Decodes the bytes from `last_conflict` after a call that failed with `status`. Returns `None` if `status` is not
+    /// a conflict, or if the length of `bytes` is not 16.
     #[must_use]
     pub fn decode(status: Status, bytes: &[u8]) -> Option<Self> {
         let [first, second] = pair(bytes)?;
@@ -289,7 +289,7 @@ impl Conflict {
     }
 }
 
-/// Decodes two `u64` LE. Returns `None` if these are not 16 bytes.
+/// Decodes two little-endian `u64` values. Returns `None` if the length of `bytes` is not 16.
 #[must_use]
 pub fn pair(bytes: &[u8]) -> Option<[u64; 2]> {
     match bytes.as_chunks::<8>() {
@@ -333,9 +333,9 @@ impl Span {
     }
 }
 
-/// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bits
-/// 8 to 15 are [`open_segments_max`](proglog::Options::open_segments_max()), or 0 for the default; this type leaves them
-/// out. All other bits must be 0.
+/// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bits 8
+/// to 15 are [`open_segments_max`](proglog::Options::open_segments_max()), or 0 for the default; `Flags` does not
+/// encode or decode them. All other bits must be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flags {
     /// Whether to open the log for reading only. This is possible even while a writer has it open.
@@ -441,7 +441,7 @@ impl Expected {
     }
 }
 
-/// Returns the bytes for `locate`.
+/// Encodes the result of `locate`.
 #[must_use]
 pub fn place_bytes(place: Location) -> Vec<u8> {
     let mut numbers = vec![place.segment.0, place.position];

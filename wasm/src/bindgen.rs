@@ -1,5 +1,5 @@
-//! The JavaScript class `Directory`: a log's files in the origin private file system. Only files need a class. The log
-//! itself is opened and used through the same [exports](crate::abi) as everywhere.
+//! The JavaScript class `Directory`, which manages a log's files in the origin private file system. The log itself has
+//! no class: browsers use it through the same [exports](crate::abi) as other hosts.
 
 use std::io;
 
@@ -15,8 +15,9 @@ use crate::{
 
 type Result<T, E = JsValue> = std::result::Result<T, E>;
 
-/// The files of a log, which are all in one file of the browser. Until `close` is called, opening the log of the same
-/// name uses this directory. A failed call throws an `Error` whose `kind` names the reason, such as "Corrupt".
+/// A virtual directory that stores all files of a log inside one browser file, the data file. Until `close` is called,
+/// opening a log with this directory's name uses these files. A failed call throws an `Error` whose `kind` names the
+/// reason, such as "Corrupt".
 #[wasm_bindgen]
 pub struct Directory {
     name: String,
@@ -25,12 +26,12 @@ pub struct Directory {
 
 #[wasm_bindgen]
 impl Directory {
-    /// Returns the number of the data file, which may have to be created. `copies` are the three open manifest files,
-    /// and `numbers` are the numbers of all other files.
+    /// Returns the number that names the data file. The caller creates that file if it is missing. `copies` are the
+    /// three open manifest files, and `numbers` are the numeric names of all other files.
     ///
     /// # Errors
     ///
-    /// Throws the kind "Corrupt" if no copy of the manifest is whole.
+    /// Throws "Corrupt" if all copies of the manifest are damaged.
     #[wasm_bindgen(js_name = dataNumber)]
     pub fn data_number(name: &str, copies: Vec<SyncAccessHandle>, numbers: &[u32]) -> Result<u32> {
         opfs::data_number(&three(copies)?, numbers).map_err(|e| failed(name, &e))
@@ -40,8 +41,7 @@ impl Directory {
     ///
     /// # Errors
     ///
-    /// Throws the kind "Corrupt" if no copy of the manifest is whole, and "Locked" if the log of this name already has
-    /// a directory.
+    /// Throws "Corrupt" if all copies of the manifest are damaged, and "Locked" if `name` is already open.
     #[wasm_bindgen(constructor)]
     pub fn new(
         name: &str,
@@ -66,7 +66,7 @@ impl Directory {
         self.files.numbered()
     }
 
-    /// Copies an open file that an earlier version left into the data file, and closes the old file.
+    /// Migrates the version 1 file `number` by copying it from `handle` into the data file. Closes `handle`.
     ///
     /// # Errors
     ///
@@ -190,7 +190,6 @@ fn failed(name: &str, error: &io::Error) -> JsValue {
     thrown(status, &message)
 }
 
-/// Creates the JavaScript `Error` that is thrown.
 fn thrown(status: Status, message: &str) -> JsValue {
     let error = Error::new(message);
     // Setting a property of a new object cannot fail.

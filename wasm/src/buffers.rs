@@ -99,8 +99,7 @@ impl Buffers {
         u32::try_from(bytes.as_ptr().addr()).ok()
     }
 
-    /// Makes up an address for a buffer, because real addresses do not fit into a `u32` on this target. The buffers get
-    /// consecutive addresses.
+    /// Returns a fake address just after the last buffer, because real addresses do not fit in a `u32` on this target.
     #[cfg(not(target_arch = "wasm32"))]
     fn address(&self, _bytes: &[u8]) -> Option<u32> {
         const FIRST: u32 = 1 << 16;

@@ -4,7 +4,7 @@
 //! wasm32-unknown-unknown keeps a log in a browser's [origin private file system](opfs) if JavaScript opened a
 //! directory for it there, and otherwise in memory. Both export the functions that [`abi`] describes, and every host
 //! calls these: wasmtime, Node.js and the browser. The browser's build also exports the JavaScript class `Directory`,
-//! which has a log's files. As a native library, this crate is the part that a host needs to call either of them.
+//! which manages a log's files. Built natively, this crate provides the ABI types that a host needs to call the module.
 
 pub mod abi;
 #[cfg(all(target_arch = "wasm32", target_os = "unknown"))]

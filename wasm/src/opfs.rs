@@ -3,7 +3,7 @@
 //! A log must create, rename and remove files immediately, in order and durably. A browser can do none of this: its
 //! files can be opened, created and deleted only asynchronously, between calls into the module, and Chromium makes the
 //! name of a new file durable only after half a minute or so, even if the file was flushed. So all files of a log are
-//! parts of one file of the browser, the *data file*, which is created together with the log. A [`Manifest`] says which
+//! stored inside one browser file, the *data file*, which is created together with the log. A [`Manifest`] says which
 //! blocks of the data file belong to which file. Names are changed by a single write of the manifest.
 
 mod file;
@@ -37,14 +37,12 @@ use self::{
     state::{Named, State},
 };
 
-/// Maximum number of zeros written ahead of a log's records. If records fit into space that the file already has, a
-/// flush writes only the records, and no metadata. In Chromium on ext4, such a flush takes little more than half the
-/// time.
+/// Maximum space preallocated with zeros after a log's records, in bytes. Appending into it does not change the file's
+/// size, so a flush writes no metadata. In Chromium on ext4, that nearly halves the flush time.
 const PREPARED_BYTES: u64 = 1 << 20;
 
-/// Returns the number of a directory's data file. `copies` are the open files for the manifest, which are empty if the
-/// directory is new. `numbers` are the numbers of all existing files. If the data file is not among them, the caller
-/// creates it.
+/// Returns the number that names the data file. The caller creates that file if it is missing. `copies` are the open
+/// manifest files, which are empty in a new directory. `numbers` are the numeric names of all other files.
 ///
 /// # Errors
 ///
@@ -66,8 +64,7 @@ pub fn data_number<H: Handle>(copies: &[H; COPIES], numbers: &[u32]) -> io::Resu
 }
 
 fn data_number_in(manifest: &Manifest, numbers: &[u32]) -> u32 {
-    // Version 1 had no data file. Its oldest file becomes the data file, because the name of the oldest is surely
-    // durable.
+    // Version 1 had no data file. Reuse its oldest file, because a new file's name might not survive a power cut.
     let oldest = numbers.iter().min().copied();
     manifest.data.or(oldest).unwrap_or_default()
 }
@@ -161,7 +158,7 @@ impl<H: Handle> Opfs<H> {
             unneeded: numbers.iter().copied().filter(is_unneeded).collect(),
             numbered,
         };
-        // A process that was killed may have written this copy without flushing it.
+        // Flush the manifest that was just loaded: a killed process may have written it without flushing.
         state.copies[copy].flush()?;
         if is_of_numbers {
             state.write_manifest()?;
@@ -187,8 +184,8 @@ impl<H: Handle> Opfs<H> {
         state.numbered.iter().map(|(_, number)| *number).collect()
     }
 
-    /// Copies a file from version 1 to the data file, durably, and closes it. If the process stops before the last file
-    /// is copied, the rest is copied when the log is opened again.
+    /// Durably copies the version 1 file `number` from `handle` into the data file, and closes `handle`. An interrupted
+    /// migration continues with the remaining files at the next open.
     ///
     /// # Errors
     ///
@@ -215,7 +212,7 @@ impl<H: Handle> Opfs<H> {
         Ok(())
     }
 
-    /// Returns the numbers of the browser's files that can be deleted, and forgets them.
+    /// Takes the list of browser files that the caller can delete, identified by number.
     #[must_use]
     pub fn take_unneeded(&self) -> Vec<u32> {
         std::mem::take(&mut self.state().unneeded)
@@ -334,7 +331,7 @@ impl<H: Handle> Backend for Opfs<H> {
         })
     }
 
-    /// Shortens the file. If someone else still reads it, replaces it by a shorter copy instead.
+    /// Truncates the file. If it is open elsewhere, replaces it with a shorter copy, so that readers keep the old data.
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
         let mut state = self.state();
         let file = state.file(name)?;
@@ -365,7 +362,6 @@ impl<H: Handle> Backend for Opfs<H> {
     }
 }
 
-/// Removes the file with this name from `files`.
 fn take(files: &mut Vec<Named>, name: &str) -> io::Result<Rc<Stored>> {
     let at = files.iter().position(|(other, _)| other == name);
     Ok(files.swap_remove(at.ok_or(io::ErrorKind::NotFound)?).1)

@@ -60,7 +60,7 @@ enum Held {
 pub enum Input<'a> {
     /// Bytes in a buffer from `alloc`.
     Buffer(Span),
-    /// Bytes in any other place.
+    /// A borrowed slice, which need not come from `alloc`.
     Bytes(&'a [u8]),
 }
 
@@ -72,7 +72,7 @@ pub struct Failure {
     pub status: Status,
     /// The message for `last_error`.
     pub message: String,
-    /// The numbers for `last_conflict`, if this is a conflict.
+    /// The details for `last_conflict`, if this is a conflict.
     pub conflict: Option<Conflict>,
 }
 
@@ -229,7 +229,8 @@ impl<S: Storage> Session<S> {
         result(open.log.append_batch_with(records, options)?.start)
     }
 
-    /// Appends all [drafts](proglog::Drafts) in a buffer from `alloc` or none, and returns the offset of the first. For `promise` and `expected` see [`Promise`] and [`Expected`].
+    /// Atomically appends the [drafts](proglog::Drafts) in a buffer from `alloc`, and returns the offset of the first.
+    /// For `promise` and `expected` see [`Promise`] and [`Expected`].
     ///
     /// # Errors
     ///
@@ -247,8 +248,7 @@ impl<S: Storage> Session<S> {
             .buffers
             .get_mut(drafts)
             .ok_or_else(|| not_a_buffer(drafts))?;
-        // The size in bytes is an upper bound on the number of drafts. Count them only if that bound exceeds the offsets
-        // left.
+        // Avoid counting the drafts unless offsets are about to run out: their size in bytes is a cheap upper bound.
         if require_room(&open.log, drafts.len() as u64).is_err() {
             require_room(&open.log, Drafts::count(drafts))?;
         }
@@ -269,8 +269,8 @@ impl<S: Storage> Session<S> {
         let open = open_log(&self.logs, handle)?;
         let options = open.append_options(promise, -1)?;
         let drafts = bytes_of(drafts, &self.buffers)?;
-        // Decline in a browser, which makes no drafts, to keep its module small. Also decline near the highest offset, so
-        // that the caller uses an export that counts the records.
+        // Return 0 in a browser, which never sends drafts, so that the code below is compiled out. Also return 0 near
+        // the highest offset, so that the caller falls back to an export that checks the exact record count.
         if cfg!(target_os = "unknown") || require_room(&open.log, drafts.len() as u64).is_err() {
             return Ok(0);
         }
@@ -367,7 +367,7 @@ impl<S: Storage> Session<S> {
         Ok(log(&self.logs, handle)?.reset()?)
     }
 
-    /// Calls [`Log::skip_to_because`]. `cause` is the number of the cause.
+    /// Calls [`Log::skip_to_because`]. `cause` is the numeric code of a [`GapCause`].
     ///
     /// # Errors
     ///
@@ -490,7 +490,7 @@ impl<S: Storage> Session<S> {
         Ok(log(&self.logs, handle)?.refresh()?)
     }
 
-    /// Closes a log, and gives up its unfinished work. Its handle is invalid afterwards, even if this returns an error.
+    /// Closes a log, and cancels its unfinished work. `handle` is invalid afterwards, even if this returns an error.
     ///
     /// # Errors
     ///
@@ -530,7 +530,7 @@ impl<S: Storage> Session<S> {
         result(log(&self.logs, handle)?.durable_offset())
     }
 
-    /// Returns the segment and the position of a record, and the gap of a removed offset. For the format see [`abi`].
+    /// Returns the segment and byte position of `offset`, plus its gap if it is in one. For the format see [`abi`].
     ///
     /// # Errors
     ///
@@ -587,7 +587,7 @@ impl<S: Storage> Session<S> {
             .map_or("", |failure| &failure.message)
     }
 
-    /// Returns the numbers of the last call that failed because of a [`Conflict`].
+    /// Returns the most recent [`Conflict`], encoded.
     pub fn last_conflict(&self) -> &[u8] {
         &self.last_conflict
     }

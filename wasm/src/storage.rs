@@ -1,4 +1,4 @@
-//! The places where a module keeps logs.
+//! Storage for a module's logs: directories, memory, or a browser's file system.
 
 #[cfg(all(target_arch = "wasm32", target_os = "unknown"))]
 pub(crate) mod browser;

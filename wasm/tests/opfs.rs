@@ -17,7 +17,7 @@ use crate::browser::{Browser, FaultHandle, is_io, read_all};
 
 type OpfsLog = Log<Opfs<FaultHandle>>;
 
-/// With timestamps, one checksum in 256 would end in a zero, and look like prepared space to these tests.
+/// Disables timestamps. With them, 1 checksum in 256 would end in a zero byte, which tests mistake for preallocation.
 fn without_clock() -> Options {
     Options::new().clock(proglog::Clock::NONE)
 }
@@ -172,7 +172,7 @@ fn run(browser: &Browser) -> (Option<&'static str>, [(Held, u64); 2]) {
     }
 }
 
-/// Checks that the log opens after a crash, has all promised records, and accepts appends.
+/// Checks that the log opens after a crash, has all acknowledged records, and accepts appends.
 fn is_sound(disk: FaultBackend, what: &str, [before, after]: &[(Held, u64); 2]) {
     let browser = Browser::on(disk).unwrap_or_else(|e| panic!("{what}: {e}"));
     let log = browser.log(&options()).unwrap();
@@ -197,7 +197,7 @@ fn is_sound(disk: FaultBackend, what: &str, [before, after]: &[(Held, u64); 2]) 
         append(&log).unwrap();
     }
     log.close().unwrap();
-    // No further browser files were created, because a power cut could lose them.
+    // The log must not create more browser files, because a power cut could lose them.
     assert_eq!(
         browser.disk.list().unwrap(),
         ["0", "manifest-0", "manifest-1", "manifest-2"],
@@ -316,7 +316,7 @@ fn a_durable_append_is_a_write_a_flush_and_an_entry() {
     assert_eq!(calls(), (writes_after + 7, flushes_after + 3));
 }
 
-/// Returns a log of twenty records that was killed while idle, and the number of bytes after them in its store.
+/// Kills an idle log of twenty records. Returns the reopened browser, and the number of trailing zeros in the store.
 fn killed_at_rest() -> (Browser, usize) {
     let browser = Browser::on(FaultBackend::new()).unwrap();
     let log = browser.log(&without_clock()).unwrap();
@@ -570,7 +570,7 @@ fn a_full_disk_is_told_and_what_was_acknowledged_stays() {
             let record = log.read(Offset(offset)).unwrap();
             assert_eq!(record.value(), value(offset));
         }
-        // Removing records, as a truncation does, frees space.
+        // Truncation must work on a full disk, because it is the way to free space.
         log.truncate_before(Offset(6)).unwrap();
         browser.calls.room_bytes.set(None);
         for _ in 0..10 {

@@ -60,7 +60,7 @@ impl Coding {
         matches!(self, Self::Gzip | Self::Zstd | Self::Xz)
     }
 
-    /// Returns a reader of the plain bytes. UTF-16 becomes UTF-8.
+    /// Returns a reader that decompresses `source`, or converts it from UTF-16 to UTF-8.
     pub fn decode(
         self,
         mut source: impl Read + Send + 'static,
@@ -216,7 +216,7 @@ mod tests {
 
     use super::{Coding, recognize};
 
-    /// Gives one byte at a time.
+    /// A reader that returns one byte per call.
     struct Slow(std::io::Cursor<Vec<u8>>);
 
     impl Read for Slow {
@@ -261,7 +261,7 @@ mod tests {
         };
         let gzip = [gzip(b"one\n"), gzip(b"two\n")].concat();
         assert_eq!(decoded(&gzip), (Some(Coding::Gzip), b"one\ntwo\n".to_vec()));
-        // Made with `zstd` and `xz`. Between the zstd frames is one to skip.
+        // Made with `zstd` and `xz`. A skippable frame lies between the two zstd frames.
         let zstd = hex(
             "28b52ffd04582100006f6e650adf166809502a4d1802000000616228b52ffd045821000074776f0a0f2d04f9",
         );

@@ -6,11 +6,11 @@ use crate::{lines::Format, listing::Listings};
 
 pub(crate) struct Context {
     pub(crate) format: Format,
-    /// How long a rotated part must be unchanged to count as complete. Its writer may not have reopened the path yet.
+    /// A rotated part counts as complete once it is unchanged for this long. The delay lets its writer reopen the path.
     pub(crate) quiet: Duration,
-    /// The paths of all followed files, in their real directories.
+    /// The paths of all followed files, with symlinks in their directories resolved.
     pub(crate) followed: HashSet<PathBuf>,
     pub(crate) listings: Listings,
-    /// For files created before this time, the log may have received lines whose positions are now lost.
+    /// A file created before this time may have been appended already, even if the log has no position for it.
     pub(crate) incomplete_ns: Option<u64>,
 }

@@ -22,17 +22,17 @@ use crate::{
     settings::Settings,
 };
 
-/// The minimum number of batches to send concurrently, so that the server can share syncs. Fewer go one by one.
+/// With at least this many batches, they are sent concurrently, so that the server can sync them together.
 const CONCURRENT_BATCHES_MIN: usize = 16;
 const THREADS: usize = 8;
-/// The most positions in one request.
+/// The maximum number of file positions in one request.
 const POSITIONS_MAX: usize = 4096;
 
 /// The log that the lines go to.
 pub struct Destination {
     /// The log, open for writing.
     pub log: Box<dyn Engine>,
-    /// Where its positions are stored. `None` for a log on a server.
+    /// Where the file positions are stored. `None` for a log on a server.
     pub home: Option<Home>,
 }
 
@@ -84,7 +84,7 @@ impl Destination {
         }
     }
 
-    /// Appends batches of different files, each as durable as the options ask.
+    /// Appends one batch per file, with the log's durability. On a local log, the batches share one sync.
     pub(crate) fn append_all(
         &self,
         settings: &Settings<'_>,

@@ -1,8 +1,8 @@
 //! The files that may be parts of a followed file. Finds the part that a mark belongs to, and the part after it.
 //!
-//! The marked part is found by its content. The name that it has now reveals the naming scheme, and files of that
-//! scheme are the later parts. A file of another scheme needs a typical name, and must have been created since the
-//! marked part was current.
+//! The marked part is found by its content. Its current name reveals the naming scheme, which identifies the later
+//! parts. A file named by another scheme counts as a part only if its name is typical of rotation and it was created
+//! after `Mark::current_ns`.
 
 mod account;
 
@@ -23,11 +23,11 @@ use crate::{
 /// The candidates for the parts of one file, at one moment.
 pub(crate) struct Family {
     pub(crate) current: Option<Part>,
-    /// All candidates except `current`, sorted by path. Only the marked file may have an unrelated name.
+    /// All candidates except `current`, sorted by path. All have a `rotation`, except possibly the marked file.
     pub(crate) parts: Vec<Part>,
     /// The directories of the file, of its link's target, and of its former target.
     directories: Vec<PathBuf>,
-    /// The subdirectories that have a file of the same name.
+    /// Subdirectories that contain a file with the followed file's name, and so probably belong to other programs.
     directories_of_others: Vec<PathBuf>,
     pub(crate) is_deep: bool,
     mark: Mark,
@@ -37,7 +37,7 @@ pub(crate) struct Family {
 /// The part that has the marked content.
 pub(crate) struct Found {
     pub(crate) part: OpenPart,
-    /// Whether the evidence also fits another part.
+    /// Whether another part may match the mark equally well.
     pub(crate) is_guess: bool,
 }
 
@@ -127,7 +127,7 @@ impl Family {
         })
     }
 
-    /// Returns a rotated file under the name that it has in this listing.
+    /// Looks up `file` in `parts` by identity, so it is found even after a rename.
     pub(crate) fn listed(&self, file: &Part) -> Option<&Part> {
         self.parts.iter().find(|it| it.is_same_file(file))
     }
@@ -158,7 +158,7 @@ impl Family {
         let is_stranger =
             part.rotation.is_some() && !part.is_compressed() && !self.mark.is_of(part);
         let part = match part.open() {
-            // Ignore an unreadable file unless something suggests that it is a part.
+            // Ignore an unreadable file, unless it is current, compressed, or has the marked inode.
             Err(error) if error.kind() != io::ErrorKind::Interrupted && is_stranger => {
                 return Ok(None);
             }
@@ -190,7 +190,8 @@ impl Family {
         }
         let found = match renamed {
             Some(renamed) if renamed.part.rotation.is_some() => Some(sure(renamed)),
-            // The inode may belong to an editor's backup. Prefer the edited file if it was rotated since.
+            // The marked inode has an unrelated name, so it may be an editor's backup. Prefer a rotated part that
+            // begins with the same content: that part is the edited file.
             Some(renamed) => match self.find_copy(current.is_some())? {
                 Some(copy) if copy.part.begins_with(&renamed)? => Some(copy),
                 _ => Some(sure(renamed)),
@@ -215,8 +216,8 @@ impl Family {
         })
     }
 
-    /// Returns files that have the marked content but cannot be dated: each may be the marked part, or an earlier part
-    /// compressed late. Their lines are not appended.
+    /// Returns compressed files that have the marked content but not their original modification time. Their lines are
+    /// not appended, because each could be either the marked part or an earlier part that was compressed late.
     pub(crate) fn undated_copies(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         let is_open = !self.mark.is_short() && !self.mark.is_in_first_part();
@@ -260,7 +261,7 @@ impl Family {
             let Some(rotation) = part.rotation.as_ref().filter(|it| !it.is_too_high()) else {
                 return false;
             };
-            // A short mark also needs a plausible name, because another program may have written the same lines.
+            // A short mark can match another program's file by chance, so also require a plausible name.
             let is_named = !is_in_current
                 || self.is_expected(rotation)
                 || part.is_compressed()
@@ -297,8 +298,8 @@ impl Family {
         Ok(None)
     }
 
-    /// Drops the parts that precede the marked one, which may begin with the same lines and have been compressed late.
-    /// Returns `false` unless exactly one file begins like the previous part.
+    /// Removes the parts before the marked one from `copies`, because a short mark may match them too. Returns `false`,
+    /// and removes nothing, if the mark is not short or the previous part cannot be identified uniquely.
     fn drop_earlier(&self, copies: &mut Vec<&Part>) -> io::Result<bool> {
         if !self.mark.is_short() || copies.is_empty() {
             return Ok(false);
@@ -351,7 +352,7 @@ impl Family {
         let named = last.filter(|it| it.rotation.is_some());
         let mut later = Vec::new();
         for part in &self.parts {
-            // Without a creation time, only the modification time shows that an inode was not reused.
+            // Inodes are reused, so also compare modification times if the creation time is unknown.
             let is_it = |it: &Part| {
                 it.is_same_file(part) && (it.created_ns > 0 || it.modified_ns == part.modified_ns)
             };
@@ -390,14 +391,14 @@ impl Family {
                 skipped.retain(|it| order::follows(next, it, &self.parts));
                 return Ok(Some(next));
             }
-            // Report the skipped copy, unless a temporary part of logrotate explains it.
+            // Report the skipped copy, unless logrotate has a `.tmp` part, in which case a copy is expected.
             skipped.extend(Some(next).filter(|_| !self.parts.iter().any(Part::is_temporary)));
         }
         Ok(self.current.as_ref())
     }
 
     /// Returns whether `part` is in a plausible directory: one of `directories`, or one named like the directory of
-    /// `last`. Without `last`, excludes only other programs' subdirectories.
+    /// `last`. If `last` is `None`, any directory outside `directories_of_others` is plausible.
     fn is_near(&self, part: &Part, last: Option<&Part>) -> bool {
         let shape = |it: &Part| Some(name::shape(&it.path.parent()?.to_string_lossy()));
         let is_in = |all: &[PathBuf]| all.iter().any(|it| part.path.parent() == Some(it));
@@ -408,11 +409,11 @@ impl Family {
             }
     }
 
-    /// Returns whether a file that is later than the marked part is a part too, and not another program's file.
+    /// Returns whether `part`, a file newer than the marked part, is a rotated part rather than another program's file.
     fn belongs(&self, part: &Part, rotation: &Rotation, last: Option<&Part>) -> bool {
         let is_new = self.mark.may_precede(part);
         let Some((last, known)) = last.and_then(|it| Some((it, it.rotation.as_ref()?))) else {
-            // If the file was never moved, accept an ambiguous name only for a compressed copy.
+            // If the marked file is still at its path, accept a name like `app.1.log` only for a compressed file.
             let is_unmoved = self.is_unmoved();
             let is_archive = part.is_compressed()
                 && !rotation.is_too_high()
@@ -458,7 +459,7 @@ impl Family {
             .parts
             .iter()
             .filter(|it| (!is_of_scheme || it.is_temporary()) && !is_named_like(it));
-        // An original is older than its copy. On a tie, `part` is no copy if its name fits the rotation scheme.
+        // Only an older file can be the original. An equally old one counts too, unless `part` is named like `last`.
         let is_older = |it: &&Part| {
             part.is_created_since(it.created_ns + u64::from(is_of_scheme))
                 && (part.modified_ns >= it.created_ns || it.has_copied_time())
@@ -475,7 +476,7 @@ impl Family {
         Ok(false)
     }
 
-    /// Returns a part with content that precedes `first`.
+    /// Returns a non-empty rotated part, other than `first`, that is older than the mark.
     pub(crate) fn before(&self, first: &Part) -> Option<&Part> {
         let is_typical = |it: &&Part| it.rotation.as_ref().is_some_and(Rotation::is_typical);
         let is_older = |it: &&Part| !self.mark.may_precede(it) || !self.mark.precedes(it);

@@ -33,12 +33,12 @@ pub(crate) struct FollowedFile {
     directory: u64,
     part_number: u64,
     pub(crate) mark: Mark,
-    /// `false` if the part can be identified only by comparing it with the log's last lines.
+    /// `false` if no mark was stored. The part must then be found by searching for the log's last lines.
     has_mark: bool,
     has_tried_lines: bool,
-    /// The offset of the last record.
+    /// The offset of the last record appended from this file.
     pub(crate) offset: Option<Offset>,
-    /// Whether the log may have had lines beyond the position.
+    /// Whether lines after the position may have been appended already, so that they could be repeated.
     pub(crate) is_in_doubt: bool,
     /// Whether the stored position is outdated.
     pub(crate) is_changed: bool,
@@ -57,7 +57,7 @@ pub(crate) struct FollowedFile {
     is_unread: bool,
     /// The [undated copies](super::family::Family::undated_copies) that the next batch must report.
     undated: Vec<PathBuf>,
-    /// Notes that are held back until the empty current file gets a line.
+    /// Notes about a rotation to a file that is still empty. `--resume` prints them, since no batch will carry them.
     pub(crate) pending_notes: Vec<String>,
     lost_since: Option<Instant>,
     /// A snapshot of the files' metadata, taken when all their lines had been read.
@@ -72,13 +72,13 @@ pub(crate) struct FollowedFile {
 /// The outcome of a step.
 pub(crate) enum Step {
     Batch(Box<Batch>),
-    /// A later step may find lines even if no file changes.
+    /// No lines are ready. Retry soon, even if no file changes.
     Waits,
-    /// Everything was read. With `must_poll`, the file may change without an event.
+    /// All lines were read. `must_poll` is set if the watcher could miss the next change.
     Ended {
         must_poll: bool,
     },
-    /// Neither the file nor a part that could still grow exists.
+    /// The file does not exist, and no part is open. `has_part` is set if the marked part was found.
     Missing {
         has_part: bool,
     },
@@ -89,19 +89,19 @@ pub(crate) struct Batch {
     pub(crate) lines: Lines,
     pub(crate) mark: Mark,
     part_number: u64,
-    /// The part with the lines, if it is a new one.
+    /// The part that the lines come from, if this is its first batch.
     pub(crate) part: Option<OpenPart>,
     /// The new part's metadata, which is kept even if `part` is closed.
     first_of: Option<Part>,
     /// The part before the new part, if it could still grow.
     previous: Option<Part>,
     is_of_current: bool,
-    /// Whether the lines continue a former target of the link, which was switched back.
+    /// Whether the followed symlink was switched back to a former target, and the lines come from that target.
     is_return: bool,
     pub(crate) notes: Vec<String>,
 }
 
-/// The failure of a step: of the file, or of the log.
+/// An error in a step, either from reading the file or from accessing the log.
 pub(crate) enum Trouble {
     File(io::Error),
     Log(proglog_engine::Error),
@@ -187,7 +187,7 @@ impl FollowedFile {
         self.part_number << POSITION_BITS | self.mark.position
     }
 
-    /// Continues under another path, to which the marked file was moved.
+    /// Follows the marked file at `path` after it was moved there.
     pub(crate) fn move_to(&mut self, path: PathBuf) {
         self.path = path;
         self.resolve();
@@ -251,8 +251,8 @@ impl FollowedFile {
         }
     }
 
-    /// Adjusts a batch when the log has removed the file's last record but still remembers its sequence. Returns `None`
-    /// if all its lines were already appended.
+    /// Adjusts `batch` so that its sequences are above `last`, whose record the log has removed. Returns `None` if all
+    /// lines of `batch` were already appended.
     pub(crate) fn continue_after(
         &mut self,
         last: ProducerLast,
@@ -263,7 +263,7 @@ impl FollowedFile {
             return Some(batch);
         }
         if batch.part_number != self.part_number || !self.is_in_doubt {
-            // Without a mark, this may be a different part, so append all its lines again.
+            // `last` has no mark, so it may refer to another part. Append all lines, under a higher part number.
             batch.part_number = batch.part_number.max(part_number + 1);
             return Some(batch);
         }

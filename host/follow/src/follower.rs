@@ -1,4 +1,4 @@
-//! All followed files: takes turns among them, appends their batches, and stores their positions.
+//! Reads the followed files in turn, appends their batches, and stores their positions.
 
 mod discovery;
 
@@ -27,18 +27,18 @@ use crate::{
 
 /// How long to collect lines after a wake-up, so that a busy writer does not cause one sync per line.
 pub(crate) const GATHER: Duration = Duration::from_millis(20);
-/// The poll interval for files that cannot be watched, and its increase per file.
+/// The minimum poll interval for files that cannot be watched. With many files, the interval grows with their number.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_PER_FILE: Duration = Duration::from_micros(100);
 const MISSING_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a file that was unreadable.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// The limits of the batches that share a sync.
+/// The size limits of a round: a group of batches, one per file, that share a sync.
 const ROUND_BYTES_MAX: usize = 8 << 20;
 const ROUND_BATCHES_MAX: usize = 1024;
 /// How many decompressed parts may be open beyond the limit on open files.
 const DECOMPRESSED_MAX: usize = 2;
-/// How often a file's batches may be refused in a row because another follower is ahead.
+/// The maximum number of consecutive sequence conflicts for one file. They occur when another follower is ahead.
 const CONFLICTS_MAX: u32 = 100;
 
 pub(crate) struct Follower<'a> {
@@ -49,7 +49,7 @@ pub(crate) struct Follower<'a> {
     at_start: HashMap<PathBuf, Part>,
     pub(crate) context: Context,
     stored: StoredPositions,
-    /// With `--origin`, the positions that were stored without it, by path.
+    /// If `--origin` is given, the positions stored by runs without that option, keyed by path.
     without_origin: HashMap<String, FilePosition>,
     files: Vec<Turn>,
     /// The index of the file whose turn is next.
@@ -60,7 +60,7 @@ pub(crate) struct Follower<'a> {
     retired: Vec<FilePosition>,
     /// Whether a file was found missing since the last discovery.
     pub(crate) has_missing: bool,
-    /// Whether every file of the last round had more lines, so that the next round follows at once.
+    /// Whether every file in the last round had more lines to read.
     has_backlog: bool,
     /// The problems with arguments that have already been reported.
     reported: HashSet<String>,
@@ -78,12 +78,12 @@ struct Turn {
     is_matched: bool,
     due: Option<Instant>,
     is_suspended: bool,
-    /// Set if the file was missing at its last turn. Says whether its last part was found.
+    /// `Some(has_part)` if the file's last step returned [`Step::Missing`].
     missing: Option<bool>,
     has_descriptor: bool,
-    /// Whether the stored position says that lines may follow.
+    /// Whether the stored position is marked as open, meaning that the log may have lines beyond it.
     is_open: bool,
-    /// Whether a batch was sent without an answer.
+    /// Whether an append failed in a way that leaves its outcome unknown.
     is_unanswered: bool,
     conflicts: u32,
     /// The notes of the last turn, which a retry must not repeat.
@@ -132,7 +132,7 @@ impl<'a> Follower<'a> {
             files.push(turn.position(&self.stored, turn.is_open));
         }
         let mut origins: Vec<_> = self.stored.origins().cloned().collect();
-        // A run without `--origin` may have appended the same files.
+        // Also load the default origins, because a run without `--origin` may have appended the same files.
         let defaults = [host_name(), String::new()].into_iter();
         let defaults: Vec<_> = defaults.filter(|it| !origins.contains(it)).collect();
         origins.extend(defaults.clone());
@@ -152,7 +152,7 @@ impl<'a> Follower<'a> {
         let mut by_id: HashMap<_, _> = files.into_iter().map(|it| (it.id.clone(), it)).collect();
         for turn in &mut self.files {
             let stored = by_id.remove(&turn.file.id).unwrap_or_default();
-            // Adopt the stored doubt only if one of this follower's own batches went unanswered.
+            // A running follower knows its exact position, so ignore `is_in_doubt` unless an append went unanswered.
             turn.file.is_in_doubt |= stored.is_in_doubt && turn.is_unanswered;
             if stored.sequence != turn.file.sequence() {
                 turn.file.restore(&stored);
@@ -170,7 +170,7 @@ impl<'a> Follower<'a> {
         !self.retired.is_empty() || self.files.iter().any(|it| it.file.is_changed)
     }
 
-    /// Stores the positions that have changed. With `is_open`, also marks all files as open, or else as closed.
+    /// Stores the positions that have changed. If `is_open` is `Some`, also sets that flag on all positions.
     pub(crate) fn store(&mut self, to: &Destination, is_open: Option<bool>) -> Result<()> {
         let wanted = |it: &Turn| is_open.unwrap_or(it.is_open) || it.is_unanswered;
         let mut files = self.retired.clone();
@@ -220,7 +220,7 @@ impl<'a> Follower<'a> {
         parts.map(|it| it.identity).collect()
     }
 
-    /// Reads a batch of each file that is due, as far as they fit into a round. `watcher` is `None` for `--resume`.
+    /// Reads one batch from each file that is due, until the round is full. `watcher` is `None` for `--resume`.
     pub(crate) fn read(
         &mut self,
         to: &Destination,
@@ -276,7 +276,7 @@ impl<'a> Follower<'a> {
             };
             let turn = &mut self.files[at];
             turn.due = due;
-            // Release the pending notes under `--resume`, which does not wait for another line.
+            // `--resume` does not wait for another batch, so report the pending notes now.
             let pending = turn.file.pending_notes.drain(..);
             self.notes
                 .extend(pending.filter(|_| due.is_none() && !self.settings.is_following));
@@ -307,8 +307,8 @@ impl<'a> Follower<'a> {
         Ok(round)
     }
 
-    /// Prepares to append a round. Marks positions as open, in case retention removes their records. If the log was
-    /// truncated, reloads the positions so that the lost lines are appended first.
+    /// Prepares to append `round`. Marks the stored positions as open, so that a later run knows they may be outdated.
+    /// If the log was cut, reloads the positions so that the lost lines are appended first.
     pub(crate) fn open(&mut self, to: &Destination, round: &mut Round) -> Result<()> {
         if round.is_empty() {
             return Ok(());
@@ -327,7 +327,8 @@ impl<'a> Follower<'a> {
             let Turn {
                 file, conflicts, ..
             } = &mut self.files[at];
-            // After a conflict, ask for the last sequence. Reloading positions misses it if its record was removed.
+            // After a conflict, ask the log for the producer's last sequence: `load` misses it if its record was
+            // removed.
             let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
             let batch = match last.transpose()?.flatten() {
                 Some(last) if last.offset < to.log.lowest_offset()? => {
@@ -353,8 +354,8 @@ impl<'a> Follower<'a> {
         if to.log.next_offset()? <= last {
             return Ok(true);
         }
-        // Other writers may have reused the offset. Ignore errors: the record may be removed, or the token may lack
-        // read access.
+        // Check the record's sequence, because other writers may have reused the offset after a cut. Ignore read
+        // errors: the record may be removed, or the token may lack read access.
         let record = to.log.read(last);
         Ok(record.is_ok_and(|it| it.producer().is_none_or(|it| it.sequence != sequence)))
     }
@@ -401,7 +402,7 @@ impl<'a> Follower<'a> {
                             self.suspend(at, Error::new(ErrorKind::TooLarge, message));
                     }
                 }
-                // Another follower has appended these lines, or a request of a killed one has arrived late.
+                // A sequence conflict: another follower, or a killed one's delayed request, has appended these lines.
                 Some(Err(error)) if is_of_file(&error) && turn.conflicts < CONFLICTS_MAX => {
                     (turn.conflicts, is_behind) = (turn.conflicts + 1, true);
                 }

@@ -6,11 +6,11 @@ use proglog_server::positions::FormerTarget;
 
 use crate::{mark::Mark, paths::path_text};
 
-/// These limits keep a position within the size that a log stores.
+/// These limits keep a `FilePosition` small enough for the log to store.
 const TARGETS_MAX: usize = 8;
 const PATHS_BYTES_MAX: usize = 4096;
 
-/// The oldest first.
+/// A symlink's former targets, oldest first.
 #[derive(Clone, Default)]
 pub(crate) struct FormerTargets(pub(crate) Vec<FormerTarget>);
 
@@ -45,7 +45,7 @@ impl FormerTargets {
         self.0.len() < before
     }
 
-    /// Returns whether a target may have been forgotten.
+    /// Returns whether the list is at or near its limits, so that a target may have been evicted.
     pub(crate) fn is_full(&self) -> bool {
         self.0.len() == TARGETS_MAX || self.paths_bytes() > PATHS_BYTES_MAX / 2
     }

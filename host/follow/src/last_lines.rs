@@ -1,5 +1,5 @@
-//! Finds a position by matching the log's last lines, when no mark is usable. This happens in logs of the first
-//! release, and when the last line was both redacted and removed from the file.
+//! Finds a position by matching the log's last lines, when no mark is usable. This happens in logs written by proglog's
+//! first release, and when the last line was both redacted and removed from the file.
 
 use std::io;
 
@@ -21,7 +21,7 @@ const SPACE_BYTES_MAX: u64 = 256;
 pub(crate) struct LastLines {
     /// Each line, with the position after it.
     lines: Vec<(u64, Vec<u8>)>,
-    /// When the last one was appended, in nanoseconds since 1970.
+    /// When the last line was appended, in nanoseconds since 1970.
     pub(crate) appended_ns: Option<u64>,
 }
 
@@ -42,7 +42,7 @@ impl LastLines {
         Ok(Self { lines, appended_ns })
     }
 
-    /// Returns the mark after the lines, in the part that has them.
+    /// Searches `family` for a part that contains these lines. Returns a mark for the position after the last line.
     pub(crate) fn find(&self, family: &Family, delimiter: u8) -> io::Result<Option<Mark>> {
         let Some(&(end, _)) = self.lines.last() else {
             return Ok(None);

@@ -3,9 +3,9 @@
 //!
 //! # The promise
 //!
-//! Every line of a file is in the log once and in order, whenever the follower or the log's server is killed, and
-//! however the file is rotated meanwhile. Where the files do not allow that, a *note* names the file and says that lines
-//! may be missing or repeated. `docs/limits.md` lists the few losses that leave no trace.
+//! Every line of a file is appended once and in order, even if the follower or the log's server is killed, and
+//! regardless of how the file is rotated meanwhile. If the remaining files make that impossible, a *note* (a warning)
+//! names the file and says that lines may be missing or repeated. `docs/limits.md` lists the few undetectable losses.
 //!
 //! # Positions
 //!
@@ -14,10 +14,10 @@
 //! refuses duplicates, and the machine with the files keeps no state. Only an acknowledged batch moves a position, so
 //! every step can be repeated.
 //!
-//! The last record of a batch has a *mark*: hashes of the part's first kilobyte and of the kilobyte before the position,
-//! its inode, and its times. A position is used only in a file whose content fits the mark.
-//! [`proglog_server::positions`] keeps a checkpoint of sequences and marks, which outlives retention. Sequences, marks
-//! and producer ids are stored formats.
+//! The last record of a batch has a *mark*, a fingerprint of the part: its inode, its times, and hashes of its first
+//! kilobyte and of the kilobyte before the position. A position is used only in a file that matches those hashes, and
+//! so has the *marked content*. [`proglog_server::positions`] keeps a checkpoint of sequences and marks, which outlives
+//! retention. Sequences, marks and producer ids are persisted, so their formats must stay compatible.
 //!
 //! # A step of one file
 //!

@@ -1,5 +1,5 @@
-//! Reads the next batch of records from a part. No content blocks progress: long lines are split, holes are skipped,
-//! and text for a JSON stream is quoted.
+//! Reads the next batch of records from a part. Accepts any content: long lines are split, holes are skipped, and text
+//! for a JSON stream is quoted.
 
 use std::{fmt::Write, io, ops::Range};
 
@@ -11,7 +11,7 @@ use crate::part::OpenPart;
 pub(crate) const PIECE_HEADER: &str = "line-piece";
 /// The size of the pieces of a long line, in bytes.
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// The minimum run of zero bytes that counts as a hole at the start of a line. UTF-16 and UTF-32 have shorter runs.
+/// At the start of a line, this many zero bytes count as a hole. Shorter runs occur in UTF-16 and UTF-32 text.
 const HOLE_BYTES_MIN: usize = 16;
 /// The minimum size of a hole within a line, or at the start of a file whose delimiter is zero.
 const LONG_HOLE_BYTES_MIN: usize = 512;
@@ -35,7 +35,7 @@ pub(crate) struct Format {
 #[derive(Clone, Copy)]
 pub(crate) struct Start {
     pub(crate) position: u64,
-    /// Whether the log has earlier pieces of the line.
+    /// Whether `position` is in the middle of a line whose earlier pieces were already appended.
     pub(crate) is_in_line: bool,
     /// Whether the part is complete, so that its last line needs no delimiter.
     pub(crate) is_final: bool,
@@ -119,7 +119,7 @@ impl Lines {
         let goes_on = if start.is_in_line { "middle" } else { "first" };
         let ends = Some("last").filter(|_| start.is_in_line);
         if line_bytes > first_bytes_max {
-            // Split between characters.
+            // Split at a UTF-8 character boundary.
             let is_inside = |at: &usize| this.bytes[*at] & 0xc0 == 0x80;
             let mut ends = (piece_bytes.saturating_sub(3).max(1)..=piece_bytes).rev();
             let end = ends.find(|at| !is_inside(at)).unwrap_or(piece_bytes);
@@ -191,7 +191,7 @@ impl Lines {
         }
     }
 
-    /// Adds the lines from the index `from` on, until the batch is full or a line needs special treatment.
+    /// Adds the lines in `bytes[from..]` until the batch is full, or a line is too long or begins with a hole.
     fn push_whole_lines(&mut self, mut from: usize, format: Format) {
         while let Some(bytes) = memchr::memchr(format.delimiter, &self.bytes[from..])
             && bytes <= format.line_bytes_max
@@ -224,7 +224,7 @@ impl Lines {
                 continue;
             }
             let start = self.bytes.len() + quoted.len();
-            // Bytes that are not UTF-8 become the characters of Latin-1.
+            // Decode invalid UTF-8 bytes as Latin-1.
             let mut text = String::new();
             for chunk in value.utf8_chunks() {
                 text.push_str(chunk.valid());
@@ -263,7 +263,7 @@ impl Lines {
 }
 
 impl Format {
-    /// A hole arises when a file is truncated and its writer continues at the old position.
+    /// A hole is a run of zero bytes, left when a file is truncated and its writer continues at the old position.
     fn begins_with_hole(&self, bytes: &[u8], position: u64) -> bool {
         let zeros_min = match (self.delimiter, position) {
             (0, 0) => LONG_HOLE_BYTES_MIN,

@@ -24,7 +24,7 @@ pub(crate) struct Listing(pub(crate) Vec<Entry>, OnceCell<Vec<Part>>);
 
 pub(crate) struct Entry {
     pub(crate) name: OsString,
-    /// 0 if the platform does not list it.
+    /// 0 if the platform's directory listings have no inode numbers.
     pub(crate) inode: u64,
     /// `false` for a link.
     pub(crate) is_directory: bool,

@@ -15,10 +15,10 @@ pub(crate) const WINDOW_BYTES: u64 = 1024;
 const PREVIOUS_BYTES: u64 = 2 * WINDOW_BYTES - 1;
 /// The length of a mark as text.
 pub(crate) const TEXT_BYTES: usize = 96;
-/// In a sequence, this many low bits hold the position in the part. The high bits count the parts.
+/// The number of low bits of a sequence that hold the byte position. The high bits hold the part number.
 pub(crate) const POSITION_BITS: u32 = 44;
 
-/// A position in a part, with the evidence that finds the part again.
+/// A byte position in a part, with a fingerprint that identifies the part after a rename or a copy.
 ///
 /// The hashes decide whether the position may be used in a file. The other fields choose among files with equal
 /// beginnings, and among the candidates for the next part.
@@ -33,13 +33,13 @@ pub(crate) struct Mark {
     created_ns: u64,
     /// An upper bound on the time when the last line was written.
     pub(crate) modified_ns: u64,
-    /// A time at which this part or an earlier one was the current file. All later parts were created since then,
-    /// except that file itself, which may have been truncated.
+    /// A time at which this part or an earlier one was the current file. Later parts were created after this time,
+    /// unless rotation truncated that file and reused it.
     pub(crate) current_ns: u64,
     current_created_ns: u64,
     /// The hash of the naming scheme under which a part was last found, or 0.
     pub(crate) scheme: u64,
-    /// The previous part's `head` hash. The bits in the mask [`PREVIOUS_BYTES`] hold the number of hashed bytes.
+    /// The previous part's `head` hash, with its low bits ([`PREVIOUS_BYTES`]) replaced by the number of bytes hashed.
     previous: u64,
 }
 
@@ -62,7 +62,7 @@ impl Mark {
         current.map_or(mark, |current| mark.moved_to(current))
     }
 
-    /// Returns the fields of the text, in their stored order.
+    /// Returns the serialized fields, in their stored order.
     fn stored_fields(&mut self) -> [&mut u64; 9] {
         [
             &mut self.head,
@@ -95,7 +95,7 @@ impl Mark {
         BASE64_URL_SAFE_NO_PAD.encode(fields.as_flattened())
     }
 
-    /// Returns this mark for another file with the same content.
+    /// Returns this mark with the inode and creation time of `part`.
     pub(crate) fn moved_to(self, part: &Part) -> Self {
         Self {
             inode: part.identity.1,
@@ -157,7 +157,7 @@ impl Mark {
         self.position <= 2 * WINDOW_BYTES
     }
 
-    /// Returns whether the mark was taken from this very file, whose content may have changed since.
+    /// Returns whether `part` has the marked inode and creation time. Does not compare content.
     pub(crate) fn is_of(&self, part: &Part) -> bool {
         (self.inode, self.created_ns) == (part.identity.1, part.created_ns)
     }
@@ -167,7 +167,7 @@ impl Mark {
         Part::readable_at(path).is_some_and(|it| self.is_of(&it))
     }
 
-    /// Returns whether a file is young enough to be a later part.
+    /// Returns whether the creation time of `part` allows it to come after the marked part.
     pub(crate) fn may_precede(&self, part: &Part) -> bool {
         part.is_created_since(self.current_ns) || self.was_current(part)
     }
@@ -212,7 +212,7 @@ impl Window {
         let bytes = position.min(WINDOW_BYTES);
         let read = |from: u64| {
             let mut read = part.read(from, bytes)?;
-            // Add a missing final delimiter, because positions stored by the first release count it.
+            // Add a missing final delimiter: proglog's first release stored positions as if it were there.
             if from + bytes == part.part.bytes + 1 {
                 read.push(delimiter);
             }

@@ -33,7 +33,7 @@ const SEGMENT_BYTES_MAX: u64 = 3000;
 enum Stop {
     Nowhere,
     BeforeOpening,
-    /// After a part of the batches was appended, and before any answer.
+    /// After some of the batches were appended, but before the follower gets any answer.
     Unanswered,
 }
 
@@ -46,11 +46,11 @@ struct World<'a> {
     follower: Option<(Follower<'a>, Destination)>,
     /// Whether the log has lines whose positions are known to neither the checkpoint nor the follower.
     has_orphans: bool,
-    /// Whether retention has removed lines whose positions only the running follower has.
+    /// Whether retention has removed lines while their positions were only in the follower's memory.
     is_exposed: bool,
     /// Whether retention has removed lines whose positions are now lost, so that they may be appended again.
     may_repeat: bool,
-    /// The records below this offset are in the writers' lists.
+    /// The records below this offset have been copied to `Writer::appended` or `Writer::pieces`.
     seen: Offset,
     notes: Vec<String>,
     history: Vec<String>,
@@ -159,7 +159,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Removes all records.
+    /// Simulates retention by removing all records.
     fn retain(&mut self) {
         let to = self.follower.is_none().then(|| self.open_log());
         let log = &to

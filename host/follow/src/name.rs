@@ -1,4 +1,4 @@
-//! Parses the names that rotation gives to the parts of a file. A name only makes a file a candidate.
+//! Parses the names that rotation gives to the parts of a file. A matching name does not prove that a file is a part.
 
 use std::{cmp::Ordering, net::Ipv4Addr, str::FromStr};
 
@@ -81,7 +81,7 @@ impl Rotation {
         is_valid.then_some(rotation)
     }
 
-    /// Returns `None` unless `part` differs from `name`, the target of a link, only by lower numbers.
+    /// Parses `part` as an earlier sibling of `name`, a symlink's target: the same name, but with lower numbers.
     pub(crate) fn beside(part: &str, name: &str) -> Option<Self> {
         let [part, name] =
             [without_compression(part), name].map(|it| Self::new(Style::Sibling, it));
@@ -123,7 +123,7 @@ impl Rotation {
         }
     }
 
-    /// Like [`Rotation::is_typical`], but includes `app.1.log`, which may also be the file of a worker.
+    /// Like [`Rotation::is_typical`], but also accepts `app.1.log`, although worker processes use such names too.
     pub(crate) fn is_likely(&self) -> bool {
         match self.kind {
             Kind::Counter => self.shape == ".0" && !self.is_too_high(),
@@ -131,7 +131,7 @@ impl Rotation {
         }
     }
 
-    /// Returns whether the only number is too high for a counter.
+    /// Returns whether the name has a single number, and that number exceeds [`COUNTER_MAX`].
     pub(crate) fn is_too_high(&self) -> bool {
         self.kind == Kind::Counter && self.counter().is_none_or(|it| it > COUNTER_MAX)
     }
@@ -172,7 +172,7 @@ impl Rotation {
         self.has_scheme_of(other) && one == two && self.counter().and(other.counter()).is_some()
     }
 
-    /// Returns whether the counter usually rises with each new part, as with log4j, and not with a part's age.
+    /// Returns whether a higher counter usually means a newer part in this scheme, as with log4j.
     pub(crate) fn usually_counts_up(&self) -> bool {
         self.shape != ".0"
     }

@@ -10,7 +10,7 @@ use crate::{
 
 /// The tolerance for comparing file times. Parts may be compressed out of order, and some programs round times.
 const SLACK_NS: u64 = 2_000_000_000;
-/// The largest step between two counters of a series. While logrotate renames the parts, one counter is missing.
+/// The largest step between adjacent counters of a series. It exceeds 1 because logrotate leaves gaps while renaming.
 const STEP_MAX: u64 = 3;
 
 /// Returns whether `part` was written after `other`. `all` are the parts of their family.
@@ -42,7 +42,7 @@ pub(crate) fn take_earliest<'a>(parts: &mut Vec<&'a Part>, all: &[Part]) -> Opti
     Some(parts.remove(first))
 }
 
-/// Returns whether two names differ only in their counters, and the counters between them are in use.
+/// Returns whether two names differ only in their counters, with no step above [`STEP_MAX`] in the series between them.
 pub(crate) fn is_in_series(part: &Part, other: &Part, all: &[Part]) -> bool {
     are_named_in_series(part, other) && series(other, all).iter().any(|it| it.1.path == part.path)
 }
@@ -52,8 +52,8 @@ fn are_named_in_series(part: &Part, other: &Part) -> bool {
     both.is_some_and(|(one, two)| one.is_in_series_with(two)) && part.is_beside(other)
 }
 
-/// Returns whether a counter between those of two parts is unused. If `next` is the current file, the counters must
-/// run down to 1, unless they count up.
+/// Returns whether a counter is missing between `last` and `next`. If `next` is the current file and newer parts have
+/// lower counters, checks all counters from that of `last` down to 1.
 pub(crate) fn lacks_counter_between(last: &Part, next: &Part, all: &[Part]) -> bool {
     let counter = |it: &Part| it.rotation.as_ref()?.counter();
     let named = all.iter().filter(|it| are_named_in_series(it, last));
@@ -71,7 +71,7 @@ pub(crate) fn lacks_counter_between(last: &Part, next: &Part, all: &[Part]) -> b
     !(one.min(two)..one.max(two)).all(is_used)
 }
 
-/// Returns the series of a part, sorted by counter.
+/// Returns the parts in the same series as `member`, each with its counter, sorted by counter.
 fn series<'a>(member: &Part, all: &'a [Part]) -> Vec<(u64, &'a Part)> {
     let named = all.iter().filter(|it| are_named_in_series(it, member));
     let counted = named.filter_map(|it| Some((it.rotation.as_ref()?.counter()?, it)));
@@ -82,7 +82,7 @@ fn series<'a>(member: &Part, all: &'a [Part]) -> Vec<(u64, &'a Part)> {
     run.unwrap_or_default().to_vec()
 }
 
-/// Returns whether a higher counter means a later part. Each pair of neighbours has a vote, weighted by its evidence.
+/// Returns whether a higher counter means a later part. Decides by a weighted vote of all adjacent pairs.
 fn counts_up(series: &[(u64, &Part)]) -> bool {
     let Some(rotation) = series.first().and_then(|it| it.1.rotation.as_ref()) else {
         return false;
@@ -98,8 +98,8 @@ fn counts_up(series: &[(u64, &Part)]) -> bool {
                 (if is_disputed { 0 } else { 2 }, order)
             }
             Ordering::Equal => (i64::from(!is_close || !is_logrotate), by_time(high, low)),
-            // A compressed part is usually older than a plain one, but that alone does not override the scheme's usual
-            // direction.
+            // Only one of the two is compressed, so it is probably the older. If that contradicts the scheme's usual
+            // direction, count the vote only if the file times confirm it.
             order if order.is_gt() == rotation.usually_counts_up() => (3, order),
             order if low.has_time_of_lines() && high.has_time_of_lines() => {
                 (i64::from(order == by_time(high, low)), order)
@@ -114,7 +114,7 @@ fn counts_up(series: &[(u64, &Part)]) -> bool {
     }
 }
 
-/// Prefers creation times where renaming has kept them, because a late write changes the modification time.
+/// Orders by creation time if neither part is a copy, else by modification time, which a late write can change.
 fn by_time(part: &Part, other: &Part) -> Ordering {
     let is_original = |it: &Part| !it.is_compressed() && !it.has_copied_time();
     let by_creation = match is_original(part) && is_original(other) {

@@ -33,7 +33,7 @@ pub(crate) struct Part {
 
 /// An open part.
 pub(crate) struct OpenPart {
-    /// `bytes` is the size after decompression.
+    /// The part's metadata. `part.bytes` is the size after decompression.
     pub(crate) part: Part,
     file: File,
     /// Whether `file` is a temporary file with the decompressed content.
@@ -69,7 +69,7 @@ impl Part {
         self.path.file_name().unwrap_or_default().to_string_lossy()
     }
 
-    /// Returns the path without the extension of a compression.
+    /// Returns the path without a compression extension such as `.gz`.
     pub(crate) fn plain_path(&self) -> PathBuf {
         self.path
             .with_file_name(name::without_compression(&self.name()))
@@ -87,7 +87,7 @@ impl Part {
         name::without_compression(&self.name()) != self.name()
     }
 
-    /// Returns whether logrotate's `renamecopy` is about to copy this part, the newest, to its final name.
+    /// Returns whether this is the `.tmp` file in which logrotate's `renamecopy` briefly keeps the newest part.
     pub(crate) fn is_temporary(&self) -> bool {
         self.rotation.is_some() && self.name().ends_with(name::TEMPORARY)
     }
@@ -97,17 +97,17 @@ impl Part {
         self.modified_ns < self.created_ns
     }
 
-    /// Returns whether the modification time is that of the last line, and not that of the compression.
+    /// Returns whether `modified_ns` is when the last line was written, rather than when the file was compressed.
     pub(crate) fn has_time_of_lines(&self) -> bool {
         !self.is_compressed() || self.has_copied_time()
     }
 
-    /// Returns whether the file may have been created at or after a time.
+    /// Returns whether the file was created at or after `time_ns`. Also true if its creation time is unknown.
     pub(crate) fn is_created_since(&self, time_ns: u64) -> bool {
         self.created_ns == 0 || self.created_ns >= time_ns
     }
 
-    /// Returns whether the file has been unchanged for a while.
+    /// Returns whether the file has been unchanged for at least `time`.
     pub(crate) fn is_quiet_for(&self, time: Duration) -> bool {
         u128::from(now_ns().abs_diff(self.modified_ns)) >= time.as_nanos()
     }
@@ -150,7 +150,8 @@ impl Part {
         })
     }
 
-    /// Returns the first bytes of the content, as far as they can be read.
+    /// Returns up to `bytes_max` bytes from the start, decompressed. Errors other than `Interrupted` shorten the
+    /// result.
     pub(crate) fn head(&self, bytes_max: u64) -> io::Result<Vec<u8>> {
         let mut head = Vec::new();
         let read = self.open_file().and_then(|file| {
@@ -186,7 +187,7 @@ impl OpenPart {
         self.refresh().map(|()| self)
     }
 
-    /// Reads up to `bytes_max` bytes, but none beyond the size that is known.
+    /// Reads up to `bytes_max` bytes at `position`, but not past the cached size, `part.bytes`.
     pub(crate) fn read(&self, position: u64, bytes_max: u64) -> io::Result<Vec<u8>> {
         let bytes_max = bytes_max.min(self.part.bytes.saturating_sub(position));
         let mut bytes = Vec::with_capacity(usize::try_from(bytes_max).unwrap_or_default());
@@ -197,7 +198,7 @@ impl OpenPart {
         Ok(bytes)
     }
 
-    /// Returns the position of the first byte from `position` on that is not zero.
+    /// Returns the position of the first non-zero byte at or after `position`.
     pub(crate) fn after_zeros(&self, mut position: u64) -> io::Result<Option<u64>> {
         loop {
             #[cfg(target_os = "linux")]
@@ -233,7 +234,7 @@ pub fn identity(found: &fs::Metadata) -> Identity {
     (found.dev(), found.ino())
 }
 
-/// Returns the creation time, which stands for the identity.
+/// Returns an identity derived from the creation time, because inode numbers are not available.
 #[cfg(not(unix))]
 pub fn identity(found: &fs::Metadata) -> Identity {
     let created_ns = found.created().map_or(0, nanoseconds);

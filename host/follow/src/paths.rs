@@ -12,14 +12,15 @@ use crate::{
     part::{identity, nanoseconds},
 };
 
-/// Identifies a file's directory under any name. Returns 0 without a creation time, because inodes are reused.
+/// Returns an id of the directory of `path` that survives renames: a hash of its inode and creation time. Returns 0 if
+/// the creation time is unknown, because the inode alone may be reused.
 pub(crate) fn directory_of(path: &Path) -> u64 {
     let found = path.parent().and_then(|it| fs::metadata(it).ok());
     let fields = found.and_then(|it| Some([identity(&it).1, nanoseconds(it.created().ok()?)]));
     fields.map_or(0, |it| hash(it.map(u64::to_be_bytes).as_flattened()))
 }
 
-/// Resolves the links to a file's directory, if that exists. The file itself may be a link whose target changes.
+/// Resolves symlinks in the directory of `path`, if it exists. Keeps the file name, whose link target may change.
 pub(crate) fn in_real_directory(path: &Path) -> PathBuf {
     let directory = path.parent().and_then(|it| fs::canonicalize(it).ok());
     let resolved = directory.zip(path.file_name());
@@ -35,7 +36,7 @@ pub(crate) fn target_of(path: &Path) -> Option<PathBuf> {
     fs::canonicalize(path).ok().filter(|it| it != path)
 }
 
-/// Returns a path as it is stored. Different paths stay different, even if they are not UTF-8.
+/// Converts `path` to text for storage. Escapes a path that is not UTF-8, so that no bytes are lost.
 pub(crate) fn path_text(path: &Path) -> String {
     let escaped = || {
         path.as_os_str()
@@ -46,7 +47,7 @@ pub(crate) fn path_text(path: &Path) -> String {
     path.to_str().map_or_else(escaped, str::to_owned)
 }
 
-/// Returns whether a path leads into a log's directory, and to a name that the log uses there.
+/// Returns whether `path` is a segment or metadata file in a log's directory.
 pub fn is_of_log(path: &Path) -> bool {
     let is_segment_file = |name: &str, kinds: &[&str]| {
         let mut pieces = name.split('.');

@@ -11,7 +11,7 @@ use proglog_engine::{Result, failed};
 
 use crate::listing::Listings;
 
-/// How many links in a row are followed.
+/// The maximum length of a chain of symlinks to follow.
 const LINKS_MAX: u32 = 8;
 const OPTIONS: glob::MatchOptions = glob::MatchOptions {
     case_sensitive: true,
@@ -21,7 +21,7 @@ const OPTIONS: glob::MatchOptions = glob::MatchOptions {
 
 /// A file or a pattern on the command line.
 pub(crate) struct Argument {
-    /// Absolute.
+    /// The argument as an absolute path.
     pub(crate) path: PathBuf,
     /// The directory before the first wildcard.
     base: PathBuf,
@@ -35,10 +35,10 @@ struct Wildcard {
     pattern: Option<glob::Pattern>,
 }
 
-/// The directory entries that lead to the files.
+/// The directory entries along the paths of the followed files. The watcher watches them.
 #[derive(Default)]
 pub(crate) struct Trail {
-    /// Each directory, with the name that matters, or `None` for all names. An empty name means the directory itself.
+    /// Each directory, with the entry name to watch. `None` means all entries, and an empty name the directory itself.
     pub(crate) entries: Vec<(PathBuf, Option<OsString>)>,
     seen: HashSet<PathBuf>,
 }

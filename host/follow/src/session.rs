@@ -18,8 +18,8 @@ use crate::{
 /// The delay before changed positions are stored. It grows if storing would take more than 1/`STORE_SHARE` of the time.
 const STORE_AFTER: Duration = Duration::from_secs(2);
 const STORE_SHARE: u32 = 50;
-/// How often to search for files, without and with directory watches. Watches are not enough, because a mount causes no
-/// event.
+/// How often to search for files when directories are not watched, and when they are. Watched directories still need
+/// searches, because a mount causes no event.
 const SEARCH_UNWATCHED: Duration = Duration::from_millis(500);
 const SEARCH_WATCHED: Duration = Duration::from_secs(300);
 const SEARCH_SHARE: u32 = 5;
@@ -28,16 +28,16 @@ const SEARCH_SHARE: u32 = 5;
 pub trait Caller {
     /// A failure of the caller, or of the log.
     type Error: From<Error>;
-    /// Reports lines that may be missing, repeated or changed, before the lines after them are appended.
+    /// Warns that lines may be missing, repeated or changed. Called before any later lines are appended.
     fn note(&self, text: &str);
-    /// Takes the offsets of the batches that a round has appended. `is_whole` is false if the round has failed.
+    /// Receives the offsets of the batches appended in one round. `is_whole` is false if the round ended in an error.
     fn acknowledge(&mut self, batches: &[Range<Offset>], is_whole: bool)
     -> Result<(), Self::Error>;
     /// Returns whether the session must end. Drop its [`Waker`] to trigger this check at once.
     fn is_stopped(&self) -> bool;
 }
 
-/// The followed files. They stay open while a failed log is opened again.
+/// One run of the follower. Keeps the followed files open while the caller reopens a failed log.
 pub struct Session<'a> {
     follower: Follower<'a>,
     watcher: Watcher,
@@ -53,8 +53,8 @@ impl<'a> Session<'a> {
         Ok((Self { follower, watcher }, waker))
     }
 
-    /// Appends lines until the files end or the caller stops, then closes the log. After an error, call it again with
-    /// a log that was opened again.
+    /// Appends lines until the files end or the caller stops, then closes the log. After an error, reopen the log and
+    /// call `run` again.
     pub fn run<C: Caller>(&mut self, to: Destination, caller: &mut C) -> Result<(), C::Error> {
         let loaded = self.follower.load(&to).map_err(C::Error::from);
         let done = loaded.and_then(|()| self.append_all(&to, caller));
@@ -82,7 +82,7 @@ impl<'a> Session<'a> {
 
     fn append_all<C: Caller>(&mut self, to: &Destination, caller: &mut C) -> Result<(), C::Error> {
         let is_following = self.follower.settings.is_following;
-        // When the next search for files is due, and the earliest time for it.
+        // `search` is when the next search for files is due. `search_earliest` limits the rate of searches.
         let (mut search, mut search_earliest) = (Some(Instant::now()), Instant::now());
         let (mut store, mut store_after, mut is_first) = (None, STORE_AFTER, true);
         while !caller.is_stopped() {

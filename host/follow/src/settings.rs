@@ -18,7 +18,7 @@ pub struct Settings<'a> {
     pub files: &'a [PathBuf],
     /// Whether to wait for more lines (`--follow`), or to end after the last one (`--resume`).
     pub is_following: bool,
-    /// The machine's name in the log, if it is not the default.
+    /// The value of `--origin`: the name under which this machine's positions are stored.
     pub origin: Option<&'a str>,
     /// Whether the log is on a server or on NATS.
     pub is_remote: bool,
@@ -34,7 +34,7 @@ pub struct Settings<'a> {
     pub path_header: Option<&'a str>,
     /// The byte that ends a line.
     pub delimiter: u8,
-    /// Whether that byte stays in the record.
+    /// Whether records include the delimiter.
     pub keeps_delimiter: bool,
     /// Whether the log is the directory of a JSON-only stream. For a URL, the server reports this instead.
     pub is_json: bool,
@@ -42,7 +42,7 @@ pub struct Settings<'a> {
     pub overhead_bytes: u64,
     /// The size of the largest record that the log takes.
     pub record_bytes_max: u64,
-    /// The most bytes and the most records in a batch.
+    /// The maximum size of a batch, as (bytes, records).
     pub batch_max: (u64, u64),
 }
 
@@ -71,7 +71,7 @@ impl Settings<'_> {
     }
 }
 
-/// Returns an upper bound on the size of the headers that only some records have, in bytes.
+/// Returns an upper bound on the size of the mark and piece headers, in bytes.
 fn marks_bytes() -> usize {
     MARK_HEADER.len() + mark::TEXT_BYTES + PIECE_HEADER.len() + "middle".len() + 24
 }

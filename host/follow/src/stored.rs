@@ -15,12 +15,12 @@ use crate::{
     paths::{directory_of, in_real_directory, path_text, real_path, target_of},
 };
 
-/// The positions that belong to no followed file.
+/// The stored positions that are not assigned to a followed file.
 #[derive(Default)]
 pub(crate) struct StoredPositions {
-    /// The machine's name in the log.
+    /// The name under which this machine's positions are stored.
     pub(crate) origin: String,
-    /// The machine's name if the log were opened the other way: by URL instead of by directory, or vice versa.
+    /// The default `origin` is the host name for a remote log, and empty for a local one. This is the unused default.
     other_origin: Option<String>,
     by_id: HashMap<String, (FilePosition, Option<Mark>)>,
     ids_by_path: HashMap<String, Vec<String>>,
@@ -109,7 +109,7 @@ impl StoredPositions {
         found
     }
 
-    /// Returns whether the file at a path has a position of its own.
+    /// Returns whether a stored position refers to the very file that is now at `path`.
     pub(crate) fn has_position_in(&self, path: &Path) -> bool {
         let is_of_file = |(position, _): &(FilePosition, bool)| match &self.by_id[&position.id].1 {
             Some(mark) => mark.is_of_file_at(path),
@@ -128,7 +128,8 @@ impl StoredPositions {
         Some((real, mark))
     }
 
-    /// Returns the position of a file that had another path. `parts` lists the file's rotated parts.
+    /// Finds the position that `current` had under another path, before a move or copy. `parts` lists its rotated
+    /// parts.
     pub(crate) fn by_content(
         &self,
         current: &Part,
@@ -183,7 +184,7 @@ impl StoredPositions {
         best.map(|((likeness, _), position)| (position.clone(), likeness))
     }
 
-    /// Returns an id that no file has had.
+    /// Returns an unused producer id for `path`.
     pub(crate) fn new_id(&mut self, path: &Path) -> String {
         let real = in_real_directory(path);
         let mut ids = (0..).map(|attempt| producer_id(&self.origin, &real, attempt));

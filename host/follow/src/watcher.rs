@@ -3,7 +3,7 @@
 pub use self::system::Waker;
 pub(crate) use self::system::Watcher;
 
-/// What has changed.
+/// The changes seen during one wait.
 #[derive(Default)]
 pub(crate) struct Events {
     pub(crate) files: std::collections::HashSet<crate::Identity>,
@@ -32,7 +32,8 @@ mod system {
     use super::Events;
     use crate::{Identity, part::Part, pattern::Trail};
 
-    /// The file systems that only this kernel writes to: ext4, XFS, Btrfs, tmpfs, ZFS, overlayfs, F2FS and bcachefs.
+    /// Magic numbers of local file systems, where inotify works: ext4, XFS, Btrfs, tmpfs, ZFS, overlayfs, F2FS,
+    /// bcachefs.
     const LOCAL: [u32; 8] = [
         0xef53,
         0x5846_5342,
@@ -48,13 +49,13 @@ mod system {
     pub type Waker = PipeWriter;
 
     pub(crate) struct Watcher {
-        /// `None` if the user's limit of instances is reached.
+        /// `None` if inotify is unavailable, for example because the user's limit on instances is reached.
         inotify: Option<OwnedFd>,
         woken: PipeReader,
-        /// The watch of each file, and the reverse.
+        /// The watch descriptor of each file. `files` is the inverse map.
         watches: HashMap<Identity, i32>,
         files: HashMap<i32, Identity>,
-        /// The names that matter in each directory. `None` stands for all.
+        /// The entry names to watch, keyed by the directory's watch descriptor. `None` means all names.
         directories: HashMap<i32, HashSet<Option<OsString>>>,
     }
 
@@ -88,7 +89,7 @@ mod system {
                 .map(|it| inotify::remove_watch(it, watch));
         }
 
-        /// Watches a file. Returns whether events cover all its changes since the previous call.
+        /// Watches a file. Returns `true` only if it was already watched, so that no change can have been missed.
         pub(crate) fn watch_file(&mut self, part: &Part) -> bool {
             if self.watches.contains_key(&part.identity) {
                 return true;
@@ -107,8 +108,8 @@ mod system {
             false
         }
 
-        /// Watches the entries of a trail and these files, and no others. Returns whether all changes of the entries
-        /// since the previous call are reported.
+        /// Watches the entries of `trail`, and removes all other watches except those of `files`. Returns `true` only
+        /// if all entries were already watched, so that no change can have been missed.
         pub(crate) fn watch_only(&mut self, trail: Trail, files: &HashSet<Identity>) -> bool {
             let mut names = HashMap::<PathBuf, HashSet<_>>::new();
             for (directory, name) in trail.entries {
@@ -131,7 +132,8 @@ mod system {
                             known.is_some_and(|it| it.contains(&None) || it.is_superset(&names));
                         directories.entry(watch).or_default().extend(names);
                     }
-                    // The parent's watch covers a missing directory, unless the directory existed during the search.
+                    // The parent's watch covers a missing directory. If it vanished after the search, an event was
+                    // missed.
                     Err(Errno::NOENT | Errno::NOTDIR) => {
                         is_complete &= !names.contains(&Some(OsString::new()))
                     }
@@ -160,7 +162,7 @@ mod system {
             wait(&mut [PollFd::new(&self.woken, PollFlags::IN)], time);
         }
 
-        /// Like [`Watcher::sleep`], but also ends at an event.
+        /// Like [`Watcher::sleep`], but returns early when an event arrives.
         pub(crate) fn wait(&mut self, time: Duration) -> Events {
             let mut events = Events::default();
             let Some(inotify) = &self.inotify else {

@@ -27,7 +27,7 @@ pub(crate) mod exit {
 /// The result of a verb: an exit code or a failure.
 pub(crate) type Done = Result<ExitCode, Failure>;
 
-/// Returns the exit code of a verb that has done its work, and may have met damage.
+/// Returns the exit code of a verb that ran to completion: `exit::DAMAGED` if it found damage, otherwise 0.
 pub(crate) fn exit_code(is_damaged: bool) -> ExitCode {
     ExitCode::from(if is_damaged { exit::DAMAGED } else { 0 })
 }
@@ -60,7 +60,6 @@ impl Failure {
         Self::with_exit(exit::FAILED, kind, message)
     }
 
-    /// Returns a failure for an invalid command line.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::with_exit(exit::USAGE, "invalid_argument", message)
     }
@@ -111,12 +110,11 @@ impl Failure {
         Self::with_exit(exit::DAMAGED, "corrupt", message)
     }
 
-    /// Returns whether the failure is a missing log.
     pub(crate) fn is_not_found(&self) -> bool {
         self.kind == "not_found"
     }
 
-    /// Returns whether the failure is a request to a server that may succeed later.
+    /// Returns whether the error is temporary, so that retrying the request may succeed.
     pub(crate) fn may_pass(&self) -> bool {
         self.cause.as_ref().is_some_and(|it| it.may_pass())
     }

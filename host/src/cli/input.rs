@@ -47,8 +47,7 @@ type Decoded = Arc<OnceLock<Coding>>;
 /// A block of input, or an event between blocks.
 pub(crate) enum Piece {
     Bytes(Vec<u8>),
-    /// No input has arrived for a while. A regular file never pauses, so the same file always gives the same batches
-    /// and the same bytes in the log.
+    /// No input has arrived for [`PAUSE`]. Never sent for regular files, so that their batches are deterministic.
     Pause,
     /// A file has ended, and another one follows.
     NextFile,
@@ -85,7 +84,6 @@ impl Input {
         })
     }
 
-    /// Returns a progress bar for this input.
     pub(crate) fn progress(&self) -> Progress {
         Progress::new(!self.is_terminal, self.bytes)
     }
@@ -184,8 +182,7 @@ impl Source {
     fn decoded(&mut self, decode: bool, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
-            // Stop at the file's original size. If it belongs to the target server, our own appends would make it grow
-            // forever.
+            // Read a log's file only up to its original size: our own appends might otherwise grow it forever.
             None if is_of_log(&self.path) => {
                 Box::new(File::open(&self.path)?.take(self.bytes.unwrap_or(0)))
             }
@@ -320,7 +317,6 @@ impl Records {
         }
     }
 
-    /// Returns the whole records.
     pub(crate) fn whole(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.ends
             .iter()

@@ -58,15 +58,15 @@ impl EngineArgs {
         }
     }
 
-    /// Opens a log for reading. Another process may be writing to it. For a stream's directory, first waits for the records
-    /// that are only in the server's journal.
+    /// Opens a log for reading. Another process may be writing to it. For a stream's directory, first waits until the
+    /// server has moved the stream's records out of its journal.
     pub(crate) fn open_to_read(&self, directory: &Path) -> Result<Box<dyn Engine>, Failure> {
         self.wait_for_journal(directory)?;
         self.open_without_waiting(directory)
     }
 
-    /// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory is replaced meanwhile,
-    /// or is removed and the verb fails, reports the removal instead of the verb's misleading result.
+    /// Waits for the server's journal, then runs `verb`. Returns a "removed or replaced" error instead of the verb's
+    /// result if `directory` was replaced meanwhile, or if it was removed and the verb failed.
     pub(crate) fn while_in_place(&self, directory: &Path, verb: impl FnOnce() -> Done) -> Done {
         self.wait_for_journal(directory)?;
         // Keep the directory open, so that a replacement cannot reuse its inode.
@@ -92,7 +92,7 @@ impl EngineArgs {
         }
     }
 
-    /// Like [`EngineArgs::open_to_read`], for a log that the command has already waited for.
+    /// Like [`EngineArgs::open_to_read`], but does not wait for the server's journal.
     pub(crate) fn open_without_waiting(
         &self,
         directory: &Path,
@@ -163,7 +163,8 @@ impl EngineArgs {
         }
         let (mut log, home) =
             self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
-        // Call `remover` for its side effect: after lost commits, it begins a new life before offsets are reused.
+        // Opening a `Remover` has a side effect that is needed here: if the database lost commits, it starts a new life
+        // (incarnation) of the stream, so that clients can detect that offsets are reused.
         if self.is_stream_in_cluster(directory) && self.remover(directory)?.is_some() {
             log = Box::new(GuardedStream::new(log, home.clone()));
         }
@@ -343,7 +344,7 @@ impl Rollback {
             let _ = files.remove(name);
         }
         for directory in &self.missing {
-            // This fails if the directory is not empty, which is intended.
+            // Ignore errors: a directory that is not empty should stay.
             let _ = fs::remove_dir(directory);
         }
     }

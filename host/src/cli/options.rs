@@ -106,13 +106,11 @@ impl From<DurabilityArg> for Durability {
     }
 }
 
-/// Parses an offset.
 pub(crate) fn parse_offset(text: &str) -> Result<Offset, String> {
     let offset = text.parse().map(Offset);
     offset.map_err(|_| format!("an offset is a record's number, from 0 to {}", u64::MAX))
 }
 
-/// Parses a whole number.
 pub(crate) fn parse_number(text: &str) -> Result<u64, String> {
     let number = text.parse();
     number.map_err(|_| format!("give a whole number, from 0 to {}", u64::MAX))

@@ -1,4 +1,4 @@
-//! Looks up records and gaps at rising offsets. Reads ahead, because each read of a remote log is a request.
+//! Looks up records and gaps at increasing offsets. Reads ahead, because each read of a remote log costs a request.
 
 use proglog::{Frame, Frames, Gap, Offset, Record};
 use proglog_engine::{gap_error, scan::READ_BYTES};
@@ -28,13 +28,13 @@ impl ReadAhead {
         }
     }
 
-    /// Returns whether the records from an offset on are missing because the log now begins after it.
+    /// Returns whether `offset` is below the log's lowest offset, and is not part of a known gap.
     pub(crate) fn is_removed(&mut self, log: &dyn Engine, offset: Offset) -> Result<bool> {
         Ok(!matches!(self.frame_at(log, offset), Some(Frame::Gap(_)))
             && log.lowest_offset()? > offset)
     }
 
-    /// Returns `None` after any failure. The caller then asks the log for that offset alone, and gets the exact error.
+    /// Returns the frame that covers `offset`, or `None` on any error. Callers then query the log for the exact error.
     fn frame_at(&mut self, log: &dyn Engine, offset: Offset) -> Option<&Frame> {
         let mut is_fresh = false;
         let is_passed = |it: &Frame| it.offsets().end <= offset;

@@ -79,8 +79,8 @@ impl Stopped {
         let runtime = runtime.map_err(|error| unwatched(&error))?;
         let mut signals = runtime.block_on(async { Signals::take() })?;
         let stopped = Arc::new(AtomicUsize::new(0));
-        // Set the flag in the handler too. A signal to a whole pipeline also ends the input, and the flag must be set by
-        // then.
+        // Also set the flag directly in the signal handler. Ctrl-C on a pipeline closes our input too, and the thread
+        // below may run too late to keep that from looking like a normal end of input.
         #[cfg(unix)]
         for (signal, exit) in [
             (signal_hook::consts::SIGINT, 130),

@@ -20,7 +20,7 @@ use serde_json::json;
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// Pipe writes up to this size are atomic, so an exit leaves no partial line.
 const WRITE_BYTES: usize = 4096;
-/// How long [`flush`] waits for the whole queue, and then again for only its newest lines.
+/// The timeout of each of the two waits in [`flush`].
 const FLUSH_WAIT: Duration = Duration::from_millis(450);
 /// The pause after a write to a full pipe that is in non-blocking mode.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
@@ -50,7 +50,7 @@ impl Queue {
         (self.lines.pop_front()).inspect(|line| self.bytes -= line.len())
     }
 
-    /// Drops the oldest lines until the others fit. The newest always stays.
+    /// Drops the oldest lines until the queue fits in `bytes_max`. Always keeps the newest line.
     fn shorten_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max && self.lines.len() > 1 {
             self.pop();
@@ -59,7 +59,7 @@ impl Queue {
         }
     }
 
-    /// Moves lines to `batch` while they fit into one write, but at least one. Returns their number.
+    /// Moves lines to `batch` until it would exceed [`WRITE_BYTES`], and returns how many. Always moves the first line.
     fn fill(&mut self, batch: &mut Vec<u8>) -> u64 {
         let mut lines = 0;
         while (self.lines.front())
@@ -72,7 +72,7 @@ impl Queue {
     }
 }
 
-/// A writer that takes whole lines in each call, and never fails.
+/// A writer to standard error that never fails. Each write must consist of whole lines.
 pub(crate) struct Stderr;
 
 impl Write for Stderr {
@@ -85,7 +85,7 @@ impl Write for Stderr {
             FILLED.notify_one();
         } else {
             drop(queue);
-            // There is no other place to report this failure.
+            // Ignore a write error: there is nowhere else to report it.
             let _ = io::stderr().write_all(line);
         }
         Ok(line.len())
@@ -159,7 +159,7 @@ fn write_queued(report: &dyn Fn(u64) -> String) {
     }
 }
 
-/// Writes all bytes, also if another process has put the pipe into non-blocking mode.
+/// Writes all of `bytes`. Retries on `WouldBlock`, because another process may have made the pipe non-blocking.
 fn write_waiting(mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match io::stderr().write(bytes) {

@@ -32,14 +32,14 @@ pub(crate) fn visible_line(text: &str) -> String {
     visible(text.as_bytes()).replace('\n', "\\n")
 }
 
-/// Removes logins and queries from the URLs in a text, because they may have passwords and tokens.
+/// Removes credentials and query strings from the URLs in `text`, because they may contain passwords and tokens.
 pub(crate) fn without_secrets(text: &str) -> String {
     let mut parts = text.split("://");
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let (url, rest) = part.split_at(part.find(char::is_whitespace).unwrap_or(part.len()));
-        // The login ends at the last `@` before the stream's name: a password may contain `/`, and a name may contain `@`.
-        // Keep the placeholder `USER`, which appears in advice.
+        // Credentials end at the last `@` before `/v1/stream/`: a password may contain `/`, and a stream name `@`. Keep
+        // the placeholder `USER`, which error messages use in example URLs.
         let server = url.split("/v1/stream/").next().unwrap_or_default();
         let login = server
             .rfind('@')

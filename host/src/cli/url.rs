@@ -9,8 +9,8 @@ pub(crate) fn url_in(directory: &Path) -> Option<&str> {
     matches!(&*scheme, "http" | "https").then_some(text)
 }
 
-/// Returns advice if a path is clearly a URL without its scheme, such as `localhost:8080/v1/stream/a`, and no directory
-/// has the name of its host and port.
+/// Suggests adding `http://` if `directory` looks like a URL without a scheme, such as `localhost:8080/v1/stream/a`.
+/// Returns `None` if its first component exists on disk.
 pub(crate) fn scheme_advice(directory: &Path) -> Option<String> {
     let text = directory.to_str()?;
     let (authority, path) = text.split_at(text.find('/').unwrap_or(text.len()));

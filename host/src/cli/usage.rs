@@ -82,7 +82,7 @@ pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitC
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             let failure = Failure::usage("no command was given; choose one of these");
             failure.report(as_json);
-            // Prints the list of commands on standard error. If that fails, the exit code is enough.
+            // Print the list of commands. Ignore a write error: the exit code still reports the failure.
             let _ = error.print();
             ExitCode::from(exit::USAGE)
         }

@@ -9,7 +9,7 @@ use crate::cli::open::cluster::Cluster;
 
 const PREFIX: &str = "PROGLOG_";
 
-/// Returns the variable that sets an option, such as `memory-max`.
+/// Returns the environment variable for `option`: `memory-max` gives `PROGLOG_MEMORY_MAX`.
 pub(crate) fn variable_of(option: &str) -> String {
     format!("{PREFIX}{}", option.replace('-', "_").to_uppercase())
 }
@@ -24,7 +24,7 @@ pub(crate) fn is_server() -> bool {
     env::args_os().nth(1).is_some_and(|it| it == "serve")
 }
 
-/// Returns the value that the command line gives to an option. It is empty for a flag at the end.
+/// Returns the word after `--option` on the command line, or "" if nothing follows. `None` if the option is absent.
 pub(crate) fn typed(option: &str) -> Option<String> {
     let words = arguments();
     let mut words = words.iter().flat_map(|it| it.splitn(2, '='));
@@ -47,7 +47,7 @@ fn in_force() -> impl Iterator<Item = (String, String, String)> {
     })
 }
 
-/// Extends an error message with the environment variables that set the options or values it mentions.
+/// If `message` mentions an option or value that came from an environment variable, appends that variable's name.
 pub(crate) fn with_variables(message: &str) -> String {
     let words = || {
         message
@@ -69,7 +69,7 @@ pub(crate) fn with_variables(message: &str) -> String {
     named
 }
 
-/// Warns about each unused variable that looks like a misspelling of an option that is not set.
+/// Returns a warning for each unknown `PROGLOG_` variable whose name resembles an unset option of `verb`.
 pub(crate) fn misspelled(verb: &Command) -> Vec<String> {
     let options: Vec<_> = verb
         .get_arguments()

@@ -56,7 +56,7 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    /// Runs the verb and reports its failure. `command` describes the whole command line.
+    /// Runs the verb, and prints any failure. `command` builds the clap definition, for `completions` and `man`.
     pub(super) fn run(&self, command: fn() -> Command) -> ExitCode {
         let (json, done) = match self {
             Self::Append(append) => (append.json, append.run()),

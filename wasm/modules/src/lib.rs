@@ -11,14 +11,13 @@ pub fn guest_wasm() -> &'static [u8] {
     include_bytes!(concat!(env!("OUT_DIR"), "/proglog.wasm"))
 }
 
-/// Returns the module for browsers. It has the same exports and those of wasm-bindgen. [`browser_js`] loads it.
+/// Returns the module for browsers, which [`browser_js`] loads. It adds wasm-bindgen's exports to the WASI module's.
 #[must_use]
 pub fn browser_wasm() -> &'static [u8] {
     include_bytes!(concat!(env!("OUT_DIR"), "/pkg/proglog_bg.wasm"))
 }
 
-/// Returns the ES module that loads [`browser_wasm`]. It expects that module in the same directory as
-/// `proglog_bg.wasm`.
+/// Returns the ES module that loads [`browser_wasm`]. It looks for the file `proglog_bg.wasm` in its own directory.
 #[must_use]
 pub fn browser_js() -> &'static str {
     include_str!(concat!(env!("OUT_DIR"), "/pkg/proglog.js"))

@@ -1,4 +1,4 @@
-//! The records in the request of `append_batch`.
+//! The encoding of records in an `append_batch` request.
 
 use proglog::{Header, NewRecord, Producer};
 use prost::{
@@ -13,7 +13,7 @@ const TAG_KEY: u64 = 6 << 3 | 2;
 const TAG_HEADERS: u64 = 7 << 3 | 2;
 const TAG_PRODUCER_ID: u64 = 10 << 3 | 2;
 const TAG_PRODUCER_SEQUENCE: u64 = 11 << 3;
-/// The tag of the field `times`. It is not packed, because it contains only one number.
+/// The tag of the repeated field `times`, in protobuf's unpacked encoding, because an entry has at most one value.
 const TAG_TIMES: u64 = 14 << 3;
 const TAG_HEADER_NAME: u64 = 1 << 3 | 2;
 const TAG_HEADER_VALUE: u64 = 2 << 3 | 2;
@@ -163,8 +163,8 @@ impl Entry<'_> {
 ///
 /// # Errors
 ///
-/// Returns the message for [`Status::InvalidArgument`](super::Status::InvalidArgument). It names the entry that does not have the form of
-/// [`put_entry`].
+/// Fails if an entry is not in the format of [`put_entry`]. The message gives the entry's index, and is meant for
+/// [`Status::InvalidArgument`](super::Status::InvalidArgument).
 pub fn entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
     let mut entries = Vec::new();
     while !request.is_empty() {
@@ -219,7 +219,7 @@ fn take_bytes<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(part)
 }
 
-/// Takes a number from the start of `fields`. Most numbers have one byte, and need no call of the general decoder.
+/// Takes a varint from the start of `fields`, with a fast path for one-byte values.
 #[inline(always)]
 fn take_number(fields: &mut &[u8]) -> Option<u64> {
     match **fields {

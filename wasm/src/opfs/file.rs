@@ -63,8 +63,8 @@ impl<H: Handle> BackendFile for OpfsFile<H> {
 pub(super) struct Stored {
     pub(super) extents: RefCell<Vec<Extent>>,
     pub(super) bytes: Cell<u64>,
-    /// The length in the manifest. It is larger than `bytes` while the file grows, so that not every write has to
-    /// change the manifest. The file has zeros from `bytes` up to this length.
+    /// The length recorded in the manifest. For a growing file it is ahead of `bytes`, so that most writes need no
+    /// manifest update. The file has zeros from `bytes` up to this length.
     pub(super) saved_bytes: Cell<u64>,
     /// Whether the file was removed or replaced, and so has no name any more.
     pub(super) is_removed: Cell<bool>,
@@ -80,7 +80,7 @@ impl Stored {
         })
     }
 
-    /// Returns the place for the manifest.
+    /// Returns the length and extents to record in the manifest.
     pub(super) fn place(&self) -> Place {
         Place {
             bytes: self.saved_bytes.get(),

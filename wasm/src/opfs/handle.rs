@@ -39,21 +39,20 @@ pub trait Handle: fmt::Debug {
     ///
     /// # Errors
     ///
-    /// The file then has either its old or its new length.
+    /// The file cannot be resized. It then has either its old or its new length.
     fn truncate(&self, bytes: u64) -> io::Result<()>;
 
     /// Makes everything that was written durable.
     ///
     /// # Errors
     ///
-    /// It is then unknown which of the written bytes are durable.
+    /// The flush fails. It is then unknown which of the written bytes are durable.
     fn flush(&self) -> io::Result<()>;
 
     /// Closes the file. No other function may be called afterwards.
     fn close(&self);
 }
 
-/// Writes all of `bytes`.
 pub(super) fn write_all<H: Handle>(
     handle: &H,
     mut bytes: &[u8],
@@ -70,14 +69,13 @@ pub(super) fn write_all<H: Handle>(
 /// Writes at least one byte, and returns the number of bytes written.
 pub(super) fn write_some<H: Handle>(handle: &H, bytes: &[u8], position: u64) -> io::Result<usize> {
     match at_most(handle.write(bytes, position)?, bytes.len())? {
-        // There is no space left. Earlier calls may have written the first part of the bytes.
+        // A write of 0 bytes means that no space is left.
         0 => Err(io::ErrorKind::QuotaExceeded.into()),
         written => Ok(written),
     }
 }
 
-/// Reads like [`Handle::read`], but does not take a failed read for the end of the file: some browsers report 0 bytes
-/// for both.
+/// Like [`Handle::read`], but fails on a 0-byte read before the end of the file, which some browsers use for errors.
 pub(super) fn read<H: Handle>(handle: &H, buffer: &mut [u8], position: u64) -> io::Result<usize> {
     let read = at_most(handle.read(buffer, position)?, buffer.len())?;
     if read == 0 && !buffer.is_empty() && position < handle.len()? {
@@ -86,7 +84,7 @@ pub(super) fn read<H: Handle>(handle: &H, buffer: &mut [u8], position: u64) -> i
     Ok(read)
 }
 
-/// Returns `bytes`, the number that a handle reported. Returns an error if it is more than the caller `asked` for.
+/// Returns the byte count that a handle reported, or an error if it exceeds `asked`.
 fn at_most(bytes: usize, asked: usize) -> io::Result<usize> {
     if bytes > asked {
         return Err(io::ErrorKind::InvalidData.into());

@@ -5,21 +5,21 @@ use std::{collections::BinaryHeap, io};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of copies, each in a file of its own. The last flushed copy survives a power cut, and is not overwritten
-/// before another one is flushed. Until then, changes are written to the other two in turn, so that one of these is
-/// always whole, even if the process is killed during a write.
+/// The number of manifest copies, each in its own file. The last flushed copy survives a power cut, and is not
+/// overwritten until another copy is flushed. Meanwhile, writes alternate between the other two copies, so that one of
+/// those stays intact if the process is killed during a write.
 pub const COPIES: usize = 3;
 
-/// The first bytes of a copy. The version of the format follows.
+/// The first bytes of an encoded manifest. The format version follows.
 const MAGIC: [u8; 7] = *b"proglog";
 /// The old format version, which stored each file of the log as a separate, numbered browser file.
 const VERSION_OF_NUMBERS: u8 = 1;
 const VERSION: u8 = 2;
 const CHECKSUM_BYTES: usize = size_of::<u64>();
-/// The data file is divided into blocks of this size. The size of a copy is a multiple of it too, so that most changes
-/// need no more space, and succeed on a full disk.
+/// The block size of the data file. Manifests are padded to a multiple of it, so that most manifest updates need no new
+/// space, and succeed on a full disk.
 pub(super) const BLOCK_BYTES: u64 = 4 << 10;
-/// Maximum size of a copy in bytes. Only a manifest with a million names would be larger.
+/// Maximum size of an encoded manifest in bytes, enough for about a million files.
 pub(super) const BYTES_MAX: u64 = 64 << 20;
 /// Maximum length of a file's name in bytes.
 pub(super) const NAME_BYTES_MAX: usize = u8::MAX as usize;
@@ -47,7 +47,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Returns the place of a file that is the whole data file.
+    /// Returns a place that covers the first `bytes` bytes of the data file.
     pub(super) fn whole(bytes: u64) -> io::Result<Self> {
         let blocks = u32::try_from(bytes.div_ceil(BLOCK_BYTES));
         let blocks = blocks.map_err(|_| io::ErrorKind::FileTooLarge)?;
@@ -77,7 +77,7 @@ impl Extent {
 }
 
 impl Manifest {
-    /// Returns the bytes of a copy.
+    /// Encodes the manifest with a checksum, padded to whole blocks.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
@@ -113,7 +113,7 @@ impl Manifest {
         bytes
     }
 
-    /// Decodes a copy, and ignores any bytes after it. Returns `None` if the copy is not whole.
+    /// Decodes a manifest, and ignores any bytes after it. Returns `None` if it is incomplete or damaged.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes.strip_prefix(&MAGIC)?;
@@ -139,8 +139,8 @@ impl Manifest {
                 for _ in 0..number(&mut rest)? {
                     let start = u32::from_be_bytes(take(&mut rest)?);
                     let blocks = u32::from_be_bytes(take(&mut rest)?);
-                    // Drop empty extents. One could end up inside another file, and be mistaken for the end of the data
-                    // file.
+                    // Drop empty extents. One that lies inside another file's blocks could sort last, and be mistaken
+                    // for the end of the used space.
                     if blocks > 0 {
                         extents.push(Extent { start, blocks });
                     }
@@ -172,7 +172,8 @@ pub(super) fn capacity(extents: &[Extent]) -> u64 {
     extents.iter().map(|extent| extent.bytes()).sum()
 }
 
-/// Sorts by position. Uses a heap because browsers have to load this code, and `sort` would add ten times as much.
+/// Sorts extents by position. Uses a heap sort, because `sort` would add ten times as much code to the browser's
+/// module.
 pub(super) fn sorted(all: impl Iterator<Item = Extent>) -> Vec<Extent> {
     all.collect::<BinaryHeap<_>>().into_sorted_vec()
 }
@@ -218,7 +219,7 @@ pub enum Found {
 ///
 /// # Errors
 ///
-/// No copy is whole, although there was a manifest before.
+/// All copies are damaged or empty, and the directory is not new.
 pub fn find(copies: &[Vec<u8>; COPIES], has_files: bool) -> io::Result<Found> {
     let whole = copies.iter().enumerate().filter_map(|(copy, bytes)| {
         let manifest = Manifest::decode(bytes)?;
@@ -231,8 +232,8 @@ pub fn find(copies: &[Vec<u8>; COPIES], has_files: bool) -> io::Result<Found> {
     if let Some(latest) = latest {
         return Ok(latest);
     }
-    // The first copy is flushed before a second is written, and before any other file is created. So at most one copy
-    // and no other files mean that the first write did not finish.
+    // Treat the directory as new if its first manifest write never finished. Then there is at most one non-empty copy
+    // and no other file, because the first copy is flushed before anything else is written.
     let begun = copies.iter().filter(|bytes| !bytes.is_empty()).count();
     if begun <= 1 && !has_files {
         return Ok(Found::Nothing);

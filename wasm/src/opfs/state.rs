@@ -11,8 +11,8 @@ use super::{
 
 /// Number of bytes copied or cleared at a time.
 const CHUNK_BYTES: usize = 64 << 10;
-/// A file that needs more space doubles its capacity, but adds no less than the minimum, and no more than the maximum
-/// unless a single write needs more.
+/// A growing file doubles its capacity, with the increase clamped to this range. One large write may exceed the
+/// maximum.
 const GROWTH_BYTES_MIN: u64 = 64 << 10;
 const GROWTH_BYTES_MAX: u64 = 1 << 20;
 /// A growing file's capacity is a multiple of this size, which is divisible by the 12 bytes of an index entry. So a
@@ -20,13 +20,12 @@ const GROWTH_BYTES_MAX: u64 = 1 << 20;
 const GROWN_TO_BYTES: u64 = 3 * BLOCK_BYTES;
 /// The data file is defragmented if it is larger than twice the total size of its files plus this many bytes.
 const UNUSED_BYTES_MAX: u64 = 4 << 20;
-/// If a log's files total at most this many bytes, closing also defragments the data file, because a site may have
-/// thousands of logs.
+/// If a log's files total at most this many bytes, closing defragments without the [`UNUSED_BYTES_MAX`] allowance,
+/// because a site may have thousands of small logs.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// Defragmentation stops after moving this many bytes, because it blocks the log. The rest is moved later.
 const MOVED_BYTES_MAX: u64 = 256 << 20;
 
-/// A file and its name.
 pub(super) type Named = (String, Rc<Stored>);
 
 pub(super) struct State<H: Handle> {
@@ -34,12 +33,12 @@ pub(super) struct State<H: Handle> {
     pub(super) data: H,
     pub(super) data_number: u32,
     pub(super) generation: u64,
-    /// The copy that contains a durable manifest, perhaps an earlier one.
+    /// The index in `copies` of the last flushed manifest.
     pub(super) durable: usize,
-    /// The copy that contains the latest manifest.
+    /// The index in `copies` of the last written manifest.
     pub(super) latest: usize,
     pub(super) unsynced: bool,
-    /// Whether a flush of the manifest failed. What was written before may be lost.
+    /// Whether the last manifest flush failed. If so, the manifest must be written again before the next flush.
     pub(super) flush_failed: bool,
     pub(super) files: Vec<Named>,
     /// Files of version 1 that were not copied to the data file yet.
@@ -66,20 +65,19 @@ impl<H: Handle> fmt::Debug for State<H> {
 }
 
 impl<H: Handle> State<H> {
-    /// Returns the file with this name.
     pub(super) fn file(&self, name: &str) -> io::Result<Rc<Stored>> {
         let named = self.files.iter().find(|(other, _)| other == name);
         let (_, file) = named.ok_or(io::ErrorKind::NotFound)?;
         Ok(Rc::clone(file))
     }
 
-    /// Returns whether the file has a name.
+    /// Returns whether `file` is listed in `files`.
     fn has(&self, file: &Rc<Stored>) -> bool {
         self.files.iter().any(|(_, named)| Rc::ptr_eq(named, file))
     }
 
-    /// Changes names with `change`, which returns the file that it removed or replaced, if any. If the manifest cannot
-    /// be written, the names stay as they were.
+    /// Applies `change` to `files`, and writes the manifest. `change` returns the file that it removed or replaced, if
+    /// any. Restores `files` if the write fails.
     pub(super) fn change_names(
         &mut self,
         change: impl FnOnce(&mut Vec<Named>) -> io::Result<Option<Rc<Stored>>>,
@@ -88,7 +86,7 @@ impl<H: Handle> State<H> {
         let left = change(&mut self.files)?;
         self.save_lengths();
         if let Err(e) = self.write_manifest() {
-            // The failed write may have reached the disk, so the blocks of new files must not be used for others yet.
+            // The failed manifest write may have reached the disk, so keep the blocks of its new files reserved.
             for (_, file) in std::mem::replace(&mut self.files, before) {
                 if !self.has(&file) {
                     self.left_unsynced.push(file);
@@ -103,7 +101,7 @@ impl<H: Handle> State<H> {
         Ok(())
     }
 
-    /// Puts the exact lengths of all files into the next manifest, and frees the blocks after them.
+    /// Sets each file's `saved_bytes` to its exact length, and releases its spare blocks. Does not write the manifest.
     pub(super) fn save_lengths(&mut self) {
         for (_, file) in &self.files {
             if file.saved_bytes.replace(file.bytes.get()) != file.bytes.get() {
@@ -143,7 +141,7 @@ impl<H: Handle> State<H> {
         Ok(())
     }
 
-    /// Makes room for a file of `end` bytes, and puts a larger length into the manifest if necessary.
+    /// Ensures that `file` has capacity for `end` bytes, and raises its length in the manifest if necessary.
     fn grow(&mut self, file: &Rc<Stored>, end: u64) -> io::Result<()> {
         let saved = file.saved_bytes.get();
         if end <= saved {
@@ -208,7 +206,7 @@ impl<H: Handle> State<H> {
         sorted(all.flat_map(|file| file.extents.borrow().clone()))
     }
 
-    /// Frees the blocks of files that have no name in the durable manifest, unless someone still reads them.
+    /// Frees the blocks of the files in `left` that are no longer open.
     fn free_left(&mut self) {
         let files = self.left.len();
         self.left.retain(|file| Rc::strong_count(file) > 1);
@@ -248,7 +246,7 @@ impl<H: Handle> State<H> {
         }
     }
 
-    /// Makes sure that a part of the data file has only zeros on the disk. Old bytes must not reappear in another file.
+    /// Zeroes a range of the data file, and flushes if it changed, so that old data cannot reappear in another file.
     fn clear(&self, start: u64, bytes: u64) -> io::Result<()> {
         let mut buffer = vec![0; CHUNK_BYTES];
         let (mut at, end) = (start, start + bytes);

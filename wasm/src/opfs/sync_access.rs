@@ -43,7 +43,7 @@ extern "C" {
 }
 
 thread_local! {
-    /// All calls use the same object, because they never overlap.
+    /// A reusable options object for reads and writes, which never overlap.
     static AT: At = Object::new().unchecked_into();
 }
 
@@ -89,8 +89,8 @@ fn at(position: u64, call: impl FnOnce(&At) -> Result<f64, JsValue>) -> io::Resu
     })
 }
 
-/// Returns how many bytes were read or written. If a write exceeds the quota, Chromium throws no exception. Instead it
-/// returns its error number, which is negative, as if it were unsigned.
+/// Validates the byte count of a read or write. When a write exceeds the quota, Chromium does not throw, but returns a
+/// negative error code cast to an unsigned number.
 fn counted(bytes: f64, asked: usize) -> io::Result<usize> {
     /// Chromium's `base::File::FILE_ERROR_NO_SPACE`.
     const NO_SPACE: i32 = -8;

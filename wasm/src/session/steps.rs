@@ -1,4 +1,4 @@
-//! Long work that runs in steps, between which the host may make other calls.
+//! Runs long operations in steps, so that the host can make other calls in between.
 
 use std::{
     pin::Pin,
@@ -79,7 +79,7 @@ impl<S: Storage> Session<S> {
 }
 
 impl<S: Storage> OpenLog<S> {
-    /// Returns the log, unless unfinished work is rewriting its segments.
+    /// Returns the log for an operation that rewrites segments. Fails while a compaction or redaction is in progress.
     pub(super) fn to_rewrite(&self) -> Result<&Log<S::Backend>, Box<Failure>> {
         match self.place_of(Work::Compact).or(self.place_of(Work::Redact)) {
             Some(_) => Err(invalid(

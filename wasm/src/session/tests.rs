@@ -163,7 +163,7 @@ fn what_is_sent_again_is_there_once() {
         let refused = status(session.append(log, x, 0, 0, expected));
         assert_eq!(refused, Status::InvalidArgument);
     }
-    // A copied record is appended again.
+    // With the `copied` flag (4), a repeated sequence is not deduplicated.
     assert_eq!(send_as(&mut session, 8, 4, 3), Ok(3));
     for id in [&b""[..], &[1; 33]] {
         let refused = status(session.producer_last(log, Input::Bytes(id)));

@@ -17,7 +17,7 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Uses this directory for the log of this name from now on. Returns `false` if the log has another directory.
+    /// Registers `files` as the directory of the log `name`. Returns `false` if that log already has one.
     pub(crate) fn add(&mut self, name: &str, files: Opfs<SyncAccessHandle>) -> bool {
         let is_new = self.find(name).is_none();
         if is_new {
@@ -26,7 +26,7 @@ impl Browser {
         is_new
     }
 
-    /// Stops using a directory for the log of this name.
+    /// Unregisters the directory of the log `name`.
     pub(crate) fn remove(&mut self, name: &str) {
         self.directories.retain(|(other, _)| other != name);
     }

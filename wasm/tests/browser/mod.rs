@@ -13,14 +13,14 @@ pub(crate) struct FaultHandle {
     calls: Calls,
 }
 
-/// How often a file was written and flushed.
+/// Call counters and fault settings, shared by all handles.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calls {
     pub(crate) writes: Rc<Cell<u64>>,
     pub(crate) flushes: Rc<Cell<u64>>,
     /// The maximum number of bytes per read or write call.
     pub(crate) bytes_max: Rc<Cell<Option<usize>>>,
-    /// By how many bytes all files may still grow, if that is limited.
+    /// The remaining quota in bytes. `None` means unlimited.
     pub(crate) room_bytes: Rc<Cell<Option<u64>>>,
     /// Whether files report more bytes than were requested, which is how Chromium signals a failure.
     pub(crate) lies: Rc<Cell<bool>>,
@@ -126,7 +126,7 @@ impl Browser {
         Log::open_on(self.files.clone(), options.clone())
     }
 
-    /// The log's files, whole, in the order of their names.
+    /// Returns the name and content of each of the log's files, sorted by name.
     pub(crate) fn directory(&self) -> Vec<(String, Vec<u8>)> {
         let mut names = self.files.list().unwrap();
         names.sort();

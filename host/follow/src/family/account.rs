@@ -10,7 +10,7 @@ use crate::{
     part::Part,
 };
 
-/// How soon after a rotation the new file is expected.
+/// The longest expected delay between a rotation and the creation of the new file.
 const RECREATED_NS: u64 = 1_000_000_000;
 
 impl Family {
@@ -23,7 +23,7 @@ impl Family {
                 .as_ref()
                 .is_some_and(|it| it.is_dated() && it.style != Style::Sibling)
         };
-        // Trust only an original's creation time: a copy is created after its last line was written.
+        // Use the creation time of `next` only if it is not a copy: a copy is created after its lines were written.
         let is_original =
             is_current || !next.is_compressed() && next.changed_ns > next.created_ns + RECREATED_NS;
         let makes_way = |it: &Part| {
@@ -40,9 +40,9 @@ impl Family {
         self.mark.inode != 0 && !self.is_unmoved() && !parts.any(|it| self.mark.may_precede(it))
     }
 
-    /// Returns files that may be parts under an unknown naming scheme. They were written after the marked lines, and
-    /// either share the followed file's name prefix or were at its path between the two parts. Excludes the parts in
-    /// `read`.
+    /// Returns files that may be parts under an unknown naming scheme, except those in `read`. Such a file was written
+    /// after the marked lines, and either its name begins like `name`, or its times suggest that it was the current
+    /// file between `last` and `next`.
     pub(crate) fn strays(
         &self,
         name: &str,

@@ -18,7 +18,7 @@ use crate::{
     paths::in_real_directory,
 };
 
-/// How long a deleted part stays open, as a multiple of [`Context::quiet`].
+/// A deleted part is closed once it is unchanged for this many times [`Context::quiet`].
 const DELETED_QUIETS: u32 = 5;
 
 impl FollowedFile {
@@ -34,7 +34,7 @@ impl FollowedFile {
         let before = self.mark;
         let open = self.part.as_ref().map(|it| it.part.clone());
         let (mut family, mut last) = (self.family(context, false)?, None);
-        // Do not decompress a part a second time.
+        // If the open part is compressed, look it up by identity: `find` would decompress it again.
         if let Some(open) = open.as_ref().filter(|it| it.is_compressed()) {
             last = family.listed(open).cloned();
         }
@@ -99,7 +99,7 @@ impl FollowedFile {
                     .map(Some);
             };
             let part = next.open()?;
-            // Treat the old part as complete, unless it holds only a partial line that its replacement continues.
+            // Append the old part's unfinished last line, unless it is the only line and the new part begins with it.
             if let (Some(true), Some(old)) = (rest, &self.part)
                 && (self.mark.position > 0 || !part.begins_with(old)?)
             {
@@ -132,7 +132,7 @@ impl FollowedFile {
                     continue;
                 }
             };
-            // Confirm the choice, now that the lines are read: a rotation may have been under way.
+            // List the files again and check that `next` is still next: a rotation may have run during the read.
             let again = self.family(context, family.is_deep)?;
             let confirmed = again.after(last, &passed, &mut Vec::new())?;
             let is_confirmed =
@@ -180,7 +180,7 @@ impl FollowedFile {
         }
     }
 
-    /// Returns the step when no later part has content.
+    /// Finishes a step in which all later parts are empty. Drains and closes a deleted part once it is quiet.
     fn rest(
         &mut self,
         family: &Family,
@@ -221,7 +221,7 @@ impl FollowedFile {
         directory.is_some_and(|it| part.path.starts_with(it))
     }
 
-    /// Returns a note for each file that may be a part between two others, and is not read.
+    /// Returns a note for each unread file that may be a part between the two parts in `between`.
     fn name_unread(
         &self,
         family: &Family,

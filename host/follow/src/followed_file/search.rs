@@ -43,7 +43,7 @@ impl FollowedFile {
         )
     }
 
-    /// Finds the part with the marked content: beside the file, in subdirectories, and finally by the log's lines.
+    /// Finds the marked part in the file's directory or its subdirectories. Falls back on searching for [`LastLines`].
     pub(super) fn find(
         &mut self,
         log: &dyn Engine,
@@ -106,7 +106,8 @@ impl FollowedFile {
         Ok(found.map(|it| (it.part.part, mark)))
     }
 
-    /// Returns whether the marked content may be about to return, because a program writes the whole file again.
+    /// Returns whether to wait because a program may be rewriting the whole file, which would restore the marked
+    /// content.
     pub(super) fn may_be_rewritten(
         &mut self,
         current: Option<&Part>,

@@ -31,7 +31,6 @@ pub(super) enum Read {
 }
 
 impl FollowedFile {
-    /// Reads the next lines.
     pub(crate) fn step(
         &mut self,
         log: &dyn Engine,
@@ -76,7 +75,8 @@ impl FollowedFile {
         }
         self.watched = current.iter().cloned().collect();
         let mut rest = None;
-        // Skip this fast path for the current file at position 0, where a copy and truncation would go unnoticed.
+        // Read on in the open part. Skip this for the current file at position 0: a mark at 0 matches any content, so a
+        // rotation by copy and truncation would go unnoticed.
         if let Some(part) = &self.part
             && (!is_marked || self.mark.position > 0)
         {

@@ -27,7 +27,7 @@ use crate::{
 
 /// A path that is not followed yet, and whether it came only from a pattern.
 type Candidate = (PathBuf, bool);
-/// The original of a rotated part or a backup, and the rotation (`None` for a backup).
+/// The path of the file that a rotated part or a backup was made from, and the rotation (`None` for a backup).
 type Whole = (PathBuf, Option<Rotation>);
 
 const BACKUP_ENDS: [&str; 3] = ["~", ".bak", ".orig"];
@@ -81,9 +81,9 @@ impl Follower<'_> {
         paths
     }
 
-    /// Brings the set of files up to date, and gives each a turn. Returns the directory entries that lead to them.
+    /// Updates the set of followed files, and schedules each for reading. Returns the directory entries to watch.
     pub(crate) fn discover(&mut self, to: &Destination, is_first: bool) -> Result<Trail> {
-        // Do not treat a known name such as `app[1].log` as a pattern just because its file is rotated away.
+        // If a name such as `app[1].log` has a stored position, take it literally, even while the file is missing.
         for argument in &mut self.arguments {
             if is_first && argument.is_pattern() && !self.stored.at_path(&argument.path).is_empty()
             {
@@ -184,8 +184,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Reports a file that would feed the follower its own output: a log's file, or this process's output. Returns
-    /// whether the path is such a file.
+    /// Reports `path` and returns `true` if it belongs to a log or is this process's output. Following such a file
+    /// could cause a feedback loop.
     fn refuse_output(&mut self, path: &Path, is_matched: bool) -> bool {
         let is_output = |it: fs::Metadata| self.settings.outputs.contains(&identity(&it));
         let note = match path.parent() {
@@ -261,7 +261,7 @@ impl Follower<'_> {
         Ok(false)
     }
 
-    /// Follows the paths without a position, unless they lead to files that are followed already.
+    /// Starts following `paths`, which have no stored position. Skips aliases and rotated parts of followed files.
     fn add_unknown(&mut self, paths: Vec<Candidate>) {
         if paths.is_empty() {
             return;
@@ -322,7 +322,7 @@ impl Follower<'_> {
                 }
             }
         }
-        // If a followed file's directory has vanished, offer its position to the new paths: it may have moved.
+        // A vanished directory may have moved. Put its files' positions into `stored`, where new paths can match them.
         let mut homeless = Vec::new();
         for turn in &self.files {
             if turn.is_matched && !turn.file.path.parent().is_some_and(Path::exists) {
@@ -362,7 +362,7 @@ impl Follower<'_> {
         }
         if !homeless.is_empty() {
             homeless.iter().for_each(|id| self.stored.remove(id));
-            // Of two files with one id, keep the one that was added later.
+            // A moved file is now listed under both paths, with one id. Keep the later entry, which has the new path.
             let files = self
                 .files
                 .iter()
@@ -434,7 +434,7 @@ impl Follower<'_> {
         }
     }
 
-    /// Drops the files that a pattern matched and that are gone. Returns whether there are any.
+    /// Stops following files that matched a pattern and no longer exist. Returns whether any was dropped.
     fn retire(&mut self) -> bool {
         self.has_missing = false;
         for at in 0..self.files.len() {

@@ -1,4 +1,4 @@
-//! A program that writes a log file, and what operators do to its files.
+//! Simulates a program that writes a log file, and operators who rotate, replace, move or delete that file.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -64,13 +64,13 @@ pub(super) struct Writer {
     directory: PathBuf,
     is_pattern: bool,
     scheme: Scheme,
-    /// How many rotations later a part is compressed.
+    /// A part is compressed after this many further rotations. `None` disables compression.
     compression_delay: Option<usize>,
     keeps_times: bool,
     has_banner: bool,
     /// The release before the last deployment, with its parts and its position.
     previous: Option<(PathBuf, Vec<PathBuf>, u64)>,
-    /// The rotated parts, oldest first, each without its compression's extension.
+    /// The paths of the rotated parts, oldest first, without `.gz`.
     parts: Vec<PathBuf>,
     position: u64,
     /// The second half of a line that is half written.
@@ -83,7 +83,7 @@ pub(super) struct Writer {
     pub(super) was_destroyed: bool,
     /// All lines that the log has ever had.
     pub(super) appended: Vec<String>,
-    /// The start of a long line, by the sequence of its last piece.
+    /// The text so far of each split line, keyed by the sequence of its latest piece.
     pub(super) pieces: HashMap<u64, String>,
 }
 
@@ -139,7 +139,7 @@ impl Writer {
         text.contains(&format!("/w{}", self.number))
     }
 
-    /// Returns the name of a part. `n` counts from the newest part or from the oldest, as the scheme does.
+    /// Returns the name of part `n`. Depending on the scheme, part 0 is the newest or the oldest.
     fn name(&self, n: usize) -> String {
         match self.scheme {
             Scheme::Numbered | Scheme::Copied | Scheme::CopiedWithHole | Scheme::Deployment => {
@@ -272,7 +272,7 @@ impl Writer {
             _ => fs::rename(self.path(), &part).unwrap(),
         }
         if !matches!(scheme, Copied | CopiedWithHole) && random.bool() {
-            // The writer has not reopened its file yet.
+            // Simulate a writer that has not reopened the path yet, and still writes to the rotated part.
             let line = self.new_line(10);
             File::options()
                 .append(true)
@@ -310,7 +310,7 @@ impl Writer {
         matches!(self.scheme, Scheme::Window | Scheme::Rising) && self.compression_delay != Some(0)
     }
 
-    /// Replaces the file by a longer copy, as rsync does, or an editor that keeps a backup.
+    /// Replaces the file with a longer copy, like rsync or like an editor that keeps a backup.
     pub(super) fn replace(&mut self, random: &mut Rng) -> &'static str {
         if self.has_banner && self.is_named_like_workers() {
             return "nothing";
@@ -350,7 +350,7 @@ impl Writer {
         self.scheme == Scheme::Deployment || self.is_pattern
     }
 
-    /// Renames the directory, or switches its link to a new one or back.
+    /// Renames the directory. For `Deployment`, instead points the symlink at a new release or at the previous one.
     pub(super) fn move_directory(&mut self, random: &mut Rng) -> &'static str {
         self.finish();
         if self.scheme == Scheme::Deployment {
@@ -381,17 +381,17 @@ impl Writer {
 
     /// Compares the appended lines with the written ones.
     pub(super) fn check(&self, may_repeat: bool, is_loss_noted: bool) {
-        // All ways to match the lines so far. Each holds the index of the next written line, and of the first line not
-        // yet seen.
+        // Lines can repeat, so track every possible alignment of `appended` with `written`. Each is a pair of indexes
+        // into `written`: the next expected line, and the first line not yet seen.
         let mut readings = BTreeSet::from([(0, 0)]);
         let is_destroyed = |at: usize| self.destroyed.contains(&at);
-        // The loss of a part needs a note if the follower has read from it.
+        // Only destroyed lines may be missing. If the follower had begun to read their part, a note is required too.
         let may_skip = |from: usize, to: usize| {
             (from..to).all(is_destroyed)
                 && (is_loss_noted || may_repeat || from == 0 || !is_destroyed(from - 1))
         };
         for (number, line) in self.appended.iter().enumerate() {
-            // A replaced file may end with half a line, which is kept if the rest was deleted with its replacement.
+            // Allow half a line from the end of a replaced file: its second half was lost with the replacement.
             if is_loss_noted && *line == format!("{}-", self.number) {
                 continue;
             }

@@ -24,8 +24,8 @@ pub(crate) struct Decoder {
     /// The highest `export_end` (the offset where an export says it ends) read so far, or 0.
     pub(crate) declared_end: Offset,
     ended: bool,
-    /// The `removed_effects` entries read so far: how a stream's removed records changed its producers and closed
-    /// state.
+    /// The `removed_effects` entries read so far. They preserve the producer state and closed flag that a stream's
+    /// removed records had set.
     pub(crate) effects: Vec<serde_json::Value>,
 }
 

@@ -29,10 +29,10 @@ pub(crate) struct Encoder {
     format: Format,
     /// The value of `export_end`. `None` once the first line is written.
     end: Option<Offset>,
-    /// JSON for the first line's `removed_effects` key: how a stream's removed records changed its producers and closed
-    /// state.
+    /// JSON for the first line's `removed_effects` key, which preserves the producer state and closed flag that a
+    /// stream's removed records had set.
     effects: Option<String>,
-    /// The last byte of the last frame, which is written together with the first byte of the next.
+    /// The last byte of the latest frame. It is held back so that an interrupted export never ends between frames.
     held: Option<u8>,
 }
 
@@ -66,7 +66,7 @@ impl Encoder {
     pub(crate) fn break_off(&mut self, out: &mut impl Write) -> io::Result<()> {
         match self.format {
             Format::Ndjson if self.end.is_some() => self.write_line(out, &serde_json::Map::new()),
-            // The first line already says where the export should end.
+            // Nothing to write: an import will notice that the records stop before `export_end`.
             Format::Ndjson => Ok(()),
             // Write the first byte of another frame. An import fails at this incomplete frame.
             Format::Binary => self.begin_frame(out, 0),

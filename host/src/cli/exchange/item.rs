@@ -17,7 +17,6 @@ pub(crate) enum Format {
     Binary,
 }
 
-/// An item of an export.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Item {
     Record(CopiedRecord),

@@ -111,7 +111,7 @@ impl ClusterArgs {
         self.connect(cluster, &url, name)
     }
 
-    /// If the log is a stream, returns its server's home, and the part of its name after `streams/`.
+    /// If `log` is named `SERVER/streams/NAME`, returns the home of `SERVER`, and `NAME`.
     pub(crate) fn server_of<'a>(
         &self,
         cluster: Cluster,
@@ -130,8 +130,8 @@ impl ClusterArgs {
         }
     }
 
-    /// Like [`ClusterArgs::home`], but refuses an unfinished copy and its streams. `for_metadata` selects the home of a
-    /// stream's metadata, which on NATS differs from the home of its log.
+    /// Like [`ClusterArgs::home`], but fails if the log is part of an unfinished copy. `for_metadata` selects the
+    /// home of a stream's metadata, which on NATS differs from the home of its log.
     pub(super) fn finished_home(
         &self,
         cluster: Cluster,

@@ -45,7 +45,7 @@ impl EngineArgs {
         }
     }
 
-    /// Returns these options, with a default for `--nats-cache-bytes`.
+    /// Returns a copy of these options in which `--nats-cache-bytes` defaults to `bytes`.
     pub(crate) fn with_cache(&self, bytes: u64) -> Self {
         let mut this = self.clone();
         this.clusters.nats.nats_cache_bytes.get_or_insert(bytes);
@@ -79,7 +79,7 @@ impl EngineArgs {
         self.find_home(log, true)
     }
 
-    /// Returns a `Remover` for a log that servers may be using. `None` if the log has one writer at a time.
+    /// Returns a `Remover` for a log in PostgreSQL, where servers may write concurrently. `None` for other engines.
     pub(crate) fn remover(&self, log: &Path) -> Result<Option<Remover>, Failure> {
         let (Some(cluster @ Cluster::Postgres), Some(name)) = (self.cluster(log), log.to_str())
         else {

@@ -1,4 +1,4 @@
-//! Stops a command when a server closes the stream that it writes to. Only PostgreSQL lets both write at once.
+//! Stops a command from writing to a stream that a server closes meanwhile. This can happen only on PostgreSQL.
 
 use std::{ops::Range, sync::Mutex};
 
@@ -6,8 +6,8 @@ use proglog::{AppendOptions, GapCause, NewRecord, Offset, Record};
 use proglog_engine::{Subscription, forward, lock, wire::CLOSED_HEADER};
 use proglog_host::{Engine, Home, Result, metadata::check_not_closed};
 
-/// A stream that refuses writes once it is closed. The engine's own check skips copied records, and needs the closing
-/// record, which may have been removed.
+/// A stream that refuses writes once it is closed. The engine's own check is not enough: it ignores imported records,
+/// and it relies on the record that closed the stream, which may have been removed.
 pub(super) struct GuardedStream {
     log: Box<dyn Engine>,
     home: Home,
@@ -21,7 +21,7 @@ impl GuardedStream {
         Self { log, home, own_end }
     }
 
-    /// Loads the stream's state only if another writer's last record may have closed it.
+    /// Fails if the stream is closed. Skips loading the stream's state if the last record shows that it is open.
     fn check_open(&self) -> Result<()> {
         self.log.refresh()?;
         let end = self.log.next_offset()?;

@@ -1,5 +1,5 @@
-//! Finds the streams that `list`, `create` and `delete` name: on a server, or directly in PostgreSQL. In a directory and on
-//! NATS, a single server may own the streams, so only a server changes them.
+//! Resolves the stream arguments of `list`, `create` and `delete`. These verbs go through a server, or access
+//! PostgreSQL directly. Directories and NATS allow no direct access, because a server may own them exclusively.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::cli::failure::Failure;
 /// Fetches a page of streams, given a name prefix, the name to start after, and a limit.
 type Pages<'a> = Box<dyn Fn(&str, &str, u64) -> proglog_host::Result<StreamPage> + 'a>;
 
-/// A stream that need not exist.
+/// A reference to a stream, which may not exist yet.
 pub(crate) enum NamedStream {
     Remote(Box<RemoteStream>),
     Direct { server: String, name: String },
@@ -63,7 +63,7 @@ impl EngineArgs {
 }
 
 impl NamedStream {
-    /// Returns the name, without escapes.
+    /// Returns the stream's unescaped name.
     pub(crate) fn name(&self) -> String {
         match self {
             Self::Remote(stream) => stream.name().into_owned(),
@@ -71,7 +71,7 @@ impl NamedStream {
         }
     }
 
-    /// Returns `false` if the stream exists with these settings.
+    /// Creates the stream. Returns `false` if it already exists with the same settings.
     pub(crate) fn create(
         &self,
         engine: &EngineArgs,
@@ -128,7 +128,7 @@ fn split_parameters(log: &str) -> (&str, &str) {
     (path.trim_end_matches('/'), parameters)
 }
 
-/// If a log is a stream, returns the URL or name of its server's log, and its own name without escapes.
+/// Splits `SERVER/streams/NAME` into `SERVER`, with any URL parameters, and the unescaped `NAME`.
 fn split_stream(log: &str) -> Option<(String, String)> {
     let (path, parameters) = split_parameters(log);
     let name = split_url(path).map_or(path, |it| it.1);

@@ -25,7 +25,7 @@ pub(crate) fn directory_of(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-/// Returns a second handle of a standard stream. Both share one position.
+/// Duplicates the handle of a standard stream. The duplicate shares the original's file position.
 pub(crate) fn file_of(stream: &impl Standard) -> io::Result<File> {
     #[cfg(unix)]
     return stream.as_fd().try_clone_to_owned().map(File::from);

@@ -54,7 +54,7 @@ impl Progress {
         done
     }
 
-    /// Runs a long operation with a progress bar. `work` reports the number of finished items and the total.
+    /// Runs `work` with a progress bar. `work` gets a callback that takes the number of finished items and the total.
     pub(crate) fn of_items<T>(noun: &str, work: impl FnOnce(&(dyn Fn(u64, u64) + Sync)) -> T) -> T {
         let (started, is_wanted, bar) =
             (Instant::now(), io::stderr().is_terminal(), OnceLock::new());

@@ -141,7 +141,7 @@ impl RecordWriter {
     pub(crate) fn write(&mut self, record: &Record) -> io::Result<()> {
         if self.format.json {
             let view = RecordView::served(record);
-            // Escape only records with headers. Header names and authors are the only text; other bytes are base64.
+            // Only header names and authors can contain control characters, so records without headers skip escaping.
             return match record.headers().next() {
                 Some(_) => self.out.write_all(json_line(&view)?.as_bytes()),
                 None => write_json(&mut self.out, &view),

@@ -74,7 +74,7 @@ impl Compact {
             true => self.engine.open_to_remove(&self.dir)?,
             false => EngineArgs::native().open_to_remove(&self.dir)?,
         };
-        // Keep all tombstones if the stream has a summary, which may contain the deleted keys.
+        // Keep all tombstones if the stream has a summary: its readers need them to delete keys that it contains.
         if has_summary(&self.dir) {
             compaction.tombstones_kept = Duration::MAX;
         }

@@ -106,7 +106,7 @@ impl Create {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Rewords a server's refusal, which names headers and does not say which stream is missing.
+    /// Rewords a server's error: replaces HTTP header names with flags, and names the source of a fork.
     fn failure(&self, mut failure: Failure) -> Failure {
         failure.message = (failure.message)
             .replace("Stream-Fork-Offset", "--before")

@@ -37,7 +37,7 @@ pub(crate) struct Delete {
 
 impl Delete {
     pub(crate) fn run(&self) -> Done {
-        // Validate all URLs before deleting anything. Drop each parsed stream, because it has its own connection.
+        // Validate all URLs before deleting anything. Do not keep the results: each would hold its own connection.
         self.urls
             .iter()
             .try_for_each(|url| self.engine.stream(url).map(drop))?;

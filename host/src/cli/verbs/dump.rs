@@ -74,8 +74,8 @@ enum Item<'a> {
         position: u64,
         /// The size of the frame: the 8-byte length prefix plus the record.
         bytes: usize,
-        /// `sound` if the checksum is valid, or `none` if the record has no checksum (the book's Go program writes
-        /// none).
+        /// `sound` if the checksum is valid, or `none` if the record has no checksum, as in logs of the original Go
+        /// proglog.
         checksum: &'static str,
         batch_remaining: u32,
         /// With `--segment`, the record's index entry. `Some(None)` if the index has no entry for it.

@@ -111,7 +111,7 @@ impl Export {
         {
             return Ok(found?);
         }
-        // Unreadable metadata must not prevent a rescue of the records.
+        // Only warn about unreadable metadata, so that the records can still be exported.
         let warn = |it: &_| note(&format!("the export has only the records: {it}"));
         Ok(found.inspect_err(warn).unwrap_or_default())
     }
@@ -255,7 +255,7 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Returns the exit code of the signal that stops the export.
+    /// Returns the exit code to stop with, if a signal has arrived.
     fn signal(&self) -> Option<ExitCode> {
         self.stopped.as_ref()?.exit()
     }

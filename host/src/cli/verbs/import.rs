@@ -282,7 +282,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Adds `gap` to the pending gap. If the two have different causes, first writes the pending gap to the log.
+    /// Merges `gap` into the pending gap. If their causes differ, writes the pending gap and makes `gap` pending.
     fn widen_gap(&mut self, gap: Option<Gap>) -> Result<(), Failure> {
         let Some(mut gap) = gap else { return Ok(()) };
         match self.gap {
@@ -475,12 +475,13 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Ends the comparison and creates the log. If everything is synced, saves the counts for [`Importer::recount`].
+    /// Finishes the `--resume` comparison, and creates the log if needed. If everything is synced, saves the counts for
+    /// [`Importer::recount`].
     fn prepare_write(&mut self) -> Result<(), Failure> {
         self.pass(|overlap, _| overlap.finish())?;
         self.create_log()?;
         let Import { dir, engine, .. } = self.import;
-        // Check at the first write, not on opening, so that `--resume` accepts a complete copy of a closed stream.
+        // Refuse a closed stream only at the first write, so that `--resume` succeeds if there is nothing left to add.
         let is_first = self.summary.imported.records == 0 && self.summary.absent == 0;
         if let Some(log) = &self.log
             && is_first

@@ -117,7 +117,7 @@ fn page(command: &Command) -> io::Result<Vec<u8>> {
     }
     roff.control("SH", ["EXAMPLES"]);
     roff.control("nf", []);
-    // Skip the heading: the section has its own.
+    // Skip the "Examples:" line, because the section already has a heading.
     for line in examples.lines().skip(1) {
         roff.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
     }

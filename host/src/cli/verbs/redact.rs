@@ -76,7 +76,7 @@ impl Redact {
         let closed = log.close();
         let copies = redacted?;
         closed?;
-        // Do not warn for a server's log, which also remembers its producers in `state.json`.
+        // A server's log needs no warning: `state.json` remembers the producer even after its last record is redacted.
         let is_plain = self.dir.is_dir() && !self.dir.join("state.json").exists();
         if is_plain && last.is_some_and(|last| last.offset == self.offset) {
             note(

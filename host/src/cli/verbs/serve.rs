@@ -57,13 +57,12 @@ const STOPPING_MAX: Duration = Duration::from_secs(9);
 /// How long startup may block on writing to standard output.
 const PRINTING_MAX: Duration = Duration::from_secs(1);
 
-/// How many connections may wait to be accepted, unless the system allows fewer. Beyond that, the system drops a
-/// client's request to connect, and the client repeats it only after a second.
+/// The listen backlog, which the kernel may cap. If it overflows, a client's SYN is dropped and resent a second later.
 const BACKLOG: u32 = 16_384;
 
 /// How often the server closes idle streams and reloads the tokens.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
-/// How often the server removes expired streams, and checks for conditions that stop streams.
+/// How often the server removes expired streams, and checks for problems to warn about.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// Serve a log over HTTP: REST for programs, a page for browsers
@@ -238,8 +237,8 @@ impl Serve {
             bytes_max: Some(self.stream_bytes_max),
             disk_reserve_bytes: self.disk_reserve,
         };
-        // For a directory, catch signals now, so that a stop during the replay still empties the journal. A start on NATS
-        // can be slow, so there a signal ends the process at once.
+        // For a directory, catch signals before the journal replay, so that a stop lets the replay finish. For a
+        // cluster, catch them later, so that a signal can kill a slow startup.
         let early_signals = self.dir.is_dir().then(Signals::take).transpose()?;
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
@@ -274,7 +273,7 @@ impl Serve {
         let app = app.with_cache_seconds(self.cache_seconds);
         let app =
             app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
-        // Give each chore its own task, so that a blocked stream delays no token revocation, expiry or warning.
+        // Run each periodic job in its own task, so that one blocked job cannot delay the others.
         tokio::spawn(repeat(TIDY_EVERY, reload));
         let chores: [(_, fn(&Streams)); 3] = [
             (TIDY_EVERY, tidy),
@@ -365,7 +364,7 @@ async fn listen(host_and_port: &str) -> io::Result<TcpListener> {
                 SocketAddr::V4(_) => TcpSocket::new_v4(),
                 SocketAddr::V6(_) => TcpSocket::new_v6(),
             }?;
-            // On Windows, this option would let another program take over the port.
+            // Leave `SO_REUSEADDR` off on Windows, where it would let another program take over the port.
             socket.set_reuseaddr(cfg!(not(windows)))?;
             socket.bind(address)?;
             socket.listen(BACKLOG)
@@ -404,8 +403,7 @@ fn reload(tokens: Option<&Tokens>, tls: Option<&Tls>) {
     }
 }
 
-/// Sets this process's limit of file descriptors, by default to the most that the system allows. Many systems start a
-/// program with only 1,024.
+/// Sets the soft limit on file descriptors to `wanted`, or to the hard limit if `None`. It often starts at only 1,024.
 #[cfg_attr(not(unix), expect(unused_variables))]
 pub(super) fn set_file_limit(wanted: Option<u64>) {
     #[cfg(unix)]

@@ -115,7 +115,7 @@ impl Tail {
         writer: &mut RecordWriter,
         directory: Option<Identity>,
     ) -> Result<(), Failure> {
-        // The loop below polls for the first signal, so it may react late. A second signal ends the process at once.
+        // No wake-up callback is needed, because the loop below polls `stopped`.
         let stopped = Stopped::listen(|| ())?;
         let check_directory = || {
             if self.engine.is_remote(&self.dir)
@@ -172,7 +172,7 @@ fn parse_count(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Returns the offset at which the last `count` records begin, as `last=` does on a server.
+/// Returns the offset at which the last `count` records begin, like the server's `last` query parameter.
 fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Offset, Failure> {
     let only_closes = |record: &Record<&[u8]>| {
         record.value().is_empty() && record.headers().any(|(name, _)| name == ":closed")

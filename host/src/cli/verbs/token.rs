@@ -133,7 +133,7 @@ impl NewToken {
     }
 }
 
-/// Returns why a right's pattern probably does not match the logs that were meant.
+/// Returns a hint if `log`, the pattern given to `--read` or a similar option, looks like a mistake.
 fn doubt_about(log: &str) -> Option<&'static str> {
     if log.contains("://") || (log.starts_with('/') && log != "/") {
         Some("give the stream's name, which is the part of its URL after /v1/stream/")

@@ -196,7 +196,7 @@ impl Truncate {
 }
 
 impl Limit {
-    /// Returns why nothing was removed from a log whose second segment, if any, begins at `second`.
+    /// Explains why nothing was removed. `held` is the log's offset range, and `second` the base of its second segment.
     fn why_nothing(self, held: &Range<Offset>, second: Option<Offset>) -> String {
         if held.start == held.end {
             return "the log is empty".to_owned();
@@ -222,7 +222,6 @@ impl Limit {
         }
     }
 
-    /// Returns where to truncate this log.
     fn cut(self, log: &dyn Engine) -> Result<Cut, Failure> {
         if let Some(offset) = self.after {
             return Ok(Cut::After(offset));

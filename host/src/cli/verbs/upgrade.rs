@@ -252,7 +252,6 @@ impl fmt::Display for Outcome<'_> {
     }
 }
 
-/// The state of a running upgrade.
 struct Copier<'a> {
     source: &'a BookLog,
     stopped: &'a Stopped,

@@ -157,7 +157,6 @@ impl Verify {
     }
 }
 
-/// Parses the number of threads.
 fn parse_threads(text: &str) -> Result<NonZero<usize>, String> {
     let number = text.parse();
     number.map_err(|_| "give a whole number, 1 or more".to_owned())

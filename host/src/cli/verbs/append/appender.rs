@@ -31,10 +31,10 @@ pub(super) struct Appender<'a> {
     /// Whether the log is a stream that takes only JSON.
     is_json: bool,
     stopped: &'a Stopped,
-    /// Set if appends are repeated until the server answers.
+    /// `Some` if the input is a pipe whose appends are retried until the server answers.
     pipe: Option<Pipe>,
     records: Records,
-    /// For each file so far, the number of lines before it.
+    /// For each input file begun so far, the total number of lines in the files before it.
     file_starts: Vec<u64>,
     /// The records appended so far.
     pub(super) appended: Appended,
@@ -86,8 +86,8 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Returns the value of a line, as a server takes it from a request. Returns `None` for a line that is left out.
-    /// `before` is the number of lines before it.
+    /// Returns the record value for `line`, whose index in the input is `before`. For a JSON stream, trims the line as
+    /// a server would, and returns `None` if it is blank and there is no `--key`.
     fn value_of<'b>(&self, line: &'b [u8], before: u64) -> Option<&'b [u8]> {
         if !self.is_json {
             return Some(line);
@@ -97,7 +97,7 @@ impl<'a> Appender<'a> {
         Some(value).filter(|it| !it.is_empty() || self.append.key.is_some())
     }
 
-    /// Names a line by its file and its number there. `before` is the number of lines before it in all files.
+    /// Returns "line N of FILE" for the line with the index `before`, counted across all files.
     fn place(&self, before: u64) -> String {
         let file = self.file_starts.partition_point(|&start| start <= before) - 1;
         let number = before - self.file_starts[file] + 1;
@@ -296,7 +296,7 @@ impl<'a> Appender<'a> {
         let blank = (records - batch.len()) as u64;
         let offsets = match &not_json {
             _ if batch.is_empty() => Ok(None),
-            // Refuse the invalid JSON here only if no server will check it.
+            // A local or cluster log does not validate JSON, so refuse the batch here, as a server would.
             Some(_) if url_in(&self.append.dir).is_none() => {
                 Err(Error::new(ErrorKind::Refused, ""))
             }
@@ -342,7 +342,7 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Rewords the refusal of a batch with a line that is not JSON.
+    /// Rewords `error` to say which line is not JSON, and why.
     fn not_json(&self, error: Error, before: u64, why: &str) -> Failure {
         let (place, why) = (self.place(before), why.replace(" at line 1 ", " at "));
         let appended = match self.taken {

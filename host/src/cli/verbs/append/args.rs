@@ -148,7 +148,7 @@ impl Append {
         if self.null { 0 } else { b'\n' }
     }
 
-    /// Returns the most bytes and the most records in a batch.
+    /// Returns the maximum size of a batch, as (bytes, records).
     pub(super) fn batch_max(&self) -> (u64, u64) {
         let sizes = self.storage.sizes;
         let bytes = BATCH_BYTES_MAX.min(sizes.segment_bytes_max);
@@ -198,7 +198,7 @@ impl Append {
         } else {
             last.to_string()
         };
-        // Standard output is line-buffered, even if it is a pipe. Ignore a broken pipe, and keep appending.
+        // No flush is needed: Rust line-buffers standard output. Ignore a broken pipe, and keep appending.
         Ok(unless_closed(writeln!(io::stdout(), "{line}"))?)
     }
 

@@ -46,7 +46,7 @@ pub(super) fn until_answered(
         Some(404 | 500) => it.server_kind().is_none(),
         Some(status) => matches!(status, 408 | 429 | 502..=504),
     };
-    // `None` until an attempt fails. `Some(true)` while the batch is certainly not stored.
+    // `None` until an attempt fails. Then `Some(true)` if no attempt so far can have stored the batch.
     let mut is_unsent = None;
     loop {
         match (append(), is_unsent) {

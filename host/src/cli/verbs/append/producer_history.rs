@@ -9,7 +9,7 @@ use crate::cli::{output::progress::Progress, signals::Stopped, skip_damaged::Ski
 
 /// Looks up a producer's records in the log. Callers must request sequences in increasing order.
 pub(super) struct ProducerHistory<'a> {
-    /// The id as the records have it.
+    /// The producer id in the form in which records store it.
     id: Vec<u8>,
     records: Peekable<SkipDamaged<'a>>,
     /// The producer's last record.
@@ -18,7 +18,7 @@ pub(super) struct ProducerHistory<'a> {
 
 impl<'a> ProducerHistory<'a> {
     /// Finds the producer's records from `sequence` on. Returns `None` if there are none. Searches the segments from
-    /// newest to oldest for the starting record. `sent` is the last record that the log's stopped server knows of.
+    /// newest to oldest for the starting record. `sent` is the producer's last record according to a server's metadata.
     pub(super) fn find(
         log: &'a dyn Engine,
         id: &'a [u8],
@@ -42,7 +42,7 @@ impl<'a> ProducerHistory<'a> {
             }
             found <= sequence
         })?;
-        // The log may remember a producer whose records were all removed.
+        // `start` may be below the lowest offset, because the log remembers producers whose records were removed.
         let start = start.max(log.lowest_offset()?);
         Ok(Some(Self {
             id,

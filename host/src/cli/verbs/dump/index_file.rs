@@ -11,7 +11,6 @@ use serde::Serialize;
 
 use crate::cli::{failure::Failure, input::read_at, options::ENTRY_BYTES};
 
-/// An index file.
 pub(crate) struct IndexFile {
     path: PathBuf,
     /// `None` if the file is missing.
@@ -35,7 +34,7 @@ pub(crate) struct IndexSummary {
     pub(crate) file_bytes: Option<u64>,
     /// The number of entries that belong to offsets of the segment.
     pub(crate) entries: u64,
-    /// The number of bytes after these entries.
+    /// The number of bytes in the file after the first `entries` entries.
     pub(crate) bytes_after: u64,
     /// Whether the bytes after the entries are all zeros.
     pub(crate) zeros_after: bool,

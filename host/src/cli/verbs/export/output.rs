@@ -17,7 +17,7 @@ use crate::cli::{
 
 /// The size of the write buffer, in bytes.
 const WRITE_BYTES: usize = 256 << 10;
-/// Pipe writes up to this size are atomic, so a killed binary export ends at the boundary of a write.
+/// The buffer size for a binary export to a pipe. Writes up to this size are atomic, so a kill cannot split one.
 const PIPE_BYTES: usize = 4096;
 
 pub(super) struct Output<'a> {

@@ -55,7 +55,7 @@ impl Importer<'_> {
         if self.log.is_none() {
             let import = self.import;
             if let Some(url) = url_in(&import.dir) {
-                // Check the right to import first. A token that may only create would leave an empty stream behind.
+                // Check the import permission first, or a token that can create but not import leaves an empty stream.
                 check_import(url, &remote_access()?)?;
             }
             let options = import.options(self.next);

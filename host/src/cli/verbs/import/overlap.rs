@@ -136,8 +136,7 @@ impl Overlap {
         Ok(())
     }
 
-    /// Checks whether the log has records in `from..to`, a range of offsets that the input omits. Returns the part of
-    /// the range that starts at the first record found, or `None` if no record is found.
+    /// Looks for a stored record in `from..to`, which the input omits. Returns the range from that record on, if any.
     pub(super) fn pass_left_out(
         &mut self,
         log: &dyn Engine,

@@ -43,7 +43,6 @@ pub(super) struct Importer<'a> {
     pub(super) is_after_gap: bool,
     /// The log's next offset.
     pub(super) next: Offset,
-    /// The counts of the import so far.
     pub(super) summary: Summary,
     pub(super) unsynced_bytes: u64,
     /// The summary and the log's next offset at the time of the last sync.

@@ -45,7 +45,7 @@ pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Debug => LevelFilter::DEBUG,
     };
-    // Only this project's crates log. Their names all begin with `proglog`.
+    // Enable logging only for this project's crates, whose names all begin with `proglog`.
     let own = Targets::new().with_target("proglog", level);
     let log = fmt::layer().with_writer(|| Stderr).with_target(false);
     let text = debug_fn(|out, field, value| match field.name() {
@@ -64,7 +64,7 @@ pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
     let _ = registry().with(log).with(own).try_init();
 }
 
-/// Like [`log_to_stderr`], but no thread waits for the reader of standard error, not even one that panics.
+/// Like [`log_to_stderr`], but queues all lines, including panic messages, so that a slow reader blocks no thread.
 pub(super) fn log_without_waiting(format: LogFormat, level: LogLevel) -> io::Result<()> {
     stderr::use_queue(|lines| {
         let message = format!(

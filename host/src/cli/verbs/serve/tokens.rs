@@ -99,7 +99,7 @@ impl TokenArgs {
     }
 }
 
-/// Returns whether a URL is of another machine, and not encrypted.
+/// Returns whether `url` uses plain HTTP to a host other than localhost.
 fn is_exposed(url: &str) -> bool {
     url.parse::<axum::http::Uri>().is_ok_and(|url| {
         url.scheme_str() == Some("http")

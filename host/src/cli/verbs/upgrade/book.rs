@@ -30,7 +30,7 @@ pub(crate) struct BookFiles {
     hidden: Vec<String>,
 }
 
-/// A log that the book's program has written.
+/// A log written by the Go program.
 pub(crate) struct BookLog {
     pub(crate) log: Log<BookFiles>,
     /// The verification report for the log.
