@@ -35,6 +35,8 @@ fn printed(command: &mut Command, code: i32) -> String {
 fn append_refuses_a_closed_stream_but_not_its_fork(store: &dyn Store) {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("lines"), "2\n").unwrap();
+    let record = r#"{"offset":1,"value":"Mg=="}"#;
+    fs::write(directory.path().join("new"), record).unwrap();
     for (server, engine) in [
         (Served::start(store, "--dir shop"), store.engine()),
         (
@@ -54,6 +56,11 @@ fn append_refuses_a_closed_stream_but_not_its_fork(store: &dyn Store) {
                 "append shop/streams/{words} lines --engine {engine}"
             ));
             assert!(printed(append.current_dir(&directory), code).contains(text));
+        }
+        for flag in ["--append", "--resume", "--renumber"] {
+            let words = format!("import shop/streams/s new {flag} --engine {engine}");
+            let said = printed(store.proglog(&words).current_dir(&directory), 4);
+            assert!(said.contains("is closed"), "{words}: {said}");
         }
     }
 }
