@@ -83,7 +83,7 @@ pub(crate) struct ServedLog {
     is_shared: bool,
     /// `None` for the log at `/`, and on NATS.
     member: Option<Membership>,
-    /// Set if other servers append to the log too.
+    /// Set if the log is *joined*: other servers append to it too.
     joined: Option<Box<Peers>>,
     queue: Queue<commit::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
@@ -104,7 +104,7 @@ pub(crate) struct ServedLog {
     is_polled: AtomicBool,
     /// The offset of the damaged record that was last reported.
     reported_damage: AtomicU64,
-    /// The time of the last use before this value was created.
+    /// The origin of `used_ms`: the log's last use before this `ServedLog` was constructed.
     created: Instant,
     /// The time of the last use, in milliseconds since `created`.
     used_ms: AtomicU64,
@@ -138,8 +138,8 @@ pub(crate) struct Bounds {
     /// The records below this offset came from the source of a fork.
     pub(crate) inherited_below: Offset,
     pub(crate) lives: Arc<Lives>,
-    /// Changes when the summary changes or records are removed, except by raising `lowest`. For a stream, it survives
-    /// restarts.
+    /// Changes when the summary changes or records are removed, but not when `lowest` merely rises. A stream's revision
+    /// survives restarts.
     pub(crate) revision: u64,
     pub(crate) summary: Option<Arc<Summary>>,
     pub(crate) may_have_gaps: bool,
@@ -301,7 +301,7 @@ impl ServedLog {
         }
     }
 
-    /// Returns the bounds, and opens the log for writing only if there is no other way.
+    /// Returns the bounds. Opens the log for writing only if they cannot be determined read-only.
     pub(crate) fn current_bounds(&self) -> Outcome<Bounds> {
         match self.load_to_read().then(|| self.known_bounds()).flatten() {
             Some(bounds) => Ok(bounds),
@@ -309,8 +309,8 @@ impl ServedLog {
         }
     }
 
-    /// Runs a read-only `call` on the engine. First opens the log and stores its tail, if necessary; otherwise this
-    /// does not wait for a running commit.
+    /// Runs a read-only `call` on the engine. Waits for a running commit only if the log must first be opened or its
+    /// tail stored.
     pub(crate) fn inspect<T>(
         &self,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,

@@ -1,7 +1,8 @@
 //! The state of a log: its senders, and whether it is closed.
 //!
-//! A *sender* numbers what it sends, so that a retry is appended once. It is a `Producer-Id`, a source, or the producer
-//! of records, such as a followed file. Appends, replays and imports all pass a request's [`Effect`] to [`State::apply`].
+//! A *sender* gives its appends sequence numbers, so that retries do not duplicate. It is a `Producer-Id`, a source, or
+//! a *record producer*, whose id is in each record, such as a followed file. Appends, replays and imports all pass a
+//! request's [`Effect`] to [`State::apply`].
 
 mod effect;
 mod refusals;
@@ -25,11 +26,11 @@ pub(crate) use self::{
 };
 use crate::{Error, Outcome, Result, ServerError, lives::Lives};
 
-/// Pass this as the first offset whose reserved headers count, to ignore them all. Used for the log at `/`.
+/// Pass this as `own` to [`Effect::of`] to ignore the reserved headers of all records. Used for the log at `/`.
 pub(crate) const NO_HEADERS: Offset = Offset(u64::MAX);
 /// A log remembers at least this many senders. Beyond that, it forgets the least recently active ones.
 const SENDERS_MAX: usize = 100_000;
-/// For this many of a producer's last batches, a retry gets the first attempt's offsets. Older ones are refused.
+/// How many batches are remembered per producer. Retrying one returns its original offsets; older retries are refused.
 const BATCHES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -64,7 +65,7 @@ pub(crate) struct Sender {
     epoch: u64,
     pub(crate) seq: u64,
     pub(crate) offset: Offset,
-    /// The last batches of a producer of records, oldest first. Each has its first and its last record.
+    /// A record producer's recent batches, oldest first: the `(sequence, offset)` of each one's first and last record.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     batches: Vec<[(u64, Offset); 2]>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -72,7 +73,7 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    /// Returns the offsets of the records with these first and last sequences. They may be consecutive batches.
+    /// Returns the offsets of the sequences `first..=last`, if they match one batch or several adjacent batches.
     fn find(&self, first: u64, last: u64) -> Option<Range<Offset>> {
         let at = self.batches.iter().position(|[it, _]| it.0 == first)?;
         let start = self.batches[at][0].1;
@@ -112,8 +113,8 @@ impl State {
         self.unseen_below = self.unseen_below.max(below.unwrap_or_default());
     }
 
-    /// Returns the offsets of the first attempt if these records of a producer are a retry, or `None` if they are new.
-    /// Leaves the refusal of an invalid batch to the log.
+    /// Returns the original offsets if `records` are a producer's retry, or `None` if they are new. Also returns `None`
+    /// for an invalid batch, which the log then refuses.
     pub(crate) fn check_records(&self, records: &[NewRecord<'_>]) -> Result<Option<Range<Offset>>> {
         let [first, last] = [records.first(), records.last()].map(|it| it?.producer);
         let Some((first, last)) = first.zip(last) else {
@@ -201,7 +202,7 @@ impl State {
         }
         (sender.epoch, sender.seq, sender.offset, sender.mark) = (epoch, seq, offset, effect.mark);
         if let Some(first) = effect.batch {
-            // Drop batches that are not below the new one: copied records may restart at a lower sequence.
+            // Drop batches whose sequences reach into the new one: copied records may restart at a lower sequence.
             sender.batches.retain(|[_, last]| last.0 < first.0);
             sender
                 .batches
@@ -292,7 +293,7 @@ impl State {
         self.last(&effect.producer.as_ref()?.id)
     }
 
-    /// Returns the producers of records, with their ids as the records have them.
+    /// Returns the record producers, each with the raw id that its records carry.
     pub(crate) fn record_producers(&self) -> impl Iterator<Item = (Vec<u8>, &Sender)> {
         (self.senders.iter()).filter_map(|(id, last)| Some((effect::record_producer(id)?, last)))
     }

@@ -92,7 +92,7 @@ const REMOVED_KEPT_DEFAULT: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct Streams {
     settings: Arc<Settings>,
     named: Mutex<Named>,
-    /// Set if this server has joined others.
+    /// Set on a joined server, which shares its storage with other servers.
     cache: Option<Arc<Cache>>,
     /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
@@ -165,7 +165,7 @@ impl Streams {
         Ok(streams)
     }
 
-    /// Sets which streams have authors and checks. Joined servers must all have the same rules.
+    /// Sets which streams record authors, and which have their appends checked. Must match on all joined servers.
     #[must_use]
     pub fn with_write_rules(mut self, rules: WriteRules) -> Self {
         self.write_rules = rules;
@@ -440,7 +440,7 @@ impl Streams {
         !self.served(&last).is_empty() || !self.forks_of(source).is_empty()
     }
 
-    /// Looks up streams by their [`Stream::config`]. Skips any whose name now belongs to another stream.
+    /// Returns the registered stream for each of `configs`. Skips any whose name now belongs to another stream.
     fn served(&self, configs: &[Weak<Config>]) -> Vec<Arc<Stream>> {
         let find = |config: &Weak<Config>| {
             let config = config.upgrade()?;

@@ -40,7 +40,7 @@ pub(crate) struct Appended {
     /// How many records were appended. 0 for a retry.
     pub(crate) records: u64,
     pub(crate) is_closed: bool,
-    /// The last sequence of the request's sender.
+    /// The last sequence number accepted from the request's sender.
     pub(crate) producer_seq: Option<u64>,
 }
 

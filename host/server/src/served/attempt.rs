@@ -1,4 +1,4 @@
-//! Commits requests through a log's engine. On a joined server an attempt can lose its race, and is then repeated.
+//! Commits requests through a log's engine. On a joined server, retries the commit if another server appended first.
 
 use std::{mem, sync::Arc, time::Instant};
 
@@ -38,7 +38,7 @@ pub(super) struct Finished {
 }
 
 impl<'a> Attempt<'a> {
-    /// Runs the jobs. In a group, stops at the first that would have to wait.
+    /// Runs the jobs. If `is_grouped`, stops at the first job that would have to wait for the engine.
     pub(super) fn begin(
         log: &'a ServedLog,
         writer: &'a mut Writer,
@@ -102,7 +102,7 @@ impl<'a> Attempt<'a> {
 }
 
 impl Finished {
-    /// Answers the jobs, and returns those that are still undecided.
+    /// Answers the jobs, except those that lost a race or did not run. Returns those for a retry.
     pub(super) fn answer(self, log: &ServedLog, jobs: Vec<Job>) -> Vec<Job> {
         let (mut answers, now) = (self.answers.into_iter(), Instant::now());
         let mut undecided = Vec::new();
@@ -124,8 +124,8 @@ impl Worker for ServedLog {
         &self.queue
     }
 
-    /// Passes the jobs back to the journal if they were meant for it. Otherwise commits them, and repeats those that a
-    /// lost race has left undecided.
+    /// If all jobs are meant for the journal, prepares the log for staging and resubmits them there. Otherwise commits
+    /// them through the engine, and retries those that lose a race.
     fn carry_out(&self, mut jobs: Vec<Job>) {
         if jobs.iter().all(|job| job.way != Way::Direct)
             && let (Some(member), Some(this)) = (&self.member, self.this.upgrade())

@@ -1,6 +1,6 @@
 //! Lets a runtime thread block on disk I/O without stalling the whole server if the disk hangs.
 //!
-//! With `block_in_place` instead, the row `1-client` of `make bench-server` loses 8 %, and takes 23 % more processor time.
+//! Using `block_in_place` instead costs 8 % of throughput and 23 % more CPU time in `make bench-server` (`1-client`).
 
 use std::{
     sync::{

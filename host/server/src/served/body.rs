@@ -36,7 +36,7 @@ impl Drop for Body {
     }
 }
 
-/// Moves a body into a buffer that has room for a whole chunk of about this size.
+/// Moves `body` into a buffer with a capacity of at least `bytes`. Reuses a spare buffer if possible.
 #[cold]
 pub(super) fn enlarge(body: &mut Vec<u8>, bytes: usize) {
     let spare = (bytes <= LARGE_BYTES).then(|| lock(&SPARE).pop()).flatten();

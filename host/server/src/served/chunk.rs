@@ -102,8 +102,8 @@ impl<F: Format> Rendering<F> {
         }
     }
 
-    /// Adds the engine's frames until the chunk is complete. Stops before a frame that cannot be read, and fails only
-    /// if that is the chunk's first.
+    /// Adds the engine's frames until the chunk is complete. An unreadable frame ends the chunk early, or is an error
+    /// if the chunk is still empty.
     pub(super) fn add_from(&mut self, engine: &dyn Engine) -> Outcome<()> {
         // An engine's read stops at the end of a segment, so keep reading.
         while self.wants_more() {
@@ -160,14 +160,14 @@ impl<F: Format> Rendering<F> {
         added
     }
 
-    /// Returns the offsets that may still be added, and the room for their frames. `None` if the chunk is complete.
+    /// Returns the offsets and the number of bytes that may still be added, or `None` if the chunk is complete.
     pub(super) fn wanted(&self) -> Option<(Range<Offset>, usize)> {
         let room = self.bytes_max.saturating_sub(self.bytes);
         self.wants_more().then(|| (self.left.clone(), room))
     }
 
-    /// Verifies and adds frames, which must continue the chunk, until it is complete. Stops before a damaged frame, and
-    /// fails only if that is the chunk's first.
+    /// Verifies and adds `frames` until the chunk is complete. They must start where the chunk ends. A damaged frame
+    /// ends the chunk early, or is an error if the chunk is still empty.
     pub(super) fn add_frames(&mut self, mut frames: Frames) -> Outcome<()> {
         while !self.is_full
             && let Some(frame) = frames.next_frame()

@@ -1,4 +1,4 @@
-//! Closes a served log: until its next use, for good, or because it is deleted.
+//! Closes a served log temporarily, permanently, or for deletion.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ impl ServedLog {
         closed
     }
 
-    /// Refuses all later appends, because the log is about to be deleted. With `ends`, fails unless it ends at one of them.
+    /// Refuses all later appends, because the log is about to be deleted. If `ends` is given, fails unless the log ends
+    /// at one of those cursors.
     pub(crate) fn begin_deletion(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         self.check_end(writer, ends)?;
@@ -99,7 +100,7 @@ impl ServedLog {
         closed
     }
 
-    /// Stops using the open files, because they are no longer the log's. Returns `false` if none are open.
+    /// Drops the engine because its open files no longer belong to the log. Returns `false` if the log was not open.
     pub(crate) fn abandon(&self, error: &Error) -> bool {
         let writer = &mut *lock(&self.writer);
         let is_open = writer.open.is_some();
@@ -111,7 +112,7 @@ impl ServedLog {
         is_open
     }
 
-    /// Gives up a failed engine without closing it. Closing would turn the offsets of its unsynced records into a gap.
+    /// Drops a failed engine without closing it. Closing would turn the offsets of its unsynced records into a gap.
     pub(super) fn drop_engine(&self, writer: &mut Writer) {
         lock(&OPEN).remove(&self.this.as_ptr().addr());
         writer.open = None;

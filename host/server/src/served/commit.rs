@@ -45,7 +45,7 @@ pub(super) enum Way {
     Direct,
     /// In the journal. Counts how often the journal has returned the request because the log was not prepared.
     Journal(u8),
-    /// In the journal, together with the description of a log that has no files.
+    /// In the journal, together with the configuration of a new log that has no files yet.
     Creation,
 }
 
@@ -68,13 +68,13 @@ pub(crate) struct Commit<'a> {
     stage: Option<Stage<'a>>,
     /// Whether appends leave their sync to the end of the commit.
     pub(super) shares_sync: bool,
-    /// Whether other logs wait for this commit, as in the journal. Its requests must then not wait for the engine.
+    /// Whether the commit is shared with other logs, as in the journal. If so, requests must not block on the engine.
     pub(super) is_grouped: bool,
     /// The durability that the commit must reach before answering, paired with the engine's generation at the time that
     /// durability was first requested.
     owed: Option<(Durability, u64)>,
     has_appended: bool,
-    /// Set while a checked request runs.
+    /// The backend's verdict on the running request, if the backend checked it.
     pub(crate) verdict: Option<Box<Verdict>>,
 }
 
@@ -96,7 +96,7 @@ impl<'a> Commit<'a> {
         }
     }
 
-    /// Carries out a request. In a group, `Busy` means that it needs the engine, and has changed nothing.
+    /// Runs a request. In a grouped commit, fails with `Busy` and changes nothing if the request needs the engine.
     pub(super) fn run(&mut self, job: &Job) -> Outcome<Appended> {
         let answer = job.request.run(self);
         self.writer.note(&answer);
@@ -146,13 +146,13 @@ impl<'a> Commit<'a> {
         Ok(self.writer.policy.state(engine)?.last(sender))
     }
 
-    /// Returns the engine. Fails with `Busy` in a group.
+    /// Returns the engine. Fails with `Busy` if the commit is shared with other logs.
     pub(crate) fn engine(&self) -> Outcome<&dyn Engine> {
         let open = self.writer.open.as_ref().filter(|_| !self.is_grouped);
         Ok(open.ok_or(ServerError::Busy)?.engine())
     }
 
-    /// Returns the open log, or `None` in the journal.
+    /// Returns the open log, or `None` if this commit goes to the journal.
     fn open(&mut self) -> Outcome<Option<Arc<OpenLog>>> {
         // Fail instead of recovering: recovery may catch up with other servers and hide that this commit lost a race.
         if self.log.is_joined() && self.writer.generation.is_none() {
@@ -268,7 +268,7 @@ pub(super) fn answer(
 }
 
 impl ServedLog {
-    /// Carries out a request, and holds its `memory` until then. Requests that arrive during a sync share the next one.
+    /// Commits `request`, holding `memory` until it is answered. Requests that arrive during a sync share the next one.
     pub(crate) fn append(
         self: &Arc<Self>,
         request: impl Request,

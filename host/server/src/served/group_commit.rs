@@ -26,9 +26,9 @@ use crate::blocking;
 /// The largest append in a group commit. A larger one would delay the other logs.
 const APPEND_BYTES_MAX: u64 = 32 << 10;
 const JOBS_MAX: usize = 256;
-/// While one group waits for the storage, another can use the processor.
+/// At least two groups, so that one can use the CPU while another waits for the storage.
 const GROUPS_MIN: usize = 2;
-/// Each group keeps one processor of the storage busy.
+/// The most commit groups. Each keeps one CPU core of the storage server busy.
 const GROUPS_MAX: usize = 4;
 
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub(crate) struct Seat {
     jobs: AtomicUsize,
 }
 
-/// The groups of a server.
+/// A server's commit groups.
 pub(crate) struct Groups(Vec<Arc<Group>>);
 
 impl Groups {
@@ -119,7 +119,7 @@ impl OpenLog {
 }
 
 impl Writer {
-    /// Returns the open log unless it must first be recovered, followed or maintained.
+    /// Returns the open log, or `None` if it must first recover, catch up with other servers, or run maintenance.
     fn prepared(&self) -> Option<Arc<OpenLog>> {
         let open = self.open.as_ref()?;
         let is_current = self.generation == Some(open.engine().generation());
@@ -167,7 +167,7 @@ impl Worker for Group {
     }
 }
 
-/// Commits the jobs of each log, or passes them on. Calls `stall` if the storage fails.
+/// Commits each log's jobs, or passes them to the log's own queue. Calls `stall` if the storage fails.
 fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>, stall: impl FnOnce()) {
     let (mut members, mut engines) = (Vec::with_capacity(logs.len()), Vec::new());
     for (log, jobs) in logs.iter().zip(jobs) {
@@ -191,7 +191,7 @@ fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>, stall: impl FnOnce()) {
         1
     } else {
         stall();
-        // After a lost answer, each log asks the storage for its own outcome.
+        // The outcome is unknown, so each log must query the storage. Give each its own thread.
         attempts.len()
     };
     let finished = blocking::map(attempts, threads, Attempt::finish);

@@ -59,7 +59,7 @@ pub(crate) struct Peers {
     news: Arc<News>,
 }
 
-/// A server's turn to change a log, with the engine and its generation at the start. Empty on a single server.
+/// A server's turn to change a log. Holds the engine and its generation when the turn began; `None` on a single server.
 pub(super) struct Turn(Option<(Arc<OpenLog>, u64)>);
 
 /// A freshness requirement, and the outcome of the attempt to meet it.
@@ -72,7 +72,7 @@ pub(crate) struct Need {
     pub(crate) since: Instant,
     /// Whether the request extends the stream's time to live.
     pub(crate) is_use: bool,
-    /// Whether it needs the summary and the revision.
+    /// Whether the request needs a current summary and revision.
     pub(crate) with_metadata: bool,
 }
 
@@ -165,8 +165,8 @@ impl ServedLog {
         confirmed.await.unwrap_or(Err(ServerError::Bug))
     }
 
-    /// Publishes to readers everything that any server acknowledged before `since`. The summary and the revision are
-    /// included only `with_metadata`. Fails with `NoSuchStream` if the log was erased.
+    /// Publishes to readers everything that any server acknowledged before `since`. If `with_metadata` is set, also
+    /// refreshes the summary and the revision. Fails with `NoSuchStream` if the log was erased.
     pub(crate) fn confirm(&self, mut since: Instant, with_metadata: bool) -> Outcome<Tip> {
         let joined = self.joined.as_ref().ok_or(ServerError::Bug)?;
         let mut confirm = || {
@@ -252,8 +252,8 @@ impl ServedLog {
         Ok(self.publish(writer)?)
     }
 
-    /// Rebuilds the policy's state, and returns the generation that it describes. Starts again if another server rewrites
-    /// the log meanwhile.
+    /// Rebuilds the policy's state, and returns the engine generation that it was built from. Retries if another server
+    /// rewrites the log meanwhile.
     pub(super) fn recover(writer: &mut Writer, engine: &dyn Engine) -> Outcome<u64> {
         until_won(|| {
             let (generation, edition) = (engine.generation(), edition_of(engine));
@@ -274,7 +274,7 @@ impl ServedLog {
         self.ready(writer).map(drop)
     }
 
-    /// Repeats `attempt` while it loses races, and confirms the log after each loss.
+    /// Retries `attempt` after each lost race, first catching up with the other servers.
     pub(crate) fn until_current<T>(&self, mut attempt: impl FnMut() -> Outcome<T>) -> Outcome<T> {
         until_won(|| {
             let done = attempt();
@@ -285,8 +285,8 @@ impl ServedLog {
         })
     }
 
-    /// Fails as a lost race if offsets of `open` may have been reused after the edition `seen` and before the time
-    /// `since`.
+    /// Fails as a lost race if the log may have reused offsets since edition `seen`. The check uses a query to the
+    /// leader that began after `since`.
     pub(super) fn check_history(
         &self,
         open: &OpenLog,
@@ -321,8 +321,8 @@ impl ServedLog {
         Ok(Turn(Some((open, generation))))
     }
 
-    /// Ends a turn with its outcome. Fails as a lost race if its answers may be based on an outdated end. The appends
-    /// below the log's published offset are stored even then.
+    /// Ends a turn whose outcome is `done`. Fails as a lost race if its requests may have been checked against a stale
+    /// end of the log. Even then, the appends below the log's published offset are stored.
     pub(super) fn end_turn(
         &self,
         writer: &mut Writer,
@@ -349,7 +349,7 @@ impl ServedLog {
         self.change_at(None, |log| log.mark(mark, version))
     }
 
-    /// Fences all later appends. With `ends`, fails unless the log ends at one of them.
+    /// Blocks later appends on all servers. If `ends` is given, fails unless the log ends at one of those cursors.
     pub(crate) fn end_at(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
         self.change_at(ends, |log| match log.mark(Mark::End, None) {
             Err(error) if error.kind() == ErrorKind::Full && ends.is_some() => {
@@ -376,7 +376,8 @@ impl ServedLog {
         self.end_turn(writer, turn, changed)
     }
 
-    /// Tells other servers that an expiring log was last used `ago`, unless `tip` already shows about the same time.
+    /// Marks an expiring log as used, for other servers to see. `ago` is the time since its last use here. Does nothing
+    /// if `tip` already shows about that time.
     pub(crate) fn share_use(&self, tip: &Tip, ago: Duration) -> Outcome<()> {
         let Some(step) = self.joined.as_ref().and_then(|it| it.use_step) else {
             return Ok(());
@@ -447,8 +448,9 @@ pub(crate) fn edition_of(engine: &dyn Engine) -> Edition {
         .unwrap_or_default()
 }
 
-/// Fails as a lost race unless the stored log still has this edition. Call this between reading the metadata version
-/// and conditionally writing data derived from the records. A later edition changes the version, so that write fails.
+/// Fails as a lost race unless the stored log still has `edition`. To store data derived from the records, read the
+/// metadata version, call this function, then write conditionally on that version. A rewrite after this check changes
+/// the version, so the write fails.
 pub(crate) fn check_edition(engine: &dyn Engine, edition: Edition) -> Result<()> {
     match engine.joined().filter(|it| it.rewritable().is_some()) {
         Some(log) if log.look()?.edition != edition => Err(lost_race()),
@@ -456,7 +458,7 @@ pub(crate) fn check_edition(engine: &dyn Engine, edition: Edition) -> Result<()>
     }
 }
 
-/// Advances a joined server's engine to the stored log. The caller must hold the writer's lock.
+/// Brings a joined server's engine up to date with the stored log. The caller must hold the writer's lock.
 fn catch_up(engine: &dyn Engine) -> Result<()> {
     if let Some(log) = engine.joined() {
         log.look()?;

@@ -55,8 +55,8 @@ use crate::{
 const PREPARE_BYTES: u64 = 256 << 10;
 /// The suffix of a part whose files are being removed.
 const REMOVED: &str = ".removed";
-/// Lists the logs that the last checkpoint has carried forward, for readers outside the server. Missing if there are
-/// none.
+/// Lists the logs whose tails the last checkpoint could not store, for programs outside the server. The file is absent
+/// if the list is empty.
 const CARRIED_FILE: &str = "carried.json";
 
 /// When the journal is used, and how large it may become.
@@ -68,13 +68,14 @@ pub(crate) struct JournalLimits {
     pub(crate) window_ms: u32,
     /// A larger append goes to its own log, because writing it twice would cost more than a sync.
     pub(crate) append_bytes_max: u64,
-    /// The size of all parts together. It also limits the tails in memory, and the time of a restart.
+    /// The maximum total size of all parts. Also bounds the memory used by tails, and the replay time at a restart.
     pub(crate) bytes_max: u64,
     /// The size of a part's segments. Recovery copies the last one.
     pub(crate) segment_bytes: u64,
     /// How many logs share one sync in a checkpoint.
     pub(crate) logs_per_sync: usize,
-    /// Up to this many logs are synced file by file. Syncing the file system also waits for other programs' data.
+    /// A checkpoint of up to this many logs syncs each file. A larger one syncs the whole file system, which also waits
+    /// for other programs' data.
     pub(crate) synced_singly_max: usize,
     /// How long the empty directory, and the cached state of closed logs, are kept after the last use.
     pub(crate) linger: Duration,
@@ -120,8 +121,8 @@ pub(crate) struct Journal {
     progress: Steps,
     /// Held during a commit. Its holder never waits for a log's `writer`.
     parts: Mutex<Parts>,
-    /// Changes each time the directory is created, and is 0 while it does not exist. The cached state of a closed log
-    /// is valid for one value only, because other programs may write to the log in between. Set under `parts`.
+    /// Gets a new value each time the journal's directory is created, and is 0 while it does not exist. Other programs
+    /// may write to a closed log then, so a new value invalidates the log's cached state. Set under `parts`.
     opening: AtomicU64,
     is_closed: AtomicBool,
     /// Whether a thread runs the checkpoints. Changed under `parts`.
@@ -136,7 +137,7 @@ struct Parts {
     active: Option<Active>,
     /// The numbers and sizes of the other parts, oldest first.
     ended: Vec<(u64, u64)>,
-    /// The last value of the counter that numbers the parts and `Journal::opening`.
+    /// The last number assigned. Part numbers and the values of `Journal::opening` share this counter.
     last_number: u64,
     /// The logs that got entries since the last checkpoint began.
     dirty: Vec<Arc<ServedLog>>,
@@ -176,7 +177,7 @@ struct Active {
 /// A log's membership in the journal.
 pub(crate) struct Membership {
     pub(super) journal: Arc<Journal>,
-    /// Orders the logs in a commit.
+    /// The sort key that groups a commit's jobs by log.
     number: u64,
     /// Names the log in its entries.
     key: Box<str>,
@@ -305,8 +306,8 @@ impl Journal {
             .map_err(|error| failed("create", path, &error))
     }
 
-    /// Durably marks all entries of the logs with these names as obsolete. Call this after their records are in their
-    /// own files, and before their offsets or the names can be reused.
+    /// Durably marks all entries of the logs in `names` as obsolete. Call this after the records are stored in the
+    /// logs' own files, and before any offset or name is reused.
     pub(crate) fn void(&self, names: &[&str]) -> Result<()> {
         if self.opening() == 0 {
             return Ok(());
@@ -325,8 +326,8 @@ impl Journal {
         }
     }
 
-    /// Deletes a log whose tail cannot be stored: after this, a replay removes its directory. Drops the tail.
-    /// Checkpoints keep the entry until the log is [marked as deleted](ServedLog::mark_deleted).
+    /// Journals the deletion of a log whose tail cannot be stored, and drops the tail. A replay then removes the log's
+    /// directory. Checkpoints keep the entry until the log is [marked as deleted](ServedLog::mark_deleted).
     pub(super) fn delete(&self, log: &Arc<ServedLog>, member: &Membership) -> Result<()> {
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
         entries.deletion(member);
@@ -336,7 +337,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns whether the disk's free space is at most a little more than the spare space for removals.
+    /// Returns whether the disk is nearly full: little more is free than the spare space kept for removals.
     pub(crate) fn is_out_of_space(&self) -> bool {
         !self.server.backend.space().free.covers(Space {
             bytes: 2 << 20,
@@ -351,7 +352,7 @@ impl Journal {
         }
         parts.appended.get_or_insert_with(Instant::now);
         let appended = (self.activate(parts)).and_then(|active| self.append_to(active, entries));
-        // Take the time now: a slow sync is not a pause between appends.
+        // Read the clock after the append, so that a slow sync does not count as idle time.
         parts.used = Some(Instant::now());
         if appended.is_err() {
             // Stop using the part: another sync could succeed without writing the data that the failed one lost.
@@ -504,7 +505,7 @@ impl Journal {
         Err(Error::new(ErrorKind::Io, message))
     }
 
-    /// Leaves the journal as it is, for the next server.
+    /// Closes the journal without a checkpoint. The next server replays it.
     pub(crate) fn abandon(&self) {
         self.crowd.disperse();
         self.is_closed.store(true, SeqCst);

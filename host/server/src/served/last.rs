@@ -9,11 +9,11 @@ use crate::{Engine, Result, sound::walk};
 
 /// The most offsets that are examined in one step.
 const STEP_MAX: u64 = 1 << 16;
-/// How many bytes are read at a time for each offset of a step.
+/// The assumed size of a record, used to size reads.
 const RECORD_BYTES_GUESS: usize = 1 << 10;
 
-/// Returns the offset of the first of the last `count` records within `offsets`, or their start if there are fewer.
-/// `counts` selects the records, and gets `None` for a damaged one. The work does not depend on the size of a gap.
+/// Returns the offset where the last `count` records in `offsets` begin, or `offsets.start` if there are fewer. The
+/// filter `counts` selects records, and receives `None` for a damaged one. Large gaps take no extra time.
 ///
 /// # Errors
 ///
@@ -33,7 +33,7 @@ pub fn first_of_last(
         if let Some(first) = count_down(&counted(log, start..end, &counts)?, &mut count) {
             return Ok(first);
         }
-        // Ignore errors: the next step meets them again.
+        // Ignore errors: the next step's read reports them.
         let gap = log.locate(start).ok().and_then(|it| it.gap);
         end = gap.map_or(start, |it| it.first.min(start));
         step = (2 * step).min(STEP_MAX);
@@ -41,7 +41,7 @@ pub fn first_of_last(
     Ok(end)
 }
 
-/// Returns the offsets of the records that count.
+/// Returns the offsets of the records that the filter `counts` accepts.
 fn counted(
     log: &dyn Engine,
     offsets: Range<Offset>,
@@ -70,7 +70,7 @@ fn counted(
     Ok(found)
 }
 
-/// Returns the `count`-th last of these offsets. If there are fewer, lowers `count` by their number instead.
+/// Returns the `count`-th offset from the end. If `offsets` is too short, subtracts its length from `count` instead.
 fn count_down(offsets: &[Offset], count: &mut u64) -> Option<Offset> {
     let back = usize::try_from(*count).ok()?;
     *count = count.saturating_sub(offsets.len() as u64);
@@ -78,8 +78,8 @@ fn count_down(offsets: &[Offset], count: &mut u64) -> Option<Offset> {
 }
 
 impl ServedLog {
-    /// Returns the offset of the first of the last `count` records or messages. `files` holds the engine and the offset
-    /// at which the tail begins. Returns `None` if the search needs records that are in neither.
+    /// Returns the offset where the last `count` records or messages begin. `files` holds the engine and the tail's
+    /// first offset. Returns `None` if the search needs records that are neither in `files` nor in the tail.
     pub(super) fn start_of_last(
         &self,
         mut count: u64,
@@ -88,7 +88,7 @@ impl ServedLog {
         files: Option<(&dyn Engine, Offset)>,
     ) -> Result<Option<Offset>> {
         let end = bounds.end();
-        // A damaged record counts, so that the read reports it. A tombstone is a record, but no message.
+        // Count a damaged record, so that the read reports it. A tombstone counts as a record, but not as a message.
         let counts = |record: Option<&Record<&[u8]>>| {
             scope != Scope::Messages || record.is_none_or(|it| !it.value().is_empty())
         };
@@ -102,7 +102,7 @@ impl ServedLog {
         let stored_end = files.map_or(in_memory, |(_, tail_start)| tail_start.min(end));
         let mut below = end;
         while below > stored_end {
-            // Copy one piece at a time, because the journal's commit waits for the view.
+            // Copy one piece at a time: holding the view's lock for long would block the journal's commit.
             let piece = {
                 let pieces = &self.view.borrow().tail.pieces;
                 let count = pieces.partition_point(|it| it.offsets.start < below);

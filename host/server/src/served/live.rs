@@ -106,7 +106,7 @@ impl Drop for Round {
 }
 
 impl Round {
-    /// Keeps the round for up to [`LINGER`]. Older rounds are evicted when all exceed a sixth of the response budget.
+    /// Caches the round for up to [`LINGER`]. Evicts the oldest rounds beyond a sixth of the response budget.
     async fn linger(self: Arc<Self>, bytes: usize, mut stopping: watch::Receiver<bool>) {
         let displaced = {
             let (mut tasks, mut room) = (lock(&LINGERING), BUDGET.responses(bytes).size / 6);
@@ -168,8 +168,8 @@ impl ServedLog {
     }
 
     /// Waits for the records after `seen`, sharing one read with all readers at the log's end. Returns `None` if
-    /// records are removed first, or the reader must read by itself. The future holds no place in any queue, so its
-    /// caller may stop polling it.
+    /// records are removed first, or the caller must do its own read. The caller may stop polling the future without
+    /// blocking other requests.
     pub(crate) async fn read_after(
         self: &Arc<Self>,
         seen: &Chunk,
@@ -195,8 +195,8 @@ impl ServedLog {
     }
 
     /// Reads the records at `from`, sharing one read with all readers at that cursor. With a `timer`, waits for
-    /// records. Returns `None` on timeout, or if the reader must read by itself. A chunk is marked as the end only if
-    /// the log had reached `next_min` when it was read.
+    /// records. Returns `None` on timeout, or if the caller must do its own read. `next_min` is the log's end as the
+    /// caller last saw it; a chunk that reports an earlier end is stale, and is not returned.
     pub(super) async fn read_shared(
         self: &Arc<Self>,
         read: &Read,
@@ -264,7 +264,7 @@ impl ServedLog {
 
     /// Returns the round with this key, and whether it is new. The caller must start the task of a new round.
     fn join(self: &Arc<Self>, key: RoundKey, next_min: Offset) -> (Arc<Round>, bool) {
-        // Declared before the guard, because dropping a round takes the lock.
+        // Declare `found` before the guard, so that it is dropped last: dropping a round locks `rounds`.
         let found;
         let mut rounds = lock(&self.audience().rounds);
         found = rounds.get(&key).and_then(Weak::upgrade);

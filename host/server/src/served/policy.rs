@@ -29,18 +29,18 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    /// Returns whether the change removes records other than the first ones.
+    /// Returns whether the change can remove records from the middle or the end of the log.
     pub(crate) fn is_rewrite(self) -> bool {
         matches!(self, Self::CutAfter(_) | Self::Redact(_) | Self::Compact)
     }
 }
 
-/// Describes an application's state, made of the records below an offset.
+/// The metadata of a summary: the application's state, built from the records below `offset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     /// A random number.
     pub(crate) id: u64,
-    /// `None` if it is unknown, because of damage.
+    /// `None` if the summary is too damaged to read its offset.
     pub(crate) offset: Option<Offset>,
     pub(crate) bytes: u64,
 }
@@ -53,7 +53,7 @@ impl Summary {
 }
 
 /// Decides which appends a log accepts, and derives state from the log's records. All methods are called under the
-/// writer's lock. The default methods implement a log without state. In the journal, a commit has no engine.
+/// writer's lock. The default methods implement a log without state. Journal commits pass `None` as the engine.
 pub(crate) trait Policy: Send {
     // Methods that build and describe the state.
 
@@ -77,7 +77,7 @@ pub(crate) trait Policy: Send {
 
     // Methods called during a commit.
 
-    /// Called once per commit with an engine, before any of its appends is checked.
+    /// Called at the start of each commit, except for commits through the journal.
     fn begin_commit(&mut self) {}
 
     /// Returns `None` for a new append, the answer to a retry, or an error to refuse it. Fails with `Busy` if it needs an
@@ -126,7 +126,7 @@ pub(crate) trait Policy: Send {
         Ok(())
     }
 
-    /// Fails for the log at `/`, and for a stream that was closed for good.
+    /// Gives access to a stream's files. Fails for the log at `/`, and for a stream that was shut down permanently.
     fn files(&mut self) -> Outcome<&mut dyn StreamFiles> {
         Err(ServerError::NoSuchStream)
     }
@@ -139,11 +139,11 @@ pub(crate) trait StreamFiles {
     fn close(&mut self, engine: &dyn Engine) -> Outcome<()>;
     /// Returns whether so much was appended since the last checkpoint that the next opening would be slow.
     fn is_slow_to_load(&self) -> bool;
-    /// Returns whether the log has grown enough to compact itself.
+    /// Returns whether the log has grown enough for an automatic compaction.
     fn needs_compaction(&self) -> bool;
     /// Reads what other servers have changed in the metadata files.
     fn follow_metadata(&mut self, engine: &dyn Engine) -> Outcome<()>;
-    /// Fails unless the home still has this log.
+    /// Fails if the log is no longer at its storage location.
     fn check_in_place(&self) -> Outcome<()>;
     fn options(&self) -> Options;
     /// Returns where the log will end once [`Policy::recover`] has finished an interrupted cut.
@@ -151,12 +151,12 @@ pub(crate) trait StreamFiles {
     /// Like [`Policy::recover`], but from a read-only engine followed by `tail`. Returns `false` if the log must be
     /// opened for writing.
     fn load(&mut self, engine: &dyn Engine, tail: &Tail) -> Outcome<bool>;
-    /// Like [`Policy::begin_life`], but stores nothing. Returns the new *description*: the content that the log's
-    /// configuration file must get. [`StreamFiles::open`] stores it, unless a checkpoint has.
+    /// Like [`Policy::begin_life`], but stores nothing. Returns the new *description*: the pending content of the log's
+    /// configuration file. The next journal checkpoint or [`StreamFiles::open`] writes it.
     fn begin_life_in_memory(&mut self, end: Offset) -> Outcome<Arc<[u8]>>;
-    /// Calls `replace`, which writes the description to the file, unless a newer one is there.
+    /// Calls `replace` to write the description to the configuration file, unless the file is already newer.
     fn replace_description(&self, replace: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
-    /// Called when the file durably has the description.
+    /// Called once the description is durable in the configuration file.
     fn description_stored(&mut self);
 }
 

@@ -23,7 +23,6 @@ const GATHER: Duration = Duration::from_micros(120);
 /// time as the shared sync saves.
 const GATHERED_MIN: usize = 8;
 
-/// Carries out the jobs of a queue.
 pub(crate) trait Worker: Send + Sync + 'static {
     type Job: Send + 'static;
 
@@ -73,14 +72,12 @@ pub(crate) struct Queue<J> {
 
 struct Jobs<J> {
     waiting: Vec<J>,
-    /// Whether a thread is working.
     is_working: bool,
     last: Batch,
     /// The number of waiting jobs at which [`Queue::gather`] stops waiting for more.
     enough: Option<usize>,
 }
 
-/// The size and the duration of a batch.
 #[derive(Clone, Copy)]
 struct Batch {
     jobs: usize,
@@ -119,7 +116,7 @@ impl<J> Queue<J> {
         mem::take(&mut lock(&self.jobs).waiting)
     }
 
-    /// Adds a job. If the caller must start a worker, returns the last batch.
+    /// Adds a job. If no thread is working, returns the last batch's statistics, and the caller must run the queue.
     fn add(&self, job: J) -> Option<Batch> {
         let mut jobs = lock(&self.jobs);
         jobs.waiting.push(job);
@@ -146,7 +143,7 @@ impl<J> Queue<J> {
         gathered.unwrap_or_else(PoisonError::into_inner).0.enough = None;
     }
 
-    /// Carries out the waiting jobs. Returns whether the work has ended; if not, the caller must continue.
+    /// Runs the waiting jobs as one batch. Returns `true` if the queue is now idle; otherwise call this again.
     fn work_once(&self, worker: &impl Worker<Job = J>) -> bool {
         /// Resets the queue on a panic, so that another thread can become the worker. Waiting jobs are dropped.
         struct Working<'a, J>(&'a Queue<J>);
@@ -168,7 +165,7 @@ impl<J> Queue<J> {
         if count > 0 {
             jobs.last = Batch { jobs: count, took };
         }
-        // After a shared batch more jobs are likely, and keeping the thread is cheaper than starting it again.
+        // After a batch of several jobs, keep working: more are likely, and restarting the thread costs more.
         jobs.is_working = !jobs.waiting.is_empty() || count > 1 && !blocking::is_simulated();
         !jobs.is_working
     }

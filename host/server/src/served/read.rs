@@ -30,10 +30,9 @@ use crate::{
 
 /// A chunk of up to this size is rendered from memory without a blocking thread.
 const INLINE_BYTES: usize = 64 << 10;
-/// A read of fewer records than this is not worth a task that other readers can join.
+/// The fewest records for which a read is shared with other readers. Sharing costs a task.
 const SHARED_RECORDS_MIN: u64 = 16;
 
-/// A request for records.
 #[derive(Clone)]
 pub(crate) struct Read {
     pub(crate) start: Start,
@@ -67,7 +66,7 @@ pub(crate) enum Start {
     At(Cursor),
     /// The first record with this timestamp or a later one.
     Since(u64),
-    /// The first of this many records or messages at the end. A record that only marks the closure does not count.
+    /// This many records or messages before the end. A record that only closes the stream does not count.
     Last(u64),
     /// The position of a named reader.
     Reader(String),
@@ -129,8 +128,8 @@ impl ServedLog {
             .then_some((from, bounds.next))
     }
 
-    /// Reads like [`ServedLog::read`], but waits until `timer` ends. A reader that follows the log can keep one timer,
-    /// which is cheaper than a new one for each chunk. The caller must mark the log as in use, and count as waiting.
+    /// Like [`ServedLog::read`], but waits until `timer` fires, so that a live reader can reuse one timer for many
+    /// chunks. The caller must hold the guards from [`ServedLog::in_use`] and [`ServedLog::begin_waiting`].
     pub(crate) async fn read_live(
         self: &Arc<Self>,
         mut read: Read,
@@ -229,7 +228,7 @@ impl ServedLog {
                 bounds.lowest = lowest;
                 chunk = self.try_read(engine, read, bounds.clone(), tail_start, format);
             }
-            // A joined server's engine learns of a cut before its view does.
+            // Retry after another server's cut, which the engine sees before the view does.
             if edition_of(engine).history() != bounds.edition.history() {
                 return Err(lost_race().into());
             }
@@ -337,8 +336,8 @@ impl ServedLog {
         Ok(Some((from..end, skipped)))
     }
 
-    /// Reads the offsets below `tail_start` from the engine, and the others from the tail. Returns `None` if a
-    /// checkpoint has taken those from the tail meanwhile.
+    /// Reads the offsets below `tail_start` from the engine, and the rest from the tail. Returns `None` if a concurrent
+    /// checkpoint has moved the needed records out of the tail.
     fn try_read(
         &self,
         engine: &dyn Engine,

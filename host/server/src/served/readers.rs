@@ -38,10 +38,10 @@ pub(crate) struct Readers {
 }
 
 type Positions = BTreeMap<String, Position>;
-/// A function that edits the positions. Its second argument is a time after they were read.
+/// A function that edits the positions. The `Instant` is taken just after the positions were loaded.
 type Apply = Box<dyn Fn(&mut Positions, Instant) -> Outcome<()> + Send>;
 
-/// A change, and the place for the result of [`Readers::edit`].
+/// A pending edit, and the slot that receives its result for [`Readers::edit`].
 type Edit = (Apply, Arc<OnceLock<Result<Outcome<()>>>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(crate) struct Position {
     pub(crate) owner: Option<u32>,
 }
 
-/// The limits that a new reader must keep to.
+/// The limits on the number of named readers.
 #[derive(Clone)]
 pub(crate) struct ReaderQuota {
     /// The key of the tenant that adds the reader.
@@ -107,7 +107,7 @@ impl Readers {
         }
     }
 
-    /// Returns whether the file is known to have the positions that are in memory.
+    /// Returns whether the file is known to match the positions in memory.
     pub(super) fn are_stored(&self) -> bool {
         *lock(&self.file) == FileState::Current || self.home.as_ref().is_some_and(Home::is_joined)
     }
@@ -269,7 +269,7 @@ impl ServedLog {
     }
 }
 
-/// Returns whether any position was beyond `end`.
+/// Lowers each position beyond `end` to `end`. Returns whether any changed.
 fn move_back(positions: &mut Positions, end: Offset) -> bool {
     let is_beyond = positions.values().any(|it| it.offset > end);
     for position in positions.values_mut() {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Beyond this many ranges, a stream forgets the lowest.
 const RANGES_MAX: usize = 10_000;
 
-/// A first and a last offset.
+/// An inclusive range of offsets.
 pub(crate) type OffsetRange = (u64, u64);
 
 /// Sorted ranges that neither overlap nor adjoin. Clones share the allocation.

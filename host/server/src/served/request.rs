@@ -7,7 +7,7 @@ use proglog::{AppendOptions, Header, NewRecord};
 use super::{Append, Appended, Commit, Cursor, Request, append::record_bytes};
 use crate::{Outcome, posted::PostedRecord, state::Effect};
 
-/// Whole records. Without any, the request makes all earlier records durable.
+/// A request to append whole records. If `records` is empty, it only makes all earlier records durable.
 #[derive(Default)]
 pub(crate) struct Posted {
     pub(crate) records: Vec<PostedRecord>,
@@ -42,7 +42,7 @@ impl Request for Posted {
 pub(crate) struct Messages {
     body: Vec<u8>,
     parts: Vec<Range<usize>>,
-    /// The headers of the first and of the last record, if the request has an effect there.
+    /// The headers that carry the request's effect, for the first and the last record. Either list may be empty.
     headers: [Vec<Header>; 2],
     /// The author header to add to each record. Set it before calling [`Messages::with_effect`].
     pub(crate) author: Option<Header>,

@@ -29,8 +29,8 @@ impl Resting {
 }
 
 impl ServedLog {
-    /// Returns what must be kept if the log is dropped now, or `None` if it must not be dropped. The caller must ensure
-    /// that the `Arc` is not cloned meanwhile.
+    /// Returns the state to keep when the log is evicted from memory, or `None` if it cannot be evicted now. The caller
+    /// must ensure that the `Arc` is not cloned meanwhile.
     pub(crate) fn resting(self: &Arc<Self>) -> Option<Resting> {
         if Arc::strong_count(self) > 1 {
             return None;

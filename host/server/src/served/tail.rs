@@ -12,7 +12,7 @@ use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS};
 pub(crate) struct Tail {
     /// The pending content of the log's configuration file.
     pub(crate) description: Option<Arc<[u8]>>,
-    /// In the order of their offsets. They leave a gap only if the journal was damaged.
+    /// Sorted by offset. Contiguous unless the journal was damaged.
     pub(super) pieces: Vec<Piece>,
     /// Whether there may be a gap before or between the pieces. If so, reads cannot use the pieces directly.
     pub(super) has_gap: bool,
@@ -60,7 +60,7 @@ impl Tail {
         }
     }
 
-    /// Returns the offset after the last record, if the records follow each other from `start` on.
+    /// Returns the offset after the last record, or `None` unless the records are contiguous from `start`.
     pub(super) fn end_from(&self, start: Offset) -> Option<Offset> {
         self.pieces.iter().try_fold(start, |next, piece| {
             (piece.offsets.start == next).then_some(piece.offsets.end)
@@ -156,7 +156,7 @@ impl Tail {
         Ok(differing)
     }
 
-    /// Writes the frames durably to a file in `home` whose name begins with `prefix`, and reports that.
+    /// Saves the frames durably in `home`, in a file whose name begins with `prefix`, and reports the damage.
     pub(crate) fn set_aside(&self, home: &Home, prefix: &str) -> Result<()> {
         let Some(first) = self.start() else {
             return Ok(());

@@ -9,7 +9,7 @@ use crate::{Outcome, ServerError};
 pub(crate) struct Verdict {
     /// How many leading records were not sent to the backend, because the log already has them.
     pub(crate) known: usize,
-    /// How many of the next records may be appended, if there is an objection.
+    /// If `objection` is set, how many records after the `known` ones may still be appended.
     pub(crate) accepted: usize,
     /// The error for the first batch that was not accepted: a refusal, or the reason why it was not checked.
     pub(crate) objection: Option<ServerError>,
@@ -20,7 +20,7 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
-    /// Returns why this many records may not be appended next.
+    /// Returns the objection if `records` exceeds the number of accepted records that remain.
     pub(crate) fn objection_to(&self, records: usize) -> Option<&ServerError> {
         self.objection.as_ref().filter(|_| records > self.accepted)
     }
@@ -30,7 +30,6 @@ impl Verdict {
     }
 }
 
-/// A request with its verdict.
 pub(crate) struct Judged(pub(crate) Arc<dyn Request>, pub(crate) Verdict);
 
 impl Request for Judged {

@@ -66,7 +66,7 @@ impl Writer {
         }
     }
 
-    /// Stores an error. Until an append succeeds, the log is used only through its engine.
+    /// Marks the log as failed. Until an append succeeds, the log bypasses the journal and uses its engine.
     pub(super) fn fail(&mut self, error: &Error) {
         (self.generation, self.staging, self.failure) = (None, None, Some(error.clone()));
     }
@@ -90,7 +90,7 @@ impl ServedLog {
         self.inspect_anyway(|engine, _| match known {
             Ok(Some(last)) if last.offset < engine.durable_offset()? => Ok(Some(last)),
             Ok(Some(last)) => self.flush().map(|()| Some(last)),
-            // Ask the engine: the state may be missing or unloadable on a full disk, and NATS knows older producers.
+            // Fall back to the engine: the state may fail to load on a full disk, and NATS remembers older producers.
             _ => Ok(engine.producer_last(id)?),
         })
     }
@@ -119,7 +119,7 @@ impl ServedLog {
         let open = self.ready(&mut writer)?;
         let engine = open.engine();
         let is_cut = matches!(change, Change::CutAfter(_));
-        // A joined engine would also remove records that this server has not seen.
+        // Reject an offset beyond the end here: a joined engine would remove records that this server has not seen.
         if let Change::RemoveBefore(offset) = change
             && let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?)
             && offset > next
@@ -176,7 +176,7 @@ impl ServedLog {
                 Ok(())
             }
         });
-        // The log at `/` stores no revision, so pick a new one. After a failure, a stream's view may have a stale one.
+        // The log at `/` stores no revision, so pick one. On failure, invalidate a stream's possibly stale view.
         if self.is_shared {
             (self.view).send_modify(|view| view.bounds.revision = crate::random());
         } else if followed.is_err() {
@@ -229,7 +229,7 @@ impl ServedLog {
         self.view.borrow().failure.clone()
     }
 
-    /// If the last append failed, repeats its preparation, which needs the metadata files as well as the engine.
+    /// If the last append failed, checks that the log can be opened and that any pending metadata can be written.
     pub(crate) fn check_metadata(&self) -> Outcome<()> {
         if self.last_failure().is_none() {
             return Ok(());

@@ -15,8 +15,8 @@ const PRODUCER_SEQ: &str = ":seq";
 /// Takes the place of [`PRODUCER_ID`] and [`PRODUCER_EPOCH`] in a record that was shipped from another log.
 const SOURCE: &str = ":source";
 const STREAM_SEQ: &str = ":stream-seq";
-/// A backup of the effect, as JSON in the first record of a batch. Its offset is the distance to the last record. Used
-/// only if the last record is lost.
+/// A header on a batch's first record, with a JSON copy of the effect in case the last record is lost. In this copy,
+/// `offset` is relative to the first record.
 pub(super) const ANNOUNCED: &str = ":effect";
 pub(crate) const HEADERS: [&str; 7] = [
     PRODUCER_ID,
@@ -73,12 +73,12 @@ fn whole_offset<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Offset, D::
     crate::posted::WholeNumber::deserialize(from).map(|it| Offset(it.0))
 }
 
-/// Returns the id of the sender that ships the records of the source with this name.
+/// Returns the sender id for records shipped from the source `name`.
 pub(crate) fn source_sender(name: &str) -> String {
     format!("{SOURCE_PREFIX}{name}")
 }
 
-/// Returns the id of the sender whose records have this producer.
+/// Returns the sender id for a record's `producer` id.
 pub(crate) fn record_sender(producer: &[u8]) -> String {
     format!("{RECORD_PREFIX}{}", BASE64_STANDARD.encode(producer))
 }
@@ -90,8 +90,8 @@ pub(super) fn record_producer(sender: &str) -> Option<Vec<u8>> {
         .ok()
 }
 
-/// Returns the headers of a record that was shipped from the source with this name. Each such record has them, so that
-/// the state is exact after a cut anywhere.
+/// Returns the headers for a record shipped from the source `name`. Every shipped record carries them, so that the
+/// source's last sequence is still known after a cut at any offset.
 pub(crate) fn source_headers(name: &str, sequence: u64) -> [Header; 2] {
     [
         Header::new(SOURCE, name),
@@ -109,7 +109,7 @@ impl ProducerSeq {
         Self { id, epoch: 0, seq }
     }
 
-    /// Returns whether the sender gives a sequence to each record, and may skip some, unlike a `Producer-Id`.
+    /// Returns whether the sender numbers each record, possibly with gaps. A `Producer-Id` numbers requests instead.
     pub(super) fn numbers_records(&self) -> bool {
         self.id.starts_with([SOURCE_PREFIX, RECORD_PREFIX])
     }
@@ -127,13 +127,13 @@ impl ProducerSeq {
 }
 
 impl Effect {
-    /// Returns the effect of a stored record. Reserved headers count only from the offset `own` on.
+    /// Returns the effect of a stored record. Ignores its reserved headers if its offset is below `own`.
     pub(crate) fn of(record: &Record, own: Offset) -> Self {
         let (offset, producer) = (record.offset(), record.producer());
         Self::parse(offset, own, record.value(), producer, record.headers())
     }
 
-    /// Like [`Effect::of`], for a record that gets this offset.
+    /// Like [`Effect::of`], for a new record to be stored at `offset`.
     pub(crate) fn of_new(record: &NewRecord<'_>, offset: Offset, own: Offset) -> Self {
         let headers = record.headers.iter().map(|it| (&*it.name, &*it.value));
         Self::parse(offset, own, record.value, record.producer, headers)
@@ -214,7 +214,7 @@ impl Effect {
         self.may_be_compacted() && self.batch.is_some()
     }
 
-    /// Returns whether this is the effect of a sender's record with this sequence.
+    /// Returns whether the effect has this `sender` and `sequence`.
     pub(crate) fn is_of(&self, sender: &str, sequence: u64) -> bool {
         (self.producer.as_ref()).is_some_and(|it| it.id == sender && it.seq == sequence)
     }

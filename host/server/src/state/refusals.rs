@@ -1,12 +1,11 @@
-//! The sequences that a backend has refused. Refusals are remembered, because a concurrent retry may still be awaiting
-//! its verdict.
+//! The sequences that a backend has refused. They are remembered so that a retry still in flight is refused too.
 
 use serde::{Deserialize, Serialize};
 
 use super::{ProducerSeq, State};
 use crate::ServerError;
 
-/// A stream remembers the refusals of this many senders, and of this many for each user.
+/// The most refusals that a stream remembers, in total and per user.
 const SENDERS_MAX: usize = 1000;
 const SENDERS_PER_USER_MAX: usize = 16;
 
@@ -14,8 +13,8 @@ const SENDERS_PER_USER_MAX: usize = 16;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Refusals(pub(crate) Vec<Refusal>);
 
-/// A refusal covers all of a sender's sequences since its last stored request, because the refused records may be
-/// copies whose originals, with lower sequences, are still in flight.
+/// Refuses all of a sender's sequences above `after`, up to `last`. The range starts that early because the refused
+/// records may also have been sent under lower sequences, in requests that are still in flight.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Refusal {
     user: String,

@@ -11,14 +11,14 @@ use crate::{Engine, Error, Result, sound::sound_records};
 /// empty.
 pub(crate) struct Replay<'a, F> {
     engine: &'a dyn Engine,
-    /// Reserved headers count only from this offset on.
+    /// Reserved headers of records below this offset are ignored.
     own: Offset,
     visit: F,
     /// The latest record of an unfinished batch, with the [`Effect::batch`] so far.
     unfinished: Option<(Record, Option<(u64, Offset)>)>,
     /// The first record of the unfinished batch, if it has the header [`ANNOUNCED`].
     announcing: Option<Record>,
-    /// The base offsets of the log's segments. A cut begins a segment, so a batch ends at each.
+    /// The segments' base offsets. A cut starts a new segment, so a segment boundary ends any unfinished batch.
     bases: OnceCell<Option<Vec<Offset>>>,
     /// The offset after the latest record.
     pub(crate) next: Offset,
@@ -101,7 +101,7 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
         self.bases.get_or_init(find).as_deref()
     }
 
-    /// Notes that no further record lies below `end`.
+    /// Skips ahead to `end`, treating unread offsets as absent. Emits the effect of any batch left unfinished.
     fn pass(&mut self, end: Offset) {
         if let Some((last, batch)) = self.unfinished.take() {
             self.end_at(&last, batch);

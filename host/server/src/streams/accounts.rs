@@ -1,4 +1,4 @@
-//! Counts the streams, forks and bytes of each tenant. A stream counts for its *owner*, the tenant that created it.
+//! Counts each tenant's streams, forks and bytes. A stream is charged to its *owner*, the tenant that created it.
 //!
 //! Only the owner is stored, in `stream.json`. Startup counts the streams but opens no log, so an account's bytes are
 //! measured at its first quota check. For joined servers, the storage keeps the totals.
@@ -22,7 +22,7 @@ use crate::{
 
 /// The least time between two searches for the expired streams of an account that is at a limit.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
-/// Values of [`Usage::bytes`] that count as 0.
+/// Sentinel values of [`Usage::bytes`]. Both are charged as 0 bytes.
 pub(super) const UNMEASURED: u64 = u64::MAX - 1;
 pub(super) const RELEASED: u64 = u64::MAX;
 
@@ -40,9 +40,9 @@ pub(super) struct Account {
     /// The number of streams whose sizes `bytes` does not include yet.
     pub(super) unmeasured: AtomicUsize,
     pub(super) slots: Mutex<Slots>,
-    /// When the last review ended. Held during a review.
+    /// When the account was last updated by a review (see `review.rs`). Held during a review.
     pub(super) reviewed: Mutex<Option<Instant>>,
-    /// Set on a joined server, whose `slots` have only the cached streams.
+    /// The totals copied from the storage. Set only on a joined server, whose `slots` cover just the cached streams.
     pub(super) copy: Option<Box<Mutex<CopiedTotals>>>,
 }
 
@@ -55,12 +55,12 @@ pub(super) struct Slots {
     pub(super) forks: u64,
 }
 
-/// One stream in its owner's account. It counts until it is released or dropped.
+/// A stream's entry in its owner's account. The stream is charged until the entry is released or dropped.
 pub(super) struct Usage {
     pub(super) account: Arc<Account>,
     slot: u32,
     is_fork: bool,
-    /// The size of the positions of followed files, in KiB, once they were written. Changed under the account's `slots`.
+    /// The size of `positions.json` in KiB, or 0 until this server writes it. Changed under the account's `slots`.
     positions_kib: AtomicU16,
     pub(super) bytes: AtomicU64,
 }
@@ -77,7 +77,7 @@ impl Accounts {
         self.quotas.get().unwrap_or(&Quotas::DEFAULT)
     }
 
-    /// Counts a stream that exists, whatever the limits are.
+    /// Charges an existing stream to its owner, without checking the limits.
     pub(super) fn count(&self, config: &mut Config) -> Option<Usage> {
         let account = self.of(config.owner.as_mut()?);
         account.unmeasured.fetch_add(1, SeqCst);
@@ -85,7 +85,7 @@ impl Accounts {
         Some(Usage::new(&account, slots, config, UNMEASURED))
     }
 
-    /// Counts a stream that is about to be created with this size. Fails if that exceeds a limit.
+    /// Charges a new stream of size `bytes` to its owner. Fails if that would exceed a limit.
     pub(super) fn reserve(&self, config: &mut Config, bytes: u64) -> Outcome<Option<Usage>> {
         let Some(account) = config.owner.as_mut().map(|it| self.of(it)) else {
             return Ok(None);
@@ -98,7 +98,7 @@ impl Accounts {
         Ok(Some(Usage::new(&account, slots, config, bytes)))
     }
 
-    /// Fails unless the account of a stream has room for more bytes.
+    /// Fails if adding `bytes` would exceed the quota of the stream's owner.
     pub(super) fn check_room(&self, usage: Option<&Usage>, bytes: u64) -> Outcome<()> {
         usage.map_or(Ok(()), |Usage { account, .. }| {
             account.check_bytes(self.quotas().of(&account.owner), bytes)
@@ -110,7 +110,7 @@ impl Accounts {
         lock(&self.by_owner).retain(|_, it| Arc::strong_count(it) > 1);
     }
 
-    /// Returns an owner's account, and makes `owner` share the account's key.
+    /// Returns the account of `owner`, creating it if needed. Interns `owner`, so that it shares the account's string.
     pub(super) fn of(&self, owner: &mut OwnerKey) -> Arc<Account> {
         let new = || {
             Arc::new(Account {
@@ -167,7 +167,7 @@ impl Account {
             || is_short && self.reviewed.try_lock().ok().is_none_or(|it| is_due(*it))
     }
 
-    /// Replaces a value of [`Usage::bytes`] in the sums.
+    /// Updates the account's totals after a [`Usage::bytes`] changed from `old` to `new`.
     fn replace(&self, old: u64, new: u64) {
         let counted = |bytes| if bytes < UNMEASURED { bytes } else { 0 };
         if self.copy.is_none() {
@@ -210,17 +210,17 @@ impl Usage {
         }
     }
 
-    /// Lets reviews find the stream.
+    /// Stores the stream in its account slot, so that quota reviews can find it.
     pub(super) fn link(&self, stream: &Arc<Config>) {
         lock(&self.account.slots).streams[self.slot as usize] = Arc::downgrade(stream);
     }
 
-    /// Notes the stream's size.
+    /// Updates the stream's size, unless it was released.
     pub(super) fn set(&self, bytes: u64) {
         self.set_if(bytes, |old| old != RELEASED);
     }
 
-    /// Stops counting the stream, which requests may still refer to.
+    /// Stops charging the stream to its owner, even if requests still hold references to it.
     pub(super) fn release(&self) {
         if self.set_if(RELEASED, |old| old != RELEASED) {
             let slots = &mut *lock(&self.account.slots);

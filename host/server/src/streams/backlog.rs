@@ -1,4 +1,4 @@
-//! A server's journal as other processes see it: they wait until a checkpoint has written its records to the streams.
+//! Lets other processes wait until a checkpoint has moved a server's journal records to the streams' files.
 
 use std::{
     cell::LazyCell,
@@ -60,13 +60,13 @@ pub(crate) fn wait_for_files(directory: &Path) -> Result<()> {
     }
 }
 
-/// The records of one stream, or of all, that were in a journal at one moment.
+/// The records that were in a journal when this value was created, for one stream or for all.
 pub(crate) struct Backlog {
     journal: Observer,
     pub(crate) server: PathBuf,
     /// The name of the stream's directory, or `None` for all streams.
     stream: Option<String>,
-    /// The newest part at that moment. Parts are removed in order.
+    /// The newest part at creation. Parts are removed in order, so the wait is over once this part is gone.
     last_part: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ impl Backlog {
         Self::new(server, &server.join(STREAMS), None)
     }
 
-    /// Returns `None` unless the directory, which may be missing, lies beside a journal.
+    /// Returns `None` unless the parent of `directory` contains a journal. `directory` itself need not exist.
     pub(crate) fn of_stream(directory: &Path) -> Result<Option<Self>> {
         let path = directory.canonicalize().ok().or_else(|| {
             let missing = std::path::absolute(directory).ok()?;
@@ -160,7 +160,7 @@ impl Backlog {
         Ok(())
     }
 
-    /// Returns whether no checkpoint has finished with the records yet.
+    /// Returns whether the records still await a checkpoint.
     pub(crate) fn is_pending(&self) -> bool {
         self.last_part.is_some_and(|it| self.journal.has_part(it))
     }
@@ -192,8 +192,8 @@ impl Backlog {
     }
 }
 
-/// Returns the homes of a server's streams, except those whose files a checkpoint is still creating. If the caller has
-/// waited for the [`Backlog`], the omitted streams are newer than it, or could not be written.
+/// Returns the homes of a server's streams, except those whose files a checkpoint is still creating. After a wait for
+/// the [`Backlog`], this omits only streams that were created later or could not be written.
 pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
     let mut homes = server.streams()?;
     let Some(path) = server.backend.path() else {

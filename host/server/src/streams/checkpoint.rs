@@ -1,4 +1,4 @@
-//! A log's state, as of its last record, and `state.json`: a checkpoint of that state, plus the effects of removed records.
+//! Holds a log's current state, and saves it in `state.json` together with the effects of removed records.
 //!
 //! The state results from replaying all effects in offset order, including the effects of removed records. With a
 //! checkpoint, only the records after it need to be read.
@@ -51,10 +51,10 @@ pub(crate) struct Checkpoint {
     /// The size of the stores after the last compaction.
     #[serde(default)]
     pub(super) compacted_bytes: u64,
-    /// The [cut](proglog_engine::joined::Edition::cut) of joined servers that the metadata files have been adjusted to.
+    /// On joined servers, the latest [cut](proglog_engine::joined::Edition::cut) that the metadata files reflect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cut: Option<NonZero<u64>>,
-    /// Refusals are not stored in records, so a replay cannot restore them.
+    /// The backend's refusals. They exist only in this file, so a replay of the records cannot restore them.
     #[serde(default, skip_serializing_if = "Refusals::is_empty")]
     pub(super) refusals: Refusals,
     #[serde(rename = "memory")]
@@ -72,13 +72,13 @@ pub(crate) struct Checkpoint {
     /// The offset after the last record that `state` includes.
     #[serde(skip)]
     pub(super) next: Offset,
-    /// The approximate size of the records from `end` to `next` that were not there at load time.
+    /// The approximate bytes appended since the checkpoint was last stored or loaded.
     #[serde(skip)]
     pub(super) unstored_bytes: u64,
-    /// The first offset whose reserved headers count. A fork has inherited the records below it from its source.
+    /// Records below this offset are inherited from a fork's source, so their reserved headers are ignored.
     #[serde(skip)]
     pub(super) own: Offset,
-    /// On a joined server: reverts the effects of the running commit, oldest first.
+    /// On a joined server: the undo data for the running commit's effects, oldest first.
     #[serde(skip)]
     undo: Option<Vec<Undo>>,
 }
@@ -152,7 +152,7 @@ impl Checkpoint {
             next
         };
         this.redacted = this.redacted.below(same_below);
-        // Only a directory has segments to compare. The log at `/` has no stored revision.
+        // Only a stream in a directory has both a stored revision and segment sizes to check it against.
         let has_revision = home.backend.path().is_some() && own != NO_HEADERS;
         let is_rewritten = has_revision && !this.revision.matches(engine, this.end.max(own))?;
         let is_revised = this.is_stale || was_cut || was_replaced || is_rewritten;
@@ -167,7 +167,7 @@ impl Checkpoint {
         this.state
             .note_unseen(Some(first).filter(|&it| it > seen_below));
         if was_cut || was_replaced || !adopted.is_empty() {
-            // If records were replaced, replay the log. Keep only the effects of removed records, which it lacks.
+            // Replay the whole log. If records were replaced, keep only the effects of records that the log lacks.
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
             this.state.rewind(stays);
             removed.retain(|it| stays(it.offset));
@@ -205,7 +205,7 @@ impl Checkpoint {
         Ok(this)
     }
 
-    /// Applies the records that others have appended. Returns their size, or `None` if some were removed first.
+    /// Applies other writers' new records. Returns their size, or `None` if some were removed before they were read.
     pub(super) fn follow(&mut self, engine: &dyn Engine, home: &Home) -> Result<Option<u64>> {
         let (from, next) = (self.next, engine.next_offset()?);
         let found = replay(engine, from..next, self.own_of_new(), |it| {
@@ -220,7 +220,7 @@ impl Checkpoint {
         Ok(Some(self.advance(next, found, home)).filter(|_| !is_overtaken))
     }
 
-    /// Applies the records that follow those of `engine`, and returns their size.
+    /// Applies `records`, which continue after the end of `engine`. Returns their size.
     pub(super) fn extend(
         &mut self,
         engine: &dyn Engine,
@@ -296,7 +296,7 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Notes a redaction, unless the log still has the record.
+    /// Records `offset` as redacted, unless the log still has a record there.
     pub(super) fn note_redaction(&mut self, engine: &dyn Engine, offset: Offset) -> Result<()> {
         if offset < engine.next_offset()? && is_absent(engine, offset) {
             self.redacted.add(&[(offset.0, offset.0)]);
@@ -304,8 +304,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Notes the redactions in offsets that are about to be removed, including those of other programs. Returns whether
-    /// there are any.
+    /// Records the redaction gaps in `offsets` before that range is removed, including gaps made by other programs.
+    /// Returns whether it found any.
     fn note_gaps(&mut self, engine: &dyn Engine, offsets: Range<Offset>) -> Result<bool> {
         let end = match self.revision.number {
             0 => offsets.end.min(self.own),
@@ -325,12 +325,12 @@ impl Checkpoint {
         self.is_stale = true;
     }
 
-    /// Returns the size of the removed records' effects. It counts toward the limits like the stores.
+    /// Returns the size of the removed records' effects, which counts toward the limits just as records do.
     pub(super) fn removed_bytes(&self) -> u64 {
         self.removed.iter().flatten().map(Effect::bytes).sum()
     }
 
-    /// Notes the effects of the records that a change may remove. Returns whether the file must be written first.
+    /// Saves the effects of the records that `change` may remove. Returns whether to write the file before the change.
     pub(super) fn note_change(&mut self, engine: &dyn Engine, change: Change) -> Result<bool> {
         match change {
             Change::RemoveBefore(offset) => {
@@ -347,7 +347,7 @@ impl Checkpoint {
                 for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
                     is_noted |= self.note_removal(engine, segment.base..segment.next.min(kept))?;
                 }
-                // Also write if the removal passes the checkpoint's end, or a load would suspect lost producers.
+                // Also write if records past the checkpoint are removed, or a load would suspect lost producers.
                 Ok(is_noted || kept > self.end && !self.state.is_empty())
             }
             Change::Redact(offset) => self.note_removal(engine, offset..offset.next()),
@@ -428,7 +428,7 @@ impl Checkpoint {
             add(self);
             return self.store(engine, home);
         }
-        // With a current checkpoint, the other servers need not replay records.
+        // Store the checkpoint first, so that other servers can reload it without replaying records.
         self.store(engine, home)?;
         self.refusals = Self::change_stored(home, add)?.refusals;
         Ok(())
@@ -449,7 +449,7 @@ impl Checkpoint {
     }
 }
 
-/// Returns where the search for the producers of the records below `end` begins.
+/// Returns the offset from which to scan the records below `end` for producers. Limits the scan's bytes and frames.
 fn search_start(engine: &dyn Engine, end: Offset) -> Result<Offset> {
     let (mut start, mut bytes) = (engine.lowest_offset()?, 0);
     if start < end {

@@ -1,5 +1,5 @@
-//! Locks the names of streams. A creation, a removal or a redaction claims the names that it concerns, so it delays no
-//! other stream.
+//! Locks (*claims*) stream names. A creation, removal or redaction locks only the names involved, so it delays no other
+//! stream.
 
 use std::{
     collections::HashSet,
@@ -25,7 +25,7 @@ pub(super) struct Claim {
 }
 
 impl Claims {
-    /// Claims all these names at once, and holds neither a name nor a thread while it waits.
+    /// Claims all `names` atomically. While waiting, holds none of them and blocks no thread.
     pub(super) async fn claim(self: &Arc<Self>, names: &[impl AsRef<str>]) -> Outcome<Claim> {
         self.claim_keys(keys_of(names)).await
     }

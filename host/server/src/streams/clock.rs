@@ -19,8 +19,8 @@ const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
 const LEAP_MAX: u64 = 1_000_003;
 
-/// A wall clock that is not trusted when it jumps ahead: see [`AgeClock`]. `clock.json` preserves the trusted time
-/// across restarts, and the [`Trace`] of the lives that have ended.
+/// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the
+/// [`Trace`] of removed streams across restarts.
 pub(super) struct ServerClock {
     wall: proglog::Clock,
     started: Instant,
@@ -35,7 +35,7 @@ struct Readings {
     /// Added to this run's first life number if the clock is behind the stored life numbers. Otherwise a server
     /// restored from a snapshot would reuse the numbers that were issued after the snapshot.
     leap: u64,
-    /// The era of joined servers in which `leap` was drawn.
+    /// The storage era in which `leap` was chosen. Used only by joined servers.
     era: u64,
 }
 
@@ -57,7 +57,7 @@ struct Times {
 
 impl ServerClock {
     pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
-        // Without the file, the first reading is trusted, unless the caller knows an earlier time.
+        // Without the file, trust the current wall time. The caller may override it with `resume_from`.
         let wall_ms = wall.now_ms().unwrap_or_default();
         let (stored, trace) = match server.read_json::<ClockFile>(FILE) {
             Ok(None) => (None, Trace::default()),
@@ -117,7 +117,6 @@ impl ServerClock {
         )
     }
 
-    /// Returns for how long the server has run.
     pub(super) fn uptime(&self) -> Duration {
         self.started.elapsed()
     }

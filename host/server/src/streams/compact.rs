@@ -13,9 +13,9 @@ use crate::{
     sound::past_gaps,
 };
 
-/// How many segments without records stay at the start of a stream, so that a reader that lags is not refused.
+/// How many empty segments are kept at a stream's start, so that a lagging reader's offset stays valid.
 const EMPTY_SEGMENTS_KEPT: usize = 32;
-/// The memory for keys. Streams compact themselves one at a time.
+/// The memory limit for the keys of an automatic compaction. Only one runs at a time.
 const MEMORY_BYTES: u64 = 32 << 20;
 
 impl Stream {
@@ -51,7 +51,7 @@ impl Stream {
         })
     }
 
-    /// Runs automatic compaction if the stream has grown enough. A resting stream is never due.
+    /// Runs automatic compaction if the stream has grown enough. Skips a stream whose log is not in memory.
     pub(super) fn compact_if_due(&self) -> Outcome<()> {
         let Some(seconds) = self.config.retention.compact_tombstone_seconds else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! The conditions that stop streams. Each is logged when it begins and when it ends, and shows in the health routes and
-//! in the metrics.
+//! Failure conditions, such as a full disk. Each is logged when it begins and ends, and appears in the health routes
+//! and the metrics.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use crate::{ErrorKind, Outcome, ServerError, lock, metrics::METRICS, reserve::IN
 
 /// `storage_failing` ends after this time without a failure.
 const FAILURE_LASTS: Duration = Duration::from_secs(30);
-/// With fewer free bytes the disk counts as full, also without a reserve.
+/// With fewer free bytes the disk counts as full, even if no reserve is configured.
 const FREE_BYTES_MIN: u64 = 64 << 10;
 
 pub(crate) const DISK_FULL: &str = "disk_full";
@@ -37,7 +37,7 @@ const CONDITIONS: [(&str, Probe); 6] = [
 
 #[derive(Default)]
 pub(super) struct Conditions {
-    /// The conditions whose beginning was logged, and whose end was not.
+    /// The conditions that were last logged as active.
     logged: Mutex<Vec<&'static str>>,
     /// The time and the message of the storage's last failure.
     failure: Mutex<Option<(Instant, String)>>,
@@ -54,7 +54,7 @@ impl Streams {
         METRICS.sample();
     }
 
-    /// Logs the conditions that have begun or ended, and returns those that hold. Touches the disk.
+    /// Logs the conditions that have begun or ended, and returns the active ones. Does disk I/O.
     pub(crate) fn conditions(&self) -> Vec<&'static str> {
         let logged = &mut *lock(&self.conditions.logged);
         let mut holding = Vec::new();
@@ -123,7 +123,7 @@ impl Streams {
         })
     }
 
-    /// Notes an error of a request or of the background work, if it is a failure of the disk or of the cluster.
+    /// Starts or extends the `storage_failing` condition if `error` is a disk or cluster failure.
     pub(crate) fn note_failure(&self, error: &ServerError) {
         use ErrorKind::{Full, Io, Locked, Poisoned, Trapped, Unavailable};
         if let Some(Full | Io | Locked | Poisoned | Trapped | Unavailable) = error.log_kind() {

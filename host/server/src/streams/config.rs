@@ -52,7 +52,7 @@ pub(crate) struct Config {
     /// The record that is being redacted in the stream and its forks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) redacting: Option<Box<Intent>>,
-    /// Identifies the log and the era of joined servers in which the latest life began.
+    /// On joined servers, identifies the log and storage era of the latest life. A mismatch starts a new life.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) binding: Option<NonZero<u64>>,
     #[serde(default)]
@@ -85,7 +85,6 @@ pub(super) struct Intent {
     pub(super) record: Option<String>,
 }
 
-/// When a stream expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expiry {
     /// The stream expires this many seconds after its last use.
@@ -103,7 +102,7 @@ pub(crate) struct StreamRetention {
     pub(crate) retain_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retain_seconds: Option<u64>,
-    /// Set if the stream compacts itself by key: how long it keeps tombstones.
+    /// How long compaction keeps tombstones. `None` disables automatic compaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) compact_tombstone_seconds: Option<u64>,
 }
@@ -130,7 +129,7 @@ pub(crate) struct Fork {
     /// How much the fork inherits beyond `offset`: a number of bytes of the next message or, for a JSON stream, a
     /// number of values.
     pub(crate) sub_offset: u64,
-    /// The life of the messages that `sub_offset` selects: in the fork, and in its source.
+    /// The life numbers of the messages inherited through `sub_offset`, as `(in the fork, in the source)`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sub_offset_lives: Option<(u64, u64)>,
 }
@@ -192,7 +191,7 @@ impl Config {
         }
     }
 
-    /// Returns the streams that are in these homes, each with its home.
+    /// Returns the configuration and home of each stream in `homes`. Skips removed streams.
     pub(crate) fn all(homes: Vec<Home>) -> Result<Vec<(Self, Home)>> {
         let mut all = Vec::new();
         for home in homes {
@@ -211,7 +210,6 @@ impl Config {
         home.seal(CONFIG_FILE, &config).ok()
     }
 
-    /// Returns the content of the file.
     pub(crate) fn content(&self, home: &Home) -> Result<Arc<[u8]>> {
         home.seal(CONFIG_FILE, self).map(Arc::from)
     }
@@ -291,7 +289,7 @@ pub(crate) fn directory_name(name: &str) -> Option<String> {
     Some(encoded)
 }
 
-/// Returns the [`directory_name`] of a stream, given either that or the stream's name as in a URL.
+/// Returns a stream's [`directory_name`]. `given` is a directory name or a percent-encoded stream name.
 pub(crate) fn encoded_name(given: &str) -> String {
     let is_hashed = given.len() == DIRECTORY_BYTES_MAX && given.contains('~');
     let name = percent_encoding::percent_decode_str(given)

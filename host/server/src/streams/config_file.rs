@@ -1,4 +1,4 @@
-//! Keeps a served stream's `stream.json` and its copy in memory in step.
+//! Synchronizes a served stream's `stream.json` with its in-memory copy.
 
 use std::{
     io,
@@ -29,7 +29,7 @@ pub(super) struct ConfigFile {
     is_behind: AtomicBool,
     /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
     is_in_doubt: AtomicBool,
-    /// The inode of the directory in which the log is open, or 0. Some file systems renumber a directory that is closed.
+    /// The inode of the log's directory. 0 while the log is closed, because some file systems may then change it.
     open_inode: AtomicU64,
 }
 
@@ -83,7 +83,7 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Changes the configuration in memory only. Returns the content that the file must get.
+    /// Changes the configuration in memory only. Returns the new file content, to be written later.
     pub(super) fn update_in_memory(&self, change: impl FnOnce(&mut Config)) -> Result<Arc<[u8]>> {
         let mut stored = lock(&self.stored);
         let mut config = Config::clone(&stored);
@@ -94,7 +94,7 @@ impl ConfigFile {
         Ok(content)
     }
 
-    /// Calls `replace`, which writes the result of [`ConfigFile::update_in_memory`], unless an update has done that.
+    /// Calls `replace` to write the result of [`ConfigFile::update_in_memory`], unless the file is already current.
     pub(super) fn replace(&self, replace: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let _no_update = lock(&self.stored);
         match self.is_behind.load(SeqCst) {
@@ -103,7 +103,7 @@ impl ConfigFile {
         }
     }
 
-    /// Notes that [`ConfigFile::replace`] has become durable.
+    /// Marks the file as current. Call this once the write in [`ConfigFile::replace`] is durable.
     pub(super) fn mark_stored(&self) {
         self.is_behind.store(false, SeqCst);
     }
@@ -147,7 +147,7 @@ impl ConfigFile {
         }
     }
 
-    /// Notes that the log was opened in the present directory, or was closed.
+    /// Remembers the directory's inode when the log is opened, and clears it when the log is closed.
     pub(super) fn set_open(&self, is_open: bool) {
         let inode = is_open.then(|| self.inode()).flatten();
         self.open_inode.store(inode.unwrap_or(0), SeqCst);

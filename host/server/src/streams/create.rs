@@ -37,9 +37,10 @@ use crate::{
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
-/// A larger creation bypasses the journal, which avoids copying its messages.
+/// A creation with more message bytes than this bypasses the journal, to avoid copying them.
 const COPIED_BYTES_MAX: u64 = 64 << 10;
-/// A fork with up to this many inherited records reads them when it is first used, to find their producers.
+/// Up to this many inherited records, a fork always scans them for producers on first use. Beyond that, it skips the
+/// scan if its source has no record producers.
 const SEARCHED_RECORDS_MAX: u64 = 1000;
 
 /// A request to create a stream.
@@ -58,7 +59,7 @@ pub(crate) struct Create {
 }
 
 impl Create {
-    /// Returns the configuration that the request asks for, without a life and without what a fork inherits.
+    /// Returns the requested configuration. The caller adds the first life and any settings that a fork inherits.
     fn config(&self, name: &str) -> Config {
         let mut config = Config::new(name, self.content_type.as_deref().unwrap_or(ANY_BYTES));
         config.expiry = self.expiry.clone();
@@ -99,7 +100,7 @@ impl Streams {
         // Spawn a task that survives a disconnect: a stream that reaches the journal must also be registered.
         let created = tokio::spawn(tenant::scope(tenant::admission(), async move {
             let _held = (memory, turn, reviewed);
-            // The source of a fork must be neither removed nor redacted meanwhile. Joined servers need no lock for that.
+            // On a single server, also claim a fork's source, so that it is not removed or redacted meanwhile.
             let source = create.fork.as_ref().filter(|_| !self.is_joined());
             let names = Vec::from_iter(iter::once(&name).chain(source.map(|it| &it.name)));
             let _claim = self.claims.claim(&names).await?;
@@ -110,7 +111,7 @@ impl Streams {
                     blocking::run(&threads, move || this.create_with_files(&name, create)).await
                 }
                 Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
-                    // The creation may have reached the journal, so void it. Until then it counts as being deleted.
+                    // Void the creation, which may be in the journal. Until then the stream counts as being deleted.
                     let void = move || {
                         this.void_entries(&[&name])?;
                         Ok(this.named().remove(&name))
@@ -125,7 +126,7 @@ impl Streams {
         created.await.unwrap_or(Err(ServerError::Bug))
     }
 
-    /// Creates a plain stream without touching its files, while many streams are busy. Otherwise returns `None`.
+    /// Creates a stream in the journal only. Returns `None` if the caller must use `create_with_files` instead.
     async fn create_in_journal(&self, name: &str, create: &Create) -> Outcome<Option<Created>> {
         if create.fork.is_some()
             || create.objection.is_some()
@@ -144,7 +145,7 @@ impl Streams {
             .lives
             .begin(self.settings.clock.next_life(0), Offset(0));
         let request = first_request(create.messages.clone(), create.is_closed);
-        // On a refusal, `create_with_files` decides: the stream may exist without being registered.
+        // If over quota, fall back to `create_with_files`: the stream may already exist without being registered.
         let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
             return Ok(None);
         };
@@ -188,7 +189,7 @@ impl Streams {
                 (stream, true)
             }
         };
-        // Opening the log must not use up a new stream's time to live.
+        // Mark a new stream as in use, so that it cannot expire while its log is being opened.
         let _in_use = is_new.then(|| stream.log().in_use());
         let bounds = stream.log().current_bounds()?;
         Ok((stream, bounds, is_new))
@@ -207,7 +208,7 @@ impl Streams {
                 self.confirm(name, Need::end())?;
                 match self.get(name) {
                     Ok(stream) => {
-                        // The request may be a retry, whose first attempt is visible but not durable yet.
+                        // Sync first: this request may be a retry whose first attempt is not durable yet.
                         match stream.log().confirm_durable() {
                             Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                             confirmed => confirmed?,
@@ -257,7 +258,7 @@ impl Streams {
         if !self.named().contains_key(name)
             && let Some(config) = self.adopt(home)?
         {
-            // An earlier request has created the stream, but failed before its name was durable.
+            // Finish an earlier creation, which may have failed before the stream's name became durable.
             home.backend
                 .finish(config.id)
                 .inspect_err(|_| drop(self.named().remove(name)))?;
@@ -318,7 +319,7 @@ impl Streams {
             .map_or(Ok(0), |it| bytes_below(it, config.own_start()))?;
         let bytes = inherited + requests.iter().map(Messages::bytes).sum::<u64>();
         let usage = self.settings.accounts.reserve(&mut config, bytes)?;
-        // The journal may have an earlier attempt that failed.
+        // Void any journal entries left by an earlier, failed creation.
         self.void_entries(&[name])?;
         let unfinished = Home::of(home.backend.begin(config.id)?);
         let filled = self.fill(
@@ -369,7 +370,7 @@ impl Streams {
                 && log.with_state(|it| it.record_producers().next().is_none())?;
             log.inspect(|engine, bounds| {
                 self.copy(source, engine, home, config)?;
-                // Fail if the source was rewritten during the copy. Later redactions find the fork in its list.
+                // Fail if the source was rewritten during the copy. Later redactions find this fork in the fork list.
                 check_edition(engine, edition)?;
                 Checkpoint::bequeath(bounds.redacted.below(own), is_plain.then_some(own), home)?;
                 source.bequeath_summary(&bounds, own, home)
@@ -512,7 +513,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Mess
         if offset >= offsets.end {
             return Err(too_high());
         }
-        // Refuse a gap or a tombstone: the client may or may not have counted it.
+        // Refuse a gap or a tombstone: it is unknown whether the client's sub-offset counts it.
         let read = Read {
             start: Start::At(offset.into()),
             scope: Scope::OneRecord,
@@ -525,7 +526,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Mess
             .find(|it| it.offset() == offset)
             .ok_or_else(too_high)?;
         let author = user_of(&record).map(|it| Header::new(USER_HEADER, it));
-        // A change of author ends the request: an imported batch can combine several users' requests.
+        // Refuse to span two authors, and so two requests. An imported batch can combine several users' requests.
         if messages.count() > 0 && messages.author != author {
             return Err(too_high());
         }

@@ -1,7 +1,7 @@
-//! The table of the metadata files that a server keeps beside its logs. Copies, `verify` and `repair` follow it.
+//! The table of metadata files that a server keeps beside its logs. Used for copying, `verify` and `repair`.
 //!
-//! It omits the files that are never copied: `gaps.json` and the spare space, which the server makes again, and
-//! `signing-key.json`, so that a backup cannot sign tokens.
+//! It omits the files that are never copied. The server recreates `gaps.json` and the spare space, and
+//! `signing-key.json` is left out so that a backup cannot sign tokens.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(crate) struct MetadataFile {
     pub(crate) loses: &'static str,
 }
 
-/// `stream.json` is first.
+/// All metadata files, starting with `stream.json`.
 pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
     MetadataFile {
         name: CONFIG_FILE,
@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    /// Checks that the core's separate list of a copy's file names covers all metadata files.
+    /// The core has its own list of the files in a copy. Checks that this list includes every metadata file.
     #[test]
     fn an_interrupted_copy_with_every_file_is_replaced() {
         let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());

@@ -52,7 +52,7 @@ impl Gaps {
         })
     }
 
-    /// Lists the gaps of a log. Reads only the segments that `self` does not have.
+    /// Lists a log's gaps. Reuses the entries in `self` for unchanged segments, and reads the others.
     pub(super) fn renewed(&self, engine: &dyn Engine, bounds: &Bounds) -> Result<Self> {
         let known: HashMap<_, _> = self.segments.iter().map(|it| (it.0, &it.1)).collect();
         let (mut segments, mut start) = (Vec::new(), engine.lowest_offset()?);

@@ -1,5 +1,5 @@
-//! The streams of a server that has joined others. [`Streams::named`] is then only a cache: a request first
-//! [confirms](Streams::confirm) its stream.
+//! The streams of a joined server. [`Streams::named`] is only a cache there, so each request first
+//! [confirms](Streams::confirm) its stream against the shared storage.
 //!
 //! A deletion or an expiry happens when [`Mark::End`] is stored in the stream's log, so it is ordered among the appends.
 //! Whichever server sees that mark erases the stream, or records it as deleted while it has forks.
@@ -76,7 +76,7 @@ impl Streams {
                 return examined;
             };
             self.forget(&stream);
-            // Erasing removes the configuration first, so one that stays without its log indicates damage.
+            // Erasing removes the configuration before the log, so a configuration that outlasts its log means damage.
             without_log.take_if(|(id, _)| *id != stream.config.id);
             let (_, first_missed) = without_log.get_or_insert((stream.config.id, need.since));
             let missed = need.since - *first_missed;
@@ -92,7 +92,7 @@ impl Streams {
         })
     }
 
-    /// Fails with `NoSuchStream` if the stream is erased.
+    /// Refreshes a stream, and removes it if it has ended or expired. Fails with `NoSuchStream` once it is erased.
     fn examine(&self, stream: &Arc<Stream>, need: Need) -> Outcome<()> {
         if stream.is_deleted() {
             return self.finish_removal(stream, false);
@@ -111,7 +111,7 @@ impl Streams {
             // For a time to live, mark conditionally, so that a concurrent append or use keeps the stream alive.
             let version = Some(tip.version).filter(|_| !by_time.is_zero());
             match log.mark(Mark::End, version) {
-                // A full log cannot record its uses either, so do not expire it.
+                // Do not expire a full log: it cannot store use marks, so it may only appear idle.
                 Err(error) if error.log_kind() == Some(ErrorKind::Full) => return Ok(()),
                 Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                 marked => marked?,
@@ -182,7 +182,7 @@ impl Streams {
             Ok(true) => {
                 stream.is_leaving.store(true, SeqCst);
                 if is_released {
-                    // Ignore errors: the next check of the source does the same.
+                    // Ignore errors: the source's next background check repeats this step.
                     let _ = self.confirm_deleted_source(&stream.config);
                 }
                 return Ok(());
@@ -207,7 +207,7 @@ impl Streams {
         if let Some((ttl, catalog)) = config.expiry.ttl_seconds.zip(self.catalog())
             && by_ttl.is_zero()
         {
-            // If the storage does not answer, the stream stays.
+            // If the storage does not answer, assume that it has just recovered, so that the stream does not expire.
             let passed = catalog.time_since_recovery().unwrap_or_default();
             by_ttl = Duration::from_secs(ttl)
                 .min(GRACE_MAX)
@@ -258,7 +258,7 @@ impl Streams {
 }
 
 impl Stream {
-    /// Fails with [`ErrorKind::NotFound`] if the storage has lost the deletion, so that the stream is read again.
+    /// Fails with [`ErrorKind::NotFound`] if the storage has lost the deletion. The error makes the stream reload.
     fn check_still_deleted(&self) -> Result<()> {
         let is_deleted =
             match (!self.is_deleted()).then(|| self.log().confirm(Instant::now(), false)) {
@@ -276,7 +276,7 @@ impl Stream {
         is_deleted.then_some(()).ok_or_else(restored)
     }
 
-    /// Returns whether the stream certainly outlasts a request that begins now.
+    /// Returns whether the stream is known to be more than [`FAR_FROM_EXPIRY`] away from expiring.
     pub(crate) fn is_far_from_expiry(&self) -> bool {
         let is_far = |tip: Tip| {
             let (by_ttl, by_time) =
@@ -297,8 +297,8 @@ pub(super) fn join(server: &Home) -> Result<()> {
     })
 }
 
-/// Returns the time until a stream expires by its time to live, and by its fixed time. [`Duration::MAX`] means never.
-/// `idle` and `now_ms` are by the storage's clock.
+/// Returns the time left under `ttl_seconds` and under `expires_at`, or [`Duration::MAX`] for an unset limit. `idle`
+/// and `now_ms` come from the storage's clock.
 fn time_left(
     config: &Config,
     clock: &ServerClock,
@@ -321,8 +321,8 @@ pub(super) fn binding(home: &Home, identity: u64) -> Option<NonZero<u64>> {
 }
 
 impl ConfigFile {
-    /// Checks that a log belongs to this stream. The first server to open it after a cut or in a new era begins a life.
-    /// Also restarts the time to live if the last use is unknown: the log may be a copy, or from a single server.
+    /// Updates [`Config::binding`] to match the log. The first server to open it after a cut or in a new era begins a
+    /// life. Also restarts the time to live if the last use is unknown, as for a copy or a log from a single server.
     pub(super) fn bind(&self, engine: &dyn Engine, clock: &ServerClock) -> Result<()> {
         let Some(log) = engine.joined() else {
             return Ok(());
@@ -358,7 +358,7 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Reads the file. Fails if it is missing, or is that of a later stream.
+    /// Reads the file. Fails if it is missing, or belongs to a newer stream with the same name.
     pub(super) fn read_own(&self) -> Result<Config> {
         let own = Config::read(&self.home)?.filter(|it| it.id == self.get().id);
         own.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{} was deleted", self.home)))

@@ -35,12 +35,12 @@ type Page = BTreeMap<String, Option<Arc<Config>>>;
 /// A name, with its configuration if clients can use the stream.
 type Candidate = (String, Option<Arc<Config>>);
 
-/// The facts about a stream that only its open log has.
+/// Stream details that can be read only by opening the log.
 #[derive(Clone)]
 pub(crate) struct Details {
     pub(crate) bytes: u64,
     pub(crate) appended_ms: Option<u64>,
-    /// The offsets and the revision that they belong to.
+    /// The log's offset range and revision when these details were read.
     as_of: (Range<Offset>, u64),
 }
 
@@ -133,7 +133,7 @@ impl Streams {
 }
 
 impl Stream {
-    /// Opens the log only if it has changed since the last call. Does not extend the time to live.
+    /// Returns the bounds and details, from the cache if the log is unchanged. Does not extend the time to live.
     pub(crate) fn details(&self) -> Outcome<(Bounds, Details)> {
         let as_of = |it: &Bounds| (it.lowest..it.next, it.revision);
         let (log, last) = (self.log(), lock(&self.details).clone());

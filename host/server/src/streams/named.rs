@@ -10,11 +10,11 @@ use super::Stream;
 
 #[cfg(not(test))]
 type NameHasher = std::hash::RandomState;
-/// The simulator needs the same order in each run.
+/// A fixed hasher, because the simulator needs the same iteration order in each run.
 #[cfg(test)]
 type NameHasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 
-/// Requests use the hash table, which is faster. Lists use the sorted names.
+/// Streams by name: a hash table for fast lookups, and sorted names for listings.
 #[derive(Default)]
 pub(super) struct Named {
     streams: HashMap<String, Arc<Stream>, NameHasher>,

@@ -126,9 +126,9 @@ pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()>
     }
 }
 
-/// Returns a producer's last record as the log's server would know it, even if it was removed.
+/// Returns the sequence and offset of producer `id`'s last record from the server's state, even if it was removed.
 pub fn last_sent(home: &Home, log: &dyn Engine, id: &[u8]) -> Result<Option<ProducerLast>> {
-    // Without the file, the records show all that is known. A damaged file is an error here.
+    // Without `state.json`, the state adds nothing to the log's own records. A damaged file is an error here.
     if home.read_json::<Checkpoint>(checkpoint::FILE)?.is_none() {
         return Ok(None);
     }
@@ -190,7 +190,7 @@ pub fn import_effects(home: &Home, log: &dyn Engine, json: &str) -> Result<bool>
     Ok(true)
 }
 
-/// Fails if a log is a closed stream, which an append would reopen. Damaged metadata stops no append.
+/// Fails if the log is a closed stream, because a direct append would reopen it. Succeeds if the metadata is damaged.
 pub fn check_not_closed(home: &Home, log: &dyn Engine) -> Result<()> {
     match load(home, log) {
         Ok(Some(loaded)) if loaded.state.closed_at().is_some() => {
@@ -206,7 +206,7 @@ pub fn takes_only_json(home: &Home) -> Result<bool> {
     Ok(Config::read(home)?.is_some_and(|it| it.is_json()))
 }
 
-/// Returns the home of the stream whose name ends with `streams/` and this text.
+/// Returns the home of a server's stream. `stream` is its directory name or its percent-encoded name.
 pub fn stream_home(server: &Home, stream: &str) -> Home {
     Home::of(server.backend.stream(&super::encoded_name(stream)))
 }

@@ -34,8 +34,8 @@ use crate::{
     state::{Effect, State},
 };
 
-/// A stream compacts itself after growing by at least this much. The step rises with the number of segments, because each
-/// compaction adds one.
+/// The minimum growth between automatic compactions. It scales with the number of segments, because each compaction
+/// adds a segment.
 const STEP_BYTES_PER_SEGMENT: u64 = 4 << 10;
 const STEP_BYTES_MIN: u64 = 16 << 10;
 /// An age that no record reaches, in milliseconds.
@@ -43,7 +43,7 @@ pub(super) const FOR_EVER_MS: u64 = 1 << 50;
 /// An idle stream writes a checkpoint after this many bytes or records, even if it must open its log for that.
 const IDLE_CHECKPOINT_BYTES: u64 = 256 << 10;
 const IDLE_CHECKPOINT_RECORDS: u64 = 1000;
-/// A joined server closes a stream without a checkpoint up to these limits, because a replay then costs less than a write.
+/// Up to this many new records and bytes, a joined server skips the checkpoint on close: replaying them is cheaper.
 const REPLAYED_RECORDS_MAX: u64 = 24;
 const REPLAYED_BYTES_MAX: u64 = 16 << 10;
 
@@ -60,7 +60,7 @@ pub(super) struct StreamPolicy {
     is_summary_in_doubt: bool,
     /// The approximate size of the stores and the summary.
     store_bytes: u64,
-    /// `store_bytes` after the last compaction, and by how much it must grow until the next.
+    /// `store_bytes` after the last compaction. The next is due after growing by `compaction_step_bytes`.
     compacted_bytes: u64,
     compaction_step_bytes: u64,
     /// [`Checkpoint::removed_bytes`] as of the last removal.
@@ -161,12 +161,12 @@ impl StreamPolicy {
         self.changed(engine)
     }
 
-    /// Fails unless the stream may have `bytes` more.
+    /// Fails if adding `bytes` would exceed the stream's size limit.
     fn check_size(&self, bytes: u64) -> Outcome<()> {
         (self.settings).check_size(self.store_bytes.saturating_add(bytes))
     }
 
-    /// Fails unless the stream's owner may store `bytes` more.
+    /// Fails if adding `bytes` would exceed the owner's quota.
     fn check_owner(&self, bytes: u64) -> Outcome<()> {
         (self.settings.accounts).check_room(self.file.usage.as_ref(), bytes)
     }
@@ -202,7 +202,7 @@ impl StreamPolicy {
             self.summary = None;
             // A joined server keeps the file, because another server may have stored a newer summary in it.
             if self.following.is_none() {
-                // Ignore errors: the lowest offset never falls, so the summary stays void.
+                // Ignore errors: the lowest offset never decreases, so a leftover summary stays invalid.
                 let _ = self.file.home.backend.remove(summary::FILE);
             }
         }
@@ -245,7 +245,6 @@ impl StreamPolicy {
         self.lives = Arc::new(self.config.lives.clone());
     }
 
-    /// Counts the size of appended records.
     fn count(&mut self, bytes: u64) {
         self.set_store_bytes(self.store_bytes + bytes);
         self.bytes_since_retention += bytes;
@@ -406,7 +405,7 @@ impl Policy for StreamPolicy {
     fn apply(&mut self, append: &Append<'_>, mut offsets: Range<Offset>) -> Appended {
         let last = Offset(offsets.end.0.saturating_sub(1));
         let effect = last_effect(append.records, last);
-        // Skip a retry that only the engine has recognized: it returns the offsets of the first attempt.
+        // Skip a retry that only the engine recognized. Its `offsets` are those of the first attempt, already applied.
         if offsets.end > self.checkpoint.next {
             self.checkpoint.apply(append, offsets.clone());
             self.count(append.bytes());
@@ -438,8 +437,7 @@ impl Policy for StreamPolicy {
                 self.begin_cut(engine, offset.next())?
             }
             Change::ReplaceState => self.store_checkpoint(engine)?,
-            // Store the new revision first. If a crash restored the old one, a replica could store the removed data
-            // again.
+            // Store the new revision first. Under the old one, a replica could upload a summary with the removed data.
             Change::WithdrawSummary | Change::Redact(_) => {
                 self.checkpoint.note_change(engine, change)?;
                 if let Change::Redact(offset) = change {
@@ -623,12 +621,12 @@ impl StreamFiles for StreamPolicy {
     }
 }
 
-/// Returns the effect of the last of these records, if it gets this offset.
+/// Returns the effect that the last of `records` has when stored at `offset`.
 fn last_effect(records: &[NewRecord<'_>], offset: Offset) -> Effect {
     (records.last()).map_or_else(Effect::default, |it| Effect::of_new(it, offset, Offset(0)))
 }
 
-/// Enforces a retention, after `policy` has stored the state of the records that it removes.
+/// Enforces `retention`. First lets `policy` save the effects of the records to be removed.
 pub(super) fn retain(
     policy: &mut dyn Policy,
     engine: &dyn Engine,

@@ -50,7 +50,7 @@ impl Streams {
                     Ok(family) => family,
                     Err(names) => return Ok(Err(names)),
                 };
-                // A stream can store only one pending redaction at a time.
+                // Finish any other pending redaction first: a stream can store only one.
                 if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
                     this.finish_redaction(&family).map_err(of_another_stream)?;
                 }
@@ -64,8 +64,8 @@ impl Streams {
         Err(ServerError::Busy)
     }
 
-    /// Extends `claim` to a stream's family, so that no member is forked or removed, and returns the family. If another
-    /// claim has a member, returns the names to wait for.
+    /// Extends `claim` to the stream's *family* (its relatives through forks), so that none is forked or removed, and
+    /// returns the family. If one is already claimed, returns the names to wait for.
     fn claim_family(
         &self,
         stream: &Arc<Stream>,
@@ -77,7 +77,7 @@ impl Streams {
             if !claim.try_extend(&names) {
                 return Err(names);
             }
-            // Of the streams that were created since the last search, only a fork can have the record.
+            // Search again for streams created meanwhile. Among those, only forks can have the record.
             family = self.family(stream);
             family.retain(|it| it.config.fork.is_some() || claim.has(&it.config.name));
         }
@@ -141,7 +141,7 @@ impl Streams {
                 redacted => drop(redacted?),
             }
         }
-        // The storage of joined servers keeps old values in its own log and backups.
+        // Always report remaining copies on joined servers: their storage keeps old values in its own log and backups.
         are_left |=
             self.is_joined() || !self.delete_removed_relatives(family) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, record.as_ref()));
@@ -158,12 +158,12 @@ impl Streams {
         Ok(copies)
     }
 
-    /// Returns whether a redaction in `stream` also concerns this other member of its family.
+    /// Returns whether a redaction in `stream` extends to `member`. It does for descendants and deleted relatives.
     fn is_dependent(&self, member: &Arc<Stream>, stream: &Arc<Stream>) -> bool {
         member.is_deleted() || self.lineage(member).any(|it| Arc::ptr_eq(&it, stream))
     }
 
-    /// Deletes the kept files of the removed streams of a family. Returns whether none are left.
+    /// Deletes the retained files of removed streams related to `family`. Returns `true` if all are gone.
     fn delete_removed_relatives(&self, family: &[Arc<Stream>]) -> bool {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
@@ -172,8 +172,8 @@ impl Streams {
         self.remains.delete_related(ids.collect())
     }
 
-    /// Returns `member`'s copy of a record of `stream`, or `Some(None)` if that copy is gone. `record` is `None` if the
-    /// original is damaged, or survives only in the summary.
+    /// Returns `member`'s copy of `stream`'s record: `None` if they do not share it, `Some(None)` if the copy is gone.
+    /// `record` is `None` if the original is damaged, or survives only in the summary.
     fn copy_in(
         &self,
         member: &Arc<Stream>,
@@ -358,7 +358,7 @@ fn intent_at(engine: &dyn Engine, bounds: &Bounds, offset: Offset) -> Outcome<In
     Ok(Intent { offset, record })
 }
 
-/// Moves an error's message to the server's log, because it may name a stream that the client must not know.
+/// Logs the error and returns a generic one, because the message may name a stream that the client must not see.
 fn of_another_stream(error: ServerError) -> ServerError {
     let Some(kind) = error.log_kind().filter(|_| !error.is_lost_race()) else {
         return error;
@@ -429,7 +429,7 @@ fn redact_in(
     if stream.file.home.is_joined() {
         return joined::redact_in(stream, offset, record, copies).map(|()| true);
     }
-    // No summary may be stored between the withdrawal and the redaction.
+    // Pause maintenance, so that no summary is stored between the withdrawal and the redaction.
     let (log, home) = (stream.log(), &stream.file.home);
     let alone = log.pause_maintenance();
     // Keep the summary if the record cannot be redacted: on NATS, or in a damaged segment.
@@ -438,8 +438,8 @@ fn redact_in(
         withdraw_summary(stream, &alone, offset, record, copies)?;
     }
     summary::remove_leftover(home)?;
-    // Since the record was read, a truncation may have removed it and its offset may have been reused. Without a record
-    // this only begins a revision, so that a replica which still has the record cannot store it in a summary.
+    // Compare the record again: a cut may have reused its offset since it was read. Even if it is gone, the change
+    // begins a new revision, so that a replica that still has the record cannot store it in a summary.
     let redact = |engine: &dyn Engine| match read_if_present(engine, offset)? {
         Some(now) if record.is_some_and(|it| it.frame() == now.frame()) => engine.redact(offset),
         _ => Ok(false),
@@ -462,7 +462,7 @@ fn withdraw_summary(
         log.mutate_alone(alone, Change::Redact(offset), |_| Ok(()))?;
     }
     stream.withdraw_summary(&log, alone)?;
-    // Nobody can read or replace the summary of a deleted stream.
+    // Do not report this for a deleted stream: no client can read or replace its summary.
     if !stream.is_deleted() {
         copies.is_summary_withdrawn = true;
         copies.is_history_gone |= is_history_gone;

@@ -34,13 +34,13 @@ const DELETED_PER_SYNC: usize = 1024;
 
 pub(super) struct Remains {
     server: Home,
-    /// Oldest first, each with whether a thread is deleting it. An entry stays until its files are gone.
+    /// The removed streams, oldest first, until their files are gone. The flag is set while a thread deletes them.
     kept: Mutex<BTreeMap<Remnant, bool>>,
     /// Discarded homes not named like a [`Remnant`]: from unfinished creations, from earlier releases, or on NATS.
     leftovers: Mutex<BTreeMap<String, Home>>,
     /// Held while a leftover is renamed.
     renaming: Mutex<()>,
-    /// How many renames or syncs have failed, and how many of those failures a later sync has covered.
+    /// The number of failed renames and syncs. `covered_failures` counts those followed by a successful sync.
     failures: AtomicU64,
     covered_failures: AtomicU64,
 }
@@ -52,7 +52,7 @@ struct Remnant {
     id: u64,
     /// The stream's last life number. A new stream with the same name must not reuse it.
     life: u64,
-    /// The id of the stream that it was forked from, 0 if it is no fork, or [`UNKNOWN`].
+    /// The id of a fork's source, 0 for other streams, or [`UNKNOWN`].
     source: u64,
 }
 
@@ -128,7 +128,7 @@ impl Remains {
         self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
     }
 
-    /// Renames leftover directories like removed streams, and deletes leftovers on NATS, until `go_on` returns `false`.
+    /// Gives leftover directories [`Remnant`] names, and deletes leftovers on NATS. Stops when `go_on` returns `false`.
     pub(super) fn sort_leftovers(
         &self,
         claims: &Arc<Claims>,
@@ -190,7 +190,7 @@ impl Remains {
         errors.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Returns the previous value, or `None` if the files are gone.
+    /// Sets whether a thread is deleting `remnant`. Returns the previous value, or `None` if its files are gone.
     fn set_taken(&self, remnant: Remnant, is_taken: bool) -> Option<bool> {
         (lock(&self.kept).get_mut(&remnant)).map(|it| mem::replace(it, is_taken))
     }
@@ -222,10 +222,10 @@ impl Remains {
     }
 }
 
-/// Makes the trace in a server's copy account for every stream that the copy lacks because it was removed. Call this
-/// after copying the streams. The server may be running, and may not have stored its latest removals yet.
+/// Adds the streams removed from `server` to the removal trace in `copy`. Call this after copying the streams. A
+/// running server may not have stored its latest removals yet, so they are also taken from directory names.
 pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
-    // List first: the server stores a removal before it deletes the stream's remains.
+    // List before reading the trace, so that no removal is missed: the server stores it before deleting the directory.
     let homes = server.streams()?;
     let content = server.backend.read(clock::FILE)?.unwrap_or_default();
     // Without a trace, a server assumes that any earlier stream may have been removed.

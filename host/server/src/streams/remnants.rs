@@ -1,4 +1,4 @@
-//! The *remnants* of a log: all that a copy needs besides the records. Exports and `/v1/effects` have them as JSON.
+//! A log's *remnants*: the state that a copy needs besides the records. Sent as JSON in exports and by `/v1/effects`.
 
 use std::fmt::Display;
 

@@ -1,7 +1,7 @@
 //! Removes deleted and expired streams, in batches that share their syncs.
 //!
-//! A removal [begins](Streams::begin_removal) for each stream alone, and brings its files up to date. Then one entry in
-//! the journal voids the entries of the whole batch, the directories are renamed, and one sync makes that durable.
+//! First, [`Streams::begin_removal`] brings each stream's files up to date. Then one journal append voids the whole
+//! batch's entries, the directories are renamed, and one sync makes the renames durable.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -24,9 +24,9 @@ use crate::{
     served::{Cursor, Queue, Worker, submit},
 };
 
-/// Lists the streams that had expired when the server stopped. A start resets the time to live of all other streams.
+/// Lists the streams that had expired at shutdown. A restart resets the time to live of all other streams.
 pub(crate) const FILE: &str = "expired.json";
-/// How many expired streams share their syncs. A stop waits for one batch.
+/// How many expired streams are removed per batch. Shutdown waits for the running batch.
 const BATCH_STREAMS: usize = 512;
 /// On NATS, each removal takes several requests, and batching saves nothing.
 const BATCH_STREAMS_ON_NATS: usize = 8;
@@ -36,11 +36,11 @@ const CLOSED_AT_ONCE: usize = 8;
 /// The content of [`FILE`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Expired {
-    /// The id and last life of each stream. If another program appends to the stream, its life no longer matches.
+    /// Each stream's id and last life. An append by another program begins a new life, which invalidates the entry.
     streams: HashSet<(u64, u64)>,
 }
 
-/// A request whose stream waits for the next batch.
+/// A delete request that is queued for the next batch.
 pub(crate) struct Deletion {
     stream: Arc<Stream>,
     answer: oneshot::Sender<Outcome<()>>,
@@ -48,7 +48,8 @@ pub(crate) struct Deletion {
 }
 
 impl Streams {
-    /// Deletes a stream durably. With `ends`, only if it ends at one of them. Blocking work takes one of `threads`.
+    /// Deletes a stream durably. If `ends` is given, the stream must end at one of those cursors. Blocking work takes a
+    /// permit from `threads`.
     pub(crate) async fn delete(
         self: Arc<Self>,
         name: String,
@@ -88,7 +89,7 @@ impl Streams {
         Ok(())
     }
 
-    /// Returns the stream unless its deletion is complete.
+    /// Starts deleting a stream. Returns it if its files must still be moved aside, or `None` if the deletion is done.
     fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
         let found = self.find(name);
         match (self.get(name), found) {
@@ -162,7 +163,7 @@ impl Streams {
         stream.is_ending() && !(stream.is_deleted() && self.has_forks(stream)) && !self.is_joined()
     }
 
-    /// Returns the first error.
+    /// Removes the streams in `batch` that are due and not busy. Returns the first error.
     fn remove_batch(&self, batch: Vec<Arc<Stream>>) -> Outcome<()> {
         let _no_stop = self.removing.read().unwrap_or_else(PoisonError::into_inner);
         let begun = blocking::map(batch, CLOSED_AT_ONCE, |stream| {
@@ -262,8 +263,8 @@ impl Streams {
         })
     }
 
-    /// Stores the latest removals. Call this before deleting the streams' [remains](super::remains), which are until
-    /// then the only durable evidence of the removals.
+    /// Writes the latest removals to `clock.json`. Call this before deleting the [remains](super::remains) of removed
+    /// streams: until this write, those directories are the only durable evidence of the removals.
     pub(super) fn store_trace(&self) {
         // Lock first, in order to wait for a write that another thread has begun.
         let _alone = lock(&self.spare);
@@ -273,12 +274,12 @@ impl Streams {
         }
     }
 
-    /// Makes sure that no replay of the journal gives records or a configuration to streams of these names.
+    /// Marks the journal entries of the streams in `names` as obsolete, so that no replay restores them.
     pub(super) fn void_entries(&self, names: &[&str]) -> Result<()> {
         (self.settings.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
     }
 
-    /// Writes [`FILE`] at a stop, which is much faster than removing the streams.
+    /// Lists the expired streams in [`FILE`] at shutdown, which is much faster than removing them.
     pub(super) fn store_expired(&self) -> Outcome<()> {
         let mut streams = self.all();
         streams.retain(|it| it.is_ending() && !it.is_deleted());
@@ -304,7 +305,7 @@ impl Streams {
         named.values().filter(is_listed).for_each(|it| it.expire());
     }
 
-    /// Removes [`FILE`] once its streams are gone, so that an operator can put them back.
+    /// Removes [`FILE`] once its streams are gone. Otherwise a stream that an operator restores would expire again.
     pub(super) fn forget_expired_if(&self, are_gone: impl Fn() -> bool) -> Result<()> {
         let has_file = &mut *lock(&self.has_expired_file);
         if *has_file && are_gone() {
@@ -324,7 +325,7 @@ impl Worker for Streams {
 
     fn carry_out(&self, deletions: Vec<Deletion>) {
         let (streams, mut results) = (deletions.iter().map(|it| &it.stream), Vec::new());
-        // Each request gets its own error.
+        // Ignore the combined error: each request gets its own from `results`.
         let _ = self.with_space(|| {
             results = self.finish_removals(&Vec::from_iter(streams));
             Ok(results.iter().cloned().collect::<Result<()>>()?)

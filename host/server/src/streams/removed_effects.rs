@@ -14,7 +14,7 @@ use crate::{
     state::{Effect, NO_HEADERS, Refusal, drop_overridden, replay},
 };
 
-/// Returns the remnants for a copy of the `copied` offsets. `stream` is `None` for the log at `/`.
+/// Returns the state that a copy of the offsets in `copied` needs. `stream` is `None` for the log at `/`.
 pub(crate) fn removed_effects(
     log: &ServedLog,
     stream: Option<&Stream>,
@@ -44,7 +44,7 @@ pub(crate) fn removed_effects(
     Ok(found)
 }
 
-/// Stores the original's remnants in a copy.
+/// Imports `remnants` into `log`, which is a copy of the log that they came from.
 pub(crate) fn adopt_effects(
     log: &ServedLog,
     stream: Option<&Stream>,
@@ -117,7 +117,7 @@ impl Remnants {
         })
     }
 
-    /// Returns the part that belongs in a copy's checkpoint. Omits the offsets where the copy has a record.
+    /// Returns the remnants that the copy in `engine` needs in its checkpoint. Omits offsets where it has a record.
     pub(super) fn wanted_by(&self, engine: &dyn Engine, own: Offset) -> Result<Self> {
         let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
         let is_wanted = |it: &&Effect| {
@@ -138,7 +138,7 @@ impl Remnants {
     pub(super) fn store(&self, engine: &dyn Engine, home: &Home, own: Offset) -> Result<()> {
         let lowest = engine.lowest_offset()?;
         let loaded = Checkpoint::load(engine, home, own, &self.effects);
-        // Another server has removed records that the replay needs.
+        // Retry if another server has removed records during the replay.
         if engine.lowest_offset()? != lowest {
             return Err(lost_race());
         }

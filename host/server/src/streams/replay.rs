@@ -52,7 +52,7 @@ impl Streams {
         Ok(homes)
     }
 
-    /// Refuses requests for a stream until the next start. Returns a log that keeps its entries in the journal.
+    /// Refuses requests for a stream until a restart. Returns a placeholder log that keeps its entries in the journal.
     fn hold_back(&mut self, home: &Home, member: Membership, why: String) -> Arc<ServedLog> {
         let error = Error::new(ErrorKind::Io, why);
         self.unreadable.push(error.to_string());
@@ -63,7 +63,7 @@ impl Streams {
 
     /// Removes the directory of a stream that was deleted in the journal.
     fn finish_deletion(&self, home: &Home, id: u64) -> Result<()> {
-        // The stream may leave no directory behind to show that it was removed.
+        // Record the removal in the trace, because the stream may leave no directory behind as evidence.
         self.settings.clock.forget_removals();
         // A checkpoint that has failed may have left a directory without a whole configuration.
         let config = Config::read_if_whole(home)?;
@@ -79,7 +79,7 @@ impl Streams {
         let Some((config, origin)) = self.config_of(home, replayed)? else {
             return Ok(None);
         };
-        // A checkpoint may have written the file without syncing it, so it is written again in any case.
+        // Rewrite the file even if it looks current: a checkpoint may have written it without a sync.
         replayed.tail.description = (origin == Origin::Journal)
             .then(|| config.content(home))
             .transpose()?;
@@ -111,7 +111,7 @@ impl Streams {
         };
         match found {
             Ok(Some(found)) if found.0.id == *id => return Ok(Some(found)),
-            // The stream is not served until it is repaired, and a repair needs an empty journal.
+            // Store the tail now: the stream needs a repair before it is served, and a repair needs an empty journal.
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 let engine = self.settings.open(home, &Config::default(), Offset(0))?;
                 tail.store(&*engine, home)?;

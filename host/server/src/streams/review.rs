@@ -74,7 +74,7 @@ impl Streams {
         Ok((account, None))
     }
 
-    /// Stops counting an account's expired streams, and measures those that were not used since the start.
+    /// Stops charging an account for its expired streams, and measures the streams not used since startup.
     async fn review(
         self: &Arc<Self>,
         account: Arc<Account>,
@@ -123,7 +123,7 @@ impl Streams {
         let Some(usage) = stream.file.usage.as_ref().filter(is_unmeasured) else {
             return;
         };
-        // Only the served log knows the records in the journal. Loading it makes its policy note the size.
+        // Prefer the served log, which also knows the records in the journal. Loading it updates `usage`.
         if stream
             .awake_log()
             .is_some_and(|it| it.current_bounds().is_ok())
@@ -171,7 +171,7 @@ impl Stream {
 
 #[cfg(test)]
 impl Streams {
-    /// Counts everything again, and describes the first difference. `with_logs` also measures and opens each stream.
+    /// Recomputes all accounts, and reports the first mismatch. With `with_logs`, also opens and measures each stream.
     pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
         let (mut streams, mut counted) =
             (self.all(), std::collections::HashMap::<_, [u64; 4]>::new());

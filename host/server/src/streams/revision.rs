@@ -21,7 +21,7 @@ impl Revision {
         self.number = random().max(1);
     }
 
-    /// Notes the sizes of a log for a checkpoint at its end.
+    /// Records the segments' current sizes. Call this when writing a checkpoint at the log's end.
     pub(super) fn measure(&mut self, engine: &dyn Engine) -> Result<()> {
         let segments = engine.segments()?.into_iter();
         self.sizes = segments.map(|it| (it.base, it.store_bytes)).collect();

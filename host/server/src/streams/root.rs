@@ -41,8 +41,8 @@ struct RootPolicy {
 }
 
 impl Streams {
-    /// Lets the server enforce a retention on the log at `/`, in [`Streams::tidy`] and as the log grows. Unlike with the
-    /// log's own retention, the producers of the removed records are then never forgotten.
+    /// Makes the server enforce `retention` on the log at `/`, in [`Streams::tidy`] and as the log grows. The server
+    /// remembers the producers of removed records, which the log's own retention setting does not.
     #[must_use]
     pub fn with_root_retention(mut self, retention: Retention) -> Self {
         self.root_retention = retention;
@@ -75,10 +75,10 @@ impl Streams {
 }
 
 impl RootPolicy {
-    /// Returns the state, with all records that the log has now.
+    /// Returns the state, brought up to date with the log's last record.
     fn current(&mut self, engine: &dyn Engine) -> Outcome<&mut Checkpoint> {
         let (home, next) = (&self.settings.home, engine.next_offset()?);
-        // A joined server follows the log only between its commits.
+        // Joined servers catch up only between commits. Without a state, report a lost race, so the retry loads it.
         if home.is_joined() {
             self.is_needed = true;
             return Ok(self.checkpoint.as_mut().ok_or_else(lost_race)?);

@@ -47,7 +47,6 @@ pub(super) struct Settings {
     pub(super) journal: Option<Arc<Journal>>,
     /// Set on a joined server.
     pub(super) groups: Option<Groups>,
-    /// Whether the server has closed its streams.
     pub(super) is_closed: AtomicBool,
     /// An estimate of the largest `state.json` that a removal may have to write.
     pub(super) state_bytes_max: AtomicU64,
@@ -69,7 +68,7 @@ impl Settings {
         )
     }
 
-    /// Fails if a stream must not have this many bytes.
+    /// Fails if `bytes` exceeds the size limit per stream.
     pub(super) fn check_size(&self, bytes: u64) -> Outcome<()> {
         match self.limits.bytes_max {
             Some(bytes_max) if bytes > bytes_max => Err(ServerError::StreamFull { bytes_max }),

@@ -1,6 +1,6 @@
 //! Copies the directory of a log, a stream or a server, with all that a restore needs.
 //!
-//! The copy is marked as unfinished until all its files are durable, so they need no order and can share one sync.
+//! The copy is marked as unfinished until it is durable, so its files can be written in any order and share one sync.
 
 mod log;
 
@@ -28,17 +28,17 @@ use crate::{
     served::READERS_FILE,
 };
 
-/// Up to this many streams are synced one by one, which does not wait for other programs' writes.
+/// Up to this many streams are synced one by one. A sync of the whole file system would wait for other programs too.
 pub(crate) const SYNCED_SINGLY_MAX: usize = if cfg!(test) { 1 } else { 8 };
 /// The number of copying threads when streams share one sync, and when each stream syncs separately.
 const THREADS_SHARING: usize = 4;
 const THREADS_SYNCING: usize = 32;
-/// The content of the mark in a directory that had files before.
+/// The content of the file that marks a copy as unfinished, if the destination already had files.
 const MARK: &str = "snapshot\n";
 
-/// Copies the directory of a log, a stream or a server, which may be in use, to a missing or empty directory. Each log
-/// is copied as of one moment, with its metadata files, and has all records that were acknowledged before this call.
-/// The copy is durable, and can take the place of the original as it is. Until then it is [`Unfinished`].
+/// Copies the directory of a log, a stream or a server to a missing or empty directory. The source may be in use. Each
+/// log is a point-in-time copy with its metadata, and has all records acknowledged before this call. On return, the
+/// copy is durable and can replace the original. Until then it is marked as [`Unfinished`].
 ///
 /// # Errors
 ///
@@ -100,12 +100,12 @@ pub struct DirectoryCopy {
 pub struct CopiedStreams {
     /// The number of streams in the copy.
     pub streams: u64,
-    /// An error for each stream whose `stream.json` is damaged or missing. The copy has these streams as they are.
+    /// An error for each stream whose `stream.json` is damaged or missing. These streams are copied without repair.
     pub damaged: Vec<Error>,
 }
 
 impl DirectoryCopy {
-    /// Begins a copy of the directory `from`, like [`Unfinished::begin`]. Dropping it removes the copy.
+    /// Begins copying `from`, like [`Unfinished::begin`]. Dropping the returned value removes the copy.
     ///
     /// # Errors
     ///
@@ -138,7 +138,7 @@ impl DirectoryCopy {
         if mark.is_none() {
             home.set_mark(MARK)?;
         }
-        // An interrupted attempt may have copied streams that were deleted since.
+        // Delete the streams of an interrupted attempt: some may no longer exist in the source.
         (home.streams()?.iter()).try_for_each(|it| it.backend.delete())?;
         Ok(Self {
             disk,
@@ -150,7 +150,7 @@ impl DirectoryCopy {
         })
     }
 
-    /// Returns where the copy is now.
+    /// Returns the copy's current path, which may be temporary.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.to
@@ -180,13 +180,13 @@ impl DirectoryCopy {
             .write_metadata(metadata, end)
     }
 
-    /// Copies a server's streams, durably. First waits for the records in its [journal](crate::journal). Calls
-    /// `progress` with the number of streams that are done, and the number of all.
+    /// Copies a server's streams durably. First waits until the records in its [journal](crate::journal) reach the
+    /// streams' files. Calls `progress(done, total)` after each stream.
     ///
     /// # Errors
     ///
-    /// Those of [`wait_for_stream`], and [`ErrorKind::Io`]. If single streams cannot be read, the others are copied,
-    /// and stay at the destination as an unfinished copy.
+    /// Those of [`wait_for_stream`], and [`ErrorKind::Io`]. If some streams cannot be read, the others are still
+    /// copied, and the destination stays marked as unfinished.
     pub fn copy_streams(&mut self, progress: &(dyn Fn(u64, u64) + Sync)) -> Result<CopiedStreams> {
         self.lacks_streams = true;
         let (streams, mut failures) = self.list_streams()?;
@@ -218,7 +218,7 @@ impl DirectoryCopy {
         Err(Error::new(first.kind(), message))
     }
 
-    /// Gives the copy its final path. Other processes still refuse it.
+    /// Moves the copy to its final path. Other processes cannot open it until [`DirectoryCopy::finish`].
     ///
     /// # Errors
     ///

@@ -13,18 +13,18 @@ use crate::{
 
 /// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
 const SPARE_BYTES_MIN: u64 = 1 << 20;
-/// Caps the margin of free space, which is otherwise a quarter of the disk. The files of removed streams are deleted
-/// early to keep this margin beyond the reserve and the journal's needs.
+/// The files of removed streams are deleted early to keep a margin of free space beyond the reserve. The margin is a
+/// quarter of the disk, but at most this much plus the journal's needs.
 const MARGIN_MAX: Space = Space {
     bytes: 1 << 30,
     inodes: 100_000,
 };
-/// The space that a creation frees itself if the background work has fallen behind.
+/// With less free space than this beyond the reserve, creating a stream first deletes the files of removed streams.
 const ROOM_TO_CREATE: Space = Space {
     bytes: 1 << 20,
     inodes: 16 * INODES_PER_STREAM,
 };
-/// The maximum number of removed streams that one creation deletes to free space. If that is not enough, it is refused.
+/// The most removed streams that one creation deletes to free space.
 const DELETED_TO_CREATE_MAX: usize = 256;
 
 /// The disk space that is set aside for removals on a full disk.
@@ -72,7 +72,7 @@ impl Streams {
         (self.remains).delete_while(from_ms, is_due, || self.store_trace())
     }
 
-    /// Fails unless the disk has room for a new stream, if necessary after the files of removed ones were deleted.
+    /// Fails if the disk has no space for a new stream, even after deleting the files of removed streams.
     pub(super) fn make_room_to_create(&self) -> Outcome<()> {
         let has = |wanted| self.settings.reserve.headroom().has(wanted);
         let asked = Cell::new(0);

@@ -44,7 +44,6 @@ enum Served {
     Resting(Resting),
 }
 
-/// Where a stream comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     /// An earlier server has stored it.
@@ -144,7 +143,7 @@ impl Stream {
         }
     }
 
-    /// Returns the gaps of the revision in `bounds`, if that needs no file.
+    /// Returns the gaps for `bounds.revision` if they are known without reading a file.
     pub(crate) fn known_gaps(&self, bounds: &Bounds) -> Option<Arc<Gaps>> {
         match bounds.may_have_gaps {
             true => (lock(&self.gaps).clone()).filter(|it| it.revision == bounds.revision),
@@ -227,7 +226,7 @@ impl Stream {
         (self.config.id, self.file.get().lives.latest())
     }
 
-    /// Never true on a joined server, which removes a stream when it finds it expired.
+    /// Always `false` on a joined server, where `Streams::confirm` detects expiry and removes the stream.
     pub(super) fn is_expired(&self) -> bool {
         let expiry = &self.config.expiry;
         let is_unused = |ttl| self.unused_for().is_some_and(|it| it.as_secs() >= ttl);

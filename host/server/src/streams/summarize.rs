@@ -29,7 +29,7 @@ pub(crate) struct Summarize {
 }
 
 impl Stream {
-    /// Returns the offset of a summary of this stream, or the error that its file is damaged.
+    /// Returns the summary's offset. Fails if its file is damaged.
     pub(crate) fn summary_offset(&self, summary: &Summary) -> Result<Offset> {
         let damaged = || self.file.home.damaged(FILE, &"its first line is damaged");
         summary.offset.ok_or_else(damaged)
@@ -58,7 +58,7 @@ impl Stream {
         })
     }
 
-    /// Loads any summary that another server has stored. Returns the files' version from before that load.
+    /// Loads any summary that another server has stored. Returns the metadata version read before loading.
     fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
         let version = self.file.home.version()?;
         log.confirm_now(true)?;
@@ -104,7 +104,7 @@ impl Stream {
         Ok((summary, cursor))
     }
 
-    /// Stores the original stream's summary in this copy, unless the copy lacks the records around its offset.
+    /// Imports the original stream's summary, if it is newer than this copy's and `offset` is within this copy's range.
     pub(crate) fn adopt_summary(&self, offset: Offset, bytes: &[u8]) -> Outcome<()> {
         let bounds = self.log().inspect(|_, bounds| Ok(bounds))?;
         let is_newer = (bounds.summary.as_ref()).is_none_or(|it| it.offset < Some(offset));
@@ -140,7 +140,7 @@ impl Stream {
         self.check_room(stored, more)
     }
 
-    /// Withdraws the summary durably, and changes the revision even if there is none.
+    /// Withdraws the summary durably. Changes the revision even if the stream has no summary.
     pub(crate) fn withdraw_summary(
         &self,
         log: &ServedLog,
@@ -150,7 +150,8 @@ impl Stream {
         (log.mutate_alone(alone, Change::WithdrawSummary, remove)).map(drop)
     }
 
-    /// Copies the summary to a fork at or after its offset. A fork before that offset fails if it would lack history.
+    /// Copies the summary to a fork whose fork offset `end` is at or after the summary's offset. An earlier fork cannot
+    /// use the summary, so this call then fails unless the source still begins at offset 0.
     pub(super) fn bequeath_summary(
         &self,
         bounds: &Bounds,

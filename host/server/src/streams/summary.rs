@@ -1,7 +1,7 @@
 //! A stream's *summary*: an application's state up to an offset, which replaces the records below it.
 //!
-//! The file `summary` has a line of JSON, then the application's bytes. Renaming the file into place stores a summary,
-//! and deleting it withdraws the summary. History is removed only after the rename, and redaction follows withdrawal.
+//! The file `summary` has a line of JSON, then the application's bytes. A rename stores it, and deleting it *withdraws*
+//! it. The records that it replaces are removed after the rename. A redaction withdraws it before erasing a record.
 
 use proglog::{GapCause, Offset};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ struct Heading {
     sha256: String,
 }
 
-/// Splits the file, or its beginning, into the summary, the hash that its bytes should have, and those bytes.
+/// Parses the file or a prefix of it into the summary's metadata, the expected SHA-256, and the application's bytes.
 pub(super) fn parse<'a>(home: &Home, content: &'a [u8]) -> Result<(Summary, String, &'a [u8])> {
     let mut parts = content.splitn(2, |&it| it == b'\n');
     let line: Heading = home.parse_json(FILE, parts.next().unwrap_or_default())?;
@@ -100,13 +100,12 @@ pub(super) fn remove_leftover(home: &Home) -> Result<()> {
     }
 }
 
-/// Makes the outcome of a write or a withdrawal durable, even after a failure. Relies on `remove` to sync the
-/// directory.
+/// Syncs the directory, so that even a failed write or withdrawal has a durable outcome. `remove` does the sync.
 pub(super) fn settle(home: &Home) -> Result<()> {
     (home.backend.path()).map_or(Ok(()), |_| home.backend.remove(LEFTOVER))
 }
 
-/// Keeps a copy of a summary whose records the log has lost, because it may be all that is left of them.
+/// Backs up a summary whose records the log has lost, because it may be the only remaining copy of their data.
 pub(super) fn set_aside(home: &Home) -> Result<()> {
     const COPY: &str = "summary.damaged-0";
     let message = format!("the log ends before the offset of its summary, which is kept in {COPY}");

@@ -33,7 +33,7 @@ impl Streams {
         self.remove_expired(&streams);
         self.sweep_files();
         self.settings.accounts.tidy();
-        // The catalog schedules the retention of joined servers.
+        // Skip this on joined servers: the catalog schedules their retention.
         let must_retain = !self.is_joined() && lock(&self.retained).elapsed() > RETAIN_EVERY;
         if must_retain {
             *lock(&self.retained) = Instant::now();
@@ -78,7 +78,7 @@ impl Streams {
         }
     }
 
-    /// Enforces a log's retention, also on a full disk.
+    /// Enforces a log's retention, even on a full disk.
     pub(super) fn maintain(&self, log: &ServedLog) {
         let _ = self.with_space(|| {
             log.maintain(true);
@@ -122,8 +122,8 @@ impl Streams {
         deleted.inspect_err(|it| self.note_failure(it)).is_err() || has_time()
     }
 
-    /// Empties the journal, and closes all streams. Running calls finish first. Expired streams are only noted, and the
-    /// next server removes them.
+    /// Empties the journal, and closes all streams. Running calls finish first. Expired streams are listed in a file,
+    /// and removed after the next start.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Remembers the latest removals of streams, so that a client can tell a removed stream from one that the server has
-//! lost, because its directory was emptied or restored from a backup.
+//! Remembers recent stream removals, so that a client can distinguish a removed stream from a lost one. Streams are
+//! lost when the server's directory is emptied or restored from a backup.
 
 use std::collections::VecDeque;
 
@@ -16,13 +16,12 @@ const REMOVALS_MAX: usize = 1000;
 pub(super) struct Trace {
     /// An upper bound on the life numbers of removed streams that are not in `removals`.
     forgotten_life: u64,
-    /// The hash of the name, the last life and the cause of each, oldest first.
+    /// The recent removals as `(name hash, last life, cause)`, oldest first.
     removals: VecDeque<(u64, u64, Cause)>,
     #[serde(skip)]
     pub(super) is_unstored: bool,
 }
 
-/// Why a stream was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Cause {
@@ -59,7 +58,7 @@ impl Trace {
         }
     }
 
-    /// Accounts for a removed stream of which only the last life is known.
+    /// Records the removal of a stream whose name is unknown. `life` is its last life number.
     pub(super) fn add_unnamed(&mut self, life: u64) {
         if life > self.forgotten_life && !self.removals.iter().any(|it| it.1 == life) {
             self.forgotten_life = life;

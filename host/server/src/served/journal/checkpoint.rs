@@ -37,7 +37,7 @@ const CREATED_MAX: usize = 1024;
 /// The pause after a checkpoint that failed, or could not write every log.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// How far the running checkpoint is.
+/// The progress of the running checkpoint.
 #[derive(Default)]
 pub(super) struct Steps {
     /// The steps of all checkpoints so far. Each log takes two.
@@ -45,7 +45,7 @@ pub(super) struct Steps {
     /// The values of `steps` at the beginning and the end of the running checkpoint. Equal if none runs.
     first: AtomicU64,
     last: AtomicU64,
-    /// Whether the journal is full, and no checkpoint makes room.
+    /// Whether the journal is full and no checkpoint is making progress.
     is_stuck: AtomicBool,
 }
 
@@ -60,7 +60,7 @@ impl Steps {
         self.last.store(steps + 2 * logs as u64, SeqCst);
     }
 
-    /// Returns the share of `bytes` that appends may have used by now.
+    /// Returns how much of `bytes` appends may use now: a quarter when a checkpoint begins, rising to all at its end.
     fn share_of(&self, bytes: u64) -> u64 {
         let [first, steps, last] = [&self.first, &self.steps, &self.last].map(|it| it.load(SeqCst));
         match last.saturating_sub(first) {
@@ -86,7 +86,7 @@ impl Journal {
         })
     }
 
-    /// Runs a checkpoint if the journal has no thread for that.
+    /// Runs a checkpoint in a simulation, where the journal has no background thread.
     pub(crate) fn tidy(&self) {
         if self.is_simulated {
             // Ignore errors: the next call tries again.
@@ -137,7 +137,7 @@ impl Journal {
                 .is_some_and(|it| it.elapsed() < self.limits.linger)
     }
 
-    /// Waits until the journal may grow. While a checkpoint runs, the remaining room is given out in step with its
+    /// Waits until the journal may grow. During a checkpoint, the remaining capacity is released in proportion to its
     /// progress, so that appends slow down instead of stopping. Returns `false` if no checkpoint makes progress.
     pub(super) fn wait_for_room(&self) -> bool {
         let has_room = || {
@@ -170,14 +170,14 @@ impl Journal {
         true
     }
 
-    /// Removes from the journal all entries that it has now, except those of logs that cannot be written. Those are
-    /// carried forward.
+    /// Stores all tails in their logs' files, and removes the journal's current parts. Tails that cannot be stored are
+    /// *carried forward*: copied to a new part.
     pub(crate) fn checkpoint(&self) -> Result<()> {
         self.run_checkpoint(&mut || ()).map(drop)
     }
 
-    /// Returns whether every log was written. Calls `between` wherever requests can come between two steps, so that the
-    /// simulator can send some.
+    /// Runs a checkpoint, and returns whether every log was written. Calls `between` at each point where requests could
+    /// interleave, so that the simulator can inject some.
     pub(crate) fn run_checkpoint(&self, between: &mut dyn FnMut()) -> Result<bool> {
         let _alone = lock(&self.checkpointing);
         // Try the old parts first, without ending the active one: on a full disk, deletions could not start a new part.
@@ -200,7 +200,7 @@ impl Journal {
         let ended = parts.ended.len();
         self.progress.begin(logs.len());
         drop((parts, engine));
-        // Logs created at about the same time tend to be close together on the disk.
+        // Sort for disk locality: logs created at about the same time tend to be stored close together.
         logs.sort_by_key(|log| log.created);
         let (behind, cause, synced) = self.store_tails(&logs, between);
         self.reserve.remove_unwritten(created);
@@ -227,7 +227,7 @@ impl Journal {
         lock(&self.failure).clone()
     }
 
-    /// Returns the logs whose tails were not stored, the cause, and whether the index entries of the others are durable.
+    /// Returns the logs whose tails were not stored, a message with the first error, and the result of the index syncs.
     fn store_tails(
         &self,
         logs: &[Arc<ServedLog>],
@@ -274,7 +274,7 @@ impl Journal {
             }
             let indexes = sync_all();
             if indexes.is_err() {
-                // Each log keeps its own error, and the journal keeps its parts.
+                // Ignore the results: each log records its own failure, and the journal keeps its parts.
                 self.for_each(&written, ServedLog::rewrite_index);
             }
             synced = synced.and(indexes);
@@ -307,7 +307,7 @@ impl Journal {
             return Err(Error::new(ErrorKind::Io, message));
         }
         for (log, member) in logs.iter().filter_map(|it| Some((it, it.member.as_ref()?))) {
-            // Read the tail under this lock. Otherwise its entries could follow an entry that voids them.
+            // Read the tail under the `parts` lock, so that a stale copy cannot be appended after the log's void entry.
             let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
             entries.tail(member, &log.view.borrow().tail);
             self.append(parts, &entries)?;

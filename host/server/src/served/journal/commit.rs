@@ -19,12 +19,12 @@ use crate::{
     },
 };
 
-/// How often a log is prepared for the journal before a request goes to the log's own files instead.
+/// The most attempts to prepare a log for the journal. After that, the request goes to the log's own files.
 const PREPARATIONS_MAX: u8 = 2;
 
 impl Membership {
-    /// Counts a closed log that is about to be read as busy, and opens the journal if many logs are. While it is open,
-    /// closed logs are read without opening them for writing. Returns the number of the opening, or 0.
+    /// Counts a closed log as busy before a read, and opens the journal if many logs are busy. While the journal is
+    /// open, closed logs can be read without opening them for writing. Returns `Journal::opening`.
     pub(in crate::served) fn opening_to_read(&self) -> u64 {
         match self.journal.opening() {
             0 if self.journal.crowd.join(self) => self.journal.open().unwrap_or(0),
@@ -52,7 +52,7 @@ impl Worker for Journal {
         &self.queue
     }
 
-    /// Waits for no log and touches no log's files. A request that would need that is passed to its log's own queue.
+    /// Commits `jobs` without blocking on any log or its files. A job that would block goes to its log's own queue.
     fn carry_out(&self, mut jobs: Vec<Self::Job>) {
         let has_room = self.wait_for_room() && self.has_disk_space(&jobs);
         // The sort is stable, so each log's requests stay in order.
@@ -78,7 +78,7 @@ impl Worker for Journal {
 }
 
 impl Journal {
-    /// Returns each job's own outcome, or `None` if the job was not carried out, and the outcome of the commit.
+    /// Returns each job's outcome (`None` if it did not run), and the outcome of the journal append.
     fn commit(
         &self,
         jobs: &[(Arc<ServedLog>, Job)],

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::Membership;
 use crate::lock;
 
-/// For how many windows the journal stays on after a crowded window, or off after a failure.
+/// How many windows the journal stays enabled after many logs were busy, or disabled after a failure.
 const WINDOWS_HELD: u64 = 10;
 
 /// Counts the busy logs. Races between threads only shift the moment at which the journal is first used.

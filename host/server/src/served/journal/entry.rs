@@ -17,7 +17,7 @@ use crate::served::{Tail, tail::Piece};
 const FRAMES: u8 = b'F';
 /// The value is the content of the log's configuration file.
 const DESCRIPTION: u8 = b'D';
-/// All earlier entries with this name are obsolete. With an id other than 0, that log is deleted too.
+/// Makes all earlier entries for the log's name obsolete. If the id is not 0, also deletes the log with that id.
 const VOID: u8 = b'V';
 /// A copy of an entry in the previous part. The rest of the key is the original's offset, a colon, and its key.
 const COPY: u8 = b'C';
@@ -48,7 +48,7 @@ pub(in crate::served) struct Entries {
 }
 
 impl Entries {
-    /// Adds an append. Set `needs_copy` if it is part of a creation: a crash must keep both or neither.
+    /// Adds an append. Set `needs_copy` if it creates the log, so that it survives whenever the description does.
     pub(in crate::served) fn frames(&mut self, log: &Membership, frames: &[u8], needs_copy: bool) {
         self.push(FRAMES, &log.key, frames, needs_copy);
     }
@@ -174,7 +174,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Returns whether the entry gives records or a description to a log with one of these names.
+    /// Returns whether the entry holds records or a description for a log in `names`.
     pub(super) fn adds_to(&self, names: &BTreeSet<&str>) -> bool {
         self.kind != VOID && names.contains(&*self.name)
     }

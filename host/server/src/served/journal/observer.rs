@@ -48,7 +48,7 @@ impl Observer {
         Ok(parts.rfind(|(_, is_removed)| !is_removed).map(|it| it.0))
     }
 
-    /// Also returns `true` if the part cannot be examined.
+    /// Returns whether the part exists, or `true` if the check fails.
     pub(crate) fn has_part(&self, number: u64) -> bool {
         self.0.join(number.to_string()).try_exists().unwrap_or(true)
     }
@@ -70,8 +70,8 @@ impl Observer {
         Some(unreadable_error(&error, &server.display().to_string()))
     }
 
-    /// Reads all parts, and returns the names of the logs that have entries which are not void. Returns `None` if any
-    /// log may have some, because the journal is damaged or cannot be read.
+    /// Reads all parts, and returns the names of the logs with entries that were not voided. Returns `None` if the
+    /// journal is damaged or unreadable, in which case any log may have entries.
     pub(crate) fn names(&self) -> Option<BTreeSet<String>> {
         for _ in 0..ATTEMPTS {
             let mut names = BTreeSet::new();

@@ -18,7 +18,6 @@ use crate::{
     home::disk::{Disk, failed},
 };
 
-/// The size of an entry of an index.
 const INDEX_ENTRY_BYTES: usize = 12;
 /// An upper bound on the size of a journal record. Limits the cost of a search.
 const RECORD_BYTES_MAX: usize = 1 << 20;
@@ -28,7 +27,7 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Findings {
     /// The total size of the undamaged records.
     pub(super) bytes: u64,
-    /// Whether records are missing that were durable.
+    /// Whether any durable records were lost.
     pub(super) is_damaged: bool,
     /// The first failure to list the part or to read a store. A later attempt may find more records.
     pub(super) unreadable: Option<Error>,
@@ -134,8 +133,8 @@ impl StoredSegment {
         found.is_damaged |= self.confirmed(first_missing).is_some();
     }
 
-    /// Looks up an offset's position in the index. The first entry is all zeros, like unwritten space, so it counts
-    /// only if the file ends after it or has a valid second entry.
+    /// Looks up an offset's position in the index. The first entry is all zeros and so looks like unwritten space. It
+    /// is trusted only if it is the sole entry, or the second entry is valid.
     fn confirmed(&self, offset: Offset) -> Option<usize> {
         let number = u32::try_from(offset.0.checked_sub(self.base.0)?).ok()?;
         if number == 0 {
@@ -150,7 +149,7 @@ impl StoredSegment {
         u64::from_be_bytes(position).try_into().ok()
     }
 
-    /// Returns the first undamaged record at or after `position` and the offset `next`, with its position.
+    /// Finds the first undamaged record from byte `position` on with an offset of at least `next`, and its position.
     fn next_record(&self, position: usize, next: Offset) -> Option<(usize, Record<&[u8]>)> {
         let with_offset = |at: usize, offset| {
             let record = Record::first_in(self.store.get(at..)?).ok()?;

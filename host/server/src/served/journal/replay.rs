@@ -22,7 +22,7 @@ use crate::{
 /// How a replay handles unreadable bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unreadable {
-    /// Fails, because the disk may read them later.
+    /// Fails the replay, because the read error may be temporary.
     Refuse,
     GiveUp,
 }
@@ -106,7 +106,7 @@ pub(super) fn unreadable_error(error: &Error, server: &str) -> Error {
     Error::new(ErrorKind::Io, message)
 }
 
-/// Returns the numbers of the parts in order, each with whether its removal has begun. `None` if there is no journal.
+/// Returns `(number, is_being_removed)` for each part, in order. Returns `None` if there is no journal.
 pub(super) fn list_parts(disk: &dyn Disk, journal: &Path) -> Result<Option<Vec<(u64, bool)>>> {
     let names = match disk.names(journal) {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(None),
@@ -166,7 +166,7 @@ pub(super) fn read_parts(
         all.push((number, found));
         if let Some(mut twin) = twin.filter(|_| has_twin) {
             rest.next();
-            // Tolerate read errors in an unneeded twin, unless it cannot be listed, and so cannot be removed.
+            // Tolerate read errors in an unneeded twin, provided that its files can be listed: removing it needs that.
             let is_listed = || disk.names(&journal.join((number + 1).to_string())).is_ok();
             twin.is_damaged |= twin
                 .unreadable

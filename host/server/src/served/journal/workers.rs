@@ -93,7 +93,7 @@ impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
             let result = free.map(|member| {
                 let result = (self.step)(log);
                 member.is_in_step.store(false, SeqCst);
-                // On a busy processor, requests would otherwise wait for a whole time slice.
+                // Yield, so that requests on a busy CPU do not wait for this thread's whole time slice.
                 thread::yield_now();
                 result
             });

@@ -63,7 +63,7 @@ impl ServedLog {
         is_apart
     }
 
-    /// Like [`ServedLog::settle`], but the new life becomes durable in the journal.
+    /// Like [`ServedLog::settle`], but the next journal commit stores the new life, so `stream.json` is not written.
     fn settle_in_memory(&self, writer: &mut Writer) -> Outcome<bool> {
         if let Some(staging) = writer.staging.as_mut().filter(|_| !writer.is_settled) {
             self.readers.move_back_to(staging.next)?;
@@ -125,7 +125,7 @@ impl ServedLog {
         staging.is_described = !writer.is_settled || tail.description.is_none();
         writer.is_settled &= next >= self.view.borrow().bounds.next;
         writer.staging = Some(staging);
-        // If the end has moved back, count a cut, so that running reads restart before using the new tail.
+        // If the end has moved back, increment `cuts`, so that running reads restart before using the new tail.
         self.view.send_modify(|view| {
             view.bounds.cuts += u64::from(next < view.bounds.next);
             view.tail = tail;

@@ -22,8 +22,8 @@ use crate::{
 };
 
 impl ServedLog {
-    /// Like [`ServedLog::inspect`], but also works if the log's files cannot be written. So `call` must not rely on
-    /// the files having all records.
+    /// Like [`ServedLog::inspect`], but also works if the log's files cannot be written. The tail is then read from
+    /// memory, so `call` must not assume that the files have all records.
     pub(crate) fn inspect_anyway<T>(
         &self,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
@@ -65,8 +65,8 @@ impl ServedLog {
         let cut = writer.policy.files()?.unfinished_cut(&*stored)?;
         let overlay = Overlay::new(stored, &tail, cut)?;
         let (lowest, next) = (overlay.lowest_offset()?, overlay.next_offset()?);
-        // A failed engine may differ from the files, both in visible and in hidden records. An unfinished cut is safe:
-        // it synced the log first, and blocks appends.
+        // Give up if the files may not match what a failed engine has shown to readers or hidden from them. An
+        // unfinished cut is an exception: it synced the log first, and blocks appends.
         let may_differ =
             next < self.view.borrow().bounds.next || !is_current && writer.open.is_some();
         if may_differ && (cut.is_none() || is_current) {
@@ -92,7 +92,7 @@ impl ServedLog {
 /// A read-only view of a log as if any pending cut were finished and the tail were stored in the last segment.
 struct Overlay {
     stored: Box<dyn Engine>,
-    /// The first offset that `stored` lacks, or that is being cut.
+    /// The offset where `tail` takes over: the end of `stored`, or the start of a pending cut.
     start: Offset,
     tail: Box<dyn Engine>,
 }
@@ -153,7 +153,7 @@ impl Engine for Overlay {
 
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {
         match self.part_with(from).read_batch(from, bytes_max)? {
-            // The files end in a gap.
+            // The files end in a gap, so continue in the tail.
             frames if frames.is_empty() && from < self.start => {
                 self.tail.read_batch(self.start, bytes_max)
             }

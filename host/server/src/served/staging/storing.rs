@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl ServedLog {
-    /// The first step of a checkpoint. Returns `true` if it has written the tail to the files of the closed log, and
-    /// `false` if the tail is already durable there. Unless it `syncs`, the caller must sync the file system.
+    /// The first step of a checkpoint. Returns `true` if it wrote the tail to the closed log's files, and `false` if
+    /// the tail is already durable there. If `syncs` is false, the caller must sync the file system.
     pub(in crate::served) fn write_tail(&self, syncs: bool) -> Outcome<bool> {
         // Check before locking too, to avoid waiting for slow work such as a cut, which has already stored the tail.
         let writer = self.has_tail().then(|| lock(&self.writer));
@@ -193,8 +193,8 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Stores the tail of a log that is being deleted, so that its entries in the journal can be voided. If that is not
-    /// possible and the tail `may_be_dropped`, deletes the log in the journal instead.
+    /// Stores the tail of a log that is being deleted, so that its journal entries can be voided. If the tail cannot be
+    /// stored and `may_be_dropped` is set, records the deletion in the journal instead.
     pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         let Some(member) = self.member.as_ref().filter(|_| self.has_tail()) else {
@@ -225,10 +225,10 @@ fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> 
     })
 }
 
-/// Appends one byte to the last index, so that recovery rewrites it (see `FORMAT.md`). After a failed sync, the
-/// operating system may show entries that the disk lacks. Without them, later damage would look like a torn write.
+/// Appends one byte to the last index, so that recovery rewrites it (see `FORMAT.md`). After a failed sync, index
+/// entries may exist only in the page cache. If they were lost, damage to their records would look like a torn write.
 fn mark_index_unsynced(disk: &dyn Disk, path: &Path, end: LogEnd) {
-    // The caller already has the sync's error.
+    // Ignore errors: the caller already handles the failed sync.
     let _ = disk.append(&path.join(end.index_name()), end.index_bytes(), &[0]);
 }
 

@@ -1,5 +1,5 @@
-//! Writes a `state.json` that other servers write too. Its end only advances between cuts, and it keeps every server's removed
-//! effects, so it always covers the records that any server has removed.
+//! Merges checkpoints into the `state.json` that joined servers share. Only a cut lowers its `end`, and a merge keeps
+//! all servers' removed effects, so the file covers every record that any server has removed.
 
 use proglog::Offset;
 
@@ -47,7 +47,7 @@ impl Checkpoint {
         let before = stored.removed.take().unwrap_or_default();
         let removed = self.removed.get_or_insert_default();
         removed.splice(..0, before.iter().cloned());
-        // The file of an earlier version lacks the producers of records.
+        // A file written by an earlier release lacks the record producers.
         let is_old = stored.state.unseen_below == State::all_unseen();
         let knows_more = (self.is_stale || is_old) && stored.end == end;
         if stored.end < end || stored.is_stale || knows_more {
@@ -70,7 +70,7 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Reads the revision, the redacted offsets and the size after the last compaction.
+    /// Reloads `revision`, `redacted` and `compacted_bytes` from the file.
     pub(in crate::streams) fn read_removals(&mut self, home: &Home) -> Result<()> {
         let stored = Self::read(home)?;
         (self.revision.number, self.redacted) = (stored.revision.number, stored.redacted);
@@ -78,7 +78,7 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Begins a new revision in the file, which is where all servers take it from.
+    /// Begins a new revision directly in the file, so that all servers see the same one.
     pub(in crate::streams) fn revise_stored(&mut self, home: &Home) -> Result<()> {
         let stored = Self::change_stored(home, |it| it.revision.renew())?;
         self.revision.number = stored.revision.number;

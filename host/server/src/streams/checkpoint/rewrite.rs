@@ -1,7 +1,7 @@
 //! Keeps the metadata of joined servers in step with cuts, redactions and compactions.
 //!
-//! The records' state is stored before they are removed. A cut changes only the log. The next server to load the log
-//! adjusts the metadata before it answers or appends, so the server that made the cut may safely crash at any time.
+//! The state is saved before any record is removed. A cut itself changes only the log. The next server to load the log
+//! adjusts the metadata before it serves requests, so the server that made the cut may safely crash at any time.
 
 use std::num::NonZero;
 
@@ -52,8 +52,8 @@ impl Checkpoint {
         Self::change_stored(home, |it| it.compacted_bytes = bytes).map(drop)
     }
 
-    /// Adjusts the metadata files to the log's end, the checkpoint last. Each write is conditional on a version read
-    /// before the end was read, so a slow server cannot overwrite newer data.
+    /// Adjusts the metadata files to the log's end after a cut, writing `state.json` last. Each write is conditional on
+    /// a version read before the end was checked, so a slow server cannot overwrite newer data.
     pub(super) fn finish_cut(
         engine: &dyn Engine,
         log: &dyn Rewritable,

@@ -8,7 +8,7 @@ use std::{
 
 use crate::{Streams, budget::BUDGET, lock, streams::Stream};
 
-/// How many streams one insertion tries to evict, at most. Only the first half get a second chance.
+/// The most eviction attempts per insertion. Recently used streams are spared only in the first half of the attempts.
 const ATTEMPTS_MAX: usize = 16;
 
 #[derive(Default)]
@@ -23,8 +23,8 @@ pub(in crate::streams) struct Cache {
 pub(crate) struct Pin(Arc<Cache>, String);
 
 impl Streams {
-    /// Hold the result from before [`Streams::confirm`] until after [`Streams::get`], which would report an evicted
-    /// stream as missing. Returns `None` on a single server.
+    /// Keeps the stream in the cache. Hold the guard from before [`Streams::confirm`] until after [`Streams::get`],
+    /// which would report an evicted stream as missing. Returns `None` on a single server.
     #[must_use]
     pub(crate) fn pin(&self, name: &str) -> Option<Pin> {
         let cache = self.cache.as_ref()?;
@@ -76,7 +76,7 @@ impl Streams {
         }
     }
 
-    /// Drops a stream unless it is in use, or waits for its compaction. Returns whether it did.
+    /// Evicts a stream unless it is in use or due for compaction. Returns whether it was evicted.
     fn evict(&self, cache: &Cache, stream: &Arc<Stream>) -> bool {
         let (name, log) = (&stream.config.name, stream.log());
         // One reference is the cache's, and one is this thread's.

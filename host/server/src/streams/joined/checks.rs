@@ -130,7 +130,7 @@ impl Streams {
         Ok(by_ttl.min(by_time).min(self.retain_by_age(&stream)?))
     }
 
-    /// Enforces retention by age, and returns the time until that can remove more.
+    /// Enforces retention by age, and returns the time until it should run again.
     fn retain_by_age(&self, stream: &Stream) -> Outcome<Duration> {
         let Some(age_max) = retention_age(&stream.config) else {
             return Ok(Duration::MAX);
@@ -155,7 +155,7 @@ impl Streams {
         self.note_damage(&home, config).ok()?
     }
 
-    /// Returns the time until a stream expires, or `None` if its time to live begins when its log is next opened.
+    /// Returns the time until a stream expires, or `None` if the next opening of its log will restart its time to live.
     pub(in crate::streams) fn known_time_left(
         &self,
         config: &Config,
@@ -174,7 +174,7 @@ fn next_check(time: Duration) -> Option<Duration> {
     (time < Duration::MAX).then(|| time.clamp(PAUSE_MIN, CHECK_WITHIN))
 }
 
-/// Logs an error that affects only this stream. Returns an outage, which affects all streams.
+/// Passes on a storage outage as an error. Other errors affect only this stream, and become `Ok(None)`.
 fn unless_outage<T>(outcome: Outcome<T>, name: &str) -> Outcome<Option<T>> {
     match outcome {
         Ok(value) => return Ok(Some(value)),

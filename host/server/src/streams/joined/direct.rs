@@ -17,7 +17,7 @@ pub struct DirectStreams {
 }
 
 impl DirectStreams {
-    /// Fails unless the servers' log at `/` exists, because its name may be mistyped.
+    /// Connects to the storage. Fails if the log at `/` does not exist, to catch a mistyped location.
     pub fn open(server: Home) -> Result<Self> {
         server.open(Mode::Read, Options::new())?.close()?;
         let streams = join_servers(&server)?;
@@ -29,7 +29,7 @@ impl DirectStreams {
         Some(percent_decode_str(name).decode_utf8().ok()?.into_owned())
     }
 
-    /// Returns a page like that of `GET /v1/streams`. `url_of` gets each name with escapes.
+    /// Returns a page like that of `GET /v1/streams`. `url_of` turns a percent-encoded stream name into its URL.
     pub fn page(
         &self,
         prefix: &str,
@@ -98,12 +98,12 @@ impl DirectStreams {
     /// Deletes a stream with its records.
     pub fn delete(&self, name: &str) -> Result<()> {
         plain(self.streams.delete_joined(name, None))?;
-        // Closing a writer sends the notices that wake live readers, before the program ends.
+        // Open and close a writer, to flush the notifications for live readers before the program exits.
         self.server.open(Mode::Write, Options::new())?.close()
     }
 }
 
-/// Unlike a server, this does not take the home over, so a mirror can continue.
+/// Joins the servers. Unlike a real server, does not take over the home, so a mirror can keep writing to it.
 pub(super) fn join_servers(server: &Home) -> Result<Streams> {
     let server = server.to_joined()?;
     server.check_finished()?;
@@ -116,7 +116,7 @@ pub(super) fn join_servers(server: &Home) -> Result<Streams> {
     ))
 }
 
-/// Converts the error of a request to that of a command.
+/// Converts a [`ServerError`] to an [`Error`] for the command line.
 pub(super) fn plain<T>(outcome: Outcome<T>) -> Result<T> {
     outcome.map_err(|error| {
         let kind = match error {

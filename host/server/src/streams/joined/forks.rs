@@ -37,7 +37,7 @@ fn set_listed(server: &Home, config: &Config, is_listed: bool) -> Result<()> {
     })
 }
 
-/// Returns whether the stream in `source` has a fork that `counts`, or may be about to get one.
+/// Returns whether the stream in `source` has a fork that the filter `counts` accepts, or one still being created.
 pub(super) fn has_fork(
     server: &Home,
     source: &Home,
@@ -46,7 +46,7 @@ pub(super) fn has_fork(
     let listed: ForkList = source.read_json(FILE)?.unwrap_or_default();
     for (name, id) in listed.forks {
         let home = home_of(server, &name)?;
-        // Checking in this order cannot miss a creation that finishes between the two checks.
+        // Check for an unfinished creation first, so that one that finishes between the two checks is not missed.
         if home.backend.is_discarded()?
             || Config::read(&home)?.is_some_and(|it| it.id == id && counts(&it))
         {

@@ -29,7 +29,7 @@ pub(super) fn store(server: &Home, catalog: &dyn Catalog) -> Result<()> {
         return Ok(());
     }
     let clock = ServerClock::load(server, Clock::default());
-    // The copied trace may lack the latest removals.
+    // Assume that any older stream may have been removed: the copied trace may lack the latest removals.
     clock.forget_removals();
     let life = last_life(server)?.max(lock(&clock.trace).last_life());
     server.write_json(FILE, &Inherited { life })?;

@@ -1,5 +1,5 @@
-//! Lets the command line remove records, or import the state of removed ones, beside running servers. It joins them,
-//! and takes the same steps as a request.
+//! Lets the command line remove records, or import the state of removed records, while servers are running. The command
+//! acts as one more joined server, and takes the same steps as a request.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::{
     streams::{Config, Remnants, Stream, adopt_effects},
 };
 
-/// One log of joined servers. Its methods work like those of [`Engine`], and keep the metadata and the forks in step.
+/// A log shared by joined servers. Its methods work like those of [`Engine`], but also update the metadata and forks.
 pub struct Remover {
     streams: Streams,
     /// `None` for the log at `/`.
@@ -23,7 +23,7 @@ pub struct Remover {
 
 #[expect(missing_docs, reason = "documented on proglog::Log")]
 impl Remover {
-    /// Opens the log at `/`, or the stream with this encoded name. A stream begins a life if that is due.
+    /// Opens the stream with the encoded name `stream`, or the log at `/` for `None`. May update the stream's metadata.
     pub fn open(server: &Home, stream: Option<&str>) -> Result<Self> {
         let streams = join_servers(server)?;
         let server = streams.home();

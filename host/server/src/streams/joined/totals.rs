@@ -1,4 +1,4 @@
-//! A joined server's accounts are copies of the totals in the storage. The nearer a limit is, the more often they are read.
+//! Caches each tenant's totals from the storage on a joined server. Refreshes them more often near a limit.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -10,12 +10,12 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore};
 
 use crate::{Outcome, ServerError, Streams, blocking, lock, streams::accounts::Account};
 
-/// For an append, cached totals may be one second old per this many bytes of remaining quota, clamped to `AGE_SECONDS`.
+/// An append accepts cached totals up to `remaining quota / BYTES_PER_SECOND` seconds old, clamped to `AGE_SECONDS`.
 const BYTES_PER_SECOND: u64 = 128 << 20;
 const AGE_SECONDS: (u64, u64) = (1, 30);
-/// The frames of tiny messages are up to this many times as large as their request.
+/// The largest ratio of stored size to request size. Tiny messages reach it, because of the overhead per frame.
 const GROWTH_MAX: u64 = 32;
-/// If an owner's quota allows fewer further streams or forks than this, this server runs its creations one at a time.
+/// Within this many streams or forks of an owner's limit, this server runs that owner's creations one at a time.
 const FEW_STREAMS: u64 = 256;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(in crate::streams) struct CopiedTotals {
 }
 
 impl Streams {
-    /// Reads an account's totals again, unless an append of this size is far from the limit.
+    /// Refreshes an account's totals, unless they are recent and appending `bytes` stays far below the limit.
     pub(in crate::streams) async fn read_totals_to_append(
         self: &Arc<Self>,
         account: &Arc<Account>,
@@ -82,7 +82,7 @@ impl Streams {
         read().await.map(|()| Some(turn))
     }
 
-    /// Reads the totals for a request with these bytes. `is_fork` is `None` for an append.
+    /// Fetches an account's totals for a request of size `bytes`. `is_fork` is `None` for an append.
     async fn read_totals(
         self: &Arc<Self>,
         account: &Arc<Account>,
@@ -112,7 +112,7 @@ impl Streams {
                     .check_slots(&lock(&account.slots), quota, is_fork)
                     .is_err()
             };
-            // The size of a fork is not known yet.
+            // A fork's size is not known yet, so assume that it doubles the account's size.
             let bytes = if is_fork == Some(true) {
                 account.bytes.load(SeqCst)
             } else {

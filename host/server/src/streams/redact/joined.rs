@@ -87,7 +87,7 @@ impl Streams {
             false,
         );
         let is_unchanged = current_intent(stream, offset)? == *intent;
-        // After a cut, the stream's life at this offset is no longer that of the record.
+        // Match copies by life number only if no cut removed the record: a cut gives its offset a new life.
         let has_life = is_unchanged
             || stream.log().inspect(|engine, it| {
                 Ok(offset < it.lowest || summary::is_redacted(engine, offset))
@@ -139,7 +139,7 @@ impl Streams {
     }
 }
 
-/// Returns whether an error is that of a member that is damaged, or was erased meanwhile.
+/// Returns whether `error` means that a related stream is damaged or was erased meanwhile.
 pub(super) fn is_unreadable(error: &ServerError) -> bool {
     error.log_kind() == Some(ErrorKind::Corrupt) || is_erased(error)
 }
@@ -176,7 +176,7 @@ fn current_intent(stream: &Stream, offset: Offset) -> Outcome<Intent> {
     log.until_current(|| log.inspect(|engine, bounds| intent_at(engine, &bounds, offset)))
 }
 
-/// Stores the intent to redact a record. Fails as a lost race if the stream has another.
+/// Stores the intent to redact a record. Fails as a lost race if a different redaction is pending.
 pub(super) fn store_intent(stream: &Stream, offset: Offset) -> Outcome<()> {
     match replace_intent(stream, None, Some(&current_intent(stream, offset)?))? {
         true => Ok(()),
@@ -184,7 +184,7 @@ pub(super) fn store_intent(stream: &Stream, offset: Offset) -> Outcome<()> {
     }
 }
 
-/// Replaces a stream's intent if it is `old`. Returns whether it is `new` afterwards.
+/// Compares and swaps the stream's intent from `old` to `new`. Returns whether the intent now equals `new`.
 fn replace_intent(stream: &Stream, old: Option<&Intent>, new: Option<&Intent>) -> Outcome<bool> {
     let home = &stream.file.home;
     until_won(|| {

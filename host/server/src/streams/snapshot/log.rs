@@ -1,4 +1,4 @@
-//! Copies one log with the metadata files that belong to the same moment.
+//! Copies one log together with a consistent set of its metadata files.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,6 @@ const ATTEMPTS: usize = 10;
 /// Holds the first disk-full error of the destination, after which other logs would fail too.
 pub(super) type Full = OnceLock<Error>;
 
-/// A log, and the directory of its copy.
 pub(super) struct LogCopy<'a> {
     pub(super) disk: &'a dyn Disk,
     pub(super) home: Home,
@@ -38,8 +37,8 @@ pub(super) struct LogCopy<'a> {
     pub(super) full: &'a Full,
 }
 
-/// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
-/// after the records, so that it covers every record that was removed meanwhile.
+/// The metadata files that are read before the records, so that they refer to no offset beyond the copy's end.
+/// `state.json` is read after the records instead, so that it covers every record removed meanwhile.
 pub(super) struct Metadata {
     files: BTreeMap<&'static str, Vec<u8>>,
     summary: Option<Summary>,
@@ -56,8 +55,8 @@ impl LogCopy<'_> {
         Err(self.changed())
     }
 
-    /// Copies one of a server's streams to a new directory, and returns the damage of its `stream.json`. Returns `None`
-    /// if there is no stream, or if it is removed meanwhile. Leaves no directory unless it has copied the stream.
+    /// Copies a stream to a new directory, which stays only on success. Returns `None` if the stream is missing or is
+    /// removed meanwhile, and `Some(Some(error))` if it was copied with a damaged `stream.json`.
     pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>> {
         let created = self.disk.create_directory(&self.to);
         created.map_err(|error| self.io_error("create", &self.to, &error))?;
@@ -93,7 +92,7 @@ impl LogCopy<'_> {
         Err(self.changed())
     }
 
-    /// Returns `false` if the records may not belong to this metadata.
+    /// Copies the log once. Returns `false` if `stream.json` or the summary changed meanwhile, so a retry is needed.
     fn attempt(&self, metadata: Metadata) -> Result<bool> {
         let end = self.disk.copy_log(self.from, &self.to);
         let before = (metadata.files.get(CONFIG_FILE).cloned(), metadata.summary);
