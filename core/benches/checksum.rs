@@ -10,8 +10,8 @@
 //! | 1 KiB | 42.4 | 29.2 | 71.2 | 113.5 |
 //! | 64 KiB | 2,502 | 1,401 | 3,392 | 5,741 |
 //!
-//! The sum of all times is lower with xxhash-rust. Natively, twox-hash uses AVX2 if the processor has it, which saves
-//! 13 ns at 1 KiB. This is not worth a second implementation, because both would always have to give the same result.
+//! xxhash-rust is faster overall. Natively, twox-hash uses AVX2 where available, which saves 13 ns at 1 KiB. That gain
+//! does not justify using both crates, whose results would always have to agree.
 
 use std::{hint::black_box, time::Instant};
 
@@ -37,7 +37,7 @@ fn main() {
         "bytes", candidates[0].0, candidates[1].0
     );
     for bytes in [16, 100, 240, 1024, 4096, 1 << 16] {
-        // Take turns, so that other work on the machine slows down both.
+        // Alternate between the implementations, so that background load affects both equally.
         let mut least = [f64::INFINITY; 2];
         for _ in 0..200 {
             for (least, (_, hash)) in least.iter_mut().zip(candidates) {

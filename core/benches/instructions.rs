@@ -22,7 +22,7 @@ const BATCH_RECORDS: u64 = 1_000;
 
 struct Scenario {
     name: &'static str,
-    /// The number of operations, by which the number of instructions is divided.
+    /// The number of operations in one run. Instruction counts are reported per operation.
     operations: u64,
     run: fn(&Path, u64) -> Result<()>,
 }
@@ -120,7 +120,7 @@ fn open(path: &Path, access: FileAccess, options: Options) -> Result<Log> {
     Log::open_on(FsBackend::open(path)?.file_access(access), options)
 }
 
-/// Returns `bytes` bytes, which are the same in every run. Each `seed` gives other bytes.
+/// Returns a value of length `bytes` whose content is determined by `seed`.
 fn value(bytes: usize, seed: usize) -> Vec<u8> {
     let mix = |at: usize| (at + seed).wrapping_mul(0x9e37_79b9).to_be_bytes()[4];
     (0..bytes).map(mix).collect()
@@ -168,7 +168,7 @@ fn append_batch(path: &Path, count: u64) -> Result<()> {
     })
 }
 
-/// Counts what the wasm module does for a large batch, which its host has encoded.
+/// Measures appending a large pre-encoded batch, as the wasm module does with batches from its host.
 fn append_verbatim(path: &Path, count: u64) -> Result<()> {
     let log = open(path, FileAccess::Calls, options())?;
     let value = value(1024, 0);
@@ -265,7 +265,7 @@ fn open_killed_synced(path: &Path, _: u64) -> Result<()> {
     open_killed(path, SEALED_RECORDS, Durability::Synced).map(drop)
 }
 
-/// Appends `count` records, and opens the files as a killed process leaves them.
+/// Appends `count` records, then simulates a kill by opening a copy of the unclosed log's files.
 fn open_killed(path: &Path, count: u64, durability: Durability) -> Result<Log> {
     let log = open(path, FileAccess::Calls, options())?;
     for n in 0..count {

@@ -24,7 +24,7 @@ use proglog::{Backend, Clock, Durability, FsBackend, Log, MemoryBackend, Offset,
 
 /// The number of wake-ups of each kind.
 const WAKES: usize = 20_000;
-/// The number of wake-ups in each turn.
+/// The number of consecutive wake-ups of one kind, before the benchmark switches to the next kind.
 const TURN: usize = 500;
 /// The pause in which the waiting thread falls asleep.
 const PAUSE: Duration = Duration::from_micros(150);

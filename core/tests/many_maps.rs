@@ -1,5 +1,5 @@
-//! Many large logs leave their process enough memory maps. The limit applies to the whole process, so this test has a
-//! file of its own.
+//! Many large logs must not exhaust the limit on memory mappings. The limit applies to the whole process, so this test
+//! has its own binary.
 #![cfg(target_os = "linux")]
 
 use std::{fs, thread};

@@ -40,7 +40,7 @@ fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(seconds.unwrap_or(SECONDS))
 }
 
-/// Returns a value that can be checked: the number `tag`, and `bytes` bytes that are computed from it.
+/// Returns a self-checking value: `tag`, followed by a filler of length `bytes` that is derived from `tag`.
 fn value(tag: u64, bytes: usize) -> Vec<u8> {
     let mut value = tag.to_be_bytes().to_vec();
     value.extend((0..bytes).map(|at| filler(tag, at)));
@@ -162,7 +162,7 @@ impl Stress {
         }
     }
 
-    /// Reads the next record of a subscription. If it was truncated, continues at the offset in the error.
+    /// Reads the next record of `subscription`. If the log was truncated, continues at the offset in the error.
     fn follow(&self, subscription: &mut Subscription) {
         let expected = subscription.offset();
         match subscription.next_timeout(Duration::from_millis(5)) {
@@ -291,8 +291,7 @@ fn synced_appends_of_many_threads() {
     let (stress, deadline) = (Stress::default(), deadline());
     thread::scope(|threads| {
         let (log, stress) = (&log, &stress);
-        // One thread syncs and publishes the records of all threads that share the sync. The subscription must get each
-        // of them.
+        // In a group commit, one thread publishes the records of all the others. The subscription must miss none.
         let mut subscription = log.subscribe(Offset(0));
         threads.spawn(move || {
             while Instant::now() < deadline {
@@ -376,8 +375,8 @@ fn a_follower_beside_a_writer() {
     expect_whole(&path);
 }
 
-/// After a small record, the worker thread maps more of the file and fills it with zeros. At the same time, a large
-/// record is written to this place.
+/// A small append makes the worker thread map and zero-fill more of the file. A large append writes to the same region
+/// concurrently.
 #[test]
 fn a_large_record_after_a_small_one() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -398,8 +397,7 @@ fn a_large_record_after_a_small_one() {
     }
 }
 
-/// When a segment is full, it is sealed and its files are closed, and the next one begins. The next offset must never
-/// decrease.
+/// The log's next offset must never decrease, even while a full segment is sealed and a new one begins.
 #[test]
 fn the_end_never_goes_back() {
     let directory = tempfile::tempdir().expect("a directory");

@@ -131,7 +131,7 @@ where
             let mut subscription = log.subscribe(Offset(0));
             thread::spawn(move || {
                 let (mut records, mut skips) = (0_u64, 0_u64);
-                // The number in the last record of each appending thread.
+                // For each appending thread, the counter value in the last record received from it.
                 let mut last = BTreeMap::new();
                 loop {
                     let expected = subscription.offset();
@@ -362,7 +362,7 @@ fn a_subscription_that_fell_behind_is_told_the_lowest_offset() {
         }) => assert_eq!((offset, named, next), (Offset(0), lowest, Offset(60))),
         found => panic!("{found:?}"),
     }
-    // The subscription does not continue until `seek` tells it where.
+    // After the error, the subscription returns nothing until `seek` is called.
     expect_end(&mut subscription);
     assert_eq!(subscription.offset(), Offset(0));
     subscription.seek(lowest);
@@ -406,7 +406,7 @@ fn a_truncated_end_is_told_before_what_takes_its_place() {
     log.truncate_after(Offset(29)).unwrap();
     expect_truncated(&mut waiting, 60, 30);
     expect_nothing(&mut waiting);
-    // Append new records at the removed offsets before these subscriptions look.
+    // Reuse the removed offsets before the other subscriptions are polled.
     log.append("new").unwrap();
     fill(80);
     expect_truncated(&mut within, 41, 30);
@@ -420,7 +420,7 @@ fn a_truncated_end_is_told_before_what_takes_its_place() {
         let expected = if n == 30 { "new" } else { "any" };
         assert_eq!(record.value(), expected.as_bytes());
     }
-    // After several truncations, the subscription gets the lowest next offset.
+    // After several truncations, the error reports the one that cut furthest back.
     log.truncate_after(Offset(19)).unwrap();
     fill(30);
     log.truncate_after(Offset(24)).unwrap();
@@ -586,8 +586,7 @@ fn a_slow_subscription_does_not_hold_up_appends() {
             log.truncate_before(Offset(n - 150)).unwrap();
         }
     }
-    // The segment that the subscription was reading is removed. It may still return some records before it reports
-    // that.
+    // The subscription's current segment was removed. It may return a few more records before it reports the removal.
     let end = loop {
         match began.next().unwrap() {
             Ok(record) => assert_eq!(record.value(), value),
@@ -748,7 +747,7 @@ mod stream {
         assert_eq!(reading.join().unwrap(), Offset(1));
     }
 
-    /// A read that finds the log changed by a writer refreshes the log. That refresh must wake the stream too.
+    /// A read that notices a writer's change triggers a refresh, which must also wake the stream.
     #[test]
     fn a_stream_of_a_log_opened_read_only_wakes_when_a_read_finds_more() {
         let directory = TempDir::new().unwrap();

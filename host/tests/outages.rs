@@ -225,7 +225,7 @@ fn a_disk_that_turns_read_only_and_is_mounted_again(engine: &str) {
         load.until_refused();
         assert!(!directory.exists(), "the server must not create a new log");
         fs::copy(&image, &repaired).unwrap();
-        // The exit code only says what was repaired, so the test ignores it.
+        // Ignore the exit code, which is non-zero even after a successful repair.
         Command::new("fsck.ext4")
             .arg("-py")
             .arg(&repaired)
@@ -282,7 +282,6 @@ fn a_backup_that_is_put_back_is_noticed(engine: &str) {
     }
 }
 
-/// A running server and its URL.
 struct Served {
     running: Running,
     url: String,
@@ -408,7 +407,7 @@ impl Drop for StopLoad<'_> {
 }
 
 impl Load {
-    /// Appends one record after the other, each only once, and returns the acknowledged ones.
+    /// Appends records one at a time without retries, and returns the acknowledged ones.
     fn append(&self, url: &str, client: usize) -> Vec<(u64, String)> {
         let agent = agent();
         let mut acknowledged = Vec::new();
@@ -445,12 +444,12 @@ impl Load {
         acknowledged
     }
 
-    /// Waits for the end of the phase, and until more records were acknowledged in it.
+    /// Waits until 100 more records are acknowledged, and for at least `PROGLOG_TRIAL_SECONDS`.
     fn until_appended(&self) {
         self.until("records are appended", &self.appended, 100);
     }
 
-    /// Waits for the end of the phase, and until more requests failed in it.
+    /// Waits until 4 more requests have failed, and for at least `PROGLOG_TRIAL_SECONDS`.
     fn until_refused(&self) {
         self.until("appends fail", &self.refused, 4);
     }

@@ -1,4 +1,4 @@
-//! Checks a log after a stop.
+//! Checks a log after a simulated kill or power cut.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ pub(crate) enum How {
     PowerCut,
 }
 
-/// Opens the log on `disk` several times after a stop, and runs all checks. `chance` is a seed for the steps and power
-/// cuts that follow.
+/// Reopens the log on `disk` several times after a crash, and runs all checks. `chance` seeds the further steps and
+/// power cuts that the checks perform.
 pub(crate) fn check(
     disk: &Disk,
     workload: Workload,
@@ -118,7 +118,7 @@ fn opens(disk: &Disk, workload: Workload, stopped: &Stopped, how: How) -> Result
     let log = open(disk, workload)?;
     let found = held_by(&log)?;
     let kept = match (how, stopped.durability) {
-        // A killed process loses no records of appends that returned.
+        // A kill must not lose any acknowledged record.
         (How::Killed, Durability::Synced | Durability::Written) => stopped.held.next(),
         _ => stopped.durable,
     };
@@ -160,7 +160,7 @@ fn opens_again(disk: &Disk, workload: Workload, found: &Held) -> Result<(), Stri
     Ok(())
 }
 
-/// Cuts power right after the recovery, and then appends to the log.
+/// Checks that the recovered log still holds `found` after a second power cut, and accepts appends.
 fn goes_on(disk: &Disk, workload: Workload, found: &Held) -> Result<(), String> {
     let log = open(disk, workload)?;
     same(&log, found, "an opening after another power cut")?;
@@ -197,7 +197,7 @@ fn is_sent_again(
         return Ok(());
     }
     if workload.retained_bytes().is_some() {
-        // With retention, records that are sent again could remove earlier ones.
+        // With retention, resending could cause earlier records to be removed.
         return Ok(());
     }
     let sent = stopped.held.sent.iter().chain(&stopped.sending);
@@ -300,7 +300,7 @@ fn held_by(log: &Log<Disk>) -> Result<Held, String> {
     Ok(held)
 }
 
-/// Adds the offsets that the scan skipped, up to `next`. Each of them must be in a gap.
+/// Extends `held` up to `next` with the offsets that the scan skipped. Fails unless each of them is in a gap.
 fn gaps_to(log: &Log<Disk>, held: &mut Held, next: u64) -> Result<(), String> {
     while held.next() < next {
         match log.read(Offset(held.next())) {
@@ -331,7 +331,7 @@ fn sound(log: &Log<Disk>, disk: &Disk) -> Result<(), String> {
     if !report.is_sound() || !log.recovery_report().is_sound() {
         return Err(format!("damage: {report:?}"));
     }
-    // A wrong index does not change what is read, so no other check would find an index that belongs to another store.
+    // Check for an index left over from another store. Reads tolerate a wrong index, so no other check would notice.
     let files = disk.files();
     let mut segments = report.segments.iter();
     match segments.find(|segment| {
@@ -342,7 +342,7 @@ fn sound(log: &Log<Disk>, disk: &Disk) -> Result<(), String> {
     }
 }
 
-/// Returns whether an index has bytes that do not match its store. These can be a whole entry or the beginning of one.
+/// Returns whether the index of segment `base` has an entry, even a partial one, that does not match the store.
 fn is_of_another_store(files: &BTreeMap<String, Vec<u8>>, base: Offset) -> bool {
     let file = |kind| files.get(&format!("{base}.{kind}")).map_or(&[][..], |f| f);
     let (store, mut position, mut right) = (file("store"), 0, Vec::new());

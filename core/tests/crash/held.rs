@@ -12,13 +12,13 @@ use crate::{
     workload::{Step, key_of},
 };
 
-/// A batch of a producer, with all that is needed to send it again.
+/// A producer's batch, saved so that it can be resent.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Sent {
     pub(crate) producer: &'static str,
     first_sequence: u64,
     pub(crate) values: Vec<Vec<u8>>,
-    /// The offset of its first record, or the offset that this record will get.
+    /// The actual or expected offset of the batch's first record.
     pub(crate) first: u64,
 }
 
@@ -54,12 +54,11 @@ pub(crate) struct Held {
     pub(crate) values: Vec<Option<Vec<u8>>>,
     /// The offsets at which the log may end without cutting a batch: for each batch, the offset after its last record.
     pub(crate) ends: Vec<u64>,
-    /// The batches that a truncation has cut, each from its first offset to the offset after the cut. If such a batch
-    /// is cut again and the truncation is interrupted, any number of its first records may be left.
+    /// The batches that a truncation has split, each from its first offset to the offset after the cut. If a second
+    /// truncation of such a batch is interrupted, any prefix of the batch may remain.
     pub(crate) cut: Vec<RangeInclusive<u64>>,
-    /// The batches of producers that the log has completely.
+    /// The producers' batches whose records are all still in the log.
     pub(crate) sent: Vec<Sent>,
-    /// The offsets of redacted records.
     pub(crate) redacted: Vec<u64>,
     /// The next sequence number. It counts all records that appends have tried to write.
     pub(crate) sequences: u64,
@@ -75,7 +74,7 @@ impl Held {
         self.ends.push(self.next());
     }
 
-    /// Returns the next batch to send. Its producer is one of two.
+    /// Returns `values` as the next batch to send, from producer `a` or `b`.
     pub(crate) fn send(&mut self, values: &[Vec<u8>]) -> Sent {
         let first_sequence = self.sequences;
         self.sequences += values.len() as u64;
@@ -106,8 +105,8 @@ impl Held {
         last + 1 - gone.count() as u64
     }
 
-    /// Removes the records from the model that a compaction has removed from `log`. Returns an error if the compaction
-    /// has removed a record that it must keep, or kept one that it must remove.
+    /// Updates the model to match `log` after a compaction. Fails if the compaction removed a record that it must keep,
+    /// or kept one that it must remove.
     fn compacted(&mut self, log: &Log<Disk>) -> Result<(), String> {
         let mut found = self.clone();
         for (offset, value) in (self.lowest..).zip(&mut found.values) {
@@ -158,7 +157,7 @@ impl Held {
         Ok(())
     }
 
-    /// Returns whether the log has every record of a batch. If it does, it recognises the batch when it is sent again.
+    /// Returns whether the log has every record of `sent`, and so must recognise a retry of that batch.
     pub(crate) fn has_all_of(&self, sent: &Sent) -> bool {
         sent.first >= self.lowest
             && sent.next() <= self.next()
@@ -166,14 +165,14 @@ impl Held {
                 .all(|offset| self.values[(offset - self.lowest) as usize].is_some())
     }
 
-    /// Forgets the batches of producers that the log no longer has completely.
+    /// Drops the batches from `self.sent` that have lost a record.
     pub(crate) fn forget_sent(&mut self) {
         let sent = std::mem::take(&mut self.sent);
         let kept = sent.into_iter().filter(|sent| self.has_all_of(sent));
         self.sent = kept.collect();
     }
 
-    /// Returns whether a later value in `values` has the same key as the value with index `n`.
+    /// Returns whether an entry of `values` after index `n` has the same key as `self.values[n]`.
     fn is_obsolete(&self, n: usize, values: &[Option<Vec<u8>>]) -> bool {
         let key = self.values[n]
             .as_deref()
@@ -275,8 +274,8 @@ impl Held {
     }
 }
 
-/// The state in which a workload was stopped: the content of the log before the last step, and that step if it was not
-/// completed.
+/// A workload's state at the crash. `held` is the log's content after the last completed step, and `in_step` is the
+/// interrupted step, if any.
 #[derive(Clone)]
 pub(crate) struct Stopped {
     pub(crate) held: Held,
@@ -290,7 +289,7 @@ pub(crate) struct Stopped {
 }
 
 impl Stopped {
-    /// Returns whether a truncation was cutting a batch that had been cut before, and `next` is in that batch.
+    /// Returns whether the crash interrupted a truncation, and `next` is in a batch that an earlier truncation split.
     fn is_being_cut(&self, next: u64) -> bool {
         matches!(self.in_step, Some(Step::TruncateAfter(_)))
             && self.held.cut.iter().any(|batch| batch.contains(&next))

@@ -1,6 +1,6 @@
-//! Runs many workloads, stops each of them at every operation, and opens the log in the states that a kill or a power
-//! cut may leave. The log must then hold every promised record, byte for byte. Of the other records it may hold the
-//! first ones, in whole batches. A second opening must change nothing, and appends must work.
+//! Runs many workloads, stops each at every file operation, and opens the log in the states that a kill or a power cut
+//! may leave. The log must then hold every durable record, byte for byte. It may also hold a prefix of the later
+//! records, in whole batches. Opening it a second time must change nothing, and appends must work.
 //!
 //! `PROGLOG_CRASH_ROUNDS` multiplies the number of workloads, and `PROGLOG_CRASH_SEED` is the first seed. If a test
 //! fails, it prints the command that repeats the failed case.
@@ -128,8 +128,8 @@ fn an_index_that_was_left_behind_vouches_for_nothing() -> Result<(), Error> {
     Ok(())
 }
 
-/// After an interrupted reset, an index has no store. A process empties this index and is killed before it syncs it, so
-/// the old entries may come back. They must not confirm new records.
+/// An interrupted reset leaves an index without a store. The next process empties the index but is killed before the
+/// sync, so a power cut may restore the old entries. Recovery must not take them as proof that new records were synced.
 #[test]
 fn an_index_that_was_emptied_by_a_killed_process_vouches_for_nothing() -> Result<(), Error> {
     let disk = FaultBackend::new();
@@ -152,8 +152,8 @@ fn an_index_that_was_emptied_by_a_killed_process_vouches_for_nothing() -> Result
     Ok(())
 }
 
-/// A process cuts a batch that was already cut before, and is killed. It has shortened the index, which confirmed the
-/// rest of the batch, but has not synced it. Then power is cut while the log is opened again.
+/// A process is killed while truncating a batch for the second time. It has removed index entries of that batch, but
+/// has not synced the index. Then power is cut during the next open.
 #[test]
 fn an_index_that_was_cut_by_a_killed_process_vouches_for_no_more() -> Result<(), Error> {
     let truncated_until = |stop| -> Result<_, Error> {
@@ -173,7 +173,7 @@ fn an_index_that_was_cut_by_a_killed_process_vouches_for_no_more() -> Result<(),
             let failing = disk.operations() + stop_again / 2;
             let fault = [Fault::Error, Fault::Half][usize::from(stop_again % 2 == 1)];
             disk.fail(failing, fault);
-            // The log may open although this operation fails.
+            // Opening may succeed despite the injected fault.
             let is_open = Log::open_on(disk.clone(), options()).is_ok();
             let is_over = is_open && disk.operations() <= failing;
             for state in disk.power_cuts(64, stop_again) {

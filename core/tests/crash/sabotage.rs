@@ -1,5 +1,5 @@
-//! The disk that the workloads run on. It prepares space in different ways. It can also have a planted bug, to test
-//! whether the search finds it.
+//! The simulated disk that the workloads run on. It has several preallocation modes, and can inject a bug to test that
+//! the crash search finds it.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ pub(crate) enum Bug {
     EveryOtherStoreSync,
     /// Syncing an index does nothing.
     IndexSync,
-    /// The index entries are on stable storage before the records that they confirm.
+    /// Index entries become durable before their records do.
     IndexLeads,
     /// Syncing the directory does nothing.
     DirectorySync,
@@ -76,23 +76,22 @@ pub(crate) struct Disk {
     seen: Arc<Mutex<Seen>>,
 }
 
-/// How the disk prepares space for future records.
+/// How space for future records is preallocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Prepares {
-    /// It prepares no space.
     Nothing,
-    /// It prepares the active store. As in a directory, files are mapped for writing.
+    /// The active store is preallocated and written through mapped memory, as on a native file system.
     Mapped,
-    /// It prepares the active store. As in a browser, no file is mapped.
+    /// The active store is preallocated but not mapped, as in a browser.
     Unmapped,
 }
 
-/// The number of bytes that are prepared after the last record.
+/// The number of bytes to preallocate after the last record.
 const PREPARED_BYTES: u64 = 5000;
 /// The number of bytes of a file that are mapped at a time.
 const MAPPED_BYTES: usize = 3000;
 
-/// Facts about earlier operations that the bugs need.
+/// The history of file operations that is needed to simulate the bugs.
 #[derive(Clone, Debug, Default)]
 struct Seen {
     syncs: u64,
@@ -100,7 +99,7 @@ struct Seen {
     late: Vec<FaultFile>,
     /// For each store, its length in bytes at the last sync and at the one before.
     lengths: BTreeMap<String, (u64, u64)>,
-    /// The old and the new name of an index that is renamed only after its store.
+    /// An index rename (from, to) that is delayed until the store has been renamed.
     index_to_come: Option<(String, String)>,
     /// For each store, the position of the last cut and the bytes that were cut off.
     cut: BTreeMap<String, (u64, Vec<u8>)>,
@@ -135,7 +134,6 @@ impl Disk {
         self.dead.store(false, Relaxed);
     }
 
-    /// Returns whether the process was killed.
     pub(crate) fn is_dead(&self) -> bool {
         self.dead.load(Relaxed)
     }
@@ -167,7 +165,7 @@ impl Disk {
         names.into_iter().map(bytes).collect()
     }
 
-    /// Returns a state that a power cut left, with the effects of the bug.
+    /// Applies the planted bug's effects to `state`, the files left by a power cut.
     fn spoilt(&self, state: FaultBackend) -> Self {
         let seen = self.seen();
         for (name, &(_, before)) in &seen.lengths {
@@ -372,7 +370,7 @@ impl BackendFile for DiskFile {
         }
     }
 
-    /// Maps a part of the file. It may be smaller than requested.
+    /// Maps at most `MAPPED_BYTES` of the file, even if `bytes` is larger.
     fn map_tail(&self, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
         if self.disk.prepares != Prepares::Mapped {
             return Ok(None);
@@ -401,8 +399,8 @@ impl BackendFile for DiskFile {
     }
 }
 
-/// Returns the frames without the fields for batches, or without those for producers. Replaces each field by one that
-/// has no meaning, and corrects the checksums.
+/// Returns `frames` without their batch fields or producer fields, depending on `bug`. Replaces each such field with
+/// one that readers ignore, and recomputes the checksums.
 fn without_fields(frames: &[u8], bug: Bug) -> Vec<u8> {
     let mut frames = frames.to_vec();
     let mut rest = &mut frames[..];
@@ -426,7 +424,7 @@ fn without_fields(frames: &[u8], bug: Bug) -> Vec<u8> {
             }
             at += 1;
             let number = varint(frame, &mut at);
-            // If the field holds bytes, the number is their length. Skip them.
+            // In a length-delimited field, `number` is the payload's length. Skip the payload.
             at += if tag & 7 == 2 { number } else { 0 };
         }
         let sum = XxHash3_64::oneshot(&frame[..checksum - 1]);

@@ -25,7 +25,6 @@ const DURABILITIES: [Durability; 3] = [
 
 const FAULTS: [Fault; 3] = [Fault::Half, Fault::Error, Fault::Full];
 
-/// Counts the workloads, the stops and the states that were checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stats {
     pub(crate) workloads: u64,
@@ -46,7 +45,7 @@ impl std::ops::AddAssign for Stats {
 pub(crate) struct Failure {
     pub(crate) case: Case,
     what: String,
-    /// The number of states that passed the checks before.
+    /// The number of states that passed before this failure.
     pub(crate) states: u64,
 }
 
@@ -56,7 +55,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// A run of a workload up to a certain stop, and the state that is checked after it.
+/// One crash scenario: a workload, the operation at which it stops, and the resulting disk state to check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
     workload: Workload,
@@ -177,7 +176,7 @@ impl Case {
         }
     }
 
-    /// Runs `check`, and returns a panic in it as an error.
+    /// Runs `check`, and converts a panic into an error.
     fn caught(self, check: impl FnOnce() -> Result<(), String>) -> Result<(), (Self, String)> {
         let done = catch_unwind(AssertUnwindSafe(check)).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);

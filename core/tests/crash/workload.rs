@@ -21,7 +21,6 @@ pub(crate) const ALPHABET: [&str; 13] = [
     "skip", "compact", "redact",
 ];
 
-/// One step of a workload.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Append(Vec<Vec<u8>>),
@@ -39,7 +38,7 @@ pub(crate) enum Step {
 /// A workload. Its number or seed determines all steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
-    /// `steps` steps of [`ALPHABET`]. `number` says which ones.
+    /// A sequence of `steps` steps. Each digit of `number`, in base `ALPHABET.len()`, is an index into [`ALPHABET`].
     Short {
         steps: u32,
         number: u64,
@@ -53,7 +52,7 @@ impl Workload {
         (0..(ALPHABET.len() as u64).pow(steps)).map(move |number| Self::Short { steps, number })
     }
 
-    /// Returns how the disk prepares space. The workloads use all ways in turn.
+    /// Returns the disk's preallocation mode, which varies between workloads.
     pub(crate) fn prepares(self) -> Prepares {
         let number = match self {
             Self::Short { steps, number } => (0..steps).map(|at| letter(number, at)).sum(),
@@ -63,7 +62,7 @@ impl Workload {
         [Prepares::Nothing, Prepares::Mapped, Prepares::Unmapped][number as usize % 3]
     }
 
-    /// Returns whether all appends come from producers. This is so in half of the workloads.
+    /// Returns whether appends have a producer id, as they do in half of the workloads.
     fn has_producers(self) -> bool {
         match self {
             Self::Short { steps, number } => {
@@ -139,8 +138,8 @@ impl Workload {
         }
     }
 
-    /// Applies the steps to a log that holds `held`, until a step fails or all are done. Then leaves the log as `kill
-    /// -9` does. Returns an error if the log did something wrong before that.
+    /// Applies the steps to a log that holds `held`, until one fails or all are done, and then simulates `kill -9`.
+    /// Returns an error if the log misbehaved before the kill.
     pub(crate) fn run(
         self,
         disk: &Disk,
@@ -197,7 +196,7 @@ impl Workload {
     }
 }
 
-/// Redacts the record nearest to the `n`th, if there is one.
+/// Returns a step that redacts the `n`th record, modulo the record count. Returns a sync if there are no records.
 fn redact_near(held: &Held, n: u64) -> Step {
     let records = (held.lowest..).zip(&held.values);
     let records: Vec<u64> = records

@@ -67,8 +67,7 @@ fn a_log_killed_between_two_appends_opens_without_a_scan() {
             let reader = Log::open_read_only(&copy, Options::new()).unwrap();
             let found = Log::open(&copy, Options::new()).unwrap();
             for log in [reader.recovery_report(), found.recovery_report()] {
-                // If the index has only one entry and zeros after it, the entry could be prepared space, so the log is
-                // scanned.
+                // The first index entry is all zeros. On its own it looks like preallocated space, which forces a scan.
                 assert!(appended == 1 || log.segments.is_empty(), "{log:?}");
             }
             assert_eq!(found.next_offset(), Offset(appended));
@@ -87,7 +86,7 @@ fn number(variable: &str, default: u64) -> u64 {
     set.and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Applies random steps to a log. Returns its files as they are if the process is killed then.
+/// Applies random steps to a log, and returns its files as a kill would leave them.
 fn written(random: &mut fastrand::Rng, options: &Options) -> Result<Files> {
     let disk = MemoryBackend::new();
     let mut log = Log::open_on(disk.clone(), options.clone())?;
@@ -133,7 +132,7 @@ fn append_as_the_book(disk: &MemoryBackend, offset: u64, value: &[u8]) {
     let files = files_of(disk);
     let (store_name, index_name) = (last(&files, "store"), last(&files, "index"));
     let (mut store, mut index) = (files[&store_name].clone(), files[&index_name].clone());
-    // Without a value, the record with offset 0 is eight zeros. A scan accepts those only if another record follows.
+    // Avoid an empty value at offset 0: it encodes as eight zeros, which a scan accepts only before another record.
     let value = if offset == 0 && value.is_empty() {
         b"x"
     } else {
@@ -200,9 +199,8 @@ fn spoil(random: &mut fastrand::Rng, files: &mut Files) {
     files.insert(index_name, index);
 }
 
-/// Returns the same files with one more byte in the last index. The log then scans the last segment, because it looks
-/// as if it was not closed. Returns `None` if that index is empty: a byte in it would show that the earlier segments
-/// were sealed.
+/// Returns `files` with a byte added to the last index, so that the segment looks unclosed and is scanned. Returns
+/// `None` if that index is empty, because the added byte would also mark the earlier segments as sealed.
 fn to_be_scanned(files: &Files) -> Option<Files> {
     let mut files = files.clone();
     let index = files.get_mut(&last(&files, "index"))?;

@@ -1,5 +1,5 @@
-//! Compacts a log while other threads append, read and truncate. Readers must get each record that stays once, in order
-//! and unchanged.
+//! Compacts a log while other threads append, read and truncate. Readers must get each surviving record exactly once,
+//! in order and unchanged.
 #![allow(
     clippy::cast_possible_truncation,
     reason = "test data of small numbers"
@@ -215,7 +215,7 @@ fn readers_see_each_record_that_stays_once_and_in_order() -> Result<()> {
 
 /// Returns a log with small segments and five keys. Each key has twelve records.
 ///
-/// The returned `Moment` counts each `.rewritten` file just before the log creates it.
+/// The returned `Moment` advances each time the log is about to create a `.rewritten` file.
 fn with_moment() -> Result<(MemoryBackend, Moment, Arc<Log<Hooked>>)> {
     let (files, moment) = (MemoryBackend::new(), Moment::default());
     let passing = moment.clone();

@@ -24,7 +24,6 @@ fn at_once() -> Compaction {
     Compaction::new().tombstones_kept(Duration::ZERO)
 }
 
-/// A small generator of random numbers.
 struct Random(u64);
 
 impl Random {
@@ -173,7 +172,7 @@ fn one_each(records: &[(&str, &str, u64)]) -> Result<(MemoryBackend, Log<MemoryB
     let files = MemoryBackend::new();
     let log = Log::open_on(files.clone(), options().segment_bytes_max(1))?;
     for (key, value, timestamp_ms) in records {
-        // The record also gets a timestamp, which must not matter. Only the time when the log got the record counts.
+        // Add a misleading client timestamp: compaction must use only `appended_ms`.
         let record = NewRecord::new(value).key(key).appended_ms(*timestamp_ms);
         log.append(record.timestamp_ms(timestamp_ms.min(&1) * 2 * NOW_MS))?;
     }
@@ -231,7 +230,7 @@ fn damaged_segments_are_left_alone_and_tombstones_above_them_stay() -> Result<()
         ("k", "", 1),
         ("a", "3", 1),
     ];
-    // Each case has the damaged segment and the offsets that can be read afterwards.
+    // Each case is (the segment to damage, the offsets that are readable after compaction).
     for (damaged, left) in [(1, vec![3, 4, 5]), (4, vec![2, 5]), (0, vec![3, 4, 5])] {
         let (files, log) = one_each(&records)?;
         log.close()?;
@@ -281,7 +280,7 @@ fn records_of_the_book_and_those_without_a_key_stay_to_the_byte() -> Result<()> 
     assert!(files.get("0.store").unwrap().starts_with(book));
     assert_eq!(offsets(&log), [0, 1, 2, 4, 5]);
     assert_eq!(log.verify()?.segments[0].unchecked_records, 3);
-    // An empty record of the book's program, which is eight zeros, also stays if a gap follows it.
+    // The book's program writes an empty record 0 as eight zeros. That record must survive even if a gap follows it.
     let files = MemoryBackend::new();
     files.insert("0.store", [0; 8]);
     let log = Log::open_on(files.clone(), options())?;
@@ -443,7 +442,7 @@ fn a_reader_may_not_and_a_closed_reader_sees_it() -> Result<()> {
     assert_eq!(scan.next().unwrap()?.offset(), Offset(0));
     log.compact(&at_once())?;
     assert_eq!(early.value(), b"1");
-    // The scan has its first segment open. It continues with the segments as they are now.
+    // The scan still has its first segment open, but reads the compacted versions of the later ones.
     assert!(scan.all(|record| record.is_ok_and(|record| record.offset() >= Offset(1))));
     reader.refresh()?;
     assert_eq!(offsets(&log), [2, 3]);

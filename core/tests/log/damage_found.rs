@@ -19,7 +19,7 @@ fn damage(files: &impl Backend) {
     store.write_at(b"X", 25).expect("written");
 }
 
-/// Returns an open log in which record 0 is damaged, but was not read since. Record 1 is still in the buffer.
+/// Returns an open log that has not yet noticed that record 0 is damaged. Record 1 is still in the write buffer.
 fn damaged(disk: &FaultBackend) -> Log<FaultBackend> {
     let log = Log::open_on(disk.clone(), options()).expect("opened");
     log.append("to be damaged").expect("appended");
@@ -31,8 +31,8 @@ fn damaged(disk: &FaultBackend) -> Log<FaultBackend> {
     log
 }
 
-/// The worker may still have an earlier request to fill a part of the store with zeros. It must not overwrite records
-/// that were appended there in the meantime.
+/// The worker may still have a queued request to zero-fill part of the store. That request must not overwrite records
+/// appended since it was queued.
 #[test]
 fn later_appends_stay() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -75,8 +75,7 @@ fn a_failed_write_poisons() {
                     "{operation}: {appended:?}"
                 );
             }
-            // The read finished without reaching the operation that should fail. So by now, each of its operations has
-            // failed once.
+            // The read ended before the injected fault, so every one of its operations has now been tested.
             found => {
                 assert!(matches!(found, Err(Error::Corrupt { .. })), "{found:?}");
                 assert!(operation > 0);

@@ -1,4 +1,4 @@
-//! Runs the programs in `examples/` and checks that they do what their first lines say.
+//! Runs the programs in `examples/` and checks that they behave as their header comments describe.
 #![cfg(not(target_family = "wasm"))]
 
 use std::{
@@ -151,7 +151,6 @@ fn an_outbox_that_is_killed_ships_each_order_once() {
     assert_eq!(values(&to), orders);
 }
 
-/// Returns the values of all records.
 fn values(directory: &std::path::Path) -> Vec<String> {
     use proglog::{Log, Options};
 
@@ -179,7 +178,7 @@ fn an_audit_log_shows_that_it_was_rewritten() {
     assert_eq!(last.trim().len(), 64);
     assert_eq!(printed(&mut audit(&["check"])), last);
 
-    // If someone changes an entry, the next one no longer matches it, even though all checksums of the log are right.
+    // The audit's hash chain must reveal a changed entry, even though all of the log's checksums are valid.
     let rewritten = directory.path().join("rewritten");
     let log = Log::open_read_only(&path, Options::new()).unwrap();
     let copy = Log::open(&rewritten, Options::new()).unwrap();

@@ -33,7 +33,7 @@ fn is_unreadable(read: &Result<Record>) -> bool {
 
 #[test]
 fn a_bad_sector_costs_the_records_in_it_and_no_others() -> Result<()> {
-    // Try a bad sector in a sealed segment and in the last one, of a closed log and of a killed one.
+    // Put the bad sector in a sealed segment or in the last one, after either a clean close or a kill.
     for name in ["0.store", "24.store"] {
         for is_closed in [true, false] {
             let disk = FaultBackend::new();

@@ -53,7 +53,7 @@ fn memory(files: &Files) -> MemoryBackend {
     backend
 }
 
-/// Returns the files of a log with these steps. The log is either closed, or left as if the process was killed.
+/// Runs the steps in `what` (see [`LOGS`]) and returns the log's files. Simulates a kill unless `closed` is set.
 fn written(what: &str, closed: bool) -> Result<Files> {
     let backend = MemoryBackend::new();
     let mut log = Log::open_on(backend.clone(), options())?;
@@ -164,7 +164,7 @@ impl Sound {
         })
     }
 
-    /// Replaces the content of `store` by `bytes` and checks the log. `bad` returns whether a frame is damaged by this.
+    /// Replaces the content of `store` with `bytes` and checks the log. `bad` selects the frames that are now damaged.
     fn check(
         &self,
         store: &str,
@@ -220,8 +220,8 @@ impl Sound {
     }
 }
 
-/// Runs `check` for every log, closed and killed, and returns the sum of the results. The logs are checked in parallel:
-/// if the end of a log is damaged, a log that is opened read-only waits a moment and looks at it again.
+/// Runs `check` on a closed and a killed version of each log, and sums the results. Uses threads because a read-only
+/// open sleeps before it rescans a damaged tail.
 fn every_log(check: impl Fn(&Sound, &str) -> u64 + Sync) -> u64 {
     let logs = LOGS.iter().flat_map(|what| [(what, true), (what, false)]);
     thread::scope(|scope| {

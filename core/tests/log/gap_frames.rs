@@ -273,7 +273,6 @@ fn flipped_bit_is_seen(files: &MemoryBackend, records: &[u64], what: &str) -> Re
     let scanned = log.scan(..).filter_map(Result::ok).count();
     assert_eq!(scanned, records.len() - lost as usize, "{what}");
     drop(log);
-    // Open the log for writing, twice.
     for _ in 0..2 {
         let log = Log::open_on(files.clone(), options())?;
         let offset = log.append(NewRecord::new("more"))?;
@@ -500,8 +499,8 @@ fn a_batch_is_whole_without_what_was_compacted() -> Result<()> {
     Ok(())
 }
 
-/// A closed segment takes appends only if the batch at its end is complete. Offsets in a gap count as if their records
-/// were there. After an incomplete batch, a crash would remove the new records together with the batch.
+/// A reopened segment accepts appends only if its last batch is complete, counting offsets in gaps as present.
+/// Otherwise, crash recovery would discard the new records together with the incomplete batch.
 #[test]
 fn appends_go_on_behind_a_batch_that_is_whole_without_its_end() -> Result<()> {
     for (following, gone, takes_appends) in [

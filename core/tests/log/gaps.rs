@@ -1,5 +1,5 @@
-//! Someone removes or empties a segment of an open log, and then the log crashes. The records promised in later
-//! segments must survive.
+//! A segment of an open log is deleted or emptied, and then the log crashes. Synced records in later segments must
+//! survive.
 
 #![allow(
     clippy::cast_possible_truncation,
@@ -121,7 +121,7 @@ fn every_stop(loss: Loss, last: Last) -> Result<u32> {
             log.append(&[n as u8; 40])?;
         }
         log.sync()?;
-        // This record is not promised, so it may be lost.
+        // This record is not synced, so it may be lost.
         log.append_with("later", Durability::Written)?;
         let case = format!("{loss:?}, {last:?}, {records} records");
         promised_are_there(disk.killed(), records, &format!("{case}, killed"));

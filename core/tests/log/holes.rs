@@ -15,8 +15,8 @@ use tempfile::TempDir;
 
 /// The number of offsets in the first segment.
 const OFFSETS: u64 = 60_000;
-/// Offsets that survive compaction. Their preceding gaps leave a hole in the index, except the third, which is just too
-/// short. The second leaves the smallest possible hole.
+/// Offsets that survive compaction. The gap before each one leaves a hole in the index, except that the third gap is
+/// just too short. The second gap leaves the smallest possible hole.
 const KEPT: [u64; 4] = [9_000, 10_028, 11_055, 50_000];
 
 fn open(path: &Path, access: FileAccess) -> Log {
@@ -82,7 +82,7 @@ fn entries_after_a_hole_confirm_the_records_of_the_active_segment() {
     let last = log.append("promised").unwrap();
     let position = log.locate(last).unwrap().position;
     log.close().unwrap();
-    // A killed process leaves zeros after the entries. Then the store loses its last record.
+    // Simulate a kill by padding the index with zeros. Then cut the last record off the store.
     index_of(directory.path()).set_len(OFFSETS * 12).unwrap();
     let store = File::options()
         .write(true)

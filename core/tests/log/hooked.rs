@@ -1,5 +1,5 @@
-//! A directory in memory that calls a function before each operation. One type serves all tests that need such a
-//! directory, because the whole log is compiled again for each type of backend.
+//! An in-memory backend that calls a hook before each operation. The tests share this one type to save compile time,
+//! because `Log` is compiled again for each backend type.
 
 use std::{
     fmt, io,
@@ -8,7 +8,7 @@ use std::{
 
 use proglog::{Access, Backend, BackendFile, MemoryBackend, MemoryFile};
 
-/// Gets the name of the operation, the name of its file, and for "read" the number of bytes that will be read.
+/// The hook. Its arguments are the operation's name, the file name and, for "read", the byte count.
 type Before = dyn Fn(&'static str, &str, usize) + Send + Sync;
 
 #[derive(Clone)]
@@ -132,7 +132,7 @@ pub(crate) struct Moment(Arc<Mutex<(u64, Option<Act>)>>);
 type Act = Box<dyn FnOnce() + Send>;
 
 impl Moment {
-    /// Sets the function, and the number of operations that run before it.
+    /// Schedules `act` to run after `left` more operations.
     pub(crate) fn set(&self, left: u64, act: impl FnOnce() + Send + 'static) {
         *self.0.lock().unwrap() = (left, Some(Box::new(act)));
     }

@@ -1,4 +1,4 @@
-//! Batches that fill several buffers are written in parts, which end in the middle of a frame.
+//! Tests batches larger than the write buffer. They are written in parts, which may end in the middle of a frame.
 
 use proglog::{Durability, FileAccess, FsBackend, Log, Offset, Options};
 
@@ -40,7 +40,7 @@ fn every_record_is_read_wherever_the_parts_end() {
             log.append_batch_with(&batch, rng.choice(durabilities).unwrap())
                 .unwrap();
             values.extend(batch);
-            // Reserving writes zeros to the file where the frames that are still buffered will go.
+            // `reserve` zero-fills the part of the file where the buffered frames will be written.
             log.reserve(rng.u64(..100_000)).unwrap();
             assert_has(&log, &values);
         }

@@ -1,5 +1,5 @@
-//! Only one thread at a time has the right to sync, seal and truncate. No thread waits for this right forever. If the
-//! thread that has it panics, the log is poisoned and the other threads get an error.
+//! Only one thread at a time, the leader, may sync, seal and truncate. No thread waits forever to become the leader. If
+//! the leader panics, the log is poisoned and the other threads get an error.
 #![cfg(not(target_family = "wasm"))]
 
 use std::{
@@ -46,7 +46,7 @@ impl Disk {
 
 #[test]
 fn a_truncation_waits_for_no_more_than_the_sync_that_runs() {
-    // More syncs are counted if this thread had to wait for a processor. So measure five times and use the median.
+    // Use the median of five runs, because the sync count is inflated whenever this thread is descheduled.
     let mut longest: Vec<u64> = (0..5).map(|_| longest_wait()).collect();
     longest.sort_unstable();
     assert!(longest[2] <= 20, "{longest:?} syncs");

@@ -1,5 +1,5 @@
-//! If someone cuts the last segment's store, its index still confirms the missing records. They are then reported as
-//! damage, and their offsets are not used again. An index that does not belong to the store confirms nothing.
+//! If the last store is cut short, its index still proves that the missing records existed. They are reported as
+//! damage, and their offsets are not reused. An index that belongs to another store proves nothing.
 #![allow(
     clippy::cast_possible_truncation,
     reason = "test data of small numbers"
@@ -62,7 +62,7 @@ fn index_of(entries: impl IntoIterator<Item = (u32, u64)>) -> Vec<u8> {
     entries.into_iter().flat_map(bytes).collect()
 }
 
-/// Returns the index unchanged, and with zeros after its entries, as in a log that was not closed.
+/// Returns two versions of `index`: unchanged, and padded with zeros as after a kill.
 fn padded(index: &[u8]) -> [Vec<u8>; 2] {
     [index.to_vec(), [index, &[0; 5000]].concat()]
 }
@@ -96,7 +96,7 @@ fn assert_holds<B: Backend>(log: &Log<B>, all: Range<u64>, lost: &Range<u64>, wh
         .flat_map(|damage| damage.first.0..=damage.last.0)
         .collect();
     assert_eq!(damage, lost.clone().collect::<Vec<_>>(), "{what}");
-    // Some tests replace the lost records by zeros. These are the only torn tail that may be reported.
+    // Allow a torn tail only if it is all zeros, because some tests overwrite the lost records with zeros.
     assert!(report.torn_tail().is_none_or(|tail| tail.zeros), "{what}");
 }
 
@@ -313,9 +313,8 @@ fn an_index_that_is_not_the_stores_vouches_for_nothing_past_its_end() -> Result<
     Ok(())
 }
 
-/// The store ends with a damaged record and an incomplete batch, which is a torn tail. If the index has entries for
-/// records of the batch, their positions are wrong. Then the index belongs to another store and does not confirm these
-/// records. Their offsets can be used again.
+/// The store ends with a damaged record and an incomplete batch, which is a torn tail. Any index entries for the batch
+/// have wrong positions, so they do not prove that its records were synced. Their offsets may be reused.
 #[test]
 fn an_index_that_is_wrong_about_a_torn_tail_vouches_for_nothing_after_it() -> Result<()> {
     let (mut store, sound) = closed()?;
@@ -343,7 +342,7 @@ fn an_index_that_is_wrong_about_a_torn_tail_vouches_for_nothing_after_it() -> Re
     Ok(())
 }
 
-/// The index confirms records only up to its first invalid entry.
+/// Only the index entries before the first invalid one count as proof that a record existed.
 #[test]
 fn the_leading_entries_vouch_and_no_others() -> Result<()> {
     let (store, sound) = closed()?;
@@ -492,8 +491,8 @@ fn missing_records_can_be_truncated() -> Result<()> {
     Ok(())
 }
 
-/// The log is opened, appended to and truncated, and crashes at any operation. It must still know afterwards that
-/// records were lost.
+/// Crashes at every file operation of an open, an append and a truncation. Records that were already missing must still
+/// be reported as lost afterwards.
 #[test]
 fn no_crash_gives_their_offsets_again() -> Result<()> {
     let mut states = 0;
@@ -533,8 +532,8 @@ fn no_crash_gives_their_offsets_again() -> Result<()> {
                 assert_eq!(log.append("again")?, Offset(next));
                 states += 1;
             }
-            // The calls can succeed although an operation failed, because some operations are optional. So stop only if
-            // the operation that should fail was not reached.
+            // The log tolerates some failed operations, so success alone does not end the loop. Stop only when the
+            // calls finish before the injected fault.
             if stopped.is_ok() && disk.operations() <= failing {
                 let store = disk.get("0.store").map(|store| store.len() as u64);
                 assert_eq!(store, Some(end), "the truncation must not extend the store");
@@ -547,8 +546,8 @@ fn no_crash_gives_their_offsets_again() -> Result<()> {
     Ok(())
 }
 
-/// Returns a reader's view of a log's files, and the `Moment` that triggers `change`. A writer runs `change`
-/// after a given number of the reader's file operations.
+/// Wraps `files` in a backend for a reader. To simulate a concurrent writer, the backend runs `change` after
+/// `operations` file operations. Also returns the `Moment` that counts them.
 fn beside(
     files: MemoryBackend,
     operations: u64,
@@ -585,8 +584,8 @@ const ACTS: [Act; 5] = [
     },
 ];
 
-/// A reader looks at an index before it looks at the store, and checks that they belong together. So it never finds
-/// entries for records that the store does not have, whatever a writer does at the same time.
+/// A reader reads the index before the store, and checks that they match. So a concurrent writer can never make it
+/// report records as missing from the store.
 #[test]
 fn a_reader_beside_a_writer_misses_nothing() -> Result<()> {
     for (number, act) in ACTS.into_iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Tests a backend that can open files only between calls to the log, as in a browser. If a call needs a file that is
-//! not open, it returns an error. It can be repeated once the file is open.
+//! Tests a backend that can open files only between calls to the log, as in a browser. A call that needs an unopened
+//! file fails with `WouldBlock`, and can be retried once the file is open.
 #![cfg(not(target_family = "wasm"))]
 
 use std::{
@@ -233,8 +233,7 @@ fn timestamps_go_on_where_a_segment_before_has_to_be_opened() {
     let offset = log.append(NewRecord::new("x").timestamp_ms(7)).unwrap();
     let record = again(|| log.read(offset)).unwrap();
     assert_eq!(record.timestamp_ms(), Some(7));
-    // Each record is stored with the latest timestamp so far, which is still that of the first record. So the scan
-    // starts there.
+    // A scan by time compares the running maximum of the timestamps. Record 0 set it to 5000, so the scan starts there.
     let since = again(|| log.scan_from_time(100)?.next().transpose()).unwrap();
     assert_eq!(since.map(|record| record.offset()), Some(Offset(0)));
 }

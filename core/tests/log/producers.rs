@@ -116,7 +116,7 @@ fn what_is_sent_again_gets_the_offset_that_it_got() -> Result<()> {
     }
     assert_eq!(log.next_offset(), Offset(8));
 
-    // The log recognises the batches however it was stopped.
+    // The log recognises retries after both a kill and a power cut.
     for disk in [disk.killed(), disk.power_cut(1)] {
         let log = open(&disk)?;
         assert_eq!(log.append_batch(batch("a", &[6, 9, 12]))?, offsets(1..4));
@@ -247,7 +247,7 @@ fn what_stands_further_back_is_forgotten_once_the_log_is_opened_again() -> Resul
     Ok(())
 }
 
-/// The log searches a limited number of records for producers. Skipped offsets do not count.
+/// On opening, the log recovers producer state from a limited number of records. Skipped offsets do not count.
 #[test]
 fn what_is_left_out_is_no_reason_to_forget() -> Result<()> {
     for left_out in [4096, 5000, 1 << 40] {
@@ -267,7 +267,7 @@ fn what_is_left_out_is_no_reason_to_forget() -> Result<()> {
     Ok(())
 }
 
-/// After the log is opened, it knows the same about producers as before, even if it has gaps.
+/// Reopening a log restores the same producer state, even if the log has gaps.
 #[test]
 fn what_is_known_after_opening_is_what_was_known_before() -> Result<()> {
     let ids = ["a", "b", "c"];
@@ -276,7 +276,7 @@ fn what_is_known_after_opening_is_what_was_known_before() -> Result<()> {
         let disk = MemoryBackend::new();
         let options = || options().segment_bytes_max(400);
         let log = Log::open_on(disk.clone(), options())?;
-        // Let the log read its producers now. Otherwise it would read them only at the first append of a producer.
+        // Load the producer state now. Otherwise the log loads it lazily, at the first append by a producer.
         assert_eq!(log.producer_last("a")?, None);
         let mut sent: Vec<(&str, Vec<u64>, Range<Offset>)> = Vec::new();
         for sequence in 0..rng.u64(10..60) {
@@ -342,8 +342,7 @@ fn what_was_sent_before_is_as_durable_as_is_asked_now() -> Result<()> {
     assert_eq!(log.durable_offset(), Offset(1));
     assert_eq!(open(&disk.power_cut(0))?.next_offset(), Offset(1));
 
-    // If an append is refused, the error mentions existing records. They must be durable by then, and so must the
-    // record that `producer_last` returns.
+    // A conflict error and `producer_last` both reveal existing records, so the log must sync those records first.
     log.append_with(record("a", 5), Durability::Buffered)?;
     is_passed(log.append(record("a", 4)), (5, 1));
     assert_eq!(log.durable_offset(), Offset(2));
@@ -414,7 +413,7 @@ fn what_is_truncated_was_not_appended() -> Result<()> {
     assert_eq!(log.append(record("a", 4))?, Offset(3));
     assert_eq!(log.append(record("a", 7))?, Offset(5));
     is_passed(log.append(record("a", 6)), (7, 5));
-    // The log forgets records that were removed at its start only when it is opened again.
+    // After `truncate_before`, the log still recognises retries of the removed records until it is reopened.
     log.truncate_before(Offset(6))?;
     assert_eq!(log.append(record("a", 7))?, Offset(5));
     log.close()?;
@@ -436,8 +435,7 @@ fn half_a_batch_that_was_truncated_is_not_the_batch() -> Result<()> {
     is_passed(log.append_batch(batch("a", &[1, 2, 3, 4])), (2, 1));
     assert_eq!(log.append_batch(batch("a", &[3, 4]))?, offsets(2..4));
     assert_eq!(log.append_batch(batch("a", &[3, 4]))?, offsets(2..4));
-    // After the log is opened again, it must not take the second batch for the missing half of the first one, although
-    // it has as many records.
+    // The reopened log must not mistake the second batch for the truncated half of the first, which had the same size.
     drop(log);
     let log = open(&disk)?;
     assert_eq!(log.append_batch(batch("a", &[3, 4]))?, offsets(2..4));
@@ -462,7 +460,7 @@ fn damaged_records_are_stepped_over() -> Result<()> {
     }
     let log = Log::open_on(disk, options().segment_bytes_max(400))?;
     assert!(log.read(Offset(31)).is_err());
-    // Four of the records 0 to 39 are damaged. The log knows the last 16 of the others.
+    // Four of the records 0 to 39 are damaged. The log recognises retries of the last 16 undamaged ones.
     for sequence in [21, 24, 27, 30, 32, 35, 37, 39] {
         assert_eq!(log.append(record("a", sequence))?, Offset(sequence));
     }
@@ -638,8 +636,8 @@ fn producers_append_at_once() -> Result<()> {
     Ok(())
 }
 
-/// Several threads send the same record at the same time, also as the first one after the log was opened. Only one of
-/// them appends it, and all get its offset.
+/// Several threads send the same record concurrently, including right after the log is opened. The record is appended
+/// once, and every thread gets its offset.
 #[test]
 fn one_of_two_who_send_the_same_appends_it() -> Result<()> {
     for durability in [Durability::Synced, Durability::Written] {
@@ -730,8 +728,8 @@ fn a_producer_is_found_before_and_after_what_is_not_there() {
     let next = log.next_offset();
     assert_eq!(send(&log, 31), last);
     assert_eq!(log.next_offset(), next);
-    // The log no longer knows the compacted record. It refuses to append it, because the producer has sent a higher
-    // sequence number since.
+    // A retry of the compacted record is no longer recognised. It is refused, because the producer has since sent a
+    // higher sequence number.
     let value = NewRecord::new("value 1").key("key").producer("a", 1);
     assert!(matches!(
         log.append(value),
@@ -777,7 +775,7 @@ fn what_is_copied_is_appended_whatever_is_known() -> Result<()> {
     Ok(())
 }
 
-/// A compaction keeps the last batch of a producer completely, until the producer appends more.
+/// Compaction keeps every record of a producer's last batch, until that producer appends again.
 #[test]
 fn what_was_compacted_is_sent_again_in_vain() -> Result<()> {
     let disk = FaultBackend::new();
@@ -797,7 +795,7 @@ fn what_was_compacted_is_sent_again_in_vain() -> Result<()> {
     assert_eq!(log.append(keyed("a", 1))?, Offset(0));
     log.close()?;
     let log = Log::open_on(disk.clone(), options())?;
-    // The log knows only the records that were kept, and they have higher sequence numbers.
+    // After reopening, a retry of the compacted sequence 1 is refused. Retries of the kept batches still succeed.
     is_passed(log.append(keyed("a", 1)), (3, 2));
     assert_eq!(
         log.append_batch([keyed("a", 2), keyed("a", 3)])?,
@@ -813,8 +811,8 @@ fn what_was_compacted_is_sent_again_in_vain() -> Result<()> {
     Ok(())
 }
 
-/// A record of a deleted key may be kept because it is the last one of its producer. Then the record that deletes the
-/// key must stay too, so that the key does not come back.
+/// Compaction keeps a producer's last record even if its key was deleted. It must then keep the tombstone too, or the
+/// key would reappear.
 #[test]
 fn the_deletion_of_a_key_stays_while_a_record_of_it_does() -> Result<()> {
     let disk = FaultBackend::new();

@@ -49,7 +49,7 @@ fn values(log: &Log<MemoryBackend>) -> Vec<Option<Vec<u8>>> {
 
 #[test]
 fn a_torn_record_is_not_read_by_what_its_value_looks_like() -> Result<()> {
-    // The value consists of frames from another log. Its record 1 has the offset that is expected here.
+    // The value consists of another log's frames. One of them has offset 1, the same as the torn record around it.
     let other = store(&log_of(&[b"other 0", b"other 1", b"other 2", b"other 3"])?);
     let whole = store(&log_of(&[b"first", &other])?);
     for cut in 1..other.len() {
@@ -120,7 +120,7 @@ fn a_length_that_hides_the_checksum_hides_no_other_damage() -> Result<()> {
     Ok(())
 }
 
-/// A disk on which the log prepares space.
+/// A backend with preallocation enabled.
 #[derive(Debug)]
 struct Preparing(FaultBackend);
 
@@ -225,8 +225,8 @@ fn a_batch_with_a_hole_at_the_end_of_the_log_is_dropped_whole() -> Result<()> {
     let whole = store(&files);
     for hole in start..whole.len() {
         let mut holed = whole.clone();
-        // Write zeros, as if a sector was never written. (Do not flip a bit instead. If only the length of the last
-        // record is wrong, its checksum shows that, and the record is kept as damage.)
+        // Write zeros, as if a sector was never written. A bit flip would not do: recovery detects a flip in the last
+        // record's length by the checksum, and keeps that record as damage.
         let end = whole.len().min(hole + 16);
         holed[hole..end].fill(0);
         let log = Log::open_on(store_alone(holed), options())?;
@@ -345,8 +345,8 @@ fn zeros_after_the_records_are_space_that_was_never_written() -> Result<()> {
 
 #[test]
 fn eight_zeros_before_bad_bytes_are_no_record() -> Result<()> {
-    // Eight zeros are an empty record of the book's program if they are alone or another record follows. Here bad bytes
-    // follow, so they are no record, although the index has an entry for offset 0.
+    // The book's program writes an empty record 0 as eight zeros. Recovery accepts them only alone or before another
+    // record. Here garbage follows, so it rejects them despite the index entry for offset 0.
     let mut bytes = vec![0; 8];
     bytes.extend_from_slice(&[0xff; 100]);
     let files = store_alone(bytes);
@@ -359,8 +359,8 @@ fn eight_zeros_before_bad_bytes_are_no_record() -> Result<()> {
 
 #[test]
 fn no_bytes_make_recovery_slow() -> Result<()> {
-    // In many places, these bytes look like a record that reaches to the end of the store. If the search computed the
-    // checksum of each of them, it would take very long.
+    // At many positions, these bytes look like a record that extends to the end of the store. Checksumming every such
+    // candidate would take quadratic time.
     let mut crafted = vec![0xff; 8];
     let length = 4 << 20;
     while crafted.len() < length {
@@ -370,7 +370,7 @@ fn no_bytes_make_recovery_slow() -> Result<()> {
     }
     crafted.truncate(length);
     crafted[length - 9] = 0x79;
-    // These bytes look like records of the book's program, one inside the other, that end with a possible checksum.
+    // These bytes look like nested records in the book's format, which all end in what could be a checksum field.
     let mut nested = vec![0xff; 8];
     while nested.len() + 16 < length {
         let rest = (length - nested.len() - 8) as u64;
@@ -385,7 +385,7 @@ fn no_bytes_make_recovery_slow() -> Result<()> {
     }
     nested.resize(length, 0);
     nested[length - 9] = 0x79;
-    // These records are valid, but each of them has another offset than expected.
+    // These records are valid, but have unexpected offsets.
     let other = log_of(&[b"x".as_slice(); 50_000])?;
     let misplaced = store(&other)[20..].repeat(4);
     for bytes in [crafted, nested, misplaced] {
@@ -584,8 +584,8 @@ fn bytes_that_were_put_before_a_record_cost_no_record() -> Result<()> {
     Ok(())
 }
 
-/// The values of a log are frames of another log, with the same offsets. If a record is damaged, the log must not
-/// return the record in its value instead.
+/// Each value is a frame from another log, with the same offset as the record that contains it. If the outer record is
+/// damaged, the log must not return the inner one in its place.
 #[test]
 fn a_record_in_the_value_of_another_is_not_that() -> Result<()> {
     let inner = frames(&store(&log_of(&[b"in 0", b"in 1", b"in 2", b"in 3"])?));

@@ -1,4 +1,4 @@
-//! Tests `Log::redact` and `Log::apply_gaps`. No file has the record's bytes afterwards, and all other records are as before.
+//! Tests `Log::redact` and `Log::apply_gaps`. They erase a record from every file, and leave other records unchanged.
 
 use std::{
     pin::pin,
@@ -15,7 +15,7 @@ fn options() -> Options {
     Options::new().segment_bytes_max(400)
 }
 
-/// Returns whether a file has these bytes.
+/// Returns whether any file contains `bytes`.
 fn has(files: &MemoryBackend, bytes: &[u8]) -> bool {
     use proglog::Backend;
     let names = files.list().unwrap();

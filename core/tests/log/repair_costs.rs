@@ -1,4 +1,4 @@
-//! Measures how much a repair reads: it reads each sealed store without damage about once.
+//! Checks that a repair reads each undamaged sealed store about once.
 
 use std::{
     collections::BTreeMap,

@@ -227,9 +227,9 @@ fn check_crashed(disk: &FaultBackend, damaged: &Files, expected: &BTreeMap<u64, 
     );
 }
 
-/// The last record is damaged, and prepared zeros follow it. Its length is wrong and leads into the zeros. The repair
-/// cuts them off, and then the length leads past the end of the store. The repair must still report the reason that was
-/// found first.
+/// The last record's length is damaged, and points into the preallocated zeros after it. Once the repair has cut off
+/// the zeros, the length points past the end of the store, which is a different error. The repair must report the
+/// original error.
 #[test]
 fn what_is_lost_is_told_for_the_reason_it_was_found_for() -> Result<()> {
     let backend = MemoryBackend::new();

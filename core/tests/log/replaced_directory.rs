@@ -19,7 +19,7 @@ fn no_file_is_made_in_a_directory_that_took_the_name() {
     assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
 }
 
-/// The log remembers that it had a producer's record, but the backup does not have it.
+/// The open log remembers a producer's record that the backup lacks. It must not acknowledge a retry of that record.
 #[test]
 fn a_repeated_record_is_not_acknowledged_from_memory() {
     for durability in [

@@ -32,11 +32,11 @@ struct WatchedFile {
 #[derive(Debug, Default)]
 struct Watcher {
     read: AtomicU64,
-    /// Holds back the syncs of the next file that is opened a second time. `Log::reserve` opens the store again.
+    /// If set, blocks the syncs of the next file that is reopened, as the store is by `Log::reserve`.
     held: Mutex<Option<Held>>,
 }
 
-/// The channels on which a blocked sync signals that it has begun, and waits to be released.
+/// Pauses a sync: the sync signals its start on the sender, then waits on the receiver.
 #[derive(Debug)]
 struct Held(Sender<()>, Mutex<Receiver<()>>);
 
@@ -191,7 +191,7 @@ fn a_follower_does_not_look_through_what_is_reserved() {
     let reader = Log::open_read_only_on(backend, options).expect("opened");
     log.reserve(8 << 20).expect("reserved");
     for n in 0..20 {
-        // The first refresh finds an empty log. There, the reserved zeros could be a record: eight zeros are an empty
+        // The first refresh is a special case: in an empty log, the first eight reserved zeros look like an empty
         // record with offset 0.
         reader.refresh().expect("refreshed");
         assert_eq!(reader.next_offset().0, n);

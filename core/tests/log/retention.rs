@@ -1,4 +1,4 @@
-//! Tests retention. The oldest segments are removed if the log is too large or if they are too old, and no others.
+//! Tests retention, which removes the oldest segments only while the log is too large or they are too old.
 #![allow(
     clippy::cast_possible_truncation,
     reason = "test data of small numbers"
@@ -48,7 +48,7 @@ fn the_lowest_segments_go_while_there_are_too_many_bytes() -> Result<()> {
             let (active, sealed) = (bytes(&log).pop().unwrap(), bytes(&log));
             let sealed: u64 = sealed[..sealed.len() - 1].iter().sum();
             assert!(sealed <= bytes_max, "{bytes_max}: {sealed}");
-            // Only as many segments were removed as necessary. With one more, the log would be too large.
+            // Retention removed no more than necessary: keeping one more segment would exceed `bytes_max`.
             if log.lowest_offset() > Offset(0) {
                 assert!(sealed + 10 * 70 > bytes_max, "{bytes_max}: {sealed}");
             }
@@ -133,7 +133,7 @@ fn segments_go_once_their_last_record_is_too_old() -> Result<()> {
     Ok(())
 }
 
-/// Appends a record that arrived at this time in the log from which it is imported.
+/// Appends a record as an import does, keeping its original append time `appended_ms`.
 fn import(log: &Log<impl Backend>, appended_ms: u64) -> Result<Offset> {
     let record = NewRecord::new(&[7; 20]).timestamp_ms(appended_ms);
     log.append(record.appended_ms(appended_ms))
@@ -209,7 +209,7 @@ fn imported_records_do_not_age_others_while_the_clock_is_doubted() -> Result<()>
     Ok(())
 }
 
-/// The age of a record counts from the time when the log got it, whatever timestamp the client gave it.
+/// A record's age is measured from its append time, not from the client's timestamp.
 #[test]
 fn the_times_that_clients_give_remove_and_keep_nothing() -> Result<()> {
     static NOW_MS: AtomicU64 = AtomicU64::new(THEN_MS);

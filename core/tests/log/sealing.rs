@@ -56,7 +56,7 @@ fn steady_appends_delay_sealing_by_a_second_but_not_for_ever() -> Result<()> {
         thread::sleep(Duration::from_millis(5));
     }
     times.push(Instant::now());
-    // A busy machine can make this thread pause, and the log may then seal earlier.
+    // The log may seal early when appends pause, so allow that if a busy machine stalled this thread.
     let has_paused = |times: &[Instant]| times[2] - times[0] >= Duration::from_millis(50);
     assert!(
         began.elapsed() >= Duration::from_secs(1) || times.windows(3).any(has_paused),

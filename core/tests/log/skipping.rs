@@ -7,8 +7,8 @@ use proglog::{
 
 const RECORD: &str = "a record";
 
-/// Appends `before` records, three in each segment, skips to offset `to` and appends one more record. Returns the
-/// offset below which everything was promised, and the first error if a call failed.
+/// Appends `before` records, three per segment, skips to offset `to` and appends one more record. Returns the offset
+/// below which everything was acknowledged, and the first error, if any.
 fn skip<B: Backend>(backend: B, before: u64, to: u64) -> (u64, Result<(), Error>) {
     let mut kept = 0;
     let done = (|| {
@@ -27,8 +27,7 @@ fn skip<B: Backend>(backend: B, before: u64, to: u64) -> (u64, Result<(), Error>
     (kept, done)
 }
 
-/// Checks a log after [`skip`] was stopped or finished. Everything below offset `kept` was promised, so it must be
-/// there.
+/// Checks a log after [`skip`] finished or was interrupted. All offsets below `kept` must have survived.
 fn check<B: Backend>(log: &Log<B>, before: u64, to: u64, kept: u64, what: &str) {
     let next = log.next_offset().0;
     assert_eq!(log.lowest_offset(), Offset(0), "{what}");
@@ -302,8 +301,7 @@ fn a_subscription_steps_over_them_and_waits_behind_them() {
     }
 }
 
-/// After a clean close, the log looks at the record before the gaps to decide whether the segment takes more appends.
-/// Here it does.
+/// A cleanly closed segment that ends in gaps accepts more appends, provided that the batch before them is complete.
 #[test]
 fn appends_go_on_behind_them_in_the_same_segment() {
     let files = MemoryBackend::new();
@@ -322,7 +320,7 @@ fn appends_go_on_behind_them_in_the_same_segment() {
     assert_eq!(log.segments().len(), 1);
 }
 
-/// Skipping is as durable as an append. With a weaker durability, a power cut may undo it if it was not synced.
+/// A skip has the same durability as an append: a power cut may undo it until it is synced.
 #[test]
 fn they_are_as_durable_as_the_log_promises() {
     for durability in [proglog::Durability::Buffered, proglog::Durability::Synced] {

@@ -93,7 +93,7 @@ fn an_empty_log_keeps_its_next_offset() {
     assert_eq!(copy.append("c").unwrap(), Offset(2));
 }
 
-/// Truncates each of the two logs after every offset and appends to it. Not a byte of the other log may change.
+/// Truncates the source and the snapshot at each possible offset, then appends. The other log's files must not change.
 #[test]
 fn neither_log_changes_the_other() {
     let records = 24;
@@ -164,8 +164,7 @@ fn damage_is_copied_as_it_is() {
     let log = Log::open(&source, options()).unwrap();
     append(&log, &["first", "second", "third"]);
     log.close().unwrap();
-    // Damage the last record first. It would be a torn tail if the index did not confirm it. Then damage the record
-    // before it too.
+    // Damage the last record, then also the one before it. Only the index distinguishes this damage from a torn tail.
     for victim in ["third", "second"] {
         let store = source.join("0.store");
         let mut bytes = fs::read(&store).unwrap();
@@ -297,8 +296,8 @@ fn an_unfinished_copy_is_refused_and_then_replaced() {
 /// log after it.
 type Done = (u64, u64, u64);
 
-/// Writes to a log until the process is killed. The next test starts this one in a process of its own and sets the
-/// environment variable. Without the variable, this test does nothing.
+/// Helper process for the next test: writes to the log in `PROGLOG_SNAPSHOTS_WRITER` until it is killed. Does nothing
+/// if that variable is unset.
 #[test]
 fn writer() {
     let Ok(directory) = env::var("PROGLOG_SNAPSHOTS_WRITER") else {
@@ -324,7 +323,7 @@ fn writer() {
             )),
             1 => log.truncate_before(Offset(next.saturating_sub(400 + u64::from(below(400))))),
             2 => log.sync(),
-            // End the log where the segment before the last one ends. That segment may then take appends again.
+            // Truncate at the end of the second-to-last segment, which may then become active again.
             3 => {
                 let segments = log.segments();
                 let at = segments.len().saturating_sub(2);
@@ -391,7 +390,7 @@ fn beside_a_writer_each_is_a_prefix_of_what_the_log_was() {
     }
     let mut copies = Vec::new();
     for n in 0..SNAPSHOTS {
-        // On a busy machine the writer might otherwise not run at all.
+        // Wait for a step of the writer, which might otherwise never run on a busy machine.
         has_stepped.recv().unwrap();
         let copy = root.path().join(format!("copy {n}"));
         let log = Log::open_read_only(&source, options()).unwrap();
@@ -407,8 +406,8 @@ fn beside_a_writer_each_is_a_prefix_of_what_the_log_was() {
     assert!(journal.len() > SNAPSHOTS, "{}", journal.len());
     let mut left: Vec<_> = copies.iter().collect();
     let mut log: Vec<u64> = Vec::new();
-    // Compare the snapshots with the log after each step. The journal lacks the step that the kill interrupted, so a
-    // snapshot that contains records of this step is accepted.
+    // Each snapshot must match the log after some step in `journal`. The step that the kill interrupted is not listed
+    // there, so also accept snapshots with records of that step.
     for (step, &(appended, lowest, next)) in journal.iter().enumerate() {
         log.truncate(usize::try_from(next).unwrap());
         let step = step as u64;
@@ -478,7 +477,7 @@ fn a_copy_of_a_log_whose_end_is_missing_gives_no_offset_again() {
             cut("0.index", 12).unwrap();
             if torn {
                 cut("2.store", 9).unwrap();
-                // Give the last index some bytes. They show that the earlier segments were sealed.
+                // Make the last index non-empty, which marks the earlier segments as sealed.
                 fs::write(source.join("2.index"), [1; 12]).unwrap();
             }
             let writer = writes.then(|| Log::open(&source, options()).unwrap());

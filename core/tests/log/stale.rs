@@ -1,4 +1,4 @@
-//! Tests threads that look at the log just before it is truncated, and continue after the truncation.
+//! Tests threads that read the log's state just before a truncation, and act on the stale state afterwards.
 
 use std::{
     collections::BTreeSet,
@@ -56,7 +56,7 @@ impl Gates {
         state.closed.insert((thread.to_owned(), operation));
     }
 
-    /// Lets a thread continue that has stopped at this operation.
+    /// Releases `thread` if it is blocked at `operation`.
     fn open(&self, thread: &str, operation: &'static str) {
         let gate = (thread.to_owned(), operation);
         self.shared.0.lock().unwrap().closed.remove(&gate);
@@ -125,7 +125,7 @@ fn a_segment_that_a_truncation_made_active_is_not_opened_as_a_sealed_one() {
         gates.wait_for("truncates", "remove");
         gates.close("reads", "open to read");
         let reads = spawn(scope, "reads", || log.read(Offset(3)));
-        // The reader waits until the truncation is complete.
+        // Give the reader time to block on the truncation.
         thread::sleep(Duration::from_millis(200));
         gates.open("truncates", "remove");
         truncates.join().unwrap().unwrap();
@@ -172,7 +172,7 @@ fn what_is_appended_is_shown_after_an_index_was_made_anew_beside_a_truncation() 
         let truncates = spawn(scope, "truncates", || log.truncate_after(Offset(5)));
         gates.wait_for("truncates", "open to write");
         let reads = spawn(scope, "reads", || log.read(Offset(3)));
-        // The reader waits until the truncation is complete.
+        // Give the reader time to block on the truncation.
         thread::sleep(Duration::from_millis(200));
         gates.open("truncates", "open to write");
         truncates.join().unwrap().unwrap();

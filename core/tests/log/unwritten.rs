@@ -32,8 +32,7 @@ fn store_alone(store: impl Into<Vec<u8>>) -> MemoryBackend {
     files
 }
 
-/// Returns four values. The first one has such a length that the frame of the second one starts `before` bytes before
-/// the end of a sector.
+/// Returns four values. The first is sized so that the second frame starts at position `SECTOR - before`.
 fn values_starting(before: usize) -> Vec<Vec<u8>> {
     let bytes_around = 8 + 3 + 9;
     vec![
@@ -107,8 +106,8 @@ fn a_flipped_bit_is_damage_wherever_it_is() -> Result<()> {
             let mut flipped = whole.clone();
             flipped[start + bit / 8] ^= 0x80 >> (bit % 8);
             if before == 7 && flipped[start..SECTOR] == [0; 7] {
-                // Only one bit of the length in this sector is 1. Without that bit, the sector looks as if it was never
-                // written.
+                // Skip this case: the flip cleared the frame's only set bit in this sector, so the sector looks
+                // unwritten.
                 continue;
             }
             let log = Log::open_on(store_alone(flipped.clone()), options())?;
@@ -188,7 +187,7 @@ fn a_record_is_not_read_from_the_value_of_a_damaged_one() -> Result<()> {
     ));
     assert_eq!(log.read(Offset(2))?.value(), b"two");
     assert_eq!(log.next_offset(), Offset(4));
-    // If everything from this sector on was never written, no record is read from the value either.
+    // Zero the rest of the store too. Recovery must still not mistake the frames inside the value for records.
     store[SECTOR..].fill(0);
     let log = Log::open_on(store_alone(store), options())?;
     assert_eq!(log.next_offset(), Offset(1));

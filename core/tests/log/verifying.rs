@@ -1,4 +1,4 @@
-//! Tests `Log::verify_with`: several threads find the same as one.
+//! Tests that `Log::verify_with` gives the same report with any number of threads.
 
 use std::{
     num::NonZero,
@@ -91,7 +91,6 @@ fn they_find_the_same_whatever_is_wrong() {
         }
     }
     assert!(damaged > 20, "{damaged}");
-    // Damage every store.
     let files = log();
     for name in names.iter().filter(|name| name.ends_with(".store")) {
         spoils[0].1(&files, name);

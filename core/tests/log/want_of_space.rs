@@ -1,5 +1,4 @@
-//! If the disk is full, the log gives back the space that it has prepared for future records. So prepared space never
-//! prevents an append.
+//! When the disk is full, the log releases its preallocated space, so preallocation never makes an append fail.
 
 use std::{cell::Cell, io, rc::Rc};
 
@@ -7,8 +6,8 @@ use proglog::{
     Access, Backend, BackendFile, Error, Log, MemoryBackend, MemoryFile, Offset, Options, Result,
 };
 
-/// A small disk in memory that counts its free space. Only the content of files takes space. The log prepares space in
-/// it by writing zeros, as in a browser.
+/// A small in-memory disk that tracks its free space. Only file contents take space. The log preallocates by writing
+/// zeros, as in a browser.
 #[derive(Clone, Debug)]
 struct Small {
     disk: MemoryBackend,
@@ -76,7 +75,7 @@ impl Backend for Small {
 }
 
 impl SmallFile {
-    /// Changes the free space as needed when the file gets `bytes` bytes. Returns an error if the disk is full.
+    /// Updates the free space for a new file length of `bytes`. Fails if the disk is full.
     fn grow(&self, bytes: u64) -> io::Result<()> {
         let (had, free) = (self.0.len()?, self.1.get());
         let left = (free + had).checked_sub(bytes);

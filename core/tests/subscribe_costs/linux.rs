@@ -39,7 +39,7 @@ fn idle_subscriptions_use_no_processor() {
     let used = processor_time() - before;
     println!("50 idle subscriptions: {used:?} of the processor in 2 s");
     assert!(used < Duration::from_millis(20), "{used:?}");
-    // The subscriptions have waited all the time. They get the next record.
+    // Check that the subscriptions were really waiting: each must get the next record.
     log.append("comes").unwrap();
     log.close().unwrap();
     for thread in waiting {

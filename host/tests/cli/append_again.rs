@@ -1,4 +1,4 @@
-//! `proglog append --producer-id` can be repeated with the same file: the log then has each line once, and loses none.
+//! Repeating `proglog append --producer-id` with the same file neither duplicates nor loses lines.
 
 use std::process::Output;
 
@@ -31,7 +31,7 @@ fn appended(log: &NewLog, args: &[&str], input: &[u8]) -> (String, String) {
     (String::from_utf8(output.stdout).unwrap(), told)
 }
 
-/// Like [`append`], but has to be refused and to leave the log unchanged. Returns the error.
+/// Like [`append`], but asserts that the command fails and leaves the log unchanged. Returns the error message.
 fn refused(log: &NewLog, args: &[&str], input: &[u8]) -> String {
     let before = files(&log.dir);
     let output = append(log, args, input);
@@ -44,7 +44,7 @@ fn refused(log: &NewLog, args: &[&str], input: &[u8]) -> String {
     stderr(&output)
 }
 
-/// Appends records of so many other producers that the log forgets the earlier producers.
+/// Appends as enough other producers to evict the earlier ones from the log's producer state.
 fn forget(log: &NewLog) {
     let options = Options::new()
         .segment_bytes_max(20_000)
@@ -99,7 +99,7 @@ fn the_last_line_is_taken_if_that_is_said(engine: &str) {
         );
     }
     assert_eq!(values(&log), ["a", "b"]);
-    // Without a producer, the last line is always appended.
+    // Without a producer, the last line is appended even if it lacks a newline.
     assert_eq!(log.append(&[], b"c"), "appended 2..=2 (1 record)\n");
 }
 
@@ -183,7 +183,7 @@ fn lines_whose_records_were_removed_are_known_by_later_ones(engine: &str) {
         for _ in 0..2 {
             assert_eq!(appended(&log, &[], all).0, "appended nothing\n");
             refused(&log, &[], b"a\nb\nc\nd\ne\nF\n");
-            // The record of line 1 was removed, so nothing in the log confirms this line.
+            // The record of line 1 was removed, so the command cannot check that the line matches it.
             let told = refused(&log, &[], b"A\n");
             assert!(
                 told.contains("line 1 of the input is not in the log"),

@@ -212,7 +212,7 @@ fn acks_tell_of_lines_that_are_passed_over(engine: &str) {
     }
     assert_eq!(append(b"a\nb\n"), "1\n");
     assert_eq!(append(b"a\nb\nc\nd\n"), "2\n3\n");
-    // Other records come in between.
+    // Interleave records of other writers.
     log.append(&[], b"of no one\n");
     log.append(&["--producer-id", "night"], b"0\n1\n2\n3\n4\n5\n");
     assert_eq!(append(b"a\nb\nc\nd\ne\nf\n"), "3\n12\n");
@@ -223,7 +223,6 @@ fn acks_tell_of_lines_that_are_passed_over(engine: &str) {
     ] {
         assert_eq!(append(lines.as_bytes()), ack, "{lines:?}");
     }
-    // Start at another sequence number.
     log.append(
         &["--producer-id", "day", "--producer-sequence", "50"],
         b"z\n",
@@ -286,8 +285,8 @@ fn append_comes_where_it_is_expected(engine: &str) {
             .code(),
         Some(6)
     );
-    // Lines that the log already has are skipped before the expected offset is checked. A new line has to follow them:
-    // the third line is expected two offsets after the first.
+    // `--expect-next` is not checked if the log already has every line. Otherwise it refers to the first input line, so
+    // a new third line must get that offset plus 2.
     let output = append(&["--expect-next", "9", "--producer-id", "p"]);
     assert!(output.status.success(), "{}", stderr(&output));
     let more = |expected: &str| {
@@ -622,7 +621,7 @@ fn a_kill_at_any_moment_loses_nothing_acknowledged(engine: &str) {
         let delay_us = RandomState::new().hash_one(round) % 30_000;
         thread::sleep(Duration::from_micros(delay_us));
         append.signal(Signal::KILL);
-        // Acknowledgements that were printed before the kill count too. A line that the kill cut in two does not.
+        // Collect the remaining acknowledgements, ignoring a last line that the kill left incomplete.
         let (_, acks, errors) = append.end();
         for ack in acks
             .split_inclusive('\n')
@@ -667,7 +666,7 @@ fn a_second_writer_is_told_so(engine: &str) {
     printed(log.verb("verify", &[]), b"");
 }
 
-/// `ulimit -f` sets the limit. Its unit is 512 or 1024 bytes, depending on the shell.
+/// Limits the file size with `ulimit -f`, whose unit is 512 or 1024 bytes, depending on the shell.
 fn a_file_over_its_limit_is_an_error_like_others(engine: &str) {
     let log = NewLog::new(engine);
     log.append(&[], b"first\n");

@@ -1,6 +1,6 @@
-//! `append` with files: several, compressed ones, and those that grow and are rotated.
+//! Tests `append` with multiple, compressed, growing and rotated input files.
 //!
-//! PROGLOG_FOLLOW_KILLS is how often the follower is killed, PROGLOG_FOLLOW_SEED the seed of the random choices.
+//! `PROGLOG_FOLLOW_KILLS` sets how often the follower is killed. `PROGLOG_FOLLOW_SEED` sets the random seed.
 
 use std::{
     env, fs,
@@ -303,7 +303,7 @@ fn no_line_is_lost_or_doubled_by_kills(engine: &str) {
     assert_eq!(expected, lines, "seed {seed}\n{}", parts(log.path()));
 }
 
-/// Describes the parts of a log file.
+/// Lists each file in `folder` with its modification time and its first and last line.
 fn parts(folder: &Path) -> String {
     let files = fs::read_dir(folder).unwrap().map(|it| it.unwrap().path());
     let files = files.filter(|path| path.is_file()).map(|path| {

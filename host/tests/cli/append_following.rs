@@ -1,5 +1,5 @@
-//! `append --follow` and `--resume` in trouble: retention, moves, replacements, other programs' files, lines that fit
-//! into no record, and very many files. `host/follow/src/model.rs` combines these at random.
+//! Tests edge cases of `append --follow` and `--resume`: retention, moved or replaced files, other programs' files,
+//! oversized lines, and very many files. `host/follow/src/model.rs` combines these at random.
 
 use std::{
     fs,
@@ -43,7 +43,7 @@ impl Files {
         self.log.path().join("logs").join(name)
     }
 
-    /// Appends the new lines of `app.log`, and returns the notes.
+    /// Appends the new lines of `app.log`, and returns the command's standard error.
     #[track_caller]
     fn resume(&self) -> String {
         self.resume_with(&self.file, &[])
@@ -138,7 +138,7 @@ fn a_stream_keeps_positions_through_retention_kills_and_snapshots() {
         assert_eq!(resume(&log, &file, &[]), "");
         assert_eq!(lines(&log), "3");
     }
-    // A truncation rewinds the position along with the lines.
+    // Truncating the stream also rewinds the stored read position in the input file.
     add(&file, "4\n");
     resume(site.url("s").as_ref(), &file, &[]);
     site.ok("DELETE /v1/records/s?after=2", "");
@@ -327,7 +327,7 @@ fn holes_are_skipped() {
         notes.contains("zeros at byte 0 of") && notes.contains("at byte 20000002 of"),
         "{notes}"
     );
-    // A writer with a memory map fills the zeros at the end.
+    // Overwrite the trailing zeros, as a program does that writes through a memory map.
     file.write_all_at(b"e\n", 21_000_003).unwrap();
     assert_eq!(files.resume(), "");
     assert_eq!(files.lines(), "a b c de");
@@ -407,7 +407,7 @@ fn a_pattern_finds_later_files_and_records_name_them() {
 fn more_files_are_followed_than_descriptors_and_remembered_producers() {
     const FILES: usize = 1500;
     let files = Files::new();
-    // The positions do not fit into one request.
+    // Limit the body size so that the files' read positions do not fit into one request.
     let site = Site::new("native", &["--body-bytes-max", "200K"]);
     for (round, log) in [files.log.dir.clone(), site.url("s").into()]
         .iter()
@@ -692,7 +692,7 @@ fn a_redacted_line_comes_again_only_with_a_note() {
                 files.log.verb("truncate", &[&"--after", &"1"]),
                 b"",
             )),
-            // An imported log has no `positions.json` either.
+            // Simulate an imported log, which has no `positions.json`.
             false => fs::remove_file(files.log.dir.join("positions.json")).unwrap(),
         }
         assert!(files.resume().contains("even redacted ones"), "{is_cut}");
@@ -758,7 +758,7 @@ fn patterns_directories_and_future_times_get_advice() {
 
 #[test]
 fn renamecopy_loses_and_repeats_no_part() {
-    // Run the follower before, during and after the copying of the second part.
+    // Run the follower before, during and after the second rotated file is copied.
     for copied in [None, Some(""), Some("c\n"), Some("c\nd\n")] {
         let files = Files::new();
         let (temporary, first) = (files.path("app.log.tmp"), files.path("app.log.1"));
@@ -785,7 +785,7 @@ fn renamecopy_loses_and_repeats_no_part() {
 
 #[test]
 fn a_part_of_any_name_comes_or_gets_a_note() {
-    // Each pair names the rotated file with the stored position, and its successor. The follower cannot see `../`.
+    // Each pair names two rotated files: the one last read, and the next. The follower cannot see files in `../`.
     let names = [
         ["app.log.1", "app.log.saved"],
         ["app.log.1", "yesterday"],

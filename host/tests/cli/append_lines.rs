@@ -1,4 +1,4 @@
-//! Tests how `append` treats lines: in streams of JSON and of text, and if they are its own output.
+//! Tests how `append` handles lines for JSON and text streams, and input that is the command's own output.
 
 use std::{
     fs::{self, File},
@@ -162,7 +162,7 @@ fn a_pattern_leaves_out_what_the_command_or_its_server_writes() {
     let site = Site::new("native", &[]);
     let root = site.beside("");
     add(&site.beside("app.log"), "a\n");
-    // The last log shares its directory with the file.
+    // The third destination, `root`, is the directory that contains the input file.
     for log in [site.url("s").into(), site.beside("store"), root.clone()] {
         for _ in 0..2 {
             let mut append = proglog(

@@ -16,7 +16,7 @@ fn delete(site: &Site, stream: &str) {
     site.ok(&format!("DELETE /v1/stream/{stream}"), "");
 }
 
-/// Starts `verify`, and returns when it waits for the content of a stream's `positions.json`.
+/// Makes the stream's `positions.json` a named pipe, starts `verify`, and returns once `verify` blocks on that pipe.
 fn paused_verify(site: &Site, directory: &dyn AsRef<OsStr>, stream: &str) -> (Running, File) {
     let pipe = site.file(stream, "positions.json");
     assert!(

@@ -1,4 +1,4 @@
-//! The command line as an HTTP client: among proxies, other servers, refusals and lost connections.
+//! Tests the command line's HTTP client against proxies, unrelated servers, error responses and lost connections.
 
 use std::{
     fs,
@@ -26,7 +26,7 @@ const UNKNOWN: &str = "may have more records";
 /// A request whose head has arrived.
 struct Asked<'a> {
     head: String,
-    /// The number of its connection, from 0 on.
+    /// The zero-based index of the request's connection.
     connection: usize,
     client: &'a mut BufReader<TcpStream>,
 }
@@ -52,11 +52,11 @@ fn read_body(head: &str, from: &mut impl Read) -> Vec<u8> {
 impl Asked<'_> {
     fn send(&mut self, text: &str) {
         read_body(&self.head, self.client);
-        // The client may leave as soon as it has seen enough.
+        // Ignore write errors: the client may disconnect before it has read the whole response.
         let _ = self.client.get_mut().write_all(text.as_bytes());
     }
 
-    /// `status` may be followed by lines of headers.
+    /// Sends a response. `status` may include header lines after the status text.
     fn answer(&mut self, status: &str, body: &str) {
         let bytes = body.len();
         self.send(&format!(

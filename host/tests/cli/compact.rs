@@ -179,7 +179,7 @@ fn old_segments_are_truncated_as_the_library_does(engine: &str) {
             .durability(Durability::Buffered);
         let log = Log::open(dir, options).unwrap();
         for hours_ago in (0..20).rev() {
-            // Go back half an hour more, so that the duration of the test does not matter.
+            // Add half an hour of margin, so that no record crosses an age limit while the test runs.
             let then_ms = now_ms - hours_ago * 3_600_000 - 1_800_000;
             log.append(NewRecord::new("a record").appended_ms(then_ms))
                 .unwrap();
@@ -286,8 +286,7 @@ fn a_server_keeps_what_it_is_told_to(engine: &str) {
     }
 }
 
-/// The test uses a log that was not written to for a month. To the server, this looks the same as if its own clock were
-/// a month ahead.
+/// Simulates a clock that is a month ahead by serving a log whose last append was a month ago.
 fn a_server_whose_clock_is_far_ahead_waits_and_says_so(engine: &str) {
     let log = NewLog::new(engine);
     let month_ago_ms = Clock::SYSTEM.now_ms().unwrap() - 30 * 24 * 3_600_000;

@@ -300,7 +300,7 @@ fn a_mirror_is_refused_until_it_has_caught_up_once(engine: &str) {
     assert_eq!(site.run("verify", &[&copy]).0, 0);
     drop(resumed);
 
-    // A later run that is stopped leaves the copy usable, and shows no part of a new stream.
+    // Interrupting a later run must leave the copy usable, with no partly copied stream visible.
     site.start();
     site.create("c", &[], "[5,6]");
     site.end(Signal::TERM);

@@ -16,11 +16,11 @@ use ureq::http::{Method, Request};
 
 use crate::served::{JSON, Site};
 
-/// How many messages of each client were acknowledged, by the stream's number and the client's.
+/// The count of acknowledged messages, keyed by stream number and then by client number.
 pub(crate) type Acknowledged = BTreeMap<u64, BTreeMap<u64, u64>>;
 
-/// Clients that append to streams which they choose at random, and create at their first use. Each client is a producer
-/// with the messages `"CLIENT-0"`, `"CLIENT-1"` and so on in each stream, and repeats a request until it is answered.
+/// Clients that append to random streams, creating each stream on first use. Each client is a producer that sends
+/// `"CLIENT-0"`, `"CLIENT-1"` and so on to each stream, and retries every request until it is answered.
 pub(crate) struct Crowd {
     streams: u64,
     url: RwLock<String>,
@@ -36,7 +36,7 @@ impl Crowd {
         streams: u64,
         work: impl FnOnce(&mut Site, &Self),
     ) -> Acknowledged {
-        /// Also ends the clients if `work` panics.
+        /// Stops the clients when dropped, even if `work` panics.
         struct Ending<'a>(&'a AtomicBool);
         impl Drop for Ending<'_> {
             fn drop(&mut self) {
@@ -138,7 +138,7 @@ pub(crate) fn next_random(state: &mut u64) -> u64 {
     *state >> 33
 }
 
-/// Calls `attempt` until it has a result.
+/// Retries `attempt` until it returns `Some`. Panics after two minutes.
 #[track_caller]
 pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let began = Instant::now();
@@ -160,7 +160,7 @@ pub(crate) fn stored(server: &Path, stream: &str) -> Vec<String> {
     values.map(Result::unwrap).collect()
 }
 
-/// Returns how many messages each client has in a stream. Checks that each is there once, and in its order.
+/// Counts `messages` by client. Checks that each client's messages are in order, with none missing or repeated.
 #[track_caller]
 pub(crate) fn counted(messages: &[String]) -> BTreeMap<u64, u64> {
     let mut counts = BTreeMap::new();
@@ -173,7 +173,7 @@ pub(crate) fn counted(messages: &[String]) -> BTreeMap<u64, u64> {
     counts
 }
 
-/// Checks that the files of a server's streams have these messages, and perhaps later ones.
+/// Checks that the streams' files contain at least the `acknowledged` messages.
 #[track_caller]
 pub(crate) fn assert_stored(server: &Path, acknowledged: &Acknowledged) {
     for (stream, clients) in acknowledged {

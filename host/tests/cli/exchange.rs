@@ -315,7 +315,7 @@ sys.exit(code)' '{program}' import --engine native '{}'",
     let output = shell.args(["-c", &script]).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert_eq!(frames(&copy), frames(&dir));
-    // The log has 100 MB of records. Memory-mapped files count too, and one is open at the end.
+    // The peak must stay below the log's 100 MB. The bound is loose because it includes a memory-mapped file.
     assert!(peak(&output) < 90_000, "{} KiB", peak(&output));
 }
 

@@ -96,7 +96,7 @@ fn a_gap_is_refused_or_kept_but_never_closed(engine: &str) {
         // A copy of the copy has the same gaps.
         let again = exported_from(engine, &copy, &[]).stdout;
         assert_eq!(json_lines(&again).len(), 5);
-        // The same import again finds nothing to do, and appends continue after the imported records.
+        // Repeating the import adds nothing, and appends continue after the imported records.
         assert_eq!(
             import("--resume --keep-gaps").stdout,
             b"imported nothing; skipped 3 records already in the log\n"
@@ -330,7 +330,7 @@ fn gaps_and_producers_come_out_the_same(engine: &str) {
     }
 }
 
-/// The test stops the import after different lines, and then resumes it.
+/// Interrupts the import after various lines, and resumes it each time.
 fn an_import_of_gaps_goes_on(engine: &str) {
     let log = NewLog::new(engine);
     log_with_gaps(&log.dir);

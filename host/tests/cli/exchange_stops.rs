@@ -33,7 +33,7 @@ fn an_import_goes_on_where_it_stopped(engine: &str) {
     let output = import("", &lines[..2].concat());
     assert_eq!(output.status.code(), Some(4));
     assert_eq!(output.stdout, b"imported 0..=1 (2 records)\n");
-    // An import continues an existing log only with `--append` or `--resume`, and only if the input fits.
+    // Importing into an existing log needs `--append` or `--resume`, and input whose offsets line up with the log.
     let output = import("", &lines[2..].concat());
     assert_eq!(output.status.code(), Some(4));
     assert!(
@@ -196,7 +196,7 @@ fn large_records_need_to_be_allowed(engine: &str) {
         assert!(told.contains("--resume continues at 1"), "{told}");
         assert_eq!(import(&["--resume"]).status.code(), Some(0));
         assert_eq!(frames(&copy), frames(&log.dir));
-        // The import soon gives up on a record that does not end.
+        // The import must reject an endless record early.
         let endless = log.path().join(format!("endless-{format}"));
         let mut import = proglog(
             engine,

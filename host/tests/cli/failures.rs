@@ -83,7 +83,7 @@ fn each_failure_has_one_form_and_the_same_words_from_both_engines() {
     }
 }
 
-/// Returns a shell command that does what was typed, but runs the program under test with this engine.
+/// Converts `typed`, a command line from [`FAILURES`], into one that runs the program under test with `engine`.
 fn shell_line(typed: &str, engine: &str) -> String {
     let (before, args) = typed
         .strip_prefix("$ ")
@@ -198,7 +198,7 @@ fn help_says_what_survives_what() {
                 "{said:?} is missing from the help: {help}"
             );
         }
-        // This text avoids the word "durable", because only `synced` records are durable.
+        // The help must avoid the word "durable", which is true only of `synced` records.
         assert!(!help.contains("durable"), "{help}");
     }
 }
@@ -213,7 +213,7 @@ fn exit_codes(help: &str) -> Vec<(u8, &str)> {
         .collect()
 }
 
-/// If standard output fails, the report goes to standard error, because the finished command cannot be repeated.
+/// If standard output fails, the report goes to standard error: the work is done, so a rerun could not reproduce it.
 #[cfg(target_os = "linux")]
 fn a_report_that_standard_output_does_not_take_is_reported(engine: &str) {
     let on_full = |verb: &str, args: &[&dyn AsRef<OsStr>]| {

@@ -64,7 +64,7 @@ fn an_import_reports_what_is_there(engine: &str) {
     let copy = log.path().join("copy");
     let records = check(engine, &copy, &limited(engine, "import", &copy, &input));
     assert!((1..40_000).contains(&records), "{records}");
-    // With room again, the import continues.
+    // Without the size limit, the import can be resumed.
     printed(
         proglog(engine, "import", &[&copy, &input, &"--resume"]),
         b"",

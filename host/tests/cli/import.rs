@@ -56,7 +56,7 @@ fn as_input(lines: &[Value]) -> Vec<u8> {
     lines.collect::<String>().into_bytes()
 }
 
-/// Imports with more arguments. Returns the exit code, standard output and standard error.
+/// Imports `lines` into `dir` with the extra `args`. Returns the exit code, standard output and standard error.
 fn import(engine: &str, dir: &Path, args: &[&str], lines: &[Value]) -> (i32, String, String) {
     let mut import = proglog(engine, "import", &[&dir]);
     import.args(args);
@@ -288,7 +288,7 @@ fn batches_are_compared(engine: &str) {
     writer.close().unwrap();
     let lines = exported(engine, &log.dir);
 
-    // These lines have no batches, like those that `proglog read --json` prints.
+    // Strip the batch fields, so that the lines look like the output of `proglog read --json`.
     let mut lone = lines.clone();
     for line in &mut lone {
         let line = line.as_object_mut().unwrap();
@@ -365,7 +365,7 @@ fn batches_are_compared(engine: &str) {
     );
 }
 
-/// The import removes the log that it began. A directory that existed before stays, with its files.
+/// A failed import removes the log that it created, but keeps an existing directory and its files.
 fn a_failed_import_leaves_no_log_behind(engine: &str) {
     let record = |offset: u64| json!({ "offset": offset, "value": "eA==" });
     let cut = json!({ "offset": 3, "value": "", "batch_remaining": 1 });

@@ -1,4 +1,4 @@
-//! `proglog info` reports what opening a log reveals, and claims no more.
+//! `proglog info` reports only facts that are known from opening the log.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Checks that exit code 0 means a command did all its work, by interrupting every verb and denying it its inputs.
+//! Checks that unfinished work never exits with 0. Interrupts every command, and makes its inputs unreadable.
 #![cfg(target_os = "linux")]
 
 use std::{
@@ -40,7 +40,7 @@ enum Stop {
     Ends,
 }
 
-/// No command can end by itself: its input stays open, its output is full, and the server at HOST does not answer.
+/// Commands to interrupt. Each blocks: its input stays open, its output pipe is full, and HOST never answers.
 const COMMANDS: [(&str, Stop); 40] = [
     ("append small", Stop::Fails),
     ("append small lines --resume --acks", Stop::Fails),
@@ -106,7 +106,7 @@ fn write_log(directory: &Path, records: usize) {
     log.close().unwrap();
 }
 
-/// Waits until a process catches a signal.
+/// Waits until `child` has installed a handler for `signal`.
 fn wait_for_handler(child: &Child, signal: Signal) {
     eventually("the handler of a signal", || {
         let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
@@ -122,7 +122,7 @@ fn send(child: &Child, signal: Signal) {
 fn interrupt(line: &str, stop: Stop, signal: Signal, directory: &Path) -> ExitStatus {
     let (mut output, full) = full_pipe();
     let mut child = {
-        // A shell's background job, as these tests may be, would ignore SIGINT.
+        // Reset the signal dispositions: if the tests run as a background job, the child would ignore SIGINT.
         let mut env = Command::new("env");
         env.args(["--default-signal", PROGRAM])
             .args(command(PROGRAM, line, directory).get_args());
@@ -137,7 +137,7 @@ fn interrupt(line: &str, stop: Stop, signal: Signal, directory: &Path) -> ExitSt
         if stop == Stop::Ends {
             scope.spawn(&mut drain);
         }
-        // Every verb catches SIGXFSZ before it begins.
+        // Every command installs a SIGXFSZ handler at startup, so wait for that one if it does not handle `signal`.
         wait_for_handler(
             &child,
             if stop == Stop::Dies {

@@ -41,19 +41,19 @@ on_both_engines!(
     few_new_streams_need_no_journal,
 );
 
-/// A server that was frozen while only its journal had some records.
+/// A server that was suspended while some records were in its journal but not yet in their streams' files.
 struct Frozen {
     site: Site,
     /// A stream with the message `first` in its files, and `second` and `third` in the journal.
     old: String,
-    /// A stream without a directory, and with the message `fresh`.
+    /// A stream that exists only in the journal, with the message `fresh`.
     new: String,
 }
 
 const ALL: [&str; 3] = ["first", "second", "third"];
 
 impl Frozen {
-    /// Also creates the stream `quiet`, which has nothing in the journal.
+    /// Starts and suspends a server. It has a third stream, `quiet`, with nothing in the journal.
     fn new(engine: &str) -> Self {
         Self::of(Site::new(engine, &[]))
     }
@@ -365,8 +365,8 @@ fn a_redacted_message_is_in_no_file(engine: &str) {
     assert_eq!(files_with(&site.dir, "private").pop(), None);
 }
 
-/// Damages the directory of a killed server with `damage`. Then empties the journal, once with the command and once
-/// with a server, and passes `check` what they have logged.
+/// Applies `damage` to a killed server's directory, replays the journal, and passes the logged output to `check`. Runs
+/// twice: replaying with `proglog checkpoint`, and by starting a server.
 fn after_damage(engine: &str, damage: impl Fn(&Frozen), check: impl Fn(&Frozen, &str)) {
     for by_server in [false, true] {
         let mut frozen = Frozen::killed(engine);
@@ -422,7 +422,7 @@ fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {
     });
 }
 
-/// Returns the journal's store that records the creation of the stream `new`, not its redundant copy (the twin).
+/// Returns the journal store that records the creation of the stream `new`. Ignores the store's redundant copy.
 fn store_with_creation(Frozen { site, new, .. }: &Frozen) -> PathBuf {
     let stores = files_with(&site.file(".journal", ""), &format!("\"{new}\"")).into_iter();
     stores
@@ -552,7 +552,7 @@ fn streams_are_read_and_deleted_after_a_restart_on_a_full_disk(engine: &str) {
     }
 }
 
-/// Puts a directory in the place of a stream's store, and returns a function that puts the store back.
+/// Replaces a stream's store with a directory, so that it cannot be opened. Returns a function that restores it.
 fn break_store(site: &Site, stream: &str) -> impl FnOnce() + use<> {
     let (store, kept) = (site.file(stream, "0.store"), site.beside("store"));
     fs::rename(&store, &kept).unwrap();

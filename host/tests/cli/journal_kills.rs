@@ -20,13 +20,13 @@ on_both_engines!(what_was_answered_is_there_once_after_many_kills);
 fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
     let streams = number("PROGLOG_KILL_STREAMS", 200);
     let mut random = number("PROGLOG_KILL_SEED", 1);
-    // There are more streams than descriptors.
+    // Allow fewer file descriptors than there are streams.
     let mut site = Site::new(engine, &["--descriptors-max", "128"]);
     let journal = site.file(".journal", "");
     let clients = (streams / 150).clamp(8, 48);
     let acknowledged = Crowd::during(&mut site, clients, streams, |site, crowd| {
         for round in 0..number("PROGLOG_KILL_ROUNDS", 3) {
-            // A checkpoint begins after a second, and later if there are many streams.
+            // Spread the kills around a checkpoint, which starts after a second, or later with many streams.
             let ms = next_random(&mut random) % (1500 + streams / 2);
             thread::sleep(Duration::from_millis(ms));
             eventually("the journal", || {

@@ -1,4 +1,4 @@
-//! The program, as its users run it: the command line and the server.
+//! End-to-end tests of the `proglog` binary: the command line and the server.
 #![cfg(unix)]
 
 #[path = "../shared/exports.rs"]

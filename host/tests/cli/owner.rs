@@ -1,4 +1,4 @@
-//! Files that an administrator's command creates in a service's log belong to the service.
+//! When root runs a command on another user's log, the new files belong to that user.
 
 use std::{
     fs::{self, Permissions},
@@ -21,8 +21,8 @@ on_both_engines!(
     all_that_root_makes_in_a_servers_directory_is_its_owners
 );
 
-/// Sets a mode that no `umask` produces, and another owner if this process is root. Returns the user, the group and the
-/// mode.
+/// Sets the mode of `path` and, when run as root, gives it to another user. Returns the user, group and mode. Callers
+/// pass a `mode` that no `umask` produces.
 fn give(path: &Path, mode: u32) -> (u32, u32, u32) {
     let found = fs::metadata(path).unwrap();
     let owner = match rustix::process::geteuid().is_root() {
@@ -120,7 +120,7 @@ fn all_that_root_makes_in_a_servers_directory_is_its_owners(engine: &str) {
     let (user, group, _) = give(root.path(), 0o750);
     let mut site = Site::of(engine, &[], root);
     let check = |site: &Site, after: &str| {
-        // A server may stop after creating a replacement file but before changing its owner.
+        // Exempt empty `.new` files: the server may have stopped between creating one and changing its owner.
         let is_begun = |path: &Path| {
             path.extension() == Some("new".as_ref())
                 && fs::metadata(path).is_ok_and(|it| it.len() == 0)

@@ -168,7 +168,7 @@ fn every_verb_has_its_page_with_options_examples_and_exit_codes() {
 /// Checks that `groff`, if it is installed, has no warnings about a page.
 fn assert_reads(page: &str, name: &str) {
     let groff = Command::new("groff")
-        // Ignore lines of JSON that are too long and cannot be broken.
+        // `-Wbreak` silences warnings about long JSON lines that cannot be wrapped.
         .args(["-Kutf8", "-man", "-Tutf8", "-Wbreak", "-z"])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
@@ -202,7 +202,7 @@ fn bash_offers_directories_until_a_dash_is_typed() {
         let output = bash.args(["-c", &ask]).current_dir(folder.path()).output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
-    // With nothing to offer, bash completes the names of files and directories.
+    // The script offers no completions here, so that bash falls back to file names.
     assert_eq!(offered("proglog tail "), "\n");
     assert!(offered("proglog tail --fo").contains("--follow"));
     assert!(offered("proglog completions ").contains("zsh"));

@@ -46,7 +46,7 @@ impl Provider {
                 state.fetches += 1;
                 let status = if state.is_down { 502 } else { 200 };
                 let body = json!({ "keys": state.keys });
-                // Ignore an error: the server was killed.
+                // Ignore write errors: the server that asked for the keys may have been killed.
                 let _ = write!(
                     connection,
                     "HTTP/1.1 {status} X\r\nconnection: close\r\n\r\n{body}"

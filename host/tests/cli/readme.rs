@@ -1,5 +1,5 @@
-//! Runs what the manual shows, which is README.md and the pages in `docs/`: its commands print what the page says, its
-//! programs are examples that run, and its links lead somewhere.
+//! Tests the manual (README.md and `docs/`): commands print the output shown, programs match working examples, and
+//! links resolve.
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +25,7 @@ struct Page {
     text: String,
 }
 
-/// A fenced block: its language, the number of its first line, its lines.
+/// A fenced code block. `line` is the number of its first line on the page.
 struct Block {
     language: String,
     line: usize,
@@ -80,7 +80,7 @@ impl Page {
         self.text.split("```").step_by(2)
     }
 
-    /// Returns the targets of all links but those to other sites.
+    /// Returns the targets of all internal links.
     fn links(&self) -> impl Iterator<Item = &str> {
         self.prose()
             .flat_map(|text| text.split("](").skip(1))
@@ -175,8 +175,7 @@ fn links_lead_to_files_and_headings() {
     }
 }
 
-/// The commands in these blocks install or build something, which takes long. They are not run, but what they name has to
-/// exist.
+/// `sh` blocks install or build things, and are too slow to run. Checks only that their targets and packages exist.
 #[test]
 fn what_shell_commands_name_exists() {
     for page in pages() {
@@ -213,7 +212,7 @@ fn names_what_exists(command: &str) -> bool {
     }
 }
 
-/// Commands in running text have placeholders and cannot be run. Their verbs and options have to exist.
+/// Inline commands have placeholders and cannot be run. Checks only that their subcommands and options exist.
 #[test]
 fn commands_in_the_text_exist() {
     for page in pages() {
@@ -311,8 +310,8 @@ fn the_sandboxed_example_prints_all_there_is() {
     assert_eq!(embed("stopped"), "0 started\n1 stopped\n");
 }
 
-/// Returns the program of an example. Cargo builds the examples of a package together with its tests, in a directory
-/// beside them. If an example is missing, this function builds it.
+/// Returns a command that runs the example `name`. Cargo normally builds examples along with the tests, in a sibling
+/// directory. Builds the example if it is missing.
 fn example_program(name: &str) -> Command {
     let mut path = env::current_exe().unwrap();
     path.pop();
@@ -361,7 +360,7 @@ fn the_commands_print_what_the_pages_say() {
                     let shell = shell(&command, directory.path());
                     String::from_utf8(printed(shell, b"")).unwrap()
                 };
-                // A command that does not end may have no output on the page.
+                // The page may omit the output of a command that runs until it is stopped.
                 if goes_on(&command) && expected.is_empty() {
                     continue;
                 }
@@ -392,7 +391,7 @@ fn stopped(command: Command) -> String {
     out
 }
 
-/// Returns a shell that runs a command in this directory and finds `proglog`.
+/// Returns a shell that runs `command` in `directory`, with `proglog` on its `PATH`.
 fn shell(command: &str, directory: &Path) -> Command {
     let program = Path::new(env!("CARGO_BIN_EXE_proglog"));
     let path = env::join_paths(
@@ -401,7 +400,7 @@ fn shell(command: &str, directory: &Path) -> Command {
             .chain(env::split_paths(&env::var_os("PATH").unwrap())),
     );
     let mut shell = Command::new("bash");
-    // The program replaces the shell, so that a signal reaches it.
+    // Use `exec`, so that signals reach the program instead of the shell.
     let command = match goes_on(command) {
         true => format!("exec {command}"),
         false => command.to_owned(),
@@ -439,7 +438,7 @@ impl Server {
     }
 }
 
-/// Changes a command of a page so that it asks the server of this test, or starts one on a free port.
+/// Rewrites the addresses in `command`: clients connect to `server`, and new servers listen on a free port.
 fn with_addresses(command: &str, server: Option<&Server>) -> String {
     let command = command.replace("127.0.0.1:8082", "127.0.0.1:0");
     match server {
@@ -450,7 +449,7 @@ fn with_addresses(command: &str, server: Option<&Server>) -> String {
     }
 }
 
-/// Replaces all times by the same word.
+/// Replaces each timestamp with `TIME`.
 fn without_times(text: &str) -> String {
     let mut rest = text;
     let mut result = String::new();

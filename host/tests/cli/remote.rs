@@ -1,4 +1,4 @@
-//! The command line with the URL of a log: it works as with a directory, also over encrypted connections.
+//! Commands work on a log's URL as they do on its directory, including over TLS.
 
 use std::{fs, path::Path, process::Command};
 
@@ -17,7 +17,6 @@ on_both_engines!(
     damage_costs_the_same_records_as_in_a_directory,
 );
 
-/// A running server, and its URL.
 pub(crate) struct Served {
     running: Running,
     pub(crate) url: String,
@@ -26,7 +25,7 @@ pub(crate) struct Served {
 impl Served {
     pub(crate) fn start(engine: &str, directory: &Path, listen: &str, args: &[&str]) -> Self {
         let mut serve = proglog(engine, "serve", &[&"--dir", &directory]);
-        // Each option can also be an environment variable.
+        // Pass `--listen` through the environment, to test that options can be set that way.
         serve.args(args).env("PROGLOG_LISTEN", listen);
         let mut running = Running::start(serve);
         let line = running.line();
@@ -290,7 +289,7 @@ fn damage_costs_the_same_records_as_in_a_directory(engine: &str) {
     }
 }
 
-/// An authority that certifies servers and clients.
+/// A certificate authority for test servers and clients.
 pub(crate) struct Authority(pub(crate) CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {

@@ -74,7 +74,7 @@ fn a_damaged_record_is_given_up_and_kept(engine: &str) {
     let error = String::from_utf8(read.stderr).unwrap();
     assert_eq!(read.status.code(), Some(3));
     assert!(error.contains("was lost"), "{error}");
-    // Another repair finds nothing to do, and the kept file stays.
+    // A second repair finds nothing to do, and keeps the file with the saved damaged bytes.
     let files_now = files(&log.dir);
     assert_eq!(
         told(log.verb("repair", &[]), 0),

@@ -22,7 +22,7 @@ on_both_engines!(
 
 const MEMORY: [&str; 2] = ["--memory-max", "64M"];
 
-/// Returns a number that the kernel reports about the server.
+/// Returns the numeric field `name` from `file` in the server's `/proc` directory.
 fn measured(site: &Site, file: &str, name: &str) -> u64 {
     let text = fs::read_to_string(format!("/proc/{}/{file}", site.served().0.id())).unwrap();
     let value = text
@@ -86,7 +86,7 @@ fn waiting_arrays_stay_within_the_budget(engine: &str) {
         client.read_exact(&mut status).unwrap();
         assert!(status.ends_with(b"204") || status.ends_with(b"503"));
     }
-    // If they were parsed, the arrays would take 400 MB.
+    // If the server parsed the arrays while they are queued, they would take 400 MB.
     let grown = memory_mib(&site, "VmHWM") - before;
     assert!(grown < 150, "{grown} MiB");
 }
@@ -104,7 +104,7 @@ fn large_messages_leave_no_memory_behind_in_their_streams(engine: &str) {
             204
         );
     }
-    // Each sandbox would keep over 10 MB.
+    // If that memory were not released, each stream's wasm sandbox would hold over 10 MB.
     let grown = memory_mib(&site, "RssAnon").saturating_sub(before);
     assert!(grown < 150, "{grown} MiB");
 }
@@ -191,7 +191,7 @@ fn answer(client: &mut BufReader<TcpStream>) -> String {
     head
 }
 
-/// Returns a request to the stream `a` with a body, or else a `GET`.
+/// Returns a raw HTTP request for the stream `a`: a `GET` if `body` is empty, otherwise a `POST`.
 fn request(query: &str, headers: &str, body: &str) -> String {
     let (method, bytes) = (if body.is_empty() { "GET" } else { "POST" }, body.len());
     format!(
@@ -240,12 +240,12 @@ fn waiting_connections_keep_no_large_buffers() {
         let open = |_| {
             let mut client = BufReader::new(connect(&site, &sent));
             (0..answers).for_each(|_| drop(answer(&mut client)));
-            // Lets the server keep up, so that the allocator can reuse what is freed.
+            // Wait for a round trip, so that the server can free its buffers before the next connection needs some.
             site.get("a");
             client
         };
         let _clients = Vec::from_iter((0..CONNECTIONS).map(open));
-        // Each connection would keep 300 KB or more.
+        // If buffers were not released, each connection would hold 300 KB or more.
         let grown = memory_mib(&site, "RssAnon").saturating_sub(before);
         assert!(grown < 40, "{what}: {grown} MiB");
     }

@@ -34,7 +34,7 @@ fn a_tag_matches_as_long_as_the_whole_answer_is_the_same() {
     assert_eq!(status("if-match", &format!("W/{tag}")), 412);
     let lines = [("accept", "application/x-ndjson"), ("if-none-match", tag)];
     assert_eq!(get(&site, "a?offset=-1", &lines).status(), 200);
-    // The answer has the same messages, but is no longer up to date.
+    // The tag must change: after this append the response has the same messages, but no longer reaches the end.
     site.append("a", &large);
     assert_eq!(status("if-none-match", tag), 200);
     let end = format!("a?offset={}", at(2));
@@ -114,7 +114,7 @@ fn an_empty_long_poll_is_reused_briefly_and_only_with_a_cursor() {
     while site.metric("waiting_readers") < 2 {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    // A stop ends long polls as their timeout does.
+    // Stop the server, which ends the long polls as if they had timed out.
     site.end(Signal::TERM);
     for (poll, expected) in polls.into_iter().zip(["no-store", "public, max-age=2"]) {
         let head = poll.join().unwrap();

@@ -1,4 +1,4 @@
-//! Damage in a stream costs one record or one file, and is never hidden.
+//! Damage in a stream affects only one record or one file, and is always reported.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Server-sent events as `EventSource` uses them, of one stream and of many.
+//! Tests server-sent events as `EventSource` uses them, for single and multiple streams.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,4 @@
-//! The tokens of an identity provider: each route with each kind of JWT, and keys that change.
+//! Tests tokens from an identity provider: each route with each kind of JWT, and key rotation.
 
 use std::{collections::BTreeSet, fs, thread, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     server::request,
 };
 
-/// Returns a server that gives JWTs this right to the log at `/` and to the streams of their `org`.
+/// Returns a server that grants each JWT `right` on the log at `/` and on the streams under its `org` claim.
 fn guarded(keys: ProviderKeys, right: &str) -> Guarded {
     let mut rules: Rights = serde_json::from_value(json!({right: ["/", "{org}/*"]})).unwrap();
     rules.create.push("{creates}/*".to_owned());
@@ -145,7 +145,7 @@ fn an_invalid_jwt_opens_no_route() {
                 body.is_empty() || body.contains("token_expired") == is_expired,
                 "{flaw}: {body}"
             );
-            // An offer of Basic authentication would open a browser's login dialog.
+            // The challenge must not offer Basic authentication, which would open a browser's login dialog.
             let offers: Vec<_> = headers.get_all("www-authenticate").iter().collect();
             assert_eq!(offers, ["Bearer error=\"invalid_token\""]);
         }
@@ -228,7 +228,7 @@ fn keys_work_as_providers_write_them_and_an_unusable_one_is_named() {
     let told = server.tokens.reload().unwrap();
     assert!(told.contains(r#""odd\n" cannot verify"#), "{told}");
 
-    // Expect 503: a half-written file may contain the key once it is complete.
+    // An unknown key gets 503, not 401, while the key file is half-written: the complete file may contain that key.
     fs::write(&file, "{").unwrap();
     assert_eq!(status(&server, &Key::new("new").token(json!({}))), 503);
 }
@@ -304,7 +304,7 @@ fn a_provider_may_be_down_and_is_not_flooded() {
     assert!(provider.state().fetches as u64 <= 5 + (now() - began) / 5);
     assert_eq!(status(&server, &key.token(json!({"sub": "bo"}))), 200);
 
-    // No request is needed to notice that a key is gone.
+    // Periodic reloading alone must detect that the provider has removed a key.
     provider.state().keys.clear();
     provider.state().is_down = false;
     for _ in 0..6000 {

@@ -23,7 +23,7 @@ use crate::program::{Running, on_both_engines, proglog};
 on_both_engines!(what_was_answered_is_there_once_after_many_kills);
 
 const CLIENTS: u64 = 6;
-/// The last client appends to the log at `/`.
+/// The number of named streams. The last client appends to the log at `/` instead.
 const STREAMS: u64 = 2;
 
 pub(crate) fn number(variable: &str, default: u64) -> u64 {
@@ -62,11 +62,11 @@ fn ask(
     Some((response.status().as_u16(), body))
 }
 
-/// Appends messages, one after the other, until it is told to stop. Returns how many were answered.
+/// Appends messages one at a time until `stop` is set. Returns how many were acknowledged.
 fn append(client: u64, url: &Mutex<String>, stop: &AtomicBool) -> u64 {
     for seq in 0.. {
         loop {
-            // Stop only between two messages, so that it is known which ones have to be there.
+            // Stop only between requests, so that `seq` is the exact count of acknowledged messages.
             if stop.load(SeqCst) {
                 return seq;
             }
@@ -89,7 +89,7 @@ fn append(client: u64, url: &Mutex<String>, stop: &AtomicBool) -> u64 {
             };
             match answer {
                 Some((200 | 204, _)) => break,
-                // The server was killed, or opens its logs again.
+                // Retry: the server was killed, or is still reopening its logs.
                 None | Some((503, _)) => thread::sleep(Duration::from_millis(5)),
                 Some((status, told)) => panic!("client {client}, message {seq}: {status} {told}"),
             }

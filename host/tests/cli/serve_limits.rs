@@ -93,7 +93,7 @@ fn eventually(mut is_true: impl FnMut() -> bool) {
     }
 }
 
-/// Checks that an answer is a refusal that names its flag, and has `Retry-After` only if waiting helps.
+/// Checks that `answer` has `status`, names `flag` in its body, and has `Retry-After` only for a 429.
 #[track_caller]
 fn assert_refused(answer: &Answer, status: u16, flag: &str) {
     let body = answer.0.body();
@@ -110,7 +110,7 @@ fn streams_and_forks_are_counted_across_deletion_expiry_and_restarts() {
     assert_eq!([a.create("source", &[]), a.create("fork", &fork)], [201; 2]);
     let second = a.ask("PUT /v1/stream/second", &fork, "");
     assert_refused(&second, 507, "--token-forks-max");
-    // Enough concurrent requests to use the journal.
+    // Send enough concurrent requests that the server uses its journal.
     let clients =
         Vec::from_iter((0..60).map(|it| a.begin(&format!("PUT /v1/stream/{it}"), "", b"")));
     let statuses = Vec::from_iter(clients.iter().map(|it| head(it).0));
@@ -139,7 +139,7 @@ fn streams_and_forks_are_counted_across_deletion_expiry_and_restarts() {
 fn bytes_are_counted_across_removals_and_restarts() {
     let mut site = site(&["--token-bytes-max", "1000000", "--segment-bytes-max", "64K"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
-    // Enough streams to use the journal.
+    // Create enough streams that the server uses its journal.
     for name in (0..30).map(|it| it.to_string()) {
         assert_eq!([a.create(&name, &[]), b.append(&name, 30_000)], [201, 204]);
     }
@@ -289,7 +289,7 @@ fn a_makers_users_have_their_own_limits_within_the_makers() {
 
 #[test]
 fn a_tenant_leaves_connections_to_the_others_and_to_its_own_appends() {
-    // This allows 128 connections.
+    // 256 descriptors allow 128 connections.
     let site = site(&["--descriptors-max", "256"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
     assert_eq!(a.create("s", &[]), 201);
@@ -315,7 +315,7 @@ fn a_tenant_leaves_connections_to_the_others_and_to_its_own_appends() {
 
 #[test]
 fn unfinished_uploads_hold_only_their_tenants_share() {
-    // This gives request bodies a budget of 16 MiB.
+    // With 64 MiB of memory, the budget for request bodies is 16 MiB.
     let site = site(&["--memory-max", "64M"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
     assert_eq!(a.create("s", &[]), 201);
@@ -340,7 +340,7 @@ fn unfinished_uploads_hold_only_their_tenants_share() {
 
 #[test]
 fn stalled_readers_hold_only_their_tenants_share() {
-    // This gives large responses a budget of 12 MiB.
+    // With 64 MiB of memory, the budget for large responses is 12 MiB.
     let site = site(&["--memory-max", "64M"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
     assert_eq!(a.create("s", &[]), 201);
@@ -360,7 +360,7 @@ fn stalled_readers_hold_only_their_tenants_share() {
 
 #[test]
 fn a_stalled_follow_holds_no_memory_that_others_need() {
-    // This gives small responses a budget of 1 MiB. Each message below takes 24 KB in an event.
+    // With 16 MiB of memory, the budget for small responses is 1 MiB. Each message below takes 24 KB as an event.
     let site = site(&["--memory-max", "16M"]);
     let (a, b, plain) = (
         Tenant(&site, "a"),

@@ -1,4 +1,4 @@
-//! Tests a server's messages at its start, and a server whose standard error nobody reads.
+//! Tests the server's startup messages, and its behaviour when nobody reads its standard error.
 
 use std::{
     io::{self, PipeReader, PipeWriter, Read, Write},
@@ -30,7 +30,7 @@ fn flood(site: &Site) {
     }
 }
 
-/// Returns a pipe that takes no more bytes.
+/// Returns a pipe whose buffer is full, so that writes block.
 pub(crate) fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = io::pipe().unwrap();
     fcntl_setfl(&writer, OFlags::NONBLOCK).unwrap();

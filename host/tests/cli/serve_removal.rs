@@ -1,4 +1,4 @@
-//! Creating and deleting streams does not use up the disk, and the server reports whatever blocks either.
+//! Creating and deleting streams does not leak disk space, and the server reports why a creation or deletion fails.
 
 use std::{
     fs,
@@ -29,7 +29,6 @@ on_both_engines!(
     a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion,
 );
 
-/// Waits until `holds` returns `true`.
 #[track_caller]
 pub(crate) fn until(mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
@@ -98,7 +97,7 @@ fn expired_streams_do_not_use_up_the_inodes(engine: &str) {
     until(|| site.metric("disk_free_inodes") >= 100);
     assert!(site.metric("removed_streams") > 10, "too many were deleted");
 
-    // Creating streams fails once only the reserve is left, but existing streams can still append.
+    // Once only the reserved inodes are left, creating streams fails, but appends to existing streams succeed.
     let mut names = (0..).map(|it| format!("PUT /v1/stream/live{it}"));
     until(|| {
         let mut statuses = names.by_ref().map(|it| site.send(&it, &[], "1").status());
@@ -146,7 +145,7 @@ fn the_time_of_removed_files_survives_a_restart(engine: &str) {
     parts[2] = &removed_ms;
     let aged = old.with_file_name(parts.join("-"));
     fs::rename(&old, &aged).unwrap();
-    // Earlier versions put no time into the name.
+    // Simulate a stream removed by an earlier release, whose directory name has no removal time.
     let unnamed = site.file(".removed-0000000000000001", "");
     fs::rename(site.file("unnamed", ""), &unnamed).unwrap();
     site.start();
@@ -248,7 +247,7 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
     }
 }
 
-/// Stops the server, and simulates a kill just after it stored an intent for the record at `offset`.
+/// Stops the server, and simulates a kill after it recorded, but before it ran, the operation `kind` at `offset`.
 fn stop_with_intent(site: &mut Site, stream: &str, kind: &str, offset: u64) {
     site.end(Signal::TERM);
     let log = Log::open_read_only(site.file(stream, ""), Options::new()).unwrap();
@@ -339,7 +338,7 @@ fn replace_and_read(engine: &str, part_of: fn(&Path) -> PathBuf) {
 fn a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion(engine: &str) {
     let mut site = Site::new(engine, &[]);
     site.create("slow", &[], "[1,2]");
-    // Opening the stream now waits until somebody writes to this pipe.
+    // The loop replaces `stream.json` with a named pipe, so that opening the stream blocks until the test writes to it.
     let config = site.file("slow", "stream.json");
     let content = fs::read(&config).unwrap();
     for request in ["PUT /v1/stream/fork", "DELETE /v1/records/slow?offset=0"] {
@@ -354,7 +353,7 @@ fn a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion(engine: &str)
         );
         thread::scope(|scope| {
             let waiting = scope.spawn(|| site.send(request, &[("stream-forked-from", "slow")], ""));
-            // This returns when the server has opened the pipe.
+            // Opening the pipe for writing blocks until the server has opened it for reading.
             let mut pipe = fs::File::options().write(true).open(&config).unwrap();
             site.create("other", &[], "[1,2]");
             site.fork("other-fork", "other");

@@ -39,7 +39,7 @@ fn post(site: &Site, log: &str, sequences: &[u64]) -> (u16, Value) {
     (answer.status(), json["offset"].clone())
 }
 
-/// Appends records that replace those of [`post`] in a compaction, and fill some segments.
+/// Fills several segments with records that have the same key as those of [`post`]. Returns the next offset.
 fn fill(site: &Site, log: &str) -> u64 {
     let record = json!({"value": base64(&"1".repeat(600)), "key": base64("k")}).to_string();
     let ends = [(); 6].map(|()| site.ok(&format!("POST /v1/records{log}"), &record));
@@ -293,7 +293,7 @@ fn a_follower_does_not_append_a_redacted_line_to_a_stopped_servers_log() {
     });
     site.ok("DELETE /v1/records/s?offset=1", "");
     site.end(Signal::TERM);
-    // A follower that is killed does not store its last position.
+    // Restore the older positions, as if the follower was killed before it stored the latest one.
     fs::write(&positions, earlier).unwrap();
     add(&file, "3\n");
     let (code, said) = site.run("append", &[&site.file("s", ""), &file, &"--resume"]);
@@ -369,7 +369,7 @@ fn a_followed_files_lines_do_not_come_again_after_a_removal() {
         };
         add(&file, "1\n2\n");
         resume(&site);
-        // Without this file, the positions are as far behind as those of a follower that was killed.
+        // Remove the stored positions, as if the follower was killed before it stored them.
         fs::remove_file(
             if log.is_empty() {
                 site.dir.clone()

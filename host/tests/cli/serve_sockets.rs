@@ -176,7 +176,7 @@ fn a_stop_while_appending_loses_nothing_acknowledged(engine: &str) {
     );
 }
 
-/// Appends until a request fails, and returns the acknowledged records. Sets `enough` after some of them.
+/// Appends until a request fails, and returns the acknowledged records. Sets `enough` once several have succeeded.
 fn append_until_refused(url: &str, client: usize, enough: &AtomicBool) -> Vec<(usize, String)> {
     let agent = agent();
     let mut acknowledged = Vec::new();

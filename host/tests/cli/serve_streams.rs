@@ -1,5 +1,5 @@
-//! Streams through sockets: what was acknowledged survives a killed server, and is there once. The protocol's own suite
-//! runs in `www/test/streams.test.js`.
+//! Tests streams over sockets: acknowledged messages survive a server kill, without duplicates. The protocol's
+//! conformance suite runs in `www/test/streams.test.js`.
 
 use std::{
     fs,

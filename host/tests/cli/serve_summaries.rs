@@ -1,4 +1,4 @@
-//! What the command line does with a stream that has a summary.
+//! Tests commands on streams that have a summary.
 
 use std::{ops::ControlFlow, path::Path};
 

@@ -22,7 +22,7 @@ use crate::server::{Server, request};
 /// The rights that a token can have to the logs of these tests.
 pub(crate) const RIGHTS: [&str; 3] = ["read", "append", "admin"];
 
-/// A method, a path, a body, and rights.
+/// A request's method, path and body, and the rights that each permit it.
 type Route = (
     &'static str,
     &'static str,
@@ -30,7 +30,6 @@ type Route = (
     &'static [&'static str],
 );
 
-/// Each route, and the rights with which it can be used.
 const ROUTES: &[Route] = &[
     ("GET", "/?offset=0", "", &["read", "admin"]),
     ("HEAD", "/?offset=0", "", &["read", "admin"]),
@@ -101,7 +100,7 @@ const ROUTES: &[Route] = &[
     ),
 ];
 
-/// Returns the routes of this build.
+/// Returns [`ROUTES`], without the gRPC routes if that feature is disabled.
 pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
     let is_there = |it: &&Route| cfg!(feature = "grpc") || !it.1.starts_with("/log.v1");
     ROUTES.iter().filter(is_there)
@@ -170,7 +169,7 @@ fn write(directory: &Path, tokens: &[Token]) {
     fs::write(directory.join("tokens"), lines.collect::<String>()).unwrap();
 }
 
-/// Returns a token that has one right to these logs. The right is also the token itself.
+/// Returns a token that grants `right` on `logs`. Its secret is the name of the right, such as `read`.
 fn token(right: &str, logs: &[&str]) -> Token {
     let given = |name| match name == right {
         true => logs.iter().map(|&log| log.to_owned()).collect(),
@@ -231,7 +230,7 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
         assert_eq!(status(""), StatusCode::UNAUTHORIZED, "{path}");
         assert_eq!(status("stranger"), StatusCode::OK, "{path}");
     }
-    // Load balancers, the files of the page and the description of the routes need no token.
+    // Health checks, the web page's assets and the OpenAPI document need no token.
     for path in ["/healthz", "/readyz", "/openapi.json", "/main.js"] {
         assert_eq!(server.ask("GET", path, "", &[], ""), StatusCode::OK);
     }
@@ -406,7 +405,7 @@ fn the_program_makes_tokens_that_a_server_knows() {
     ))
     .unwrap();
     assert_eq!(first.trim().len(), 43, "{first}");
-    // An editor may have removed the last newline.
+    // Strip the final newline, as an editor might. Adding a token must still work.
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.trim_end()).unwrap();
     let second = printed(make("ops", &["--admin", "*"]), b"");

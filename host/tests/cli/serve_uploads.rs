@@ -1,4 +1,4 @@
-//! The bodies that a server takes: compressed ones, and the largest batches of the protocol's producers.
+//! Tests compressed request bodies, and the largest batches that Durable Streams producers send.
 
 use std::io::Write;
 

@@ -1,4 +1,4 @@
-//! A server for many users: short-lived tokens, the end of live reads, and what belongs to one user.
+//! Tests a server with many users: short-lived tokens, ending live reads when access ends, and per-user state.
 
 use std::{
     fs,
@@ -20,9 +20,9 @@ use crate::{
 /// A running server with a tokens file and an identity provider.
 struct Users {
     site: Site,
-    /// A token of the file that may do everything.
+    /// A token with all rights, from the tokens file.
     ops: String,
-    /// A token of the file that may create, read and append to `app/*`.
+    /// A token that may create, read and append to `app/*`, from the tokens file.
     backend: String,
     key: Key,
     provider: Provider,
@@ -82,7 +82,7 @@ impl Users {
         self.status(token, "GET /v1/stream/app/chat", "")
     }
 
-    /// Edits the tokens file. An unknown token then makes the server read it.
+    /// Edits the tokens file, then sends an unknown token to make the server reload the file.
     fn edit(&self, change: impl FnOnce(String) -> Vec<u8>) {
         let file = self.site.beside("tokens");
         let text = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
@@ -103,7 +103,6 @@ fn token_command(args: &str, maker: &str) -> std::process::Command {
     command
 }
 
-/// Runs `proglog token`.
 fn token(args: &str, maker: &str) -> String {
     let printed = printed(token_command(args, maker), b"");
     String::from_utf8(printed).unwrap().trim().to_owned()
@@ -388,7 +387,7 @@ fn a_short_lived_token_survives_a_restart_and_ends_with_its_maker() {
     assert_eq!(users.read(&next.token(json!({}))), 200);
     assert_eq!(statuses(&users), [200, 401, 401, 401]);
 
-    // A snapshot cannot sign tokens, and the key file is not reported as damage.
+    // A snapshot omits the signing key, and `verify` does not report the key file as damage.
     users.site.end(Signal::TERM);
     let (dir, copy) = (users.site.dir.clone(), users.site.beside("copy"));
     assert_eq!(users.site.run("snapshot", &[&dir, &copy]).0, 0);
@@ -798,7 +797,7 @@ fn nothing_names_a_stream_that_the_token_may_not_read() {
     ] {
         assert_eq!(ask(request), status, "{request}");
     }
-    // A directory in this place makes the rewrite of the fork's segment fail.
+    // Make the rewrite of the fork's segment fail, by putting a directory at the path of its temporary file.
     fs::create_dir_all(users.site.file("secret-fork", "0.store.rewritten/x")).unwrap();
     assert!(ask("DELETE /v1/records/app/chat?offset=1") >= 500);
     assert!(ask("DELETE /v1/records/app/chat?offset=2") >= 500);

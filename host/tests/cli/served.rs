@@ -91,12 +91,12 @@ impl Answer {
 
 pub(crate) const JSON: (&str, &str) = ("content-type", "application/json");
 
-/// Formats a protocol offset that is valid for any incarnation of a stream.
+/// Formats `offset` as a protocol offset that stays valid even if the stream is deleted and recreated.
 pub(crate) fn at(offset: u64) -> String {
     format!("{:016}_{offset:016}", 0)
 }
 
-/// A server with a directory of its own and streams of JSON, which can be stopped and started again.
+/// A restartable server in a temporary directory, with methods for JSON streams.
 pub(crate) struct Site {
     served: Option<Served>,
     engine: String,

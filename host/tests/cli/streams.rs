@@ -42,8 +42,8 @@ fn serve() -> (Served, TempDir) {
     (served, root)
 }
 
-/// Starts a server that gives these answers in turn, each a status with headers, and a body. Returns its URL and the
-/// first line of each request.
+/// Starts a mock server that sends `answers` in order. Each is a pair of (status and headers, body). Returns the
+/// server's URL and a channel with the first line of each request.
 fn scripted(answers: &'static [(&str, &str)]) -> (String, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -94,7 +94,7 @@ fn streams_are_created_listed_and_deleted() {
     assert_eq!((listed.len(), &listed[0]["url"]), (1, &json!(a)));
     assert_eq!(listed[0]["content_type"], "application/octet-stream");
 
-    // An invalid argument deletes nothing, and a missing stream ends the command.
+    // If any argument is invalid, `delete` deletes nothing. Otherwise it stops at the first missing stream.
     assert_fails(command(&["delete", a, server]), 2, "URL of a stream");
     assert_eq!(
         run(&["delete", a, &url("shops")]),

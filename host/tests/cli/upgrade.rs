@@ -44,7 +44,7 @@ on_both_engines!(
     a_stop_leaves_no_copy,
 );
 
-/// A directory of the book's program, and the path for the copy.
+/// A log directory as the book's program writes it, and the destination of the upgrade.
 struct Book {
     engine: String,
     root: TempDir,
@@ -68,8 +68,8 @@ impl Book {
         }
     }
 
-    /// Upgrades the directory, and checks what holds after every upgrade. Returns the report and the offsets in the
-    /// copy.
+    /// Runs `upgrade`, expects the code `exit`, and checks the invariants of every upgrade. Returns the report and the
+    /// offsets in the copy.
     fn upgrade(&self, exit: i32) -> (Value, Vec<u64>) {
         let before = files(&self.dir);
         let upgrade = proglog(&self.engine, "upgrade", &[&self.dir, &self.copy, &"--json"]);
@@ -281,7 +281,7 @@ fn a_corrupt_length(engine: &str) {
             (&json!(position), &json!(6))
         );
 
-        // At the end of a store, such a frame is a torn tail from an unclean stop, and no record is lost.
+        // At the end of a store, a frame with a bad length counts as a torn tail, so no record is reported as lost.
         let torn = [
             store(0..3),
             length.to_be_bytes().to_vec(),
@@ -349,9 +349,8 @@ fn stray_files(engine: &str) {
     assert_eq!(copied, ["0.index", "0.store"]);
 }
 
-/// The book's program takes the zeros at the end of an index for entries of offset 0, so each failed append leaves a
-/// record with offset 1. Nothing shows that these records were never acknowledged, so the upgrade counts one lost
-/// record for each.
+/// The book's program mistakes an index's trailing zeros for entries of offset 0, so each failed append leaves a record
+/// with offset 1. The upgrade cannot tell that these records were never acknowledged, so it reports each as lost.
 fn orphans_after_failed_appends(engine: &str) {
     let orphaned = [store(0..4), frame(1), frame(1)].concat();
     let (position, bytes) = (store(0..4).len(), frame(1).len());
@@ -592,7 +591,7 @@ fn nothing_is_left_where_it_fails(engine: &str) {
     );
     assert_eq!(files(&book.dir).len(), 1);
 
-    // This upgrade fails after it has begun to write.
+    // Set the file size limit to 0, so that the upgrade fails when it writes the copy.
     let new = book.root.path().join("new");
     let mut shell = Command::new("sh");
     shell

@@ -61,7 +61,7 @@ impl Timed {
             .as_u16()
     }
 
-    /// Lets time pass, with an append to the stream `busy` and the background work each minute.
+    /// Advances the clocks by `minutes`. Each minute, runs the background work and appends to the stream `busy`.
     fn pass(&self, minutes: u64) {
         for _ in 0..minutes {
             WALL_MS.fetch_add(60_000, SeqCst);
@@ -82,7 +82,7 @@ impl Timed {
 
 const NOTHING: (&str, &str) = ("accept", "*/*");
 
-/// One test for both engines, because the wall clock is global.
+/// Tests both engines in sequence, because parallel tests would share `WALL_MS`.
 #[test]
 fn busy_streams_age_and_a_clock_that_jumps_ahead_is_doubted_for_an_hour() {
     for kind in [EngineKind::Wasm, EngineKind::Native] {

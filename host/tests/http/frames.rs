@@ -41,7 +41,7 @@ fn what_is_shipped_is_there_once_and_in_order(engine: &str) {
         .unwrap();
     source.append(NewRecord::new("b").timestamp_ms(0)).unwrap();
     let sent = |from| frames(&source, from);
-    // The sender gets no answer to the first request, so it sends the same records again.
+    // Send the same records twice, as a client does when the first response is lost.
     for (appended, known) in [(2, 0), (0, 2)] {
         let answer = ship(&server, "_-8", sent(0));
         let expected = json!({ "sequence": 1, "offset": 1, "appended": appended, "known": known });
@@ -83,7 +83,7 @@ fn what_is_shipped_is_there_once_and_in_order(engine: &str) {
     assert_eq!(health["durable_offset"], json!(3));
 }
 
-/// The clock of a source may be years ahead.
+/// A source whose clock is years ahead must not affect the timestamps of other sources' records.
 fn one_source_dates_no_record_of_others(engine: &str) {
     let server = serving(engine);
     for (id, timestamp_ms) in [("YQ", 4_000_000_000_000), ("Yg", 1000)] {
@@ -299,7 +299,7 @@ fn a_receipt_tells_a_loss_from_a_removal(engine: &str) {
         // Append unrelated records, so that one of them eventually reuses the removed offset.
         server.post(r#"{"record":{"value":""}}"#);
     }
-    // The cut has left the first record of the batch.
+    // The batch's first record survived the truncation, so it counts as `known`.
     let expected = json!({ "sequence": 3, "offset": 6, "appended": 3, "known": 1 });
     assert_eq!(ship(&server, "YQ", frames(&source, 0)).1, expected);
 }
@@ -442,7 +442,7 @@ fn source() -> Log<MemoryBackend> {
     Log::open_on(MemoryBackend::new(), Options::new()).unwrap()
 }
 
-/// Returns all frames from an offset on, with the bytes that they have in the stores.
+/// Returns the raw frames of `log`, starting at offset `from`.
 fn frames(log: &Log<MemoryBackend>, from: u64) -> Vec<u8> {
     let (mut frames, mut from) = (Vec::new(), Offset(from));
     while from < log.next_offset() {

@@ -1,4 +1,4 @@
-//! Live readers, which share their reads and have new events written straight to their sockets.
+//! Tests live readers. The server shares one read among them, and writes new events directly to their sockets.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -141,7 +141,7 @@ fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
         let messages: Vec<(u64, String)> = serde_json::from_slice(body).unwrap();
         messages.into_iter().map(|(number, _)| number).collect()
     };
-    // Unlike a plain read, this one ends after a megabyte.
+    // A read with an explicit offset returns a chunk of about a megabyte, not the whole stream.
     let part = format!("{STREAM}?offset=0_0");
     for (removal, first) in [("offset=0", [1, 2]), ("after=1", [0, 1])] {
         let live = Live::new(engine);
@@ -161,7 +161,7 @@ fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
         assert_eq!(after[..2], first, "{removal}");
         assert_eq!(after.len() == 2, removal == "after=1");
     }
-    // A chunk that reaches the end is outdated by the next append.
+    // A cached chunk that reaches the end of the stream must not be reused after an append.
     let live = Live::new(engine);
     for number in 0..20 {
         live.append(&json!([message(number)]).to_string());

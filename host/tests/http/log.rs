@@ -29,7 +29,7 @@ on_both_engines!(
     what_is_not_there_is_gone,
 );
 
-/// Does what the book's `testCommitLog` does: it reads the records that it appended.
+/// A port of the book's `testCommitLog`.
 fn the_books_append_and_read(engine: &str) {
     let server = Server::new(engine);
     for (offset, value) in ["TGV0J3MgR28gIzEK", "TGV0J3MgR28gIzIK", ""]
@@ -44,7 +44,7 @@ fn the_books_append_and_read(engine: &str) {
         assert_eq!(consumed.1["record"]["offset"], json!(offset));
         assert_eq!(server.get(&format!("/?offset={offset}"), ""), consumed);
     }
-    // The book's README has a short form. A Go client sends all fields of the book's `Record`.
+    // Accept both the short request body from the book's README, and the full `Record` that a Go client sends.
     assert_eq!(
         server.post(r#"{"record":"aGk="}"#).1,
         json!({ "offset": 3 })
@@ -63,7 +63,7 @@ fn the_books_append_and_read(engine: &str) {
     assert!(body.ends_with(b"}}\n"), "{body:?}");
 }
 
-/// Does what the book's `testConsumePastBoundary` does.
+/// A port of the book's `testConsumePastBoundary`.
 fn reading_past_the_end_is_not_found(engine: &str) {
     let server = Server::new(engine);
     for (path, body) in [("/?offset=0", ""), ("/", r#"{"offset":0}"#)] {
@@ -184,8 +184,7 @@ fn a_record_comes_where_it_is_expected(engine: &str) {
     }
     assert_eq!(post(u64::MAX).0, StatusCode::CONFLICT);
     assert_eq!(post(1), (StatusCode::OK, json!({ "offset": 1 })));
-    // A client that got no answer sends the record again. The answer then has the record's offset, whatever else was
-    // appended.
+    // A producer's retry returns the record's original offset, even if `expected_next_offset` no longer matches.
     let post = |sequence: u64, offset: u64| {
         let record = json!({ "value": "", "producer": { "id": "cA==", "sequence": sequence } });
         server.post(&json!({ "record": record, "expected_next_offset": offset }).to_string())
@@ -429,7 +428,7 @@ fn health_tells_offsets_and_failure() {
         health["error"].as_str().unwrap().contains("no space left"),
         "{health}"
     );
-    // From here on the log works again, as if it had been opened again.
+    // Clear the injected error, as if the log had been reopened.
     failing.lock().unwrap().take();
     assert_eq!(server.post(r#"{"record":""}"#).0, StatusCode::OK);
     assert_eq!(server.get("/healthz", "").0, StatusCode::OK);

@@ -1,4 +1,4 @@
-//! The server's answers, mostly without a socket.
+//! Tests the server's HTTP responses, mostly without a socket.
 #![cfg(unix)]
 
 #[expect(dead_code, reason = "the core's tests use more of it")]

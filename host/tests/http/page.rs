@@ -1,4 +1,4 @@
-//! Browsers get a page from the REST server. Pages of other sites may not append.
+//! Tests that the server serves its web page to browsers, and refuses cross-origin appends.
 
 use axum::http::StatusCode;
 use serde_json::json;

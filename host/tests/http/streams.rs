@@ -68,7 +68,7 @@ impl Logs {
         self.server.app = app(&self.server, &self.streams);
     }
 
-    /// Returns the status and the body of an answer.
+    /// Sends a request, and returns the response's status and body.
     pub(crate) fn ask(
         &self,
         method: &str,
@@ -250,7 +250,7 @@ fn redacted_records_are_gone_from_forks_too(engine: &str) {
     ];
     assert_eq!(logs.ask("PUT", "/v1/stream/part", &within, "").0, 201);
     fork("part/fork", "part");
-    // The files of removed forks are kept for a day.
+    // Include deleted forks: their files are kept for a day, so the redaction must reach them too.
     fork("removed", "f");
     fork("removed/fork", "removed");
     for name in ["removed/fork", "removed"] {
@@ -273,7 +273,7 @@ fn redacted_records_are_gone_from_forks_too(engine: &str) {
         let found = bytes.windows(9).any(|window| window == b"number 07");
         assert!(!found, "{name}");
     }
-    // A log that ends with a redacted message is read to its end.
+    // A read must reach the end of the stream even if the last message is redacted.
     logs.json("DELETE", "/v1/records/s?offset=59", "");
     let path = "/v1/stream/s?offset=0000000000000000_0000000000000059";
     let (_, headers, _) = logs.server.call(request("GET", path, &[], ""));
@@ -404,7 +404,7 @@ fn only_copies_of_the_same_record_are_redacted(engine: &str) {
     }
     fork(&logs, "f", "a");
     fork(&logs, "g", "a");
-    // Another record gets the offset in the source.
+    // Reuse offset 2 in the source for a record that the forks do not share.
     logs.json("DELETE", "/v1/records/a?after=1", "");
     logs.ask("POST", "/v1/stream/a", &[TEXT], "secret;");
     let left = logs.json("DELETE", "/v1/records/a?offset=2", "");
@@ -414,7 +414,7 @@ fn only_copies_of_the_same_record_are_redacted(engine: &str) {
         ("a0;a1;".into(), "a0;a1;a2;a3;".into())
     );
 
-    // A readable stream keeps its copy, and the answer reports that. A deleted stream loses its copy.
+    // A redaction in a fork erases the source's copy only if the source was deleted. `copies_left` reports the rest.
     assert_eq!(
         logs.json("DELETE", "/v1/records/f?offset=0", "")["copies_left"],
         json!(true)
@@ -431,7 +431,7 @@ fn only_copies_of_the_same_record_are_redacted(engine: &str) {
     let mut stores = stores.filter(|(name, _)| name.ends_with(".store"));
     assert!(stores.all(|(_, bytes)| !bytes.windows(3).any(|it| it == b"a1;")));
 
-    // A fork can be cut below the point at which it was made.
+    // A fork can be truncated into the records that it inherited.
     logs.json("DELETE", "/v1/records/g?after=0", "");
     for _ in 0..2 {
         assert_eq!(logs.ask("POST", "/v1/stream/g", &[TEXT], "g;").0, 204);
@@ -444,7 +444,7 @@ fn a_stream_opens_from_what_it_remembers(engine: &str) {
     let mut logs = Logs::new(engine, StreamLimits::default());
     logs.ask("PUT", "/v1/stream/s", &[TEXT], "");
     assert_eq!(produce(&logs, "p", 0, "zero"), 200);
-    // This stores the stream's state in `state.json`.
+    // This request removes nothing, but makes the server write `state.json`.
     logs.json("DELETE", "/v1/records/s?before=0", "");
     assert_eq!(produce(&logs, "p", 1, "one"), 200);
     logs.restart();
@@ -481,7 +481,7 @@ fn the_last_message_of_a_closed_stream_is_found_after_a_restart(engine: &str) {
     logs.ask("PUT", "/v1/stream/s", &[TEXT], "");
     logs.ask("POST", "/v1/stream/s", &[TEXT], "one");
     logs.ask("POST", "/v1/stream/s", &[("stream-closed", "true")], "");
-    // The record that closes the stream comes behind its last message.
+    // `last=1` returns two records: the last message, and the close marker after it.
     let last = logs.values("/v1/records/s?last=1");
     assert_eq!(last.len(), 2);
     logs.json("PUT", "/v1/readers/r/s", "{\"offset\": 1}");
@@ -751,7 +751,7 @@ fn one_large_append_does_not_fill_a_stream_that_drops_old_messages() {
         )
     };
     assert_eq!(append("0", 79_000), (200, json!(0)));
-    // Nothing is removed for an append that cannot fit.
+    // An append that can never fit is refused without evicting older records.
     assert_eq!(append("1", 81_000), (507, json!(0)));
     assert_eq!(append("1", 76_000), (200, json!(1)));
     assert_eq!(append("2", 8_000), (200, json!(2)));

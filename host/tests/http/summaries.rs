@@ -41,7 +41,7 @@ fn with_stream(engine: &str, messages: u64) -> Logs {
     logs
 }
 
-/// Returns the frames of single records with these keys and values, from a sequence on.
+/// Encodes each (key, value) pair as a batch of one record. The frames are numbered from `first`.
 fn frames(first: u64, records: &[(&str, &str)]) -> Vec<u8> {
     let sequencer = Sequencer::new(Options::new().clock(Clock::NONE));
     let encode = |(&(key, value), sequence)| {
@@ -74,7 +74,7 @@ impl Logs {
         next.to_str().unwrap().to_owned()
     }
 
-    /// Stores a summary in the present revision. `rest` is the rest of the query.
+    /// Stores a summary for the stream's current revision. `rest` is the query string after `offset=`.
     fn summarize(&self, name: &str, rest: &str, body: &str) -> (u16, Value) {
         let path = format!(
             "/v1/summary/{name}?revision={}&offset={rest}",
@@ -200,7 +200,7 @@ fn a_summary_is_refused_unless_it_is_of_the_present_stream(engine: &str) {
     assert_eq!(logs.summary("a"), None);
     assert_eq!(logs.summarize("a", &fourth, "x").0, 409);
 
-    // A summary is of no use once the records after it are gone.
+    // A summary is discarded once records after it are removed, because a reader could not continue from it.
     assert_eq!(
         logs.summarize("a", &format!("{second}&history=keep"), "x")
             .0,
@@ -295,7 +295,7 @@ fn a_redaction_withdraws_the_summaries_that_may_have_the_record(engine: &str) {
     );
     assert_eq!(logs.removals("whole")["gaps"], json!([[1, 1, 4]]));
 
-    // A repeated redaction spares a summary that was made without the record.
+    // Repeating a redaction keeps a summary that was made after the record was first redacted.
     assert_eq!(
         logs.summarize("a", &format!("{}&history=keep", logs.end("a")), "new")
             .0,
@@ -327,7 +327,7 @@ fn redacted_offsets_outlast_their_gaps(engine: &str) {
         logs.json("DELETE", &format!("/v1/records/a?offset={offset}"), "");
     }
     assert_eq!(redacted(&logs, "a"), json!([]));
-    // A cut gives offset 9 to another record, and another program redacts offset 4.
+    // Truncate and append, so that the redacted offset 9 is reused. Then redact offset 4 without the server.
     logs.json("DELETE", "/v1/records/a?after=7", "");
     logs.append("a", 2);
     logs.streams.close().unwrap();
@@ -343,7 +343,7 @@ fn redacted_offsets_outlast_their_gaps(engine: &str) {
         assert_eq!(redacted(&logs, name), json!([[1, 2], [4, 4]]), "{name}");
     }
 
-    // Only the summaries have this record.
+    // Redact a record that a summary has already replaced.
     logs.json("DELETE", "/v1/records/a?offset=6", "");
     logs.ask("PUT", "/v1/stream/copy", &[JSON], "");
     logs.json("POST", "/v1/records/copy?skip_to=10", "");

@@ -20,9 +20,9 @@ use crate::{
     server::{Server, request},
 };
 
-/// A server whose log has one record. Each later sync of its store waits to be let through.
+/// A server whose log has one record. Each further sync of the store blocks until the test releases it.
 struct Gated {
-    /// Dropped first, so that closing the log does not wait.
+    /// Declared before `server` so that it is dropped first. Otherwise closing the log would block on a sync.
     syncs: Receiver<Sender<()>>,
     server: Server,
 }
@@ -47,7 +47,7 @@ impl Gated {
         Self { syncs, server }
     }
 
-    /// Waits until a sync has begun. It ends when the result is dropped.
+    /// Waits until a sync has begun. The sync stays blocked until the returned sender is dropped.
     fn next_sync(&self) -> Sender<()> {
         self.syncs.recv().unwrap()
     }
@@ -91,7 +91,7 @@ fn appends_that_share_a_sync_are_read_after_it() {
     let entered = gated.server.runtime.enter();
     let together = [(); 2].map(|()| {
         let mut answer = Box::pin(gated.server.app.clone().oneshot(append()));
-        // This puts the append into the log's queue.
+        // Poll once to put the append into the log's queue.
         let polled = answer
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()));

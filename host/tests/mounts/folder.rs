@@ -1,4 +1,4 @@
-//! Mounts a folder as a file system of its own, like a folder that containers or machines share.
+//! Mounts a folder through FUSE, to simulate a file system that containers or machines share.
 
 use std::{
     collections::HashMap,
@@ -28,9 +28,9 @@ use tempfile::TempDir;
 pub(crate) struct Behaviour {
     /// Whether a byte-range lock holds for all mounts of the folder.
     pub(crate) shares_locks: bool,
-    /// The error for a sync of a directory, or of a file's data alone. With `None` both succeed.
+    /// The error that directory syncs and `fdatasync` return. With `None`, both succeed.
     pub(crate) sync_refusal: Option<Errno>,
-    /// Whether the sync of a file waits as long as the folder has a file of the name [`HOLD`].
+    /// Whether file syncs block while the folder contains a file named [`HOLD`].
     pub(crate) can_hang: bool,
 }
 
@@ -106,7 +106,7 @@ impl Folder {
     }
 
     fn attributes(&self, inode: INodeNo) -> io::Result<FileAttr> {
-        // A removed file may still be open.
+        // Check the open files first, because a deleted file has no path but may still be open.
         let is_it = |file: &&Arc<File>| file.metadata().is_ok_and(|found| found.ino() == inode.0);
         let open = self.open.lock().unwrap().values().find(is_it).cloned();
         let found = match open {

@@ -1,5 +1,4 @@
-//! In a folder that containers or machines share, a log has one writer, and commands report what the file system cannot
-//! do.
+//! Tests logs on shared file systems: only one writer is allowed, and commands report missing file system features.
 #![cfg(target_os = "linux")]
 
 mod folder;
@@ -72,7 +71,7 @@ fn the_lock_of_a_client_holds_at_its_server(engine: &str) {
     let lock = folder.path().join("proglog.lock");
     assert!(!lock.exists(), "a log on a local disk needs no lock file");
 
-    // A file server takes this lock for its client.
+    // Take the lock as a file server would on behalf of a remote writer.
     let file = fs::File::create(lock).unwrap();
     fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).unwrap();
     let refused = append(engine, folder.path(), "b\n");
@@ -151,7 +150,7 @@ fn a_stream_on_a_disk_that_hangs_holds_up_no_other(engine: &str) {
     assert!(append(format!("{url}/slow")).success());
     server.signal(rustix::process::Signal::TERM);
     server.end();
-    // The stream's directory moves to the other disk.
+    // Move the stream's files to the mount that can hang, and leave a symbolic link.
     let slow = directory.path().join("streams/slow");
     for file in fs::read_dir(&slow).unwrap() {
         let file = file.unwrap();

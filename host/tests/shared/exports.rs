@@ -42,7 +42,7 @@ pub(crate) trait Take {
 }
 
 impl Take for Command {
-    /// Ends a chain of calls that build a command, and returns the command itself.
+    /// Turns the `&mut Command` from a builder chain into an owned `Command`.
     fn take(&mut self) -> Command {
         std::mem::replace(self, Command::new(""))
     }

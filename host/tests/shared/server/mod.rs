@@ -59,7 +59,7 @@ impl Server {
         }
     }
 
-    /// Returns a server whose appends fail with the error that is put into `Failing`.
+    /// Returns a `Failing` slot and a server. While the slot holds an error, appends fail with that error.
     pub(crate) fn scripted() -> (Failing, Self) {
         let failing = Failing::default();
         let engine = Scripted {

@@ -14,7 +14,7 @@ use proglog_host::{Engine, Error, Records, Result, Subscription};
 pub(crate) type Failure = fn() -> proglog::Error;
 pub(crate) type Failing = Arc<Mutex<Option<Failure>>>;
 
-/// An engine with an empty log. Its appends return the error in `failing`, and wait for `wait` first.
+/// An engine with an empty log. Each append blocks on `wait`, if set, then returns the error in `failing`, if any.
 pub(crate) struct Scripted {
     pub(crate) failing: Failing,
     pub(crate) wait: Option<Mutex<Receiver<()>>>,
