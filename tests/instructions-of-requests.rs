@@ -2,7 +2,7 @@
 //!
 //! `requests SCENARIO DIRECTORY COUNT` prepares a stream, and then sends `COUNT` requests on one connection. `requests`
 //! alone lists the scenarios with their counts. The server has the native engine and one thread for its connections, so
-//! that a request takes the same way however busy the machine is.
+//! that a request takes the same code path however busy the machine is.
 
 use std::{
     env,
@@ -24,7 +24,7 @@ use tokio::{net::TcpListener, runtime::Builder};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The messages in a batch, and in the stream that is read.
+/// The number of messages in a batch, and in the stream that is read.
 const MESSAGES: usize = 100;
 
 fn main() -> Result<()> {

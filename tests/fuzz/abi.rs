@@ -1,4 +1,4 @@
-//! The ABI's requests. Each part is a call: a letter for the function, its numbers, and then its bytes.
+//! Fuzzes the ABI. Each part of the input is a call: a letter for the function, numeric arguments, and then bytes.
 
 use std::collections::BTreeMap;
 
@@ -79,13 +79,13 @@ fn narrow(bytes: &mut &[u8]) -> i32 {
 struct Caller {
     session: Session<Memory>,
     log: i32,
-    /// The values that were acknowledged, and not removed on request.
+    /// The acknowledged values by offset, except those that a later call removed.
     values: BTreeMap<i64, Vec<u8>>,
     /// Whether `append_verbatim` has stored invalid drafts, as it is documented to do.
     is_damaged: bool,
 }
 
-/// A refused call appends nothing. Acknowledged records stay, and the log is sound when it is opened again.
+/// Checks that a refused call appends nothing, acknowledged records survive, and the log reopens without damage.
 pub(crate) fn check(input: &[u8]) {
     let (flags, calls) = split(input);
     let mut session = Session::new(Memory::default());

@@ -1,4 +1,4 @@
-//! Frames and recovery. Each part is a file: its name, a newline, and its content.
+//! Fuzzes frame parsing and recovery. Each part of the input is a file: its name, a newline, and its content.
 
 use proglog::{Error, Frame, Frames, Log, MemoryBackend, Offset, Record};
 
@@ -6,7 +6,7 @@ use crate::input::{
     SEAL, contents, halves, join, options, sample_frames, sample_log, sealed, split,
 };
 
-/// The flag that makes the first part the bytes that a crash has left after a sound log.
+/// With this flag, the input's first part is appended to an intact log as a torn tail.
 const TORN: u8 = 2;
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
@@ -73,7 +73,7 @@ fn check_torn(tail: &[u8]) {
     assert!(check_recovery(&files).starts_with(&acknowledged));
 }
 
-/// A reader changes nothing. A writer and a repair lose no record that could be read. Returns those records.
+/// Checks that a read-only open changes no file, and that recovery and repair keep all readable records. Returns them.
 fn check_recovery(files: &MemoryBackend) -> Vec<Vec<u8>> {
     let before = contents(files);
     match Log::open_read_only_on(files.clone(), options()) {
@@ -91,7 +91,7 @@ fn check_recovery(files: &MemoryBackend) -> Vec<Vec<u8>> {
         held.push(log.read(next).unwrap().frame().to_vec());
     }
     log.close().unwrap();
-    // The rebuilt index can show further records among damage.
+    // Allow extra records: the rebuilt index can reveal intact ones inside a damaged range.
     let again = readable(&Log::open_on(files.clone(), options()).unwrap());
     assert!(
         held.iter().all(|it| again.contains(it)),
@@ -111,7 +111,7 @@ fn check_recovery(files: &MemoryBackend) -> Vec<Vec<u8>> {
     held
 }
 
-/// Returns the frames of all records that can be read. `verify` must count these, and report all others.
+/// Returns the frames of all readable records. Checks that `verify` counts them and reports the unreadable ones.
 fn readable(log: &Log<MemoryBackend>) -> Vec<Vec<u8>> {
     let (report, mut frames) = (log.verify().unwrap(), Vec::new());
     let mut at = log.lowest_offset();
@@ -134,7 +134,7 @@ fn readable(log: &Log<MemoryBackend>) -> Vec<Vec<u8>> {
                     .filter(|it| it.segment <= at && it.contains(at))
                     .last();
                 let damage = damage.unwrap_or_else(|| panic!("{error} is not in {report:?}"));
-                // Damage can claim offsets that belong to later segments.
+                // Skip no further than the next segment, because a damaged range can overlap its offsets.
                 let later = log
                     .segments()
                     .into_iter()

@@ -1,4 +1,4 @@
-//! `proglog import`. The flags choose its options, and the first part is its input.
+//! Fuzzes `proglog import`. The input's flags choose the options, and its first part is the file to import.
 
 use std::{fs, path::Path};
 
@@ -72,8 +72,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// An import leaves a sound log, also if it fails. After a success the log has each line's value, `--resume` adds
-/// nothing, and the log survives an export in the other format.
+/// Checks that even a failed import leaves an undamaged log. After a successful one, the log must have each line's
+/// value, `--resume` must add nothing, and a round trip through the other format must preserve the log.
 pub(crate) fn check(input: &[u8]) {
     let (flags, parts) = split(input);
     let root = tempdir().unwrap();

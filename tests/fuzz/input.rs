@@ -7,9 +7,9 @@ use proglog::{Backend, Clock, GapCause, Header, Log, MemoryBackend, NewRecord, O
 use xxhash_rust::xxh3::xxh3_64;
 
 const SEPARATOR: &[u8] = b"\n====\n";
-/// More parts would make an input slow, and reach nothing new.
+/// More parts would slow the fuzzer without adding coverage.
 const PARTS_MAX: usize = 24;
-/// The flag for [`sealed`].
+/// The flag that makes [`sealed`] correct checksums.
 pub(crate) const SEAL: u8 = 1;
 
 pub(crate) fn join(flags: u8, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
@@ -54,7 +54,7 @@ pub(crate) fn sealed(flags: u8, frames: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Returns the bytes in gzip and in zstd, each with that name.
+/// Compresses `bytes` with gzip and with zstd. Returns each encoding's name and output.
 pub(crate) fn compressed(bytes: &[u8]) -> [(&'static str, Vec<u8>); 2] {
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
     gzip.write_all(bytes).unwrap();

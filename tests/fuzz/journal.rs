@@ -1,5 +1,5 @@
-//! The journal. Each part of the input is an entry: its key, a newline, and its value. An empty one begins the journal's
-//! next part.
+//! Fuzzes journal replay. Each part of the input is an entry: its key, a newline, and its value. An empty input part
+//! starts a new part of the journal.
 
 use std::{fs, path::Path};
 
@@ -27,7 +27,7 @@ fn frames(first: u64, values: &[&str]) -> Vec<u8> {
         .to_vec()
 }
 
-/// Returns the entry that creates a stream like `s`.
+/// Returns a journal entry that creates the stream `name` with the configuration of the sample stream `s`.
 fn creation(server: &Path, name: &str) -> Vec<u8> {
     let config = fs::read_to_string(server.join("streams/s/stream.json")).unwrap();
     entry(
@@ -62,8 +62,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Checks that acknowledged entries are replayed whatever follows them, unless the server refuses the journal and keeps
-/// it. Streams must keep their records, and have the same ones after another restart.
+/// Checks that the server either replays the acknowledged entries, whatever follows them, or rejects the journal
+/// without deleting it. Streams must lose no records, and a second restart must not change them.
 pub(crate) fn check(input: &[u8]) {
     let (flags, mut parts) = split(input);
     let root = sample_directory();

@@ -23,7 +23,7 @@ fn add(bytes: usize) {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         add(layout.size());
-        // SAFETY: the caller's promises are the same.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc`, which is all that `System` requires.
         unsafe { System.alloc(layout) }
     }
 
@@ -40,7 +40,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Returns by how many bytes the allocated memory grew at most during `work`.
+/// Returns the peak growth of allocated memory during `work`, in bytes.
 pub(crate) fn peak_of(work: impl FnOnce()) -> usize {
     let before = BYTES.load(Relaxed);
     PEAK_BYTES.store(before, Relaxed);

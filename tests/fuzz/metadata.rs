@@ -17,7 +17,7 @@ const FILES: [&str; 6] = [
     "streams/s/summary",
     "streams/s/gaps.json",
 ];
-/// With exactly these flags, damaged files are repaired first. That is slow.
+/// If the flags byte equals this value, damaged files are repaired first. An exact match keeps the slow repair rare.
 const REPAIR: u8 = b'R';
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {

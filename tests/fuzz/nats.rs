@@ -1,4 +1,4 @@
-//! NATS blocks. The input is a message: its header, a newline, and its payload.
+//! Fuzzes the parsing of blocks on NATS. The input is a message: its header, a newline, and its payload.
 
 use crate::input::{SEAL, halves, join, sample_frames, sealed, split};
 

@@ -1,4 +1,4 @@
-//! The OPFS manifest. The parts are the data file, and then up to three copies of the manifest.
+//! Fuzzes the OPFS manifest. The input's parts are the data file, and then up to three copies of the manifest.
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
@@ -116,7 +116,7 @@ pub(crate) fn check(input: &[u8]) {
     }
 }
 
-/// Returns the first bytes of each file, padded with zeros: a file that was not closed may end in more of them.
+/// Returns the first bytes of each file. Pads them with zeros, so that an unclosed file's trailing zeros do not matter.
 fn starts(files: &Opfs<Sparse>) -> BTreeMap<String, Vec<u8>> {
     let start = |name: String| {
         let file = files.open(&name, Access::Read).unwrap();
@@ -131,7 +131,7 @@ fn starts(files: &Opfs<Sparse>) -> BTreeMap<String, Vec<u8>> {
     files.list().unwrap().into_iter().map(start).collect()
 }
 
-/// A file of a browser. It stores only the blocks that were written.
+/// A mock OPFS file. It stores only the blocks that were written.
 #[derive(Clone, Debug, Default)]
 struct Sparse(Rc<RefCell<(u64, Blocks)>>);
 

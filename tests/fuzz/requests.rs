@@ -1,4 +1,4 @@
-//! Requests to streams. Each part is a request, in the form of [`Server::ask`].
+//! Fuzzes HTTP requests to streams. Each part of the input is a request, in the format that [`Server::ask`] takes.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode;

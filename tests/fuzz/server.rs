@@ -40,7 +40,7 @@ pub(crate) struct Server {
 
 #[derive(Debug, Default)]
 pub(crate) struct Answer {
-    /// 0 if the text was no request, or a live read is still waiting.
+    /// The HTTP status, or 0 if the request was malformed or a live read is still waiting.
     pub(crate) status: u16,
 
     pub(crate) body: Vec<u8>,
@@ -129,7 +129,7 @@ impl Server {
         answer
     }
 
-    /// Returns a stream's records as lines of JSON, or the status that says why not.
+    /// Returns a stream's records as lines of JSON, or the HTTP status if the read fails.
     pub(crate) fn records(&self, name: &str) -> Result<String, u16> {
         let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
         let read = |from: &Value| {

@@ -1,5 +1,5 @@
-//! Tokens. The parts are a tokens file, a JWKS, a JWT's header and its claims, a request for a short-lived token, and a
-//! forged `Authorization`.
+//! Fuzzes authentication. The input's parts are a tokens file, a JWKS, a JWT's header, the JWT's claims, a request for
+//! a short-lived token, and a forged `Authorization` header.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ use crate::{
 
 /// The flag for a provider with a shared secret instead of the JWKS.
 const SHARED: u8 = 1;
-/// The flag that issues the short-lived token with the JWT instead of the file's token.
+/// With this flag, the short-lived token is requested with the JWT instead of the token from the tokens file.
 const USER_MAKES: u8 = 2;
 
 const FILE_TOKEN: &str = "the-token-of-the-file";
@@ -87,7 +87,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Checks that a token reads only what its line or claims grant, and a short-lived token no more than its issuer.
+/// Checks that no token reads more than it was granted: by the tokens file, by its JWT claims, or by its issuer.
 pub(crate) fn check(input: &[u8]) {
     let Some([of_file, of_jwt, of_made]) = readable(input) else {
         return;
@@ -152,8 +152,8 @@ pub(crate) fn check(input: &[u8]) {
     }
 }
 
-/// Returns which of [`STREAMS`] can be read with the file's token, the JWT and the short-lived token, unless the server
-/// refuses to start. The forged credential must read nothing, and no answer may repeat a token.
+/// Returns which of [`STREAMS`] the file's token, the JWT and the short-lived token can each read, or `None` if the
+/// server refuses to start. Checks that the forged credential reads nothing, and that no response leaks a token.
 fn readable(input: &[u8]) -> Option<[[bool; 3]; 3]> {
     let (flags, parts) = split(input);
     let &[lines, jwks, header, claims, request, forged] = parts.first_chunk()?;

@@ -139,7 +139,7 @@ fn numbers(mut record: &[u8]) -> BTreeMap<u64, u64> {
     found
 }
 
-/// A file that may be damaged. It knows where each of its bytes was before.
+/// A file that may be damaged. Tracks the original position of each byte.
 #[derive(Clone, Debug)]
 pub struct Damaged {
     bytes: Vec<(u8, Option<usize>)>,

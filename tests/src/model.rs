@@ -239,7 +239,7 @@ impl Model {
                 .filter(|sent| sent.producer == id)
                 .collect();
             let theirs = &theirs[theirs.len().saturating_sub(16)..];
-            // Look at each run of the producer's batches in which every batch begins where the one before it ends.
+            // Detect a retry. It may match one earlier batch of the producer, or several that are adjacent in the log.
             for from in 0..theirs.len() {
                 let mut run = Vec::new();
                 let mut end = theirs[from].first;

@@ -9,9 +9,8 @@ use std::{
 /// This variable is set when the program runs in a mount namespace of its own.
 const MAY_MOUNT: &str = "PROGLOG_MAY_MOUNT";
 
-/// Runs `main` in a mount namespace of its own. Only this program sees what `main` mounts, and the mounts disappear
-/// when the program ends. `flags` are the options of `unshare` to try. If none of them works, prints that `needed` is
-/// missing.
+/// Runs `main` in a private mount namespace, whose mounts disappear when the program ends. Tries each of `flags` as the
+/// option for `unshare`. If none works, skips the test and prints `needed` as the missing requirement.
 ///
 /// # Panics
 ///

@@ -63,7 +63,7 @@ impl Running {
         Self(command.spawn().expect("the program runs"))
     }
 
-    /// Returns the other ends of the program's pipes. This can be called once.
+    /// Takes the pipes to the program's stdin, stdout and stderr.
     ///
     /// # Panics
     ///
@@ -90,7 +90,7 @@ impl Running {
     ///
     /// # Panics
     ///
-    /// Panics if the system does not know the program.
+    /// Panics if the process's status cannot be queried.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().expect("it is a child of this process")
     }
@@ -142,7 +142,7 @@ fn build() -> PathBuf {
         .args(["--example", "npm", "--target-dir"])
         .arg(target)
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")));
-    // Cargo sets these variables for the tests of this package. They must not reach the build of another one.
+    // Unset the variables that Cargo set for this test, so that they do not affect the build of another package.
     let is_of_this_test =
         |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in env::vars_os().filter(|(name, _)| is_of_this_test(&name.to_string_lossy())) {

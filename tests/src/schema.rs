@@ -75,7 +75,7 @@ impl Fields {
         self.times.first().copied().unwrap_or(self.timestamp_ms)
     }
 
-    /// Makes this the record number `n`, counted from 0, in a batch of `records` records.
+    /// Sets the batch fields for the record at index `n` in a batch of `records` records.
     ///
     /// # Panics
     ///
@@ -84,7 +84,7 @@ impl Fields {
     pub fn in_batch(self, n: usize, records: usize) -> Self {
         let [remaining, records] =
             [records - 1 - n, records].map(|number| u32::try_from(number).expect("a small batch"));
-        // Only the last record of a batch says how many there are. A single record does not.
+        // The batch size is stored only in the last record, and only if it is more than 1.
         let batch_records = if remaining == 0 && records > 1 {
             records
         } else {

@@ -76,7 +76,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Performs one operation, and returns the result in the form that vectors have.
+    /// Performs one operation, and returns the result in the vectors' JSON format.
     ///
     /// # Errors
     ///
@@ -129,7 +129,7 @@ impl<'a> Session<'a> {
             }
             Operation::Scan { from, to } => {
                 let records = scan(log, *from, *to, 1 << 20)?;
-                // Whatever the size of the blocks that are read, the records have to be the same.
+                // The result must not depend on the read size.
                 for bytes_max in [0, 100] {
                     assert_eq!(json!(records), json!(scan(log, *from, *to, bytes_max)?));
                 }
@@ -202,7 +202,7 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Returns all that a log holds, in the form that vectors have.
+/// Returns a log's offset range and records in the vectors' JSON format.
 ///
 /// # Panics
 ///

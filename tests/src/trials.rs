@@ -1,4 +1,4 @@
-//! Creates one test for each case on each subject. The test's name has both names.
+//! Creates one test for each case on each subject, named `group::case::subject`.
 
 use std::{process::ExitCode, sync::Arc};
 

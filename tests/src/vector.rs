@@ -12,7 +12,7 @@ use crate::{schema::Fields, subject::Files};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Vector {
-    /// What the vector shows.
+    /// A description of the behaviour under test.
     pub about: String,
     /// The settings with which the log is opened first.
     #[serde(default)]
@@ -81,11 +81,11 @@ pub enum Operation {
     TruncateBefore(Number),
     /// Removes all records after an offset. Returns nothing.
     TruncateAfter(Number),
-    /// Removes all records, and begins the log again. Returns nothing.
+    /// Removes all records, and restarts the log at its initial offset. Returns nothing.
     Reset,
     /// Syncs the log. Returns nothing.
     Sync,
-    /// Closes the log, and opens it with these settings. Missing ones are those of the vector.
+    /// Closes the log, and opens it with these settings. Omitted settings come from [`Vector::options`].
     Reopen(Settings),
     /// Returns the lowest offset.
     LowestOffset,
@@ -183,8 +183,8 @@ impl RecordToAppend {
         }
     }
 
-    /// Returns the fields of the record in the log, outside of a batch. `latest_ms` is the latest timestamp of the
-    /// earlier records.
+    /// Returns the fields that the log stores if this record is appended alone. `latest_ms` is the latest timestamp of
+    /// the earlier records.
     #[must_use]
     pub fn fields(&self, offset: u64, latest_ms: u64) -> Fields {
         let own_ms = self.timestamp_ms.map_or(0, |ms| ms.0);
@@ -310,8 +310,7 @@ impl From<&Record> for RecordRead {
     }
 }
 
-/// A `u64`. In JSON it is a number below 2^53, because JavaScript can hold that exactly. From there on it is a string
-/// of digits.
+/// A `u64`. In JSON, values below 2^53 are numbers. Larger ones are strings, because JavaScript would round them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Number(pub u64);
 
@@ -397,7 +396,7 @@ impl<'de> Deserialize<'de> for Data {
     }
 }
 
-/// The bytes of a file. For a large file, only their number and their XXH3-64.
+/// The content of a file or, for a large file, only its size and XXH3-64 hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]
 pub enum FileBytes {

@@ -1,6 +1,6 @@
-//! Tests a disk that is really full. An append fails with an error that says so, and never with a signal. All
-//! acknowledged records can be read. The log can be opened again on the full disk, and continues when something was
-//! removed.
+//! Tests a real file system that is full. An append must fail with a disk-full error, never with a signal, and all
+//! acknowledged records must stay readable. The log must reopen on the full disk, and accept appends once space is
+//! freed.
 //!
 //! The tests mount small disks that only this program sees. For that, the program runs itself again in a mount
 //! namespace of its own.
@@ -91,7 +91,7 @@ mod linux {
         libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
     }
 
-    /// Only root has loop devices, and not in every container.
+    /// Whether loop devices are available. They require root, and some containers lack them.
     fn has_loop_devices() -> bool {
         let found = Command::new("losetup").arg("--find").output();
         found.is_ok_and(|found| found.status.success())
@@ -153,7 +153,7 @@ mod linux {
                     Err(e) => panic!("{e}"),
                 }
             }
-            // Some file systems allocate the space only at this point.
+            // Sync, because some file systems delay allocation until then.
             let _ = file.sync_all();
             path
         }
@@ -212,7 +212,7 @@ mod linux {
             self.go_on_after(log, told, &disk);
         }
 
-        /// Another file takes the space, while the log has mapped a part of it.
+        /// Another file fills the disk while the log has part of its store mapped.
         fn filled_by_another(self) {
             let disk = Disk::new(self.disk);
             let log = self.open(&disk);
@@ -231,8 +231,7 @@ mod linux {
             let log = self.open(&disk);
             self.check(&log, 0..next);
             let mut next = next;
-            // Append only a little. There is not much space, because the log has used what it had prepared on this
-            // disk.
+            // Append only a little: the log has filled the space that it had preallocated, so not much is free.
             for _ in 0..6 {
                 next = self.append(&log, next).unwrap();
             }
@@ -288,8 +287,8 @@ mod linux {
             self.check_closed(log, lowest..next, disk);
         }
 
-        /// Checks a log whose disk is full. Returns the durable offset, and the offset below which all records have to
-        /// be there when the log is opened again.
+        /// Checks a log whose disk is full. `told` is the offset after the last acknowledged record. Returns the
+        /// durable offset, and the offset below which all records must survive a reopen.
         fn check_full(self, log: Opened, told: u64) -> (u64, u64) {
             let engine = log.engine();
             self.check(&log, 0..told);
@@ -362,7 +361,7 @@ mod linux {
                 match self.append(log, next) {
                     Ok(after) => next = after,
                     Err(failure) => {
-                        // The next append also reports an error of the background thread.
+                        // If the background thread ran out of space first, the append reports a poisoned log.
                         let full = matches!(failure, Failure::Full)
                             || matches!(&failure, Failure::Poisoned(cause) if cause.contains("space"));
                         assert!(full, "{failure:?}");
@@ -384,7 +383,6 @@ mod linux {
             Ok(next + records)
         }
 
-        /// Returns the value of record `n`.
         fn value(self, n: u64) -> Vec<u8> {
             let mut rng = Rng::with_seed(n);
             let bytes = match self.records {

@@ -1,5 +1,4 @@
-//! The public API of both libraries is the one that `{core,host}/public-api.txt` lists, so that no change to it goes
-//! unnoticed.
+//! Compares both libraries' public API with `{core,host}/public-api.txt`, so that no change goes unnoticed.
 //!
 //! `make public-api` writes the lists.
 
@@ -15,7 +14,7 @@ use serde_json::{Map, Value};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// The library of the host, and the crates whose items it exports as its own.
+/// The host library, and the crates that it re-exports from.
 const HOST: [&str; 6] = [
     "proglog_host",
     "proglog_engine",
@@ -57,7 +56,7 @@ fn is_as_listed(directory: &str, crates: &[&str]) {
     );
 }
 
-/// Returns the public items of the first crate, sorted and one on each line, without those that every type has.
+/// Returns the first crate's public items, sorted, one per line. Omits blanket and derived implementations.
 fn public_api(crates: &[&str]) -> String {
     let json = tempfile::NamedTempFile::new().unwrap();
     fs::write(&json, merged(crates).to_string()).unwrap();
@@ -68,7 +67,7 @@ fn public_api(crates: &[&str]) -> String {
         .omit_auto_derived_impls(true)
         .build()
         .unwrap();
-    // A public trait also lists its implementations for types that only the inner crates can name.
+    // Omit implementations of public traits for types that only the inner crates can name.
     let is_inner = |line: &str| {
         let is_of = |name| {
             line.starts_with(&format!("pub fn {name}::"))
@@ -80,8 +79,8 @@ fn public_api(crates: &[&str]) -> String {
     lines.filter(|line| !is_inner(line)).collect()
 }
 
-/// Returns the documentation of the first crate, with the items of the others in it. By itself, rustdoc describes an
-/// export from another crate as one line, without its fields, methods and implementations.
+/// Returns the first crate's rustdoc JSON, with the other crates' items merged in. Without them, a re-export would
+/// appear as one line, without its fields, methods and implementations.
 fn merged(crates: &[&str]) -> Value {
     let (mut index, mut paths) = (Map::new(), Map::new());
     let mut ids = HashMap::new();
@@ -90,7 +89,7 @@ fn merged(crates: &[&str]) -> Value {
         let json = fs::read(documentation().join(name).with_extension("json")).unwrap();
         merged = serde_json::from_slice(&json).unwrap();
         let (own_index, own_paths) = (take(&mut merged["index"]), take(&mut merged["paths"]));
-        // Each crate numbers items in its own way. An item with a path gets the same new number in all of them.
+        // Item ids are local to a crate. Assign new ones, so that the same path has the same id in all crates.
         let mut new_id = |id: &str| {
             let identity = match own_paths.get(id) {
                 Some(item) => format!("{} {}", item["kind"], item["path"]),
@@ -121,7 +120,7 @@ fn take(object: &mut Value) -> Map<String, Value> {
     mem::take(object.as_object_mut().unwrap())
 }
 
-/// Replaces the numbers of items in a part of rustdoc's JSON.
+/// Replaces each item id in `json` with the result of `new_id`.
 fn renumber(json: &mut Value, is_id: bool, new_id: &mut dyn FnMut(&str) -> usize) {
     const WITH_IDS: [&str; 7] = [
         "fields",

@@ -61,7 +61,7 @@ fn measure(path: &Path, work: Work) -> io::Result<f64> {
             reader.set_nonblocking(true)?;
             readers.push(reader);
             let (socket, file) = (listener.accept()?.0, File::open(path)?);
-            // Ends with an error when its reader leaves.
+            // The thread ends with an error when its reader disconnects.
             scope.spawn(move || send(file, socket, work));
         }
         let runtime = Builder::new_current_thread().enable_io().build()?;

@@ -2,10 +2,10 @@
 //! the run. Linux only.
 //!
 //! Arguments: the program, a new directory on a file system of its own, the number of chats, and any further options of
-//! `proglog serve`. Fails if a request fails while the server is up, or if a stop does.
+//! `proglog serve`. Fails if a request fails while the server is up, or if a shutdown fails.
 //!
-//! `6000/600` as the number spreads 6,000 chats over 600 seconds. With `--engine postgres --postgres-url URL`, it prints
-//! the size of each table with its indexes, in place of the disk's use.
+//! Give `6000/600` as the number to spread 6,000 chats over 600 seconds. With `--engine postgres --postgres-url URL`,
+//! the report shows the size of each table with its indexes instead of the disk usage.
 
 #[path = "../src/chat.rs"]
 mod chat;
@@ -35,7 +35,7 @@ use crate::{chat::chat, wire::Connection};
 const CLIENTS: usize = 64;
 const TTL_SECONDS: u64 = 5;
 const POLL: Duration = Duration::from_millis(100);
-/// When to stop the server, and with which signal. Each is sent in the middle of the given tenth of the run.
+/// Each entry names a tenth of the run, and the signal that stops the server halfway through that tenth.
 const SIGNALS: [(usize, &str); 3] = [(4, "KILL"), (6, "TERM"), (8, "TERM")];
 const TABLES: &str = "
     SELECT relname || ', KiB', pg_total_relation_size(relid)::float8 / 1024
@@ -44,7 +44,7 @@ const TABLES: &str = "
 /// The titles and values of the report's columns.
 type Needs = Vec<(String, f64)>;
 
-/// Dropping it kills the server.
+/// The server's process, killed on drop.
 struct Server {
     process: Child,
     port: u16,

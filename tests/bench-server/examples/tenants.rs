@@ -1,7 +1,7 @@
 //! Measures one tenant's appends and reads: alone, and beside another tenant that uses up every limit. Linux only.
 //!
 //! Arguments: the program, `user` or `token` for the kind of both tenants, and any further options of `proglog serve`.
-//! Fails if a p99 is more than three times what it is alone, or the server needs more memory than its budget.
+//! Fails if the greedy tenant more than triples a p99 latency, or if the server exceeds its memory budget.
 
 use std::{
     env, fs,
@@ -26,7 +26,7 @@ const JWTS: [&str; 2] = [
 const LIMITS: [(&str, &str); 3] = [("streams", "1000"), ("forks", "50"), ("bytes", "128M")];
 const BUDGET_MIB: u64 = 1024;
 const PHASE: Duration = Duration::from_secs(5);
-/// The modest tenant appends and reads this often. Each tenth time it also reads a large message.
+/// The interval between the modest tenant's rounds of one append and one read. Every tenth round adds a large read.
 const PACE: Duration = Duration::from_millis(4);
 const LARGE_BYTES: usize = 1_000_000;
 const KINDS: [&str; 3] = ["append of 256 bytes", "read of it", "read of 1 MB"];
@@ -46,7 +46,7 @@ struct Tenant {
     token: String,
 }
 
-/// A connection, and whether the server has announced that it will close it.
+/// A tenant, its socket, and whether the server has sent `Connection: close`.
 struct Connection<'a>(&'a Tenant, BufReader<TcpStream>, bool);
 
 impl Tenant {
@@ -133,7 +133,7 @@ fn main() -> Result<()> {
     let (holding, flooding) = thread::scope(|scope| {
         let measured = (|| {
             let mut floods = Vec::new();
-            // Half of the flood has connections within the tenant's share. The other half connects again and again.
+            // Half of the flooders claim a connection while the tenant has quota left. The others keep reconnecting.
             for at in 0..FLOODS {
                 floods.push(greedy.connect()?);
                 if at % 2 == 0 {
@@ -251,7 +251,7 @@ fn hold(tenant: &Tenant) -> Result<Vec<Connection<'_>>> {
     }
     for _ in 0..270 {
         let mut upload = tenant.connect()?;
-        // A refused upload may be cut off.
+        // Ignore errors: the server may close the connection when it refuses an upload.
         let sent = upload.send("POST /v1/stream/full", "", &[b'x'; LARGE_BYTES], 1);
         held.extend(sent.ok().map(|()| upload));
     }
@@ -272,7 +272,7 @@ fn hold(tenant: &Tenant) -> Result<Vec<Connection<'_>>> {
     Ok(held)
 }
 
-/// Sends costly requests without a pause, and ignores `Retry-After`. Counts those that are served and refused.
+/// Sends costly requests nonstop, ignoring `Retry-After`. Counts them in `answers` as `[served, refused]`.
 fn flood(mut connection: Connection<'_>, is_over: &AtomicBool, answers: &[AtomicUsize; 2]) {
     let requests: [(&str, &[u8]); 6] = [
         ("POST /v1/stream/full", &[b'x'; 100_000]),

@@ -42,7 +42,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Returns `None` if the usage is asked for.
+    /// Returns `None` if the user asked for help.
     pub fn parse() -> Result<Option<Self>> {
         let mut arguments = Self {
             rows: rows::of_server(),

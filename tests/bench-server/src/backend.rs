@@ -8,7 +8,7 @@ use ring::hmac;
 
 use crate::{jwt::SECRET, wire::Connection};
 
-/// The server's rule for the records of users.
+/// How the server validates the records that users append.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     None,
@@ -26,12 +26,12 @@ pub fn command(port: u16) -> Command {
     command
 }
 
-/// Returns the content of the server's file with the secret.
+/// Returns the content for the server's `--check-secret-file`.
 pub fn secret() -> String {
     STANDARD.encode(SECRET)
 }
 
-/// Returns a request that asks the backend about a message, as the server does.
+/// Returns a closure that sends the backend a signed check request for `message`, as the server would.
 pub fn asking(message: &[u8]) -> impl AsyncFn(&mut Connection) -> Result<Option<f64>> {
     let (id, seconds, value) = (
         "check_0123456789abcdef",
@@ -54,7 +54,7 @@ pub fn asking(message: &[u8]) -> impl AsyncFn(&mut Connection) -> Result<Option<
     }
 }
 
-/// Keeps a request waiting for the backend that hangs.
+/// Repeats a request whose check the backend never answers, so that one is always pending.
 pub async fn hang(mut http: Connection) -> Result<()> {
     loop {
         http.head.status = 0;

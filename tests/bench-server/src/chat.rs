@@ -1,4 +1,4 @@
-//! The life of one chat: a stream with a time to live that takes small messages, is closed, and expires.
+//! Simulates one chat: creates a stream with a TTL, appends small messages, closes it, and lets it expire.
 
 use anyhow::Result;
 

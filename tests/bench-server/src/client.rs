@@ -1,4 +1,4 @@
-//! Makes the same requests of each kind of server.
+//! A client with the same operations for every kind of server.
 
 use anyhow::{Result, bail, ensure};
 use async_nats::jetstream;
@@ -58,7 +58,7 @@ impl Client {
         Ok(Self::Nats(context, Box::new(stream)))
     }
 
-    /// Creates a stream. Redis and NATS do that with its first message.
+    /// Creates a stream. Does nothing on Redis and NATS, where the first append creates it.
     pub async fn create(&mut self, stream: usize, content_type: &str) -> Result<()> {
         if let Self::Http(http) = self {
             let request = format!("PUT /v1/stream/s{stream}");

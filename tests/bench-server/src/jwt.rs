@@ -4,7 +4,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::hmac;
 
 pub const SECRET: &str = "a secret that only this benchmark uses";
-/// The server's options besides the secret's file. All users may use all logs, at a rate that none reaches.
+/// The server's JWT options, except the secret file. They give every user full access and an unreachable rate limit.
 pub const OPTIONS: &str =
     "--jwt-issuer https://id.example --jwt-audience logs --jwt-admin * --user-rate-max 1000000";
 

@@ -1,4 +1,4 @@
-//! The loads that the rows put on a server.
+//! The workloads that the benchmark runs against a server.
 
 mod among;
 
@@ -30,7 +30,7 @@ const MESSAGE_BYTES: usize = 256;
 const BYTES: &str = "application/octet-stream";
 const JSON: &str = "application/json";
 const MESSAGE: Body<'_> = (BYTES, &[b'x'; MESSAGE_BYTES]);
-/// Occurs once in each JSON message, and nowhere else in events.
+/// Lets readers count messages: this byte occurs once in each JSON message, and nowhere else in an event stream.
 const MARK: u8 = b'#';
 const BATCH_MESSAGES: usize = 100;
 /// The total number of batches in the streams that catch-up readers read: 64 MB.
@@ -41,10 +41,10 @@ const EVENTS_A_SECOND: u32 = 50;
 const TIME: Duration = Duration::from_secs(3);
 /// Covers three checkpoints of the peer, which makes one every 3 s.
 const THREE_CHECKPOINTS: Duration = Duration::from_secs(10);
-/// The longest wait for the journal to turn over. The report shows the number of turnovers reached.
+/// The time limit for three journal checkpoints ("turnovers"). The report shows how many were completed.
 const TURNOVERS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// The clients' workload. Each waits for its answer before its next request.
+/// The workload. Each client waits for a response before it sends its next request.
 #[derive(Clone, Copy)]
 pub enum Work {
     /// Appends one message at a time, to streams chosen at random.
@@ -55,7 +55,7 @@ pub enum Work {
     AppendAndRestart {
         streams: usize,
     },
-    /// Appends to random streams: through any server, and then through one server for each stream.
+    /// Appends to random streams in two runs: first through random servers, then with each stream pinned to one server.
     AppendJoined {
         streams: usize,
     },
@@ -63,7 +63,7 @@ pub enum Work {
     AppendBesideChecks {
         streams: usize,
     },
-    /// Asks the backend directly.
+    /// Sends check requests directly to the backend, bypassing the server.
     AskBackend,
     /// Appends JSON arrays to one stream.
     AppendBatches,
@@ -72,7 +72,7 @@ pub enum Work {
     },
     /// Creates streams that take 30 small messages, are closed, and expire a second later.
     Chats,
-    /// Reads one of these JSON streams from its beginning to its end, again and again.
+    /// Each client repeatedly reads one of the JSON streams from start to end.
     CatchUp {
         streams: usize,
     },
@@ -82,11 +82,11 @@ pub enum Work {
     AppendRecords,
     /// Reads random records of the server's own log.
     ReadRecords,
-    /// Creates logs on NATS, then appends records beside them.
+    /// Creates `logs` extra logs on NATS, then appends records to the server's own log.
     AppendBesideLogs {
         logs: usize,
     },
-    /// Fills PostgreSQL with streams. Then starts the server, lists, creates, appends to random streams, and fails over.
+    /// Fills PostgreSQL with streams, then measures startup, listing, creation, appends and failover.
     Among {
         streams: usize,
     },
@@ -181,7 +181,7 @@ impl Load<'_> {
         Ok(figures)
     }
 
-    /// Kills the server under load, when its journal is nearly as long as it has ever been.
+    /// Kills the server under load, when its journal reaches 90% of the largest size seen.
     async fn kill_under(&mut self, appends: &Appends) -> Result<()> {
         let mut clients = self.connect().await?;
         let is_killed = Cell::new(false);
@@ -209,7 +209,7 @@ impl Load<'_> {
         Tally::begin().drive(&mut clients, request, kill).await
     }
 
-    /// Returns the time from a start until the stream with the last append has been read whole and appended to.
+    /// Returns the time it takes to start the server, read the most recently written stream in full, and append to it.
     async fn restart(&mut self, appends: &Appends) -> Result<Duration> {
         let (began, stream) = (Instant::now(), appends.last_stream.get());
         self.server.start_process().await?;
@@ -241,7 +241,7 @@ impl Load<'_> {
         for _ in 0..self.clients {
             clients.push(Client::open_many(self.server, servers).await?);
         }
-        // A server opens a stream at its first request for it.
+        // Warm up every stream on every server, because a server opens a stream on first use.
         let opened = Cell::new(0);
         let open = async |client: &mut Vec<Client>| {
             let number = opened.replace(opened.get() + 1);
@@ -283,7 +283,7 @@ impl Load<'_> {
         let open = |_| Connection::open(self.server.backend_port());
         let mut clients = try_join_all((0..self.clients).map(open)).await?;
         let ask = backend::asking(MESSAGE.1);
-        // Node.js compiles its code during the first run.
+        // Discard the first run, which warms up the JIT compiler of Node.js.
         self.measure(&mut clients, &ask, self.wait(TIME)).await?;
         self.measure(&mut clients, &ask, self.wait(TIME)).await
     }
@@ -357,7 +357,7 @@ impl Load<'_> {
         }
         let request = async |(reader, read): &mut (Reader, usize)| {
             let bytes = reader.next().await?;
-            // Count each message plus one byte. A JSON array's commas and brackets take one byte more than that.
+            // Count each message and its separator. An array of n messages has n + 1 commas and brackets, so drop one.
             *read += bytes - 1;
             if reader.http.head.is_up_to_date {
                 let expected = batches * (batch.len() - 1);
@@ -369,7 +369,7 @@ impl Load<'_> {
         self.measure(&mut readers, request, self.wait(TIME)).await
     }
 
-    /// A delivery's latency begins before the append is sent.
+    /// Measures live delivery. Latency runs from just before an append is sent until a reader receives it.
     async fn events(&self) -> Result<Figures> {
         self.prepare(1, JSON).await?;
         let mut writer = Client::Http(Connection::open(self.server.port).await?);
@@ -462,8 +462,8 @@ impl Load<'_> {
         self.settle().await
     }
 
-    /// Waits for the journal and for the disk, so that a measurement does not pay for earlier work. A run with a fixed
-    /// time does not wait for the disk, which takes long while other programs write to it.
+    /// Drains the journal and syncs the disk, so that earlier work does not slow the measurement. Skips the sync if
+    /// `self.time` is set, because syncing is slow while other programs write to the disk.
     async fn settle(&self) -> Result<()> {
         self.server.empty_journal().await?;
         match self.time {
@@ -560,7 +560,7 @@ impl Reader {
     }
 }
 
-/// Returns a request that creates the next of these streams.
+/// Returns a closure that creates one stream per call, until `streams` exist.
 fn creating(
     streams: usize,
     content_type: &str,

@@ -33,7 +33,7 @@ use crate::{
     tally::{Figure, Figures},
 };
 
-/// A measurement that takes longer has failed.
+/// The timeout for one measurement.
 const TIME_MAX: Duration = Duration::from_secs(600);
 
 // One thread leaves the other cores to the server.
@@ -85,7 +85,7 @@ async fn run() -> Result<()> {
         .map_or(Ok(()), |root| report.write(root))
 }
 
-/// Puts a row's load on a new server.
+/// Starts a new server and runs the row's workload against it.
 async fn measure(arguments: &Arguments, row: &Row, subject: Subject) -> Result<Figures> {
     let deadline = Instant::now() + TIME_MAX;
     let started = timeout_at(deadline, Server::start(arguments, subject, row));

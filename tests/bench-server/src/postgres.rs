@@ -14,7 +14,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../postgres");
 /// All other settings have their defaults, so each commit is synced.
 const SETTINGS: [&str; 2] = ["shared_buffers=2GB", "max_wal_size=8GB"];
 
-/// Dropping it ends PostgreSQL and removes its files.
+/// A running PostgreSQL instance. Dropping it stops the instance and removes its files.
 pub struct Postgres {
     script: Child,
     answers: BufReader<ChildStdout>,
@@ -80,7 +80,7 @@ impl Postgres {
         connect(config.user("postgres").dbname("app")).await
     }
 
-    /// Returns the id of the process whose children do all the work.
+    /// Returns the PID of the postmaster, the parent of all other PostgreSQL processes.
     pub fn postmaster(&self) -> Result<u32> {
         let text = fs::read_to_string(self.directory.join("data/postmaster.pid"))?;
         Ok(text.lines().next().unwrap_or_default().parse()?)

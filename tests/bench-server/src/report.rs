@@ -21,10 +21,10 @@ const BEGIN: &str = "<!-- Written by `make bench-server`: begin -->\n";
 const END: &str = "<!-- Written by `make bench-server`: end -->\n";
 const PLOTS: &str = "tests/bench-server/plots";
 
-/// The last columns of the first table. The document leaves them out.
+/// The last columns of the goals table. They are printed, but not written to the document.
 const GOAL_COLUMNS: [&str; 2] = ["goal", "met"];
 
-/// The columns of the second table.
+/// The columns of the details table.
 const DETAILS: [(&str, Figure); 7] = [
     ("a second", Figure::Rate),
     ("slowest second", Figure::SlowestSecond),
@@ -38,7 +38,7 @@ const DETAILS: [(&str, Figure); 7] = [
 pub struct Report<'a> {
     pub rows: &'a [Row],
     pub base: Subject,
-    /// The figures of each round, by row and subject. Those of a failed measurement are empty.
+    /// The figures of each round, by row and subject. A failed measurement has empty `Figures`.
     pub rounds: BTreeMap<(&'static str, Subject), Vec<Figures>>,
 }
 
@@ -147,7 +147,7 @@ impl Report<'_> {
         svg::draw(&format!("{} ({better} is better)", line.title), &bars, most)
     }
 
-    /// Says whether all engines meet the goal. Says nothing if a figure is missing and no engine misses it.
+    /// Returns the text of the "met" column. It is empty if no engine fails the goal but a figure is missing.
     fn verdict(&self, row: &Row, line: &Line, engines: &[Subject]) -> &'static str {
         let is_met = |engine: &Subject| match line.goal {
             Goal::None => None,
@@ -194,7 +194,7 @@ impl Report<'_> {
         Spread::of(&self.numbers(row.id, subject, figure)?)
     }
 
-    /// Returns a figure of each round, or `None` if a round lacks it.
+    /// Returns the value of `figure` in each round, or `None` if a round lacks it.
     fn numbers(&self, id: &'static str, subject: Subject, figure: Figure) -> Option<Vec<f64>> {
         let rounds = self.rounds.get(&(id, subject))?;
         rounds.iter().map(|it| it.get(&figure).copied()).collect()

@@ -10,7 +10,7 @@ use crate::{
     tally::Figure,
 };
 
-/// A load, and the subjects that it is put on.
+/// One benchmark: a workload, and the subjects to run it against.
 pub struct Row {
     pub id: &'static str,
     pub clients: usize,
@@ -18,10 +18,10 @@ pub struct Row {
     pub subjects: Vec<Subject>,
     /// The server's limit of file descriptors, if it is lower than the system's.
     pub descriptors_max: Option<u32>,
-    /// Whether each client is a user, and sends her JWT with each request.
+    /// Whether each client authenticates as a user, with a JWT in each request.
     pub has_jwts: bool,
     pub rule: Rule,
-    /// Whether proglog may keep the blocks of logs on NATS in memory.
+    /// Whether the NATS engine's block cache is enabled.
     pub has_cache: bool,
     pub lines: Vec<Line>,
 }
@@ -37,7 +37,7 @@ pub struct Line {
 #[derive(Clone, Copy)]
 pub enum Goal {
     None,
-    /// At least this many times as good as the benchmark's base.
+    /// At least this many times as good as the baseline subject.
     Ratio(f64),
     /// At least this many times as good as the same subject in another row.
     RatioToRow(f64, &'static str),
@@ -46,7 +46,7 @@ pub enum Goal {
     AtMost(f64),
 }
 
-/// Returns the rows of `make bench-server`, whose base is the peer.
+/// Returns the rows of `make bench-server`. The baseline is `Subject::Peer`.
 #[rustfmt::skip]
 pub fn of_server() -> Vec<Row> {
     use {Figure::*, Goal::{AtMost, Ratio, RatioToRow}};
@@ -69,7 +69,7 @@ pub fn of_server() -> Vec<Row> {
         ]),
         Row {
             descriptors_max: Some(1024),
-            // The peer needs a descriptor for each stream.
+            // Leave out the peer, which needs a file descriptor for each stream.
             ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native, Redis, Nats(1)], &[
                 ("appends a second: 64 clients, 100,000 streams", Rate, RatioToRow(0.7, "1k-streams")),
                 ("peak memory, MiB: 100,000 busy streams", MemoryMibMax, AtMost(512.0)),
@@ -77,7 +77,7 @@ pub fn of_server() -> Vec<Row> {
                 ("from a start after kill -9 to a read and an append, ms", RestartMs, AtMost(2000.0)),
             ])
         },
-        // With this many, the peer stays within a limit of 20,000 descriptors.
+        // 19,000 streams keep the peer within a limit of 20,000 file descriptors.
         row("create", 8, Work::Create { streams: 19_000 }, http, &[("streams created a second: 8 clients", Rate, Ratio(2.0))]),
         row("chats", 64, Work::Chats, http, &[("chats a second: created, 30 messages, closed, expired; 64 clients", Rate, Goal::None)]),
         row("catch-up", 16, Work::CatchUp { streams: 1 }, http, &[("catching up, MiB a second: 16 readers, JSON", Rate, Ratio(1.0))]),
@@ -91,7 +91,7 @@ pub fn of_server() -> Vec<Row> {
     ]
 }
 
-/// Returns the rows of `make bench-nats`, whose base is the native engine.
+/// Returns the rows of `make bench-nats`. The baseline is the native engine.
 #[rustfmt::skip]
 pub fn of_nats() -> Vec<Row> {
     use Figure::*;
@@ -130,7 +130,7 @@ pub fn of_nats() -> Vec<Row> {
     ]
 }
 
-/// Returns the rows of `make bench-postgres`, whose base is a bare client. A ratio of 0.5 is twice the time.
+/// Returns the rows of `make bench-postgres`. The baseline is plain SQL. A ratio of 0.5 means twice as slow.
 #[rustfmt::skip]
 pub fn of_postgres(many: usize) -> Vec<Row> {
     use {Figure::*, Goal::{AtMost, Ratio, RatioToRow, RatioToSubject}};

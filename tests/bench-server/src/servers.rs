@@ -35,7 +35,7 @@ pub enum Subject {
     Native,
     /// proglog on the nats engine, with this many replicas.
     OnNats(u16),
-    /// This many servers with `--join`, on one node.
+    /// This many servers with `--join`, sharing one NATS node.
     Joined(u16),
     /// This many servers on one PostgreSQL.
     OnPostgres(u16),
@@ -92,7 +92,7 @@ pub struct Server {
     rule: Rule,
     backend: Option<Process>,
     has_cache: bool,
-    /// Empty for NATS or PostgreSQL alone, and after a stop.
+    /// The running servers. Empty after a stop, and if the subject is NATS or PostgreSQL without proglog.
     processes: Vec<Process>,
     pub nodes: Vec<Process>,
     /// PostgreSQL's primary, and then its standby.
@@ -136,7 +136,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts the server on the files that it has, and waits until it listens.
+    /// Starts the server on its existing data, and waits until it listens.
     pub async fn start_process(&mut self) -> Result<()> {
         let port = self.port_of(self.processes.len());
         let mut command = Command::new(&self.program);
@@ -198,7 +198,7 @@ impl Server {
         Ok(())
     }
 
-    /// Starts the backend, and adds the options with which it checks these streams to the server's command.
+    /// Starts the backend, and adds options to `server` that make the backend check streams matching `pattern`.
     async fn start_backend(
         &mut self,
         pattern: &str,
@@ -224,7 +224,7 @@ impl Server {
         self.port + [0, 8, 9][server % self.subject.servers()]
     }
 
-    /// Opens a connection for HTTP, as this user if the server needs tokens. Users are spread over the servers.
+    /// Opens an HTTP connection, with the JWT of `user` if one is needed. `user` also selects the server.
     pub async fn connect(&self, user: usize) -> Result<Connection> {
         let mut connection = Connection::open(self.port_of(user)).await?;
         if self.has_jwts {
@@ -311,7 +311,6 @@ impl Server {
         ))
     }
 
-    /// Returns the directory that the server is given.
     pub fn data(&self) -> PathBuf {
         self.directory.0.join("data")
     }
@@ -326,7 +325,7 @@ impl Server {
         servers.chain([self.node_seconds()]).sum()
     }
 
-    /// Returns the processor time that NATS or PostgreSQL alone has used.
+    /// Returns the processor time used by NATS or PostgreSQL, excluding proglog.
     pub fn node_seconds(&self) -> Result<f64> {
         let nodes = self.nodes.iter().map(|it| Ok(it.0.id()));
         let ids = nodes.chain(self.databases.iter().map(Postgres::postmaster));
@@ -345,7 +344,7 @@ impl Server {
         Ok(lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()))
     }
 
-    /// Waits until all that the server has acknowledged is in the streams' own files.
+    /// Waits until the server has moved all records from the journal to the streams' segments.
     pub async fn empty_journal(&self) -> Result<()> {
         while self.metric(JOURNAL_BYTES).await?.is_some_and(|it| it > 0.0) {
             sleep(POLL).await;
@@ -358,12 +357,12 @@ impl Server {
         run(Command::new("sync").arg("-f").arg(&self.directory.0))
     }
 
-    /// Sends `SIGKILL`, and waits for the end.
+    /// Sends `SIGKILL`, and waits for the servers to exit.
     pub fn kill(&mut self) {
         self.processes.clear();
     }
 
-    /// Sends `SIGTERM`, and waits for the end.
+    /// Sends `SIGTERM`, and waits for the server to exit.
     pub async fn stop(&mut self) -> Result<()> {
         let mut process = self.processes.pop().context("the server is not running")?;
         run(Command::new("sh").args(["-c", &format!("kill {}", process.0.id())]))?;
@@ -379,7 +378,7 @@ impl Server {
     }
 }
 
-/// A process that runs until this is dropped.
+/// A child process, killed on drop.
 pub struct Process(Child);
 
 impl Process {
@@ -410,7 +409,7 @@ impl Process {
         self.status("VmRSS:")
     }
 
-    /// Returns the most resident memory that the process has had.
+    /// Returns the peak resident memory.
     pub fn memory_kib_max(&self) -> Result<f64> {
         self.status("VmHWM:")
     }
@@ -429,7 +428,7 @@ impl Drop for Process {
     }
 }
 
-/// A directory that exists until this is dropped.
+/// A directory, removed on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -450,7 +449,7 @@ impl Drop for Directory {
 /// Returns the processor time that a process and its children have used.
 fn processor_seconds(id: u32) -> Result<f64> {
     let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
-    // The time of a child that has ended is in its parent's fields.
+    // Add up the running children. Those that have exited are included in `cutime` and `cstime` below.
     let running = children
         .split(' ')
         .filter_map(|it| processor_seconds(it.parse().ok()?).ok());

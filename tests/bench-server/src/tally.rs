@@ -1,4 +1,4 @@
-//! Runs clients side by side, and turns their requests into figures.
+//! Runs clients concurrently, and computes their throughput and latency.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,7 +11,7 @@ use anyhow::Result;
 use futures_util::future::try_join_all;
 use tokio::task::unconstrained;
 
-/// A number that a measurement yields. A row has its own unit of work, such as an append or a MiB.
+/// A measured quantity. Each row defines its own unit of work, such as an append or a MiB.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Figure {
     /// Units a second.
@@ -28,7 +28,7 @@ pub enum Figure {
     /// Units a second if each stream's requests go to one server.
     RateByName,
     Seconds,
-    /// How often proglog's journal has turned over.
+    /// The number of journal checkpoints during the measurement.
     Turnovers,
     MemoryMibMax,
     IdleStreamBytes,
@@ -82,14 +82,14 @@ impl Tally {
             is_over.set(true);
             pending().await
         };
-        // All clients are one task, which Tokio would otherwise interrupt after 128 reads and writes.
+        // All clients share one task. Without `unconstrained`, Tokio would make it yield every 128 I/O operations.
         tokio::select! {
             ended = unconstrained(try_join_all(clients.iter_mut().map(repeat))) => ended.map(drop),
             failed = end => failed,
         }
     }
 
-    /// Counts work that was asked for at `sent`, and is done now.
+    /// Records a request that was sent at `sent` and has just completed.
     pub fn add(&self, sent: Instant, units: f64) {
         let now = Instant::now();
         let second = (now - self.began).as_secs() as usize;
@@ -105,7 +105,7 @@ impl Tally {
         self.units_by_second.borrow().iter().sum()
     }
 
-    /// Stops the clock. The subject has used `processor_seconds` meanwhile.
+    /// Stops the clock. `processor_seconds` is the subject's CPU time during the measurement.
     pub fn end(self, processor_seconds: f64) -> Figures {
         let (seconds, units) = (self.began.elapsed().as_secs_f64(), self.units());
         let mut figures = Figures::from([

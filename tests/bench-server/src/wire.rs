@@ -1,4 +1,4 @@
-//! Speaks HTTP/1.1 and Redis's protocol with little processor time, because the load shares its cores with the server.
+//! A minimal HTTP/1.1 and Redis client. It must use little CPU time, because it shares the cores with the server.
 
 use std::{io::Write as _, str};
 
@@ -17,7 +17,7 @@ pub struct Connection {
     request: Vec<u8>,
     /// The header line with a token, if there is one.
     authorization: String,
-    /// The further header lines of the next request.
+    /// Extra header lines for the next request.
     headers: String,
     /// Holds received bytes. Those in `start..end` are not consumed yet.
     buffer: Vec<u8>,
@@ -72,7 +72,7 @@ impl Connection {
         Ok(bytes)
     }
 
-    /// Sends an HTTP request, which must succeed, and reads the answer up to its body.
+    /// Sends an HTTP request, which must succeed, and reads only the response's status and headers.
     pub async fn begin(&mut self, request: &str, body: Option<Body<'_>>) -> Result<()> {
         self.request.clear();
         write!(self.request, "{request} HTTP/1.1\r\nHost: 127.0.0.1\r\n")?;
@@ -101,7 +101,7 @@ impl Connection {
         if !self.head.is_chunked {
             let bytes = match self.head.status {
                 204 => 0,
-                // Events may come without a length, until the connection is closed.
+                // An event stream may have no length. It then lasts until the connection closes.
                 _ => self.head.body_bytes.unwrap_or(usize::MAX),
             };
             return self.bytes(bytes, &mut take).await;

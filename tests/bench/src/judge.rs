@@ -8,7 +8,7 @@ use crate::{
 
 /// Whether a goal is met, and the measurement that decides it.
 pub struct Verdict {
-    /// The ratio or the number that decides. `None` if something was not measured.
+    /// The ratio or value that is compared with the goal. `None` if a measurement is missing.
     pub spread: Option<Spread>,
     /// The contender that proglog is compared with.
     pub to: Option<&'static str>,

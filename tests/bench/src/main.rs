@@ -173,8 +173,8 @@ fn all(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Makes one measurement in this process if `what` is `measure`. If it is `fill`, makes the log that a measurement
-/// needs. The arguments are `ROW CONTENDER DIRECTORY [--quick]`.
+/// Runs one job in this process. `what` is `measure` to take a measurement, or `fill` to create the log for one.
+/// `arguments` are `ROW CONTENDER DIRECTORY [--quick]`.
 fn measurement(what: &str, arguments: &[String]) -> Result<()> {
     let [id, name, directory, rest @ ..] = arguments else {
         bail!("{USAGE}");

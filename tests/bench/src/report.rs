@@ -197,7 +197,7 @@ pub fn goals(outcomes: &[Outcome]) -> String {
     text
 }
 
-/// Returns a table of proglog's ratios to [`PEERS`], in the rows that measure most of them.
+/// Returns a table of proglog's ratios to [`PEERS`]. Includes only rows in which most of those peers were measured.
 fn peers(outcomes: &[Outcome]) -> String {
     let mut text = format!(
         "## Peers\n\n\
@@ -255,7 +255,7 @@ fn title(outcome: &Outcome, contender: &str) -> String {
     }
 }
 
-/// Returns how many times as good our numbers are as theirs, round by round.
+/// Compares `ours` with `theirs`, round by round. A ratio above 1 means that `ours` is better.
 fn advantage(ours: &[f64], theirs: &[f64], unit: Unit) -> Option<Spread> {
     if unit.more_is_better() {
         Spread::of_ratio(ours, theirs)
@@ -368,7 +368,7 @@ pub fn number(number: f64, unit: Unit) -> String {
     }
 }
 
-/// Converts a measured number to the unit. Only MiB per second differ, because they are measured as records per second.
+/// Converts a measurement to `unit` for display. Only `Unit::MiB` needs converting, from records per second.
 fn shown(number: f64, unit: Unit) -> f64 {
     match unit {
         Unit::MiB { value_bytes } => number * value_bytes as f64 / f64::from(1 << 20),

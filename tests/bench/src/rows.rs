@@ -21,11 +21,11 @@ pub struct Row {
     pub note: &'static str,
 }
 
-/// The name of proglog as it is in another commit.
+/// The contender name for proglog built from another commit.
 pub const OTHER_COMMIT: &str = "the other commit";
 
 impl Row {
-    /// Leaves two contenders: the row's main variant of proglog, and the same in another commit.
+    /// Replaces the contenders with two builds of the row's main proglog variant: this commit's and the other's.
     pub fn compare_with_other_commit(&mut self) {
         let variants = || (self.contenders.iter()).filter(|c| c.kind.group == Group::Proglog);
         let own = variants().find(|c| c.name == PROGLOG.name);
@@ -45,7 +45,7 @@ impl Row {
     }
 }
 
-/// A subject in a row, with its name and workload there.
+/// A subject, with the name and workload that it has in one row.
 #[derive(Clone, Copy)]
 pub struct Contender {
     pub name: &'static str,
@@ -89,7 +89,7 @@ pub struct Goal {
     pub check: Check,
 }
 
-/// The condition of a goal. It applies to the median, and for two subjects to the median of the ratios in each round.
+/// The condition of a goal. It is tested on the median result or, for a comparison, the median of the per-round ratios.
 pub enum Check {
     /// `own` must be at least `factor` times as good as each of `others`.
     Ratio {
@@ -103,7 +103,7 @@ pub enum Check {
         factor: f64,
         other: &'static str,
     },
-    /// The number of `own` must be at most `most`, in the row's unit.
+    /// The result of `own` must not exceed `most`, in the row's unit.
     Limit { own: &'static str, most: f64 },
 }
 

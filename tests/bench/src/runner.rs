@@ -20,7 +20,7 @@ use crate::{
     workload::Data,
 };
 
-/// The process of a measurement prints its result after this word.
+/// The prefix with which a measurement's process prints its result.
 pub const NUMBER: &str = "number ";
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// A contender whose measurement takes longer than this is measured only twice.
@@ -32,7 +32,7 @@ pub struct Runner {
     rounds: usize,
     /// The program that measures [`OTHER_COMMIT`].
     against: Option<PathBuf>,
-    /// The directories of the logs that were made for measurements, each with the error if its log could not be made.
+    /// The logs prepared for measurements: each one's directory, and the result of creating it.
     made: BTreeMap<PathBuf, Result<(), String>>,
 }
 
@@ -134,7 +134,7 @@ impl Runner {
 
     /// Returns the directory of the log that a measurement needs. Makes the log if it does not exist yet.
     fn made(&mut self, row: &Row, contender: &Contender, data: Data) -> Result<PathBuf> {
-        // The floors for opening a log after a kill read the log of proglog.
+        // The recovery floors have no log of their own: they read proglog's.
         let of = if matches!(data, Data::Killed(_)) && contender.kind.group == Group::Floor {
             "proglog"
         } else {
@@ -188,7 +188,7 @@ impl Runner {
         remove(&self.directory)
     }
 
-    /// Runs this program in a new process, to make a measurement or its log. Returns what the process prints.
+    /// Runs this program as a child, with `what` set to `measure` or `fill`. Returns the child's output.
     fn run_process(
         &self,
         what: &str,
@@ -217,8 +217,7 @@ impl Runner {
     }
 }
 
-/// Waits until a process ends, and returns its output. Fails if the process fails, unless `killed` says that it kills
-/// itself.
+/// Waits for `child` and returns its output. Set `killed` if it kills itself, so that its exit is not an error.
 fn wait(mut child: Child, killed: bool) -> Result<String> {
     let read = |mut from: Box<dyn io::Read + Send>| {
         thread::spawn(move || {
@@ -267,9 +266,8 @@ pub fn settle(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes the files from the page cache. Reading them again fills the cache with folios (groups of pages) of the size
-/// that the kernel uses for reading ahead. After writing, the folios have other sizes, which changes the speed of
-/// reads.
+/// Evicts the files from the page cache, so that reading caches them again in folios (groups of pages) of the kernel's
+/// readahead size. Writing leaves folios of other sizes, which would skew the read speed.
 fn forget_cached(directory: &Path) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();

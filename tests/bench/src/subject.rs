@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 
 use crate::values::{Seen, Values};
 
-/// What an append has to promise when it returns.
+/// The durability that an append must guarantee when it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Promise {
     /// Nothing. The record may be lost until the next sync.
@@ -22,7 +22,7 @@ pub enum Promise {
 pub struct Setup {
     pub directory: PathBuf,
     pub promise: Promise,
-    /// How many records the log has, or can have at most after the measurement. Floors prepare space for that many.
+    /// The number of records in the log, or the most that the measurement can append. Floors preallocate this many.
     pub records: u64,
     pub value_bytes: usize,
     /// Whether the log exists already.
@@ -47,7 +47,7 @@ pub trait Subject: Send + Sync {
         Ok(())
     }
 
-    /// Appends a record with the promise in the [`Setup`].
+    /// Appends a record with the durability in [`Setup::promise`].
     fn append(&mut self, value: &[u8]) -> Result<()>;
 
     /// Appends records one by one. The loop is in this trait so that the compiler can optimise it for each subject.
@@ -78,8 +78,7 @@ pub trait Subject: Send + Sync {
         bail!("cannot scan")
     }
 
-    /// Whether [`fill`](crate::workload::fill) may append batches. It may if the log can then be read at least as fast
-    /// as after single appends.
+    /// Whether [`fill`](crate::workload::fill) may append in batches. True only if batching does not slow later reads.
     fn fills_in_batches(&self) -> bool {
         false
     }
@@ -120,6 +119,6 @@ pub struct Kind {
     pub name: &'static str,
     pub group: Group,
     pub open: fn(&Setup) -> Result<Box<dyn Subject>>,
-    /// What a record survives after an append with this promise. Some subjects promise more, and some less.
+    /// Names the failure that records really survive under a given `Promise`, which a subject may exceed or miss.
     pub kept: fn(Promise) -> &'static str,
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 /// The distance between the starts of two successive values in the pool.
 const STRIDE_BYTES: usize = 1048;
-/// Size of the pool. It stays in a core's second-level cache, like a record that a program has just made.
+/// Small enough to stay in the L2 cache, where a real program's newly built record would be.
 const POOL_BYTES: usize = 256 << 10;
 /// The values repeat after this many. The 8 is the greatest common divisor of `STRIDE_BYTES` and `POOL_BYTES`.
 const PERIOD: u64 = (POOL_BYTES / 8) as u64;
@@ -49,7 +49,7 @@ impl Values {
         self.folds[(n % PERIOD) as usize]
     }
 
-    /// Returns what a scan of the first `records` values has to return.
+    /// Returns the expected result of scanning the first `records` values.
     pub fn seen(&self, records: u64) -> Seen {
         let turns = self.folds.iter().fold(0_u64, |a, b| a.wrapping_add(*b));
         let rest = (0..records % PERIOD).fold(0_u64, |a, n| a.wrapping_add(self.fold_of(n)));
@@ -75,8 +75,8 @@ impl Seen {
     }
 }
 
-/// Adds up a value's bytes, 8 at a time as little-endian words. So a subject has to read every byte, even if it
-/// verifies no checksums. The sum itself costs little more than reading the memory.
+/// Sums a value as little-endian 64-bit words. This forces a read of every byte, even from a subject that verifies no
+/// checksums, and costs little more than the read.
 #[inline]
 pub fn fold(value: &[u8]) -> u64 {
     let (words, rest) = value.as_chunks::<8>();

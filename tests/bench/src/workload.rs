@@ -147,7 +147,7 @@ impl Given<'_> {
         if self.quick { bytes / 8 } else { bytes }
     }
 
-    /// Returns how to open the log that [`fill`] has made.
+    /// Returns the `Setup` for opening the log that [`fill`] created.
     fn existing(&self) -> Setup {
         let (bytes, segment_bytes) = match self.data {
             Data::Closed { bytes } | Data::Grown { bytes } => (bytes, None),
@@ -263,8 +263,8 @@ fn timed_appends(mut subject: Box<dyn Subject>, given: &Given<'_>, setup: &Setup
 
 /// Measures appends of batches of 1,000 records, in records per second. Syncs after each batch if `sync` is true.
 fn batches(kind: &Kind, given: &Given<'_>, sync: bool) -> Result<f64> {
-    // Without syncs, end before the fourth segment is full. A log without threads then seals all four within one append.
-    // That takes longer than all other appends together, and only the faster runs would get that far in their time.
+    // Without syncs, stop before the fourth segment fills. At that point a log without threads would seal all four in
+    // one append, which takes longer than all other appends together and would penalize only the faster runs.
     let bytes = if sync { 256 } else { 240 } * MIB;
     let setup = given.setup(Promise::Buffered, 1 << 10, given.scaled(bytes));
     let values = Values::new(setup.value_bytes);
@@ -363,8 +363,7 @@ fn scan(kind: &Kind, given: &Given<'_>, verify_once: bool) -> Result<f64> {
     };
     let first = pass()?;
     let (mut passes, mut spent) = (1, first);
-    // Count the first scan nevertheless if it took so long that the extra work hardly matters, or if there can be no
-    // other.
+    // Discard the first scan, unless it cannot be repeated or was so slow that its warm-up cost is negligible.
     if !subject.scans_once() && first < 5 * given.least() {
         (passes, spent) = (0, Duration::ZERO);
         while spent < given.least() {
@@ -383,8 +382,7 @@ fn random(kind: &Kind, given: &Given<'_>, threads: u64) -> Result<f64> {
     let values = Values::new(setup.value_bytes);
     warm(given.directory)?;
     let subject = (kind.open)(&setup)?;
-    // Let the kernel map the whole log first, as in a program that has been running for a while. To do so, read a
-    // record in each part that the kernel maps at once.
+    // Fault in the whole log first, as in a long-running program, by reading from each `MAPPED_AT_A_TIME` window.
     let (warming, mut touched) = (Instant::now(), 0);
     let step = (MAPPED_AT_A_TIME / 2 / setup.value_bytes as u64).max(1);
     subject.read_all(&mut std::iter::from_fn(|| {
@@ -527,7 +525,7 @@ fn memory(kind: &Kind, given: &Given<'_>) -> Result<f64> {
     let read = subject.read_all(&mut (0..200_000).map(|n| random_below(n, setup.records)));
     let after = anonymous_bytes()?;
     subject.close()?;
-    // Ignore the error if the subject cannot read random records. Its memory after the scan counts.
+    // Ignore the error of a subject without random reads: its result is then the memory in use after the scan.
     drop(read);
     Ok(after.saturating_sub(before) as f64 / MIB as f64)
 }
@@ -541,8 +539,8 @@ fn anonymous_bytes() -> Result<u64> {
     Ok(kib.context("no RssAnon")?.trim().parse::<u64>()? << 10)
 }
 
-/// Reads all files of a directory until they are in the page cache. Some virtual machines take back pages that were not
-/// used for a minute, so the first pass over a large log can lose its beginning.
+/// Rereads a directory's files until a pass needs no disk access. One pass over a large log may not cache all of it,
+/// because some virtual machines reclaim pages that were unused for a minute.
 fn warm(path: &Path) -> Result<()> {
     const PASSES_MAX: usize = 6;
     let read_from_disk = || -> Option<String> {

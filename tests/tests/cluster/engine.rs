@@ -47,8 +47,8 @@ fn compare_random_calls(stores: &[&dyn Store]) {
             let next = native.next_offset().unwrap();
             let offset = Offset(rng.u64((seed << 40).saturating_sub(1)..next.0 + 2));
             let (choice, time_ms) = (rng.u8(..choices), rng.u64(1..step + 2));
-            // Engines differ here: only in a directory does a search still see a redacted record's out-of-order
-            // timestamp.
+            // Keep these timestamps in order if the test redacts. Otherwise the engines would differ: only on local
+            // files does a search by time still see a redacted record's out-of-order timestamp.
             let time_ms = if redacts && choice < 10 {
                 step + 1
             } else {
@@ -87,7 +87,8 @@ fn compare_random_calls(stores: &[&dyn Store]) {
                 && redacts
                 && found.kind() == ErrorKind::Gap
             {
-                // Gaps may differ: a redaction merges adjacent ones segment-wide, in PostgreSQL only at the record.
+                // Ignore the gap's extent. On local files a redaction merges adjacent gaps throughout the segment, but
+                // in PostgreSQL only those next to the record.
                 let [found, expected] = [found, expected].map(ToString::to_string);
                 assert_eq!(found.split(';').next(), expected.split(';').next());
                 continue;
@@ -195,7 +196,7 @@ fn stray_messages_are_skipped_and_lost_or_changed_ones_are_damage() {
 
 #[test]
 fn another_server_continues_with_streams_producers_and_readers() {
-    // The state of these producers needs several messages.
+    // Lower `max_payload`, so that the producers' state spans several NATS messages.
     let nodes = Nodes::start(1, &format!("{SYNCED}\nmax_payload: 4KB"));
     let mut first = Served::start(&nodes, "--dir shop");
     for stream in ["a/b", "gone"] {

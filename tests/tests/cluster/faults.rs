@@ -1,7 +1,7 @@
-//! Nodes and servers fail while clients append. `--nocapture` shows the pauses.
+//! Injects node and server failures while clients append. `--nocapture` shows how long appends stall.
 //!
-//! The leader fails in each way once. Before that, the nodes are killed in turn, PROGLOG_NATS_KILLS times in all. The
-//! clients go on until they have made PROGLOG_NATS_APPENDS appends.
+//! First the nodes are killed in turn, PROGLOG_NATS_KILLS times in all. Then the leader gets each kind of fault once.
+//! The clients continue until they have made PROGLOG_NATS_APPENDS appends.
 
 use std::{
     fs,
@@ -48,8 +48,8 @@ struct Load {
 }
 
 impl Load {
-    /// Appends until the load is over, and returns the number of appends. Even clients append to `/`, without a producer
-    /// and without retries, so only the engine keeps their records from being doubled. Odd ones append to a stream.
+    /// Appends until `is_over` is set, and returns the count. Odd-numbered clients append to a stream as producers.
+    /// Even-numbered ones append to `/` without a producer or retries, so any duplicate is the engine's fault.
     fn run(&self, server: &Served, client: usize) -> u64 {
         let mut sequence = 0;
         while !self.is_over.load(SeqCst) {
@@ -121,7 +121,7 @@ fn cause_faults(nodes: &mut Nodes, load: &Load) {
     }
 }
 
-/// Offers each file of messages to `change`, which returns whether it has changed it. Returns the number of such files.
+/// Applies `change` to each NATS `.blk` file under `path`. Saves and counts the files for which it returns true.
 fn damage(path: &Path, change: &dyn Fn(&mut [u8]) -> bool) -> usize {
     if let Ok(entries) = fs::read_dir(path) {
         return entries
@@ -194,7 +194,7 @@ fn every_acknowledged_append_is_there_once_whatever_one_node_does() {
         caused.unwrap();
         clients.into_iter().map(|it| it.join().unwrap()).collect()
     });
-    // Each node leads in turn, also the damaged one.
+    // Check every node's copy, including the damaged node's, by making each the leader in turn.
     for leader in 0..3 {
         let mut found = vec![0; CLIENTS];
         for name in ["load", "load/streams/s"] {

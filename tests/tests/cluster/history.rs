@@ -1,8 +1,8 @@
-//! Clients use three servers with `--join`, while servers and nodes fail. A checker then examines what they have seen.
+//! Clients use three servers with `--join` while servers and nodes fail. The recorded history must be linearizable.
 //!
-//! A server fails in each way once, and the leading node fails. PROGLOG_HISTORY_FAULTS adds this many random faults, some of
-//! them at the same time. If it is set, PostgreSQL has three nodes under Patroni instead of one.
-//! PROGLOG_HISTORY_SEED repeats the choices, though not the timing. `--nocapture` shows the faults.
+//! Each run injects every kind of server fault once, and fails the leader node. PROGLOG_HISTORY_FAULTS is a number of
+//! extra random faults, some simultaneous. Setting it also runs PostgreSQL as three nodes under Patroni instead of one.
+//! PROGLOG_HISTORY_SEED reproduces the random choices, but not the timing. `--nocapture` shows the faults.
 
 mod checker;
 mod clients;
@@ -39,7 +39,7 @@ use crate::{
 };
 
 const WRITERS: u64 = 5;
-/// How many requests each working server must answer during a fault, and each server after it.
+/// How many requests each healthy server must answer during a fault, and every server after the fault.
 const ANSWERS_BETWEEN: u64 = 40;
 /// The first server has a short timeout, so that clients also get status 503.
 const TIMEOUTS_SECONDS: [u64; 3] = [2, 150, 150];
@@ -74,7 +74,7 @@ impl<'a> Cluster<'a> {
         cluster
     }
 
-    /// Lets clients work while `cause` causes faults, and returns the violations.
+    /// Runs the clients while `cause` injects faults. Returns the consistency violations.
     fn check(mut self, cause: impl FnOnce(&mut Self, &Load, &mut Rng)) -> Vec<String> {
         let seed = seeds::first_or_new("HISTORY");
         println!("PROGLOG_HISTORY_SEED={seed}");
@@ -142,7 +142,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Causes the faults together, lets the clients work for a while, and ends the faults.
+    /// Injects the `server` and `node` faults together, lets the clients run for a while, then clears both.
     fn suffer(&mut self, server: Victim, node: Victim, load: &Load) {
         if load.has_surprises() {
             return;
@@ -153,7 +153,7 @@ impl<'a> Cluster<'a> {
         }
         let working = (0..3).filter(|&it| server.is_none_or(|(victim, _)| it != victim));
         if let Some((node, fault)) = node {
-            // The other servers may still wait for a node that does not answer.
+            // Expect answers only from server 0. The others have long timeouts, and may be stuck on the failed node.
             self.fail_node(node, fault, load, working.filter(|&it| it == 0));
         } else {
             thread::sleep(TTL * 3 / 2);
@@ -168,7 +168,7 @@ impl<'a> Cluster<'a> {
         println!("{now:.1?}: server {server:?} and node {node:?} for {took:.1?}");
     }
 
-    /// If the node is replaced, `servers` must answer before it returns.
+    /// Injects `fault` into `node`, then clears it. If it causes a failover, waits in between for `servers` to answer.
     fn fail_node(
         &mut self,
         node: usize,
@@ -178,20 +178,20 @@ impl<'a> Cluster<'a> {
     ) {
         let has_standby = self.storage.primary().is_some() && self.storage.ports().len() > 1;
         let is_deposed = has_standby && self.storage.leader() == node;
-        // A primary that is cut off can show commits that its standby lacks. It steps down before it is replaced.
+        // Ignore reads until a partitioned primary steps down: they can see commits that its standby lacks.
         load.doubt_reads_if(is_deposed && fault == Fault::CutOff, || {
             self.storage.begin(node, fault)
         });
         if is_deposed {
             wait_for_answers(load, servers);
         }
-        // A primary that wakes up shows old data until it steps down.
+        // Ignore reads while a paused primary resumes: it serves stale data until it steps down.
         load.doubt_reads_if(is_deposed && fault == Fault::Stopped, || {
             self.storage.end(node, fault)
         });
     }
 
-    /// Breaks connections for a while, each after the storage has answered.
+    /// For a while, makes the relays drop some of the storage's responses and close those connections.
     fn lose_answers(&self, load: &Load) {
         for is_lossy in [true, false] {
             self.relays

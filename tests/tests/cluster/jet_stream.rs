@@ -115,7 +115,7 @@ fn read_at_random(log: &dyn Engine, reads: usize) {
 fn a_random_read_takes_one_request_unless_its_block_is_cached() {
     let nodes = Nodes::start(1, SYNCED);
     fill(&nodes.home("log"), 600);
-    // The log has about 800 kB. On a busy machine, late requests are repeated.
+    // The log has about 800 kB. The ranges are wide because slow requests are retried on a busy machine.
     for (cache_bytes, expected) in [(0, 900..1700), (200_000, 600..1700), (2_000_000, 0..1)] {
         let mut options = nodes.options();
         options.cache_bytes = cache_bytes;
@@ -224,7 +224,7 @@ fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
     let server = Served::start(&nodes, "--dir shop");
     let _observer = Observer::of(&nodes, ">");
     let open = || nodes.home("log").open(Mode::Write, Options::new());
-    // Waiting for a silent writer takes a second, so a faster attempt proves that there was no such wait.
+    // The engine waits a second for a possible writer to reply. A faster attempt did not wait for the observer.
     let is_fast = |work: &dyn Fn()| {
         let began = Instant::now();
         work();
@@ -238,7 +238,7 @@ fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
     });
 }
 
-/// A leader that was stopped or cut off gets the publishes too, until it learns of its successor.
+/// A paused or partitioned leader still receives publishes, and may refuse them, until it learns of its successor.
 #[test]
 fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     let nodes = Nodes::start(1, SYNCED);
@@ -247,7 +247,7 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     let refusal =
         r#"{"error":{"code":400,"err_code":10071,"description":"wrong last sequence: 1"}}"#;
     let _of_log = Observer::answering(&nodes, "proglog.log.>", move |_, _| Some(refusal.into()));
-    // Each creation writes the file twice: its placeholder, and then the configuration.
+    // Creating a stream writes its file twice: a placeholder, then the configuration. Let the first write pass.
     let mut seen = HashSet::new();
     let _of_files = Observer::answering(&nodes, "proglog.files.>", move |subject, _| {
         Some(refusal.into()).filter(|_| !seen.insert(subject.to_owned()))
@@ -266,7 +266,7 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
 #[test]
 fn a_damaged_file_of_producers_is_reported_and_the_records_replace_it() {
     let nodes = Nodes::start(1, SYNCED);
-    // A server creates the stream of the metadata files.
+    // Run a server once, to create the JetStream stream that holds metadata files.
     Served::start(&nodes, "--dir shop").process.kill();
     let open = || {
         let mut log = None;
@@ -314,7 +314,7 @@ fn a_joined_server_does_not_take_a_damaged_description_for_a_deletion() {
     assert_eq!(server.ok("GET /v1/stream/s", ""), "[2]");
 }
 
-/// While a node is away, it may be an earlier leader that answers reads from its own store.
+/// An unreachable node may be a former leader that still answers reads with stale data.
 #[test]
 fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
     let mut nodes = Nodes::start(3, SYNCED);
@@ -331,7 +331,7 @@ fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
         old = nodes.api("MSG.GET", "files.shop", &json!({"last_by_subj": file}));
         old["message"].is_object()
     });
-    // Begin a term without the third node. The observer is then closer to the server than the leader is.
+    // Stop node 2 and elect node 1. The observer, on node 0 with the server, can then answer before the leader does.
     nodes.make_leader("shop", 0);
     nodes.make_leader("files.shop", 0);
     nodes.0[2].stop();
@@ -348,7 +348,7 @@ fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
     }
 }
 
-/// The client of NATS trusts only the system's authorities, and Debian's small image has none.
+/// The NATS client trusts only the system's CA certificates, and Debian's slim image has none.
 #[test]
 fn the_image_has_certificate_authorities() {
     let file = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../Dockerfile")).unwrap();

@@ -1,4 +1,4 @@
-//! Several servers with `--join`: each feature through more than one of them, and the races between them.
+//! Tests each feature across several servers with `--join`, and the races between those servers.
 
 mod catalog;
 mod compared;
@@ -50,7 +50,7 @@ fn join<const N: usize>(store: &dyn Store, words: &str) -> [Served; N] {
     })
 }
 
-/// Returns the frames of records with these sequences, each its own value.
+/// Returns a frame for each sequence number. The record's value is that number as text.
 fn frames(sequences: Range<u64>) -> Vec<u8> {
     frames_of(sequences, |it| it.to_string())
 }
@@ -119,7 +119,7 @@ fn admin_token(store: &dyn Store, directory: &TempDir) -> (String, String) {
 fn readers_are_woken_by_another_servers_appends_summaries_and_deletions(store: &dyn Store) {
     let [a, b] = &join(store, "");
     a.ok("PUT /v1/stream/s", "");
-    // Without a change notice, a reader polls after ten seconds, which would time out these reads and the follower.
+    // Only a change notice can wake these readers in time: they time out before the fallback poll after ten seconds.
     let is_woken = |offset: &u64| {
         let read = format!("GET /v1/records?from={offset}&wait_ms=5000");
         thread::scope(|scope| {
@@ -435,7 +435,7 @@ fn a_creation_takes_a_few_requests() {
     let mut observer = Observer::of(&nodes, "$JS.API.>");
     let began = Instant::now();
     (0..100).for_each(|it| drop(first.ok(&format!("PUT /v1/stream/{it}"), "")));
-    // In the background the server asks for new configurations, and may read each.
+    // Allow for background requests: the server polls for new stream configurations, and may read all 100.
     let background = 100 + 8 * (2 + began.elapsed().as_secs());
     // Each creation also makes three publishes, which are not counted here.
     let calls = observer.subjects().len() as u64;

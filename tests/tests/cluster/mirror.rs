@@ -47,7 +47,7 @@ fn next_offset(home: &Home) -> Offset {
     log.and_then(|log| log.next_offset()).unwrap_or(Offset(0))
 }
 
-/// Writes many records, in batches from which some were compacted, redacted or truncated.
+/// Writes many records in batches, then compacts, redacts and truncates some of them.
 fn write_varied(directory: &Path) {
     let options = Options::new()
         .durability(Durability::Buffered)
@@ -143,7 +143,7 @@ fn a_running_server_moves_with_its_streams_and_readers(store: &dyn Store) {
     wait_until("the new stream is copied", || {
         next_offset(&copy) == Offset(2)
     });
-    // Streams that come and go while they are copied do not end the mirror.
+    // The mirror must survive streams that are deleted and recreated while it copies them.
     for _ in 0..50 {
         old.ok("DELETE /v1/stream/s", "");
         old.ok("PUT /v1/stream/s", "[7]");
@@ -248,7 +248,7 @@ fn followers_get_the_records_of_a_writer_that_announces_none() {
         subscription.next_timeout(Duration::ZERO),
         Ok(Next::NotYet)
     ));
-    // The block is published as version 0.1.0 did it.
+    // Publish a block the way version 0.1.0 did.
     let other = Log::open_on(MemoryBackend::new(), Options::new().initial_offset(1)).unwrap();
     let record = other.read(other.append("one").unwrap()).unwrap();
     let header = "Proglog: 1 1 2 200 2 0 0 0 0\r\n";

@@ -41,7 +41,7 @@ impl Nodes {
         })
     }
 
-    /// `routes` gets a node's number and the ports between the nodes, and returns the rest of that node's `cluster` block.
+    /// Starts `count` nodes. `routes` takes a node's index and all cluster ports, and returns its `cluster` settings.
     pub(crate) fn start_routed(
         count: usize,
         settings: &str,
@@ -95,7 +95,7 @@ impl Nodes {
         options
     }
 
-    /// Returns the home of a log, over a connection of its own.
+    /// Returns the `Home` of the log `name`, on a new connection.
     pub(crate) fn home(&self, name: &str) -> Home {
         Home::nats(
             &NatsCluster::connect(&self.url(), self.options()).unwrap(),
@@ -104,7 +104,7 @@ impl Nodes {
         .unwrap()
     }
 
-    /// Returns the program with these words as its arguments, and the nodes in its environment.
+    /// Returns a `proglog` command with `words` as its arguments, and the nodes' URLs in its environment.
     pub(crate) fn proglog(&self, words: &str) -> Command {
         let mut command = proglog();
         command.args(words.split_whitespace());
@@ -133,7 +133,7 @@ impl Nodes {
             .unwrap_or_default()
     }
 
-    /// Calls JetStream's API for the stream of a log, or with `files.NAME` for that of a server's files.
+    /// Calls the JetStream API on the stream that stores `log`. Pass `files.NAME` for a server's metadata files.
     pub(crate) fn api(&self, call: &str, log: &str, body: &Value) -> Value {
         let kind = if log.starts_with("files.") {
             ""
@@ -191,7 +191,7 @@ impl Node {
         }
     }
 
-    /// Ends the server in an orderly way.
+    /// Shuts the node down gracefully.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
         self.process.take().unwrap().wait().unwrap();
@@ -234,7 +234,7 @@ pub(crate) fn signal(process: u32, number: Signal) {
     kill_process(Pid::from_raw(process.try_into().unwrap()).unwrap(), number).unwrap();
 }
 
-/// Returns a port below those that Linux gives to clients, so that it stays free while its node is down.
+/// Returns a free port below Linux's ephemeral range, so that no client takes it while its node is down.
 pub(crate) fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     loop {

@@ -20,7 +20,7 @@ impl Observer {
         Self::answering(nodes, subjects, |_, _| None)
     }
 
-    /// Also answers each request for whose subject and payload `answer` returns something.
+    /// Like `of`, but also replies to a request if `answer(subject, payload)` returns `Some`.
     pub(crate) fn answering(
         nodes: &Nodes,
         subjects: &str,

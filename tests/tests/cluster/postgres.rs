@@ -38,7 +38,7 @@ struct Instance {
     port: u16,
 }
 
-/// A script that answers each line of its input with a line, and ends with its input.
+/// A running script that prints one line for each input line, and exits when its input is closed.
 pub(crate) struct Script {
     process: Child,
     pipes: Option<Mutex<(ChildStdin, BufReader<ChildStdout>)>>,
@@ -122,7 +122,7 @@ impl Postgres {
         command.env_clear().arg("-h").arg(directory);
         command.args(["-p", &port, "-U", "app", "-d", self.database()]);
         let mut output = command.args(arguments).output().unwrap();
-        // A change of the schema can deadlock with a running server. PostgreSQL then rolls one of them back.
+        // Retry if a schema change deadlocks with a running server and is rolled back.
         while String::from_utf8_lossy(&output.stderr).contains("deadlock detected") {
             output = command.output().unwrap();
         }
@@ -142,11 +142,11 @@ impl Drop for Postgres {
 }
 
 impl Script {
-    /// Starts a script in tests/, and returns it with its first line.
+    /// Starts a script in tests/, and returns it with its first line of output.
     pub(crate) fn start(name: &str, arguments: &[&str]) -> (Self, String) {
         let mut command = Command::new(format!("{}/{name}", env!("CARGO_MANIFEST_DIR")));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        // The script must outlive a kill of this process group, to clean up.
+        // Use a separate process group, so that the script can still clean up if the test's group is killed.
         command.process_group(0);
         // Prefer a directory in memory: no test cuts the power, and syncing a thousand files would delay other tests.
         if statvfs(IN_MEMORY).is_ok_and(|it| it.f_bavail * it.f_frsize > 4 << 30) {

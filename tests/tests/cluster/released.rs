@@ -1,7 +1,7 @@
 //! Opens the logs and metadata that commit 5a7169e stored on NATS.
 //!
-//! `store.tar.gz` is the directory of a node under a server of that commit, which was restarted once and then killed.
-//! Each line of `answers.jsonl` has a request that changes nothing, and that server's status and body.
+//! `store.tar.gz` is a NATS data directory, written by a server of that commit that was restarted once and then killed.
+//! Each line of `answers.jsonl` has a read-only request, and the status and body that this server returned.
 
 use std::{collections::HashMap, fs, process::Command};
 

@@ -26,7 +26,7 @@ impl Served {
         Self::try_start(store, words).unwrap()
     }
 
-    /// Returns what the server has printed, if it ends before it listens.
+    /// Starts a server. If it exits before it listens, returns its output as the error.
     pub(crate) fn try_start(store: &dyn Store, words: &str) -> Result<Self, String> {
         Self::run(&mut store.on_engine(&format!("serve {words}")))
     }

@@ -33,16 +33,16 @@ pub(crate) trait Store: Sync {
     /// Returns the value of `--engine`.
     fn engine(&self) -> &'static str;
 
-    /// Returns the program with these words as its arguments, and the store's address in its environment.
+    /// Returns a `proglog` command with `words` as its arguments, and the store's address in its environment.
     fn proglog(&self, words: &str) -> Command;
 
-    /// Returns the home of a log, over connections of its own.
+    /// Returns the `Home` of the log `name`, on new connections.
     fn home(&self, name: &str) -> Home;
 
     /// Returns the URL of a log.
     fn url_of(&self, name: &str) -> String;
 
-    /// Returns the number of logs that take space. The store must have the logs of only one server.
+    /// Returns the number of logs still in storage. Valid only if they all belong to one server.
     fn log_count(&self) -> u64;
 
     /// Returns whether the store can redact, compact and cut.
@@ -59,7 +59,7 @@ impl Nodes {
         Self::start(1, SYNCED)
     }
 
-    /// Starts a node that delivers no change notices. Servers may rely on notices only to wake readers.
+    /// Starts a node that delivers no change notices, to test that servers need them for nothing but waking readers.
     pub(crate) fn deaf() -> Self {
         let user = r#"{user: deaf, password: deaf, permissions: {subscribe: {deny: "proglog.changed.>"}}}"#;
         let users = format!("no_auth_user: deaf\nauthorization {{ users: [{user}] }}");

@@ -37,7 +37,7 @@ impl Subject for Remote {
     }
 }
 
-/// Runs a vector until the engine is allowed to differ, and says how it ended. Panics at any other difference.
+/// Runs a vector up to the first permitted difference, and describes the outcome. Panics at any other difference.
 fn run(name: &str, vector: &Vector, subject: &Remote) -> &'static str {
     if !vector.given.is_empty() {
         return "not run: they begin with given files";

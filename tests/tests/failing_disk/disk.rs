@@ -39,7 +39,7 @@ pub(crate) enum Failure {
     UntilHealed,
     /// This operation and all later ones of its kind fail with `ENOSPC`, as on a thinly provisioned disk.
     NoSpace,
-    /// No operation fails, but the file system has only `after` free pages left.
+    /// No disk operation fails, but the file system is filled until only `Fault::after` pages are free.
     Full,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct Fault {
 /// The number of calls of each operation, in the order of [`Operation`].
 pub(crate) type Counts = [u64; 4];
 
-/// The disk. The thread that serves the disk and the test call its methods.
+/// The disk, shared by the test and the FUSE thread.
 pub(crate) struct Disk {
     pub(crate) bytes: u64,
     state: Mutex<State>,
@@ -147,7 +147,6 @@ impl Disk {
         Ok(())
     }
 
-    /// Returns the content of the disk.
     pub(crate) fn pages(&self) -> Pages {
         self.state().pages.clone()
     }
@@ -167,8 +166,8 @@ impl Disk {
         state.is_off = false;
     }
 
-    /// Cuts the power, so that later writes are lost. Returns what the disk holds when the power is back. All that was
-    /// flushed is there. A page that was written since then has either its old or its new content.
+    /// Cuts the power, so that later writes are lost. Returns the surviving content: flushed pages are intact, and each
+    /// unflushed page has either its old or its new content.
     pub(crate) fn cut_power(&self, rng: &mut Rng) -> Pages {
         let mut state = self.state();
         state.is_off = true;
@@ -186,12 +185,11 @@ impl Disk {
         pages
     }
 
-    /// Returns the number of calls of each operation since the last call of this function.
+    /// Returns the operation counts and resets them.
     pub(crate) fn take_counts(&self) -> Counts {
         mem::take(&mut self.state().counts)
     }
 
-    /// Starts a fault.
     pub(crate) fn fail(&self, fault: Fault) {
         self.state().fault = Some(fault);
     }

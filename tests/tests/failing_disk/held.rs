@@ -1,4 +1,4 @@
-//! Keeps track of what a log has to hold, and checks what it holds after a stop.
+//! Tracks the records that a log must contain, and checks them when the log is reopened.
 
 use crate::process::{Found, Seen, Task, key_of};
 
@@ -6,11 +6,11 @@ use crate::process::{Found, Seen, Task, key_of};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Held {
     lowest: u64,
-    /// The number of the record at each offset, from the lowest offset on. `None` is a gap.
+    /// The id (see `value_of`) of the record at each offset, starting at `lowest`. `None` is a gap.
     numbers: Vec<Option<u64>>,
     /// All records below this offset were acknowledged as durable.
     promised: u64,
-    /// The offsets at which the log may end after a stop. They are the ends of batches.
+    /// The batch boundaries, which are the only offsets at which a recovered log may end.
     ends: Vec<u64>,
 }
 
@@ -60,9 +60,8 @@ impl Held {
         ))
     }
 
-    /// Checks what the log holds after a stop, and expects the same records from then on. `in_task` is the task that
-    /// the stop interrupted, if any. Returns an error if a promised record is missing, or if the log holds something
-    /// that it should not.
+    /// Checks the records of a reopened log, and adopts them as the expected state. `in_task` is the interrupted task,
+    /// if any. Returns an error if a durable record is missing or an unexpected one is present.
     pub(crate) fn after_stop(&mut self, in_task: Option<&Task>, seen: &Seen) -> Result<(), String> {
         let mut most = self.clone();
         let mut lowest_max = self.lowest;
@@ -70,7 +69,7 @@ impl Held {
             Some(Task::Append { numbers, .. }) => most.append(numbers),
             Some(Task::TruncateBefore(offset)) => lowest_max = *offset,
             Some(Task::TruncateAfter(offset)) => {
-                // A truncation within a gap first removes the whole gap, and then writes the rest of it again.
+                // The log may end before the gap: truncating inside a gap removes it, then rewrites the part to keep.
                 let gap = most.gap_before(offset + 1);
                 most.promised = most.promised.min(gap);
                 most.ends.extend(gap..self.next());

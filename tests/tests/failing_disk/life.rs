@@ -9,7 +9,6 @@ use crate::{
     process::{Found, LogProcess, Seen, Task},
 };
 
-/// A step in the life of a log.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// Opens the log, and creates it the first time.
@@ -32,7 +31,7 @@ enum Step {
     CutPower,
 }
 
-/// The steps. Segments are so small that most appends of several records begin a new one.
+/// Segments are so small that most steps with several records start a new segment.
 const STEPS: [Step; 24] = [
     Step::Open,
     Step::Append(3),
@@ -60,11 +59,11 @@ const STEPS: [Step; 24] = [
     Step::Append(3),
 ];
 
-/// The number of calls that one fault may make fail. The system reports the error once for each file, when that file is
-/// synced the next time. That can be after the log was opened again.
+/// The maximum number of tasks that may fail from one fault. Linux reports the error once for each file, at that file's
+/// next sync, which can come after the log was reopened.
 const FAILURES_MAX: usize = 5;
 
-/// A log, its machine, and what the log has to hold.
+/// One test run: a log, its machine, and the records that the log must contain.
 pub(crate) struct Life<'a> {
     machine: &'a mut Machine,
     process: Option<LogProcess>,
@@ -98,14 +97,14 @@ impl<'a> Life<'a> {
         }
     }
 
-    /// Runs all steps without a fault. Returns for each step how often it used the disk.
+    /// Runs all steps without a fault. Returns the disk operation counts of each step.
     pub(crate) fn count(mut self) -> Result<Vec<Counts>, String> {
         let mut counts = Vec::new();
         for step in STEPS {
             self.machine.disk.take_counts();
             self.step(step).map_err(|e| self.tell(&e))?;
             let counted = self.machine.disk.take_counts();
-            // In these steps, the log does not use the disk itself, so they get no faults.
+            // Inject no faults into `Kill` and `CutPower`: their disk operations do not come from the log.
             let is_of_log = !matches!(step, Step::Kill | Step::CutPower);
             counts.push(if is_of_log {
                 counted
@@ -116,7 +115,7 @@ impl<'a> Life<'a> {
         Ok(counts)
     }
 
-    /// Runs the steps with a fault in step `at`, and some steps after it. Returns whether the disk has failed.
+    /// Injects `fault` in step `at`, and stops at a random step from there on. Returns whether the fault triggered.
     pub(crate) fn live_with(mut self, fault: Fault, at: usize) -> Result<bool, String> {
         self.live_and_end(fault, at).map_err(|e| self.tell(&e))?;
         Ok(self.has_failed)
@@ -185,8 +184,7 @@ impl<'a> Life<'a> {
         self.perform(&Task::Append { numbers, synced })
     }
 
-    /// Has the log do a task. If the disk makes the task fail, opens the log again, in the same process or in a new
-    /// one.
+    /// Runs a task. If a disk fault makes it fail, reopens the log, in the same process or in a new one.
     fn perform(&mut self, task: &Task) -> Result<(), String> {
         match self.try_to(task) {
             Ok(seen) => self.held.after(task, &seen),
@@ -239,8 +237,7 @@ impl<'a> Life<'a> {
         done
     }
 
-    /// Ends the fault after a failed task. Returns an error if the process has ended by itself, or if the disk did not
-    /// fail.
+    /// Clears the fault after a failed task. Returns an error if the process died, or if no fault explains the failure.
     fn forgive(&mut self) -> Result<(), String> {
         self.heal();
         if self.process.as_mut().is_some_and(LogProcess::was_ended) {

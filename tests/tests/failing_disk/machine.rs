@@ -27,7 +27,7 @@ impl FileSystem {
     /// Returns the command that creates the file system, and the smallest possible size of its disk in bytes.
     fn make(self) -> (&'static str, u64) {
         match self {
-            // The options make the file system do at once what it would otherwise do later in the background.
+            // Disable lazy initialization, which would write to the disk in the background during the test.
             Self::Ext4 => (
                 "mkfs.ext4 -q -F -b 4096 -m 0 -J size=4 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0",
                 32 << 20,
@@ -37,7 +37,7 @@ impl FileSystem {
     }
 }
 
-/// A disk with a file system, on which a log can be.
+/// A simulated disk with a file system for the log.
 pub(crate) struct Machine {
     // The fields are dropped in this order.
     mounted: Option<Mounted>,
@@ -66,8 +66,8 @@ impl Machine {
         };
         machine.try_to_mount()?;
         fs::create_dir(machine.directory()).unwrap();
-        // `mkfs.xfs` writes zeros to the place of the first file. Create a first file now, so that the log does not get
-        // that place.
+        // `mkfs.xfs` zeroes the pages that the first file will get, so writes to them count as `WriteTables`. Occupy
+        // them with a dummy file, so that the log does not get them.
         fs::write(machine.path("first"), vec![1; 128 << 10]).unwrap();
         machine.unmount();
         machine.new = machine.disk.formatted();
@@ -123,7 +123,7 @@ impl Machine {
         }
     }
 
-    /// Ends all faults. Returns whether there was one.
+    /// Clears all faults. Returns whether an operation failed or the disk was filled.
     pub(crate) fn heal(&self) -> bool {
         self.disk.heal() | self.remove_filler()
     }

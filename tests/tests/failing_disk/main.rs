@@ -2,9 +2,9 @@
 //! use ext4 and XFS, on a disk that is full or on which single reads, writes and flushes fail. After a failed write, Linux
 //! treats its cached pages as if they had been written. So the tests drop the page cache before they check the log.
 //!
-//! `PROGLOG_FAILING_DISK_ROUNDS` is the number of faults for each file system and engine. A million is enough for all
-//! of them. `PROGLOG_FAILING_DISK_SEED` chooses other faults. Each failure prints a `PROGLOG_FAILING_DISK_CASE`, with
-//! which it can be repeated.
+//! `PROGLOG_FAILING_DISK_ROUNDS` is the number of faults to try for each file system and engine; a million covers every
+//! fault. `PROGLOG_FAILING_DISK_SEED` selects a different sample. To reproduce a failure, set the
+//! `PROGLOG_FAILING_DISK_CASE` that it prints.
 
 #[cfg(target_os = "linux")]
 mod disk;

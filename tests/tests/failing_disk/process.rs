@@ -1,6 +1,6 @@
 //! The process that has the log open. It does one task after the other, and returns the result of each.
 //!
-//! It is a separate process so that the test can kill it, and can notice a signal that ends it.
+//! It is a separate process so that the test can kill it, and can detect a fatal signal.
 
 use std::{
     env, fmt,
@@ -18,12 +18,11 @@ use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
 use proglog_tests::seeds;
 use serde::{Deserialize, Serialize};
 
-/// This variable is set when the test program is started again as this process.
+/// The environment variable that makes the test binary run as the log process.
 const PROCESS: &str = "PROGLOG_FAILING_DISK_PROCESS";
 /// The time limit for a task. No task should take nearly as long.
 const TASK_MAX: Duration = Duration::from_secs(60);
 
-/// A task for the process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Task {
     /// Opens the log, and reads every record.
@@ -101,7 +100,7 @@ pub(crate) fn value_of(number: u64) -> Vec<u8> {
     value
 }
 
-/// The process, as seen by the test. Dropping it kills the process.
+/// A handle to the log process. Dropping it kills the process.
 pub(crate) struct LogProcess {
     child: Child,
     tasks: ChildStdin,
@@ -131,14 +130,14 @@ impl LogProcess {
         }
     }
 
-    /// Has the process do a task. The error is that of the log, or says how the process has ended.
+    /// Runs a task in the process. On failure, returns the log's error or the process's exit status.
     ///
     /// # Panics
     ///
     /// Panics if the task takes too long.
     pub(crate) fn perform(&mut self, task: &Task) -> Result<Seen, String> {
         let told = serde_json::to_string(task).unwrap() + "\n";
-        // If the process has ended, this write fails. The code below notices that.
+        // Ignore a write error: it means that the process has exited, which the `Disconnected` arm reports.
         let _ = self.tasks.write_all(told.as_bytes());
         match self.answers.recv_timeout(TASK_MAX) {
             Ok(answer) => serde_json::from_str(&answer).unwrap(),

@@ -1,4 +1,4 @@
-//! Tries every fault in every step of the life of a log or a server, or a sample of them.
+//! Injects each possible disk fault, or a sample of them, into each step of a log's or a server's test run.
 
 use std::{collections::HashMap, env, time::Instant};
 
@@ -43,7 +43,7 @@ pub(crate) fn of_server(kind: FileSystem, native: bool) -> Result<(), String> {
     )
 }
 
-/// Tries one fault after the other. Returns the error of the first one that has lost something.
+/// Tries the faults in turn. Returns the error of the first run that fails.
 fn search(
     (kind, native, rounds): (FileSystem, bool, usize),
     count: impl Fn(&mut Machine) -> Result<Vec<Counts>, String>,
@@ -78,8 +78,8 @@ fn search(
     failures.into_iter().next().map_or(Ok(()), Err)
 }
 
-/// Returns the faults of all steps, in a random order whose beginning is always a good sample. First there is one fault
-/// for each combination of step, operation and failure, then a second one for each, and so on.
+/// Returns the faults of all steps, shuffled so that any prefix is a balanced sample: one fault for each combination of
+/// step, operation and failure, then a second one for each, and so on.
 fn cases(counts: &[Counts]) -> Vec<Case> {
     use Operation::{Flush, Read, WriteFiles, WriteTables};
     let mut rng = Rng::with_seed(seeds::variable("FAILING_DISK", "SEED").unwrap_or(0));

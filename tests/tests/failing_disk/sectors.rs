@@ -1,4 +1,4 @@
-//! If one part of a log cannot be read, the records in all other parts still can.
+//! Tests that an unreadable disk page affects only the records on that page.
 
 use std::{fs, ops::Range};
 
@@ -16,7 +16,7 @@ use crate::{
 const ROUNDS: usize = 6;
 const RECORDS: u64 = 60;
 
-/// Makes one page of the stores unreadable after the other, or a sample of them.
+/// Makes a sample of the stores' pages unreadable, one page at a time.
 pub(crate) fn read_around(kind: FileSystem, native: bool) -> Result<(), String> {
     let mut machine = Machine::new(kind)?;
     let mut rng = Rng::with_seed(seeds::variable("FAILING_DISK", "SEED").unwrap_or(0));
@@ -41,8 +41,8 @@ pub(crate) fn read_around(kind: FileSystem, native: bool) -> Result<(), String> 
     }
 }
 
-/// The kernel reads a large file in groups of pages, and fails a whole group for one bad page. A repair still gives up
-/// only the record on that page.
+/// The kernel reads a large file in groups of pages, and fails a whole group for one bad page. Checks that a repair
+/// still discards only the record on that page.
 fn repair_large_store(machine: &mut Machine) -> Result<(), String> {
     const BAD: u8 = 100;
     machine.begin();
@@ -138,8 +138,8 @@ impl WrittenLog {
         Self { pages, bad_pages }
     }
 
-    /// Makes a page unreadable. All records outside the page can then be read, the damage is reported, and appends
-    /// continue. When the page can be read again, its records are back. A repair gives up only the records on the page.
+    /// Makes a page unreadable, and checks that other records stay readable, the damage is reported, and appends work.
+    /// The page's records must return if it becomes readable again, and a repair must discard no others.
     fn with_bad(&self, bad: &BadPage, machine: &mut Machine, native: bool) -> Result<(), String> {
         machine.start_with(self.pages.clone());
         machine.disk.damage(bad.number);

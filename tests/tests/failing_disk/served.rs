@@ -58,7 +58,7 @@ impl Filesystem for DiskFile {
         reply.attr(&Duration::from_secs(3600), &attributes);
     }
 
-    /// The kernel keeps no copy of the file's bytes, so that each access reaches the disk.
+    /// Uses direct I/O, so that every access bypasses the page cache and reaches the disk.
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }

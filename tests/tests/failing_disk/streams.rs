@@ -25,7 +25,7 @@ enum Step {
     Start,
     /// Appends a message to each stream, and creates the stream if necessary.
     Append,
-    /// Redacts a message of another stream, which empties the journal.
+    /// Forces a journal checkpoint by redacting a message in a separate stream.
     Checkpoint,
     CheckpointBesideAppends,
     Kill,
@@ -52,14 +52,14 @@ const STEPS: [Step; 16] = [
     Step::Stop,
 ];
 
-/// A server, its machine, and what its streams have to hold.
+/// One test run: a server, its machine, and the messages that its streams must contain.
 pub(crate) struct ServerLife<'a> {
     machine: &'a mut Machine,
     server: Option<Server>,
     native: bool,
     streams: Vec<Stream>,
     rng: Rng,
-    /// Whether the fault has begun. No request may fail before.
+    /// Set when the fault is injected. Until then, every request must succeed.
     may_fail: bool,
     history: Vec<String>,
 }
@@ -89,7 +89,7 @@ impl<'a> ServerLife<'a> {
         }
     }
 
-    /// Runs all steps without a fault. Returns for each step how often it used the disk.
+    /// Runs all steps without a fault. Returns the disk operation counts of each step.
     pub(crate) fn count(mut self) -> Result<Vec<Counts>, String> {
         let (mut counts, mut has_journaled) = (Vec::new(), false);
         for step in STEPS {
@@ -110,7 +110,7 @@ impl<'a> ServerLife<'a> {
         }
     }
 
-    /// Runs the steps with a fault in step `at`, and some steps after it. Returns whether the disk has failed.
+    /// Injects `fault` in step `at`, and stops at a random step from there on. Returns whether the fault triggered.
     pub(crate) fn live_with(mut self, fault: Fault, at: usize) -> Result<bool, String> {
         let lived = self.live_and_end(fault, at);
         lived.map_err(|e| format!("{e}\n{}", self.history.join("\n")))
@@ -162,7 +162,7 @@ impl<'a> ServerLife<'a> {
     }
 }
 
-/// Returns the first error, after all streams have had their turn.
+/// Appends to every stream, even if some appends fail. Returns the first error.
 fn append_to_all(streams: &mut [Stream], server: &Server) -> Result<(), String> {
     let append = |streams: &mut [Stream]| {
         let appended: Vec<_> = streams.iter_mut().map(|it| it.append(server)).collect();

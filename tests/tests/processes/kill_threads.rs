@@ -29,16 +29,15 @@ use tempfile::TempDir;
 use twox_hash::XxHash3_64;
 
 const ROUNDS: u64 = 10;
-/// The number of rounds with the same log. After them the test begins a new one.
+/// The number of rounds before the test starts a new log.
 const ROUNDS_A_LOG: u64 = 5;
 const THREADS: u64 = 8;
 /// The exit code of a child that has found an error.
 const FAILED: i32 = 3;
-/// This variable is set when the test program is started again as the child that is killed. It has the engine, the seed
-/// of the round and the directory.
+/// The environment variable that makes the test binary run as the child. Its value is `ENGINE SEED DIRECTORY`.
 const CHILD: &str = "PROGLOG_KILL_THREADS_CHILD";
 
-/// Does not return if this process is the one that a test kills.
+/// If this process was started as the child, appends until it is killed. Otherwise does nothing.
 pub(crate) fn run_child() {
     if let Ok(child) = env::var(CHILD) {
         append_until_killed(&child);
@@ -108,8 +107,8 @@ struct AppendId {
 }
 
 impl AppendId {
-    /// Returns the values of the records. Each value names its append and its place in it. The rest of the value is
-    /// random, mostly short and sometimes long.
+    /// Returns the records' values. Each starts with this id and the record's index in the batch, followed by random
+    /// bytes: usually few, sometimes many.
     fn values(self) -> Vec<Vec<u8>> {
         let mut rng = Rng::with_seed(self.seed ^ self.thread << 56 ^ self.n << 24 ^ self.records);
         let value = |index| {
@@ -125,7 +124,7 @@ impl AppendId {
         (0..self.records).map(value).collect()
     }
 
-    /// Returns the append that a value names, and the place of its record in the append.
+    /// Parses a value into its append's id and the record's index in the batch.
     fn of(value: &[u8]) -> (Self, u64) {
         let numbers: Vec<u64> = value
             .split(|&byte| byte == b' ')
@@ -293,7 +292,7 @@ fn append_and_kill(engine: &str, seed: u64, directory: &Path, rng: &mut Rng) -> 
             let mut output = BufReader::new(output);
             let mut line = Vec::new();
             while output.read_until(b'\n', &mut line).unwrap() > 0 {
-                // A line that the kill cut in two does not count.
+                // Ignore a last line that the kill left incomplete.
                 if let Some(line) = line.strip_suffix(b"\n") {
                     told.lock().unwrap().hear(line);
                     let _ = acknowledge.send(());
@@ -347,8 +346,8 @@ fn fail(child: &mut Child) -> ! {
     panic!("the child ended by itself: {told}");
 }
 
-/// Opens the log that the child left, with either engine. `held` has the checksums of all records from earlier rounds,
-/// which still have to be there. Adds those of the new records.
+/// Checks the log that the child left, with a random engine. `held` has the checksums of the records from earlier
+/// rounds, which must still exist. Adds the new records' checksums to `held`.
 fn check(directory: &Path, seed: u64, held: &mut Vec<u64>, told: &Told, rng: &mut Rng) {
     let engine = if rng.bool() {
         EngineKind::Wasm
@@ -408,7 +407,6 @@ fn check(directory: &Path, seed: u64, held: &mut Vec<u64>, told: &Told, rng: &mu
     log.close().unwrap();
 }
 
-/// Returns the values of these records.
 fn read(log: &dyn Engine, offsets: Range<u64>) -> Vec<Vec<u8>> {
     let mut values = Vec::new();
     let mut at = offsets.start;

@@ -1,4 +1,4 @@
-//! The tests that start this program again, to kill it or to forbid its system calls.
+//! Tests that run this binary as a child process, to kill the child or to forbid its system calls.
 
 mod kill_threads;
 mod reads_wait_for_no_one;

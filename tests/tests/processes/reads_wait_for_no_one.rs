@@ -19,7 +19,7 @@ use proglog::{
 };
 use tempfile::TempDir;
 
-/// Does not return if this process is the one whose system calls a test forbids.
+/// If this process was started as the seccomp child, runs its reads and exits. Otherwise does nothing.
 pub(crate) fn run_child() {
     #[cfg(target_os = "linux")]
     strict::run_child();
@@ -155,7 +155,7 @@ where
     assert_eq!(log.durable_offset(), Offset(held + 1));
 }
 
-/// Uses every function that reads. Reports the name of each when it is done.
+/// Calls every read method of the log, and passes each one's name to `done` when it returns.
 fn read_all<B: Backend>(log: &Log<B>, held: u64, done: impl Fn(&'static str)) {
     done("nothing");
     assert_eq!(log.next_offset(), Offset(held));
@@ -163,7 +163,7 @@ fn read_all<B: Backend>(log: &Log<B>, held: u64, done: impl Fn(&'static str)) {
     assert_eq!(log.durable_offset(), Offset(held));
     assert_eq!(log.lowest_offset(), Offset(0));
     done("durable_offset and lowest_offset");
-    // Read everything twice, because the first time the sealed segments have to be opened.
+    // Read everything twice: the first pass opens the sealed segments, and the second finds them open.
     for _ in 0..2 {
         for n in 0..held {
             assert_eq!(log.read(Offset(n)).unwrap().value(), value(n));
@@ -351,7 +351,7 @@ impl<F: BackendFile> BackendFile for GatedFile<F> {
         self.file.map(bytes)
     }
 
-    /// If small records have to get stuck, the file is not mapped, so that they are written with a call.
+    /// Declines to map the file for `Stuck::WriteSmall`, because writes to mapped memory would bypass the gate.
     fn map_tail(&self, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
         if self.stuck == Stuck::WriteSmall {
             return Ok(None);
@@ -374,8 +374,8 @@ mod strict {
     use proglog::{Clock, Log, Offset, Options, Verify};
     use tempfile::TempDir;
 
-    /// This variable is set when the test program is started again as that process. It says how to verify records, how
-    /// to open the log, and where the log is.
+    /// The environment variable that makes the test binary run as the seccomp child. Its value says how to verify
+    /// records, how to open the log, and where the log is.
     const CHILD: &str = "PROGLOG_STRICT_CHILD";
     const RECORDS: u64 = 20_000;
     const READS: u64 = 100_000;
@@ -465,7 +465,7 @@ mod strict {
         assert!(record.is_ok_and(|record| record.value() == &bytes[..length]));
     }
 
-    /// Returns the value in an array and its length. A vector could need a system call for its memory.
+    /// Returns record `n`'s value as a buffer and a length. Allocating a `Vec` could make a system call.
     fn value(n: u64) -> ([u8; 200], usize) {
         let mut bytes = [0; 200];
         let mut rng = Rng::with_seed(n);

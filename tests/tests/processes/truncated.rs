@@ -1,9 +1,9 @@
-//! Readers follow a writer that does everything that a writer can do. It appends, begins new segments, syncs, truncates
-//! both ends, resets the log, closes it and opens it again, and is killed. Whatever a reader gets was in the log at
-//! that time. It never sees wrong bytes, false damage, a missing log or a mixture of two states.
+//! Readers follow a writer that appends, starts segments, syncs, truncates both ends, resets and reopens the log, and
+//! gets killed. Every record that a reader gets must have been in the log at that time. A reader must never see wrong
+//! bytes, false damage, a missing log or a mixture of two states.
 //!
-//! PROGLOG_TRUNCATED_SECONDS is the duration for each pair of engines. PROGLOG_TRUNCATED_SEED decides what the writer
-//! does, but not when the readers look.
+//! PROGLOG_TRUNCATED_SECONDS is the duration for each pair of engines. PROGLOG_TRUNCATED_SEED determines the writer's
+//! operations, but not the timing of the reads.
 
 mod journal;
 mod reader;
@@ -45,9 +45,8 @@ const PAIRS: [(Kind, Kind); 6] = [
 pub(crate) enum Kind {
     /// The native engine with mapped files.
     Mapped,
-    /// The native engine, which reads and writes its files with calls.
+    /// The native engine with system calls instead of mapped files.
     Calls,
-    /// The wasm engine.
     Wasm,
 }
 
@@ -64,7 +63,7 @@ impl Kind {
     }
 }
 
-/// Does not return if this process is a test's writer.
+/// If this process was started as the writer, writes until it is killed. Otherwise does nothing.
 pub(crate) fn run_child() {
     if let Ok(child) = env::var(WRITER) {
         writer::write_until_killed(&child);
@@ -122,7 +121,7 @@ fn run(writer: Kind, reader: Kind) {
     println!("{}", journal.read().summary());
 }
 
-/// Ends the test for all threads when one of them ends.
+/// Sets the stop flag on drop, so that all threads stop when one exits or panics.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {

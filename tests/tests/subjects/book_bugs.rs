@@ -58,7 +58,7 @@ fn an_index_size_that_is_no_multiple_of_12_reads_as_entries(subject: &dyn Subjec
     for offset in 0..200 {
         assert_eq!(append(&*log, "a"), Offset(offset));
     }
-    // A killed process leaves these files.
+    // Copy the files before closing, to get the state that a kill would leave.
     let killed = subject.files();
     log.close().unwrap();
     let bases = [("0", 85), ("85", 85), ("170", 30)];

@@ -1,5 +1,5 @@
-//! Opens stores and indexes of random bytes. Opening never panics and never hangs. It never allocates memory just
-//! because a length says so, and never removes a sound record. A failure prints its seed.
+//! Opens stores and indexes of random bytes. Opening must never panic, hang, size an allocation by an unchecked length
+//! field, or remove an intact record. A failure prints its seed.
 
 use fastrand::Rng;
 use proglog::{Clock, NewRecord, Offset, Options};
@@ -74,7 +74,7 @@ fn sound_records_among_garbage(subject: &dyn Subject) {
         subject.write("0.index", &[index, vec![0; padding]].concat());
         exercise(subject);
 
-        // If no index confirms the bytes after the damage, they may belong to the value of a torn record.
+        // Frames after the damage must survive only if indexed. Otherwise they could be part of a torn record's value.
         let untouched = before
             .iter()
             .zip(&store)
@@ -104,7 +104,7 @@ fn random_files_of_random_names(subject: &dyn Subject) {
     rounds(subject, |rng| {
         let mut strays = Files::new();
         for _ in 0..rng.usize(1..8) {
-            // The highest possible offsets. The wasm engine supports only half as many.
+            // Try the highest base offsets. The wasm engine's limit is half of the `u64` range.
             let last = if subject.path().is_some() {
                 (1 << 63) - 2
             } else {
@@ -199,7 +199,7 @@ fn read_all(log: &dyn Engine) -> Vec<Vec<u8>> {
     all
 }
 
-/// Returns the offset after a damaged stretch. The stretch can be as long as the gap between two segments.
+/// Returns the offset after the damaged range that contains `damaged`. The range can reach up to the next segment.
 fn after_damage(log: &dyn Engine, damaged: Offset) -> Offset {
     let report = log.verify().unwrap();
     let stretch = report
@@ -221,8 +221,8 @@ fn random_store(base: u64, rng: &mut Rng) -> Vec<u8> {
     store
 }
 
-/// Damages a file as a disk or a crash may do it: overwrites some bytes with others or with zeros, flips a bit, removes
-/// the end of the file or adds bytes to it. The other bytes stay in their places.
+/// Damages a file as a disk or a crash might: overwrites or zeroes some bytes, flips a bit, or truncates or extends the
+/// file. Never shifts bytes.
 fn mutate(file: &mut Vec<u8>, rng: &mut Rng) {
     let at = rng.usize(0..=file.len());
     let length = rng.usize(0..40);

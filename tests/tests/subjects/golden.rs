@@ -127,10 +127,9 @@ fn index_states() -> Vec<(&'static str, Option<Vec<u8>>)> {
     ]
 }
 
-/// Returns indexes with more entries than their store has records, and the number of extra entries. The entries of the
-/// existing records are correct. The book's program leaves such an index when it is killed: it writes the entry of a
-/// record at once, but keeps the record in a buffer. It has acknowledged these records, so they are lost, and their
-/// offsets are not used again.
+/// Returns indexes that are correct but have extra entries, each with a name and the number of extras. The book's
+/// program leaves such an index when it is killed, because it writes entries at once but buffers records. The buffered
+/// records were acknowledged, so they count as lost and their offsets are not reused.
 fn leading_indexes() -> Vec<(&'static str, Vec<u8>, u64)> {
     let with = |more: &[(u32, u64)]| index(&[&ENTRIES[..], more].concat());
     let padded = |index: Vec<u8>| [&index[..], &[0; 1024]].concat();
@@ -234,7 +233,7 @@ fn opens_reads_and_appends(subject: &dyn Subject, index_bytes: Option<&[u8]>) {
     assert_same_files(&grown, &subject.files(), "after an append and a close");
 }
 
-/// The records decide what a truncation removes, not the index.
+/// Checks that a truncation finds its position from the records, whatever the index says.
 fn truncates(subject: &dyn Subject, index_bytes: Option<&[u8]>) {
     let store = hex::decode(STORE).unwrap();
     for last in 0..4 {
@@ -320,7 +319,7 @@ fn an_empty_record_at_offset_0_is_eight_zeros(subject: &dyn Subject) {
     }
 }
 
-/// Makes the four appends of the golden directory with this log. The records get the same values and offsets.
+/// Checks that repeating the golden directory's four appends gives the same values and offsets.
 fn appends_of_the_book_give_its_values(subject: &dyn Subject) {
     let log = subject.open(Mode::Write, options()).unwrap();
     for (value, offset) in VALUES.iter().zip(0..) {

@@ -1,4 +1,4 @@
-//! Every engine stores a large batch as the same frames, although the wasm engine has another way to append it.
+//! All engines store identical frames for a large batch, although the wasm engine has a separate code path for it.
 
 use proglog::{AppendOptions, Clock, Header, Log, MemoryBackend, NewRecord, Offset, Options};
 use proglog_host::{Engine, Mode};

@@ -56,13 +56,13 @@ fn every_length_of_the_last_store_then_zeros(subject: &dyn Subject) {
     }
 }
 
-/// Returns the distance between the lengths that a test tries. On a disk it is larger, because syncs take time there.
+/// Returns the step between the store lengths to try. It is larger on a real disk, where syncs are slow.
 fn step(subject: &dyn Subject) -> usize {
     if subject.path().is_some() { 5 } else { 1 }
 }
 
 /// Opens a log whose last store has `bytes` and then `zeros` zero bytes. Its index has `entries` entries, followed by
-/// zeros. The log must have all complete batches, and its files must be in order afterwards.
+/// zeros. Recovery must keep all complete batches, and leave consistent files.
 fn recovers(subject: &dyn Subject, bytes: &[u8], entries: usize, zeros: usize) {
     let what = format!("{} bytes, {zeros} zeros, {entries} entries", bytes.len());
     let store = last_store();
@@ -242,7 +242,7 @@ fn bytes_after_the_last_record_are_a_torn_tail(subject: &dyn Subject) {
     }
 }
 
-/// The index shows that the record was on stable storage. So the missing bytes are damage, and are reported each time.
+/// An index entry proves that the record was synced, so its missing bytes must be reported as damage, not a torn tail.
 fn a_frame_that_the_index_vouches_for_is_never_cut_off(subject: &dyn Subject) {
     let store = last_store();
     let last = frames(&store).last().unwrap();

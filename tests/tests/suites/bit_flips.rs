@@ -109,7 +109,7 @@ fn a_flipped_bit_of_a_store_without_an_index_gives_no_wrong_bytes() {
             );
             let files = flipped(&sound.files, &frame.store, frame.position * 8 + bit);
             let log = Log::open_on(memory_of(&files), options()).unwrap();
-            // The log may take the last batch for a torn tail. All records before that batch are there.
+            // Recovery may mistake the last batch for a torn tail, but must keep all earlier offsets.
             let last_batch = sound.next().0 - LAST_BATCH;
             for (&offset, record) in &sound.records {
                 match log.read(offset) {
@@ -130,8 +130,8 @@ fn a_flipped_bit_of_a_store_without_an_index_gives_no_wrong_bytes() {
     }
 }
 
-/// A log of several segments. It has records of the book's program, then records with checksums, single and in batches.
-/// There are gaps between records, and before a segment.
+/// An undamaged log of several segments. It has records in the book's format, then single and batched records with
+/// checksums. It has gaps between records and before a segment.
 struct Sound {
     files: Files,
     records: BTreeMap<Offset, Record>,
@@ -175,7 +175,7 @@ fn closed_log() -> Sound {
     log.append(NewRecord::new("")).unwrap();
     skip(5000, GapCause::Compacted);
     log.append(NewRecord::new(&[b'v'; 130])).unwrap();
-    // This value contains the whole frame of a record. With a damaged length, the log might take it for a record.
+    // Embed a valid frame in a value. If the outer length is damaged, the log could mistake it for a real record.
     let after = log.next_offset().0 + 1;
     log.append(NewRecord::new(&Fields::new(after, "inner").frame()))
         .unwrap();
@@ -207,7 +207,7 @@ fn options() -> Options {
 struct Frame {
     store: String,
     position: usize,
-    /// The offset of the record, or the first offset of the gap that belongs to this segment.
+    /// The record's offset or, for a gap, its first offset within this segment.
     first: Offset,
     last: Offset,
     is_gap: bool,
@@ -289,7 +289,7 @@ fn check_reads(log: &Log<MemoryBackend>, sound: &Sound, frame: &Frame, bit: usiz
     );
 }
 
-/// Checks a record that was read. A bit of it may be wrong only in the value of a record without a checksum.
+/// Compares `read` with the original. The flipped bit may go undetected only in a value without a checksum.
 fn check_value(read: &Record, sound: &Record, frame: &Frame, bit: usize, what: &str) {
     let undetectable = frame.unprotected.contains(&(bit / 8));
     if sound.offset() != frame.first {
@@ -313,8 +313,8 @@ fn check_report(log: &Log<MemoryBackend>, sound: &Sound, frame: &Frame, bit: usi
             "without a checksum, the damage cannot be noticed: {report:?}; {what}"
         );
     } else {
-        // A gap can begin before its segment. If its frame is damaged, the log reports those offsets as missing,
-        // without bytes.
+        // Ignore damage of zero bytes. If a damaged gap begins before its segment, the log reports the offsets before
+        // the segment that way.
         let damage: Vec<_> = report
             .damage()
             .filter(|damage| damage.bytes > 0)

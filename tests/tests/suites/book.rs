@@ -12,9 +12,9 @@ use tempfile::TempDir;
 
 /// The value of the records in the book's tests.
 const WRITE: &[u8] = b"hello world";
-/// The size of a frame's length in bytes.
+/// The size in bytes of a frame's length prefix.
 const LEN_WIDTH: u64 = 8;
-/// The size in bytes of a frame with this value.
+/// The size in bytes of a frame that holds `WRITE`.
 const WIDTH: u64 = LEN_WIDTH + WRITE.len() as u64;
 
 mod store {

@@ -76,7 +76,7 @@ fn lost_offsets(repair: &Repair) -> BTreeSet<u64> {
     lost.flat_map(|lost| lost.first.0..=lost.last.0).collect()
 }
 
-/// Returns the offsets of damaged records, and of those that the log has already given up as lost.
+/// Returns the offsets of damaged records, and those in gaps marked as lost.
 fn damaged_offsets(report: &Report) -> BTreeSet<u64> {
     let damage = report.damage().filter(|damage| !damage.bytes_only);
     let damaged = damage.flat_map(|damage| damage.first.0..=damage.last.0);

@@ -1,5 +1,4 @@
-//! A log that was opened with `Log::open_read_only` follows a writer, even if the writer has prepared space after its
-//! records.
+//! Tests that a read-only log follows a writer, even if the writer has preallocated space after its records.
 //!
 //! PROGLOG_FOLLOWING_SECONDS is the duration of the test, PROGLOG_FOLLOWING_SEED the seed of its random choices.
 
@@ -23,7 +22,7 @@ use proglog_tests::{program, seeds};
 use tempfile::TempDir;
 
 const SECONDS: u64 = 3;
-/// The time limit for waiting. It is reached only if something never happens.
+/// A timeout that only a failing test reaches.
 const LONG: Duration = Duration::from_secs(600);
 
 #[test]
@@ -67,11 +66,11 @@ fn prepared_space_is_no_record_to_a_reader() {
         reader.refresh().unwrap();
         next = batch.end;
         if round % 8 == 0 {
-            // Give the writer time to prepare space. It does that when it has nothing else to do.
+            // Pause, because the writer preallocates space only while it is idle.
             thread::sleep(Duration::from_millis(120));
         }
     }
-    // The writer frees the prepared space when it is closed. The reader still works.
+    // Closing the writer frees the preallocated space. The reader must still work.
     writer.close().unwrap();
     reader.refresh().unwrap();
     check_all(&reader, 0..next);
@@ -116,7 +115,7 @@ fn a_reader_learns_how_far_the_log_is_durable() {
     assert!(writer.segments().len() > 3);
     writer.sync().unwrap();
     reader.refresh().unwrap();
-    // If an index has only one entry, the reader cannot know that the record is durable.
+    // Allow a lag of one record: an index with a single entry does not prove that its record is durable.
     assert!(reader.durable_offset() >= Offset(59));
     append(&writer, 60..62, Durability::Synced);
     reader.refresh().unwrap();
@@ -139,15 +138,15 @@ fn a_reader_of_a_log_that_is_begun_anew() {
     let fresh = || Log::open_read_only(directory.path(), options.clone()).unwrap();
     let (reader, other) = (fresh(), fresh());
     check_all(&reader, 0..41);
-    // The removed files can have other names, such as those of a copy with hard links.
+    // Hard-link the files first: readers must notice the reset even if the removed files still exist under other names.
     let copy = TempDir::new().unwrap();
     for entry in fs::read_dir(directory.path()).unwrap() {
         let entry = entry.unwrap();
         fs::hard_link(entry.path(), copy.path().join(entry.file_name())).unwrap();
     }
     writer.reset().unwrap();
-    // The reader keeps the segments that it has read until it is refreshed. The other reader has not read them yet, so
-    // it notices the reset when it does.
+    // `reader` has opened the old segments, and keeps them until it is refreshed. `other` has not, so its first read
+    // detects the reset.
     check_all(&reader, 0..41);
     reader.refresh().unwrap();
     assert_eq!(reader.next_offset(), Offset(0));
@@ -159,7 +158,7 @@ fn a_reader_of_a_log_that_is_begun_anew() {
     }
     writer.close().unwrap();
 
-    // The state after a writer was killed before it created the first segment.
+    // Simulate a writer that was killed before it created the first segment.
     for name in ["0.store", "0.index"] {
         fs::remove_file(directory.path().join(name)).unwrap();
     }
@@ -182,8 +181,7 @@ fn a_reader_of_a_log_that_is_begun_anew() {
 #[test]
 fn a_reader_opens_a_log_that_is_being_begun_anew() {
     let directory = TempDir::new().unwrap();
-    // Between the removal of the last old store and the creation of the first new one, the directory has only this
-    // index.
+    // Simulate the middle of a reset: the old stores are gone, the new one is not created yet, and one index remains.
     fs::write(directory.path().join("7.index"), [0; 12]).unwrap();
     let writer = thread::spawn({
         let directory = directory.path().to_owned();
@@ -239,7 +237,7 @@ fn a_subscription_follows_another_process() {
         let log = Log::open(directory.path(), Options::new()).unwrap();
         log.truncate_after(Offset(2)).unwrap();
         log.close().unwrap();
-        // The subscription may have noticed the truncation before it was complete.
+        // Loop, because the subscription may have seen the truncation when it was only partly done.
         while subscription.offset() != Offset(3) {
             let e = subscription.next_timeout(LONG).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::OffsetOutOfRange, "{e}");
@@ -409,7 +407,7 @@ fn follow(access: FileAccess) {
     writer.close().unwrap();
 }
 
-/// Ends the test for both threads when one of them ends.
+/// Sets the stop flag on drop, so that both threads stop when one exits or panics.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {

@@ -53,8 +53,7 @@ fn files_in(example: &str) -> BTreeMap<String, Vec<u8>> {
     files
 }
 
-/// Returns the bytes of a field in hexadecimal. It has to have at least two bytes, because a shorter number is an
-/// offset.
+/// Decodes a hexadecimal field. Rejects fewer than four digits, because such a number in an example is an offset.
 fn bytes_of(field: &str) -> Option<Vec<u8>> {
     (field.len() >= 4)
         .then(|| hex::decode(field).ok())

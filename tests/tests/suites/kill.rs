@@ -63,7 +63,7 @@ fn kill_again_and_again(engine: &str) {
     );
 }
 
-/// What the test knows about an append that was killed.
+/// The progress of `proglog append` when it was killed.
 struct Killed {
     /// All records below this offset were acknowledged.
     acknowledged: u64,
@@ -109,7 +109,7 @@ fn wait(acknowledged: &Receiver<u64>, rng: &mut Rng) -> Option<u64> {
     first_ack
 }
 
-/// Gives lines to the program until it ends, in pieces of random length.
+/// Writes lines to the program's input, in chunks of random size, until the program exits.
 fn feed(
     mut input: ChildStdin,
     fed: Arc<AtomicU64>,
@@ -135,7 +135,7 @@ fn feed(
     })
 }
 
-/// Reads the acknowledgements. Passes each on as the offset after the last acknowledged record.
+/// Reads the acknowledgements on a thread. For each, sends the offset after the acknowledged record to the channel.
 fn listen(output: ChildStdout, first: u64) -> (thread::JoinHandle<()>, Receiver<u64>) {
     let (acknowledge, acknowledged) = channel();
     let listener = thread::spawn(move || {
@@ -143,7 +143,7 @@ fn listen(output: ChildStdout, first: u64) -> (thread::JoinHandle<()>, Receiver<
         let mut ack = String::new();
         let mut before = first;
         while output.read_line(&mut ack).unwrap() > 0 {
-            // An acknowledgement that the kill cut in two does not count.
+            // Ignore a last line that the kill left incomplete.
             if let Some(last) = ack.strip_suffix('\n') {
                 let next = last.parse::<u64>().unwrap() + 1;
                 assert!(
@@ -195,7 +195,7 @@ fn check(directory: &TempDir, held: u64, killed: &Killed, rng: &mut Rng) -> u64 
         "the next offset is {next}, but the program got only the lines below {fed}"
     );
     check_lines(&*log, held..next);
-    // Appends continue.
+    // The recovered log must accept appends.
     let offsets = log
         .append_batch(&[NewRecord::new(value(&line(next)))])
         .unwrap();

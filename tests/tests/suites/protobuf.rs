@@ -185,8 +185,7 @@ fn unknown_fields() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// Returns records whose fields are at the limits of their encodings, then random ones. Most offsets follow each other
-/// directly.
+/// Returns records with boundary values in their fields, then random records. Most offsets are consecutive.
 fn samples() -> Vec<Fields> {
     let mut samples = Vec::new();
     for bytes in [0, 1, 2, 127, 128, 16_383, 16_384, 1 << 21] {
@@ -248,7 +247,7 @@ fn random_fields(offset: u64, rng: &mut Rng) -> Fields {
     fields.at(own_ms, appended_ms, 0)
 }
 
-/// Writes the samples with logs, one for each run of consecutive offsets. Returns each sample with its record.
+/// Appends the samples, to a new log for each run of consecutive offsets. Returns each with the record read back.
 fn written(samples: &[Fields]) -> Vec<(Fields, Record)> {
     let mut written = Vec::new();
     for chunk in samples.chunk_by(|a, b| a.offset + 1 == b.offset) {
@@ -281,7 +280,7 @@ fn written(samples: &[Fields]) -> Vec<(Fields, Record)> {
     written
 }
 
-/// Writes a batch. Each record says how many more follow in the batch.
+/// Appends a batch. Returns each record's expected fields, and the record read back.
 fn written_batch() -> Vec<(Fields, Record)> {
     let log = Log::open_on(MemoryBackend::new(), Options::new()).unwrap();
     let records = (0..300).map(|_| NewRecord::new("batched").timestamp_ms(0));

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 const SECONDS: u64 = 2;
 const READERS: u64 = 4;
-/// The number of records that each reader keeps for a while.
+/// How many records each reader holds on to, to check later that their bytes have not changed.
 const KEPT: usize = 500;
 
 #[test]
@@ -48,12 +48,12 @@ fn readers_against_a_writer_in_memory() {
     run(|options| Log::open_on(backend.clone(), options));
 }
 
-/// What the writer has done so far. The readers compare what they see with this.
+/// The writer's progress, against which the readers check their results.
 #[derive(Default)]
 struct World {
-    /// The current generation of the records. The writer increases it before it removes records at the end.
+    /// Distinguishes records that reuse an offset. The writer increments it before each cut.
     generation: AtomicU64,
-    /// Each generation with its first offset. The writer adds it when the removal before that generation is complete.
+    /// Each generation and its first offset, added once the cut that starts the generation is complete.
     begun: RwLock<Vec<(u64, u64)>>,
     /// Increased before and after each removal at either end, so it is odd during a removal.
     removals: AtomicU64,
@@ -113,7 +113,7 @@ where
     );
 }
 
-/// Ends the test for all threads when one of them ends.
+/// Sets `World::ended` on drop, so that all threads stop when one exits or panics.
 struct EndOnPanic<'a>(&'a World);
 
 impl Drop for EndOnPanic<'_> {
@@ -189,7 +189,7 @@ impl World {
         found.map_or(0, |(generation, _)| *generation)
     }
 
-    /// Whether some of these records were removed at the end, after the given generation.
+    /// Whether a cut after `generation` removed any of `offsets`.
     fn is_cut(&self, generation: u64, offsets: &Range<u64>) -> bool {
         let begun = self.begun.read().unwrap();
         let mut later = begun
@@ -200,8 +200,7 @@ impl World {
     }
 }
 
-/// Returns the value of a record. It begins with the generation, the offset and the batch, and the other bytes follow
-/// from these.
+/// Returns a record's value: the three arguments, then random bytes seeded by `generation` and `offset`.
 fn value(generation: u64, offset: u64, batch: &Range<u64>) -> Vec<u8> {
     let mut value = Vec::new();
     for number in [generation, offset, batch.start, batch.end] {
@@ -388,7 +387,7 @@ impl<'a, B: Backend> Reader<'a, B> {
     }
 }
 
-/// Returns the generation and the batch that the value of a record names.
+/// Decodes the generation and the batch from a record's value.
 fn told(record: &Record) -> (u64, Range<u64>) {
     let number = |n: usize| {
         let bytes = record.value().get(n * 8..).and_then(<[u8]>::first_chunk);

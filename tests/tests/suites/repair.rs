@@ -1,5 +1,5 @@
-//! Repairs randomly damaged directories. Frames that are intact, as a comparison of bytes shows, are still there
-//! afterwards. Lost records are reported, and nothing else changes.
+//! Repairs randomly damaged logs. Frames whose bytes are unchanged must survive, lost records must be reported, and
+//! nothing else may change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,8 +15,7 @@ use proglog_tests::{
     subject::Files,
 };
 
-/// What can happen to a frame. From `UncheckedValue` on, these are the cases that the rules of `FORMAT.md` cannot
-/// decide correctly.
+/// The possible outcomes for a frame. `UncheckedValue` and later variants are known limits of the rules in `FORMAT.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Of {
     Frame,
@@ -24,14 +23,13 @@ enum Of {
     Lost,
     /// The frame was in a store that was removed at the beginning or the end of the log.
     StoresRemoved,
-    /// The record is one of the book's program. Its value is damaged, and no checksum protects it.
+    /// The record is in the book's format, without a checksum, and its value is damaged.
     UncheckedValue,
-    /// More than one bit in the length of a record with a checksum is wrong. The record then ends where one without a
-    /// checksum would.
+    /// Several bits of the length are wrong, so that the record ends early and appears to have no checksum.
     CutShort,
-    /// The frame is intact, but a damaged length before it covers its bytes too.
+    /// The frame is intact, but an earlier frame's damaged length extends over it.
     Claimed,
-    /// The frame is intact, but the bytes before it are too few for the records that are lost there.
+    /// The frame is intact, but its offset is implausible: the damaged bytes before it cannot hold the missing records.
     CutOut,
     /// An intact record of the book's program that has no intact record after it.
     UncheckedAlone,
@@ -43,7 +41,7 @@ enum Of {
     Unsealed,
 }
 
-/// Counts what happened. A gap counts as one frame, whatever the number of its offsets.
+/// Counts the outcomes of all rounds. A gap counts as one frame, however many offsets it covers.
 #[derive(Debug, Default)]
 struct Met {
     directories: u64,
@@ -67,7 +65,7 @@ fn what_is_intact_stays_and_what_is_lost_is_told() {
     seeds::for_each("REPAIR", 1000, |rng| round(rng, &mut met.borrow_mut()));
     let met = met.into_inner();
     println!("{met:?}");
-    // Check the bounds only with the default seeds. They are so tight that other seeds can miss them by chance.
+    // Check the bounds only with the default seeds, because other seeds can exceed such tight bounds by chance.
     if met.directories >= 900 && seeds::variable::<u64>("REPAIR", "SEED").is_none() {
         let claimed = met.count(&[Of::Claimed, Of::CutOut, Of::UncheckedAlone, Of::GapNotFirst]);
         let unsure = [Of::UncheckedValue, Of::CutShort, Of::TornTail, Of::Unsealed];
@@ -140,7 +138,7 @@ impl Round<'_> {
         self.check_goes_on();
     }
 
-    /// Checks that each offset has its record, or is reported as lost for a good reason.
+    /// Checks that each offset has its record, or is reported as lost for a reason that the damage explains.
     fn check_offsets(&self, log: &Log, repair: &Repair, met: &mut Met) {
         met.directories += 1;
         met.rewritten += repair.rewritten.len();
@@ -251,7 +249,7 @@ impl Round<'_> {
         let kept = stretch.bytes.as_ref().expect(what);
         let from = usize::try_from(kept.position).unwrap();
         let bytes = &self.before[&format!("{}.store", frames[n].base)];
-        // The repair takes the first damaged bytes for a length. That length may reach into this frame.
+        // The repair reads the first damaged bytes as a frame length, which may reach into this frame.
         let claims = bytes[from..].first_chunk().is_some_and(|length| {
             let claimed = u64::from_be_bytes(*length);
             claimed <= 1 << 30 && kept.position + 8 + claimed > position as u64
@@ -259,12 +257,11 @@ impl Round<'_> {
         let beside = |other: Option<&Frame>| {
             other.is_some_and(|f| f.base == frames[n].base && self.position_of(f).is_some())
         };
-        // If a record of the book's program has lost or gained bytes, it ends in a wrong place, which can be in this
-        // frame.
+        // If the previous record has no checksum and has lost or gained bytes, it can appear to end inside this frame.
         let before = frames[..n].iter().rfind(|f| f.base == frames[n].base);
         let follows_unchecked =
             before.is_some_and(|f| !f.is_checked && self.position_of(f).is_none());
-        // The bytes before this frame are too few for the records that are lost there.
+        // Check whether the damaged bytes before this frame are too few for the lost records, at 8 bytes each.
         let lost_before = offset - stretch.first.0;
         let is_cut_out = position >= from && lost_before > (position - from).div_ceil(8) as u64;
         if is_cut_out {
@@ -314,13 +311,13 @@ impl Round<'_> {
             .find(|frame| self.position_of(frame).is_none())
             .unwrap_or_else(|| panic!("records are missing, but no frame is damaged: {what}"));
         assert!(next >= first_bad.batch_first, "{what}");
-        // The frames after that may be missing only if no correct index confirms them.
+        // Frames from the damaged batch on may be missing only if no correct index confirms them.
         let mut of_last = of_last;
         let moved = of_last.any(|frame| {
             self.position_of(frame)
                 .is_some_and(|at| at != frame.position)
         });
-        // An index without entries confirms nothing, and one with a single entry does so only if the log was closed.
+        // An empty index confirms no frame. A single entry confirms its frame only if the log was closed.
         let entries = self.entries(last_store);
         let says_nothing = entries == 0 || (entries == 1 && !self.closed);
         assert!(
@@ -343,7 +340,7 @@ impl Round<'_> {
         next.unwrap_or(base).saturating_sub(base)
     }
 
-    /// Checks that the removed bytes are in the files that the repair names.
+    /// Checks that the removed bytes were saved in the files that `repair` lists.
     fn check_kept(&self, repair: &Repair) {
         let now = files_in(self.directory);
         let lost = repair.lost.iter().map(|lost| (lost.segment, &lost.bytes));
@@ -437,7 +434,7 @@ impl Round<'_> {
     }
 }
 
-/// Whether the bytes that were read are a frame that was cut short, because more than one bit of its length is wrong.
+/// Whether `read` is `frame` cut short by a length with more than one wrong bit.
 fn is_cut_short(frame: &[u8], read: &[u8]) -> bool {
     let (length, record) = frame.split_at(8);
     let (other, rest) = read.split_at(8);
@@ -445,7 +442,7 @@ fn is_cut_short(frame: &[u8], read: &[u8]) -> bool {
     record.starts_with(rest) && length.iter().zip(other).map(bits).sum::<u32>() > 1
 }
 
-/// Returns the repair without the names of the files that keep removed bytes, because a plan does not have them.
+/// Returns `repair` as a plan would report it: without the names of the files that save the removed bytes.
 fn planned(repair: &Repair) -> Repair {
     let mut repair = repair.clone();
     for lost in &mut repair.lost {

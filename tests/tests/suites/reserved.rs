@@ -48,7 +48,6 @@ fn check_all(log: &Log, records: u64) {
     }
 }
 
-/// Returns the size of the file of the store that begins at offset 0.
 fn store_bytes(directory: &Path) -> u64 {
     fs::metadata(directory.join("0.store")).unwrap().len()
 }
@@ -66,7 +65,7 @@ fn the_active_store_has_the_space_and_closing_gives_back_the_rest() {
         log.append(&value(0)).unwrap();
         log.reserve(50_000).unwrap();
         assert!(store_bytes(directory) >= 51_000);
-        // The segment cannot have more than this. A mapped store can be longer.
+        // A reservation is capped at the segment size, although a mapped store's file can be longer.
         log.reserve(u64::MAX).unwrap();
         assert!(store_bytes(directory) >= SEGMENT_BYTES);
         assert_eq!(files(directory, "store").len(), 1);
@@ -104,7 +103,7 @@ fn the_active_store_has_the_space_and_closing_gives_back_the_rest() {
 #[test]
 fn space_that_is_reserved_is_not_reserved_again() {
     let directory = TempDir::new().unwrap();
-    // Opened in this way, the log has no thread that could make the store longer in the meantime.
+    // Use `open_on`, which starts no background thread that could extend the store during the test.
     let backend = FsBackend::open(directory.path()).unwrap();
     let log = Log::open_on(backend, options()).unwrap();
     log.append(&value(0)).unwrap();
@@ -226,7 +225,7 @@ fn a_log_that_was_synced_much_makes_space_ready_when_it_rests() {
 fn eight_reserved_bytes_are_no_record() {
     let directory = TempDir::new().unwrap();
     let log = Log::open(directory.path(), options()).unwrap();
-    // Eight zero bytes are also the book's empty record at offset 0.
+    // Reserve exactly eight zero bytes, which look like an empty record at offset 0 in the book's format.
     log.reserve(8).unwrap();
     let reader = Log::open_read_only(directory.path(), options()).unwrap();
     check_all(&reader, 0);

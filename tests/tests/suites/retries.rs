@@ -109,7 +109,6 @@ fn storm(engine: &str) {
     assert!(unanswered >= kills / 2, "only {unanswered} got no answer");
 }
 
-/// Counts what has happened.
 #[derive(Debug, Default)]
 struct Counts {
     kills: AtomicU64,
@@ -258,7 +257,6 @@ fn read_answer(connection: &mut impl BufRead) -> io::Result<(String, String)> {
     Ok((status, String::from_utf8(body).expect("text")))
 }
 
-/// Returns the value of a producer's record.
 fn value(producer: u64, sequence: u64) -> Vec<u8> {
     let mut rng = Rng::with_seed(producer << 32 | sequence);
     let bytes = rng.usize(0..300);

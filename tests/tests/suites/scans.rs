@@ -105,7 +105,7 @@ fn a_borrowed_record_is_the_kept_one() {
     assert!(borrowed.next_borrowed().is_none());
 }
 
-/// Returns the offset of a record, or as an error the offset of a damaged one.
+/// Returns `Ok(offset)` for an intact record, and `Err(offset)` for a damaged one.
 fn told<F: AsRef<[u8]>>(record: Result<Record<F>>) -> Result<u64, u64> {
     match record {
         Ok(record) => Ok(record.offset().0),

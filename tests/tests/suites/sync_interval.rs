@@ -1,4 +1,4 @@
-//! With `Options::sync_interval`, records that were appended with a weaker durability are durable after that time.
+//! Tests that `Buffered` and `Written` records become durable within `Options::sync_interval`.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::SeqCst},
@@ -21,7 +21,7 @@ fn records_become_durable_without_another_call() {
     for durability in WEAKER {
         let directory = TempDir::new().unwrap();
         let log = Log::open(directory.path(), options()).unwrap();
-        // Repeat this, because the interval begins again with the first record after a sync.
+        // Run several rounds, because the interval restarts with the first append after each sync.
         for round in 1..=4 {
             let since = Instant::now();
             for _ in 0..10 {
@@ -29,7 +29,7 @@ fn records_become_durable_without_another_call() {
             }
             wait_until_durable(&log, Offset(round * 10), since);
         }
-        // This is also true for a batch, and for an append that begins a new segment.
+        // The interval also applies to a batch, and to an append that starts a new segment.
         let since = Instant::now();
         let large = vec![7; 300_000];
         let offsets = log.append_batch_with([&large, &large], durability).unwrap();
@@ -147,7 +147,7 @@ fn on_a_directory_opened_as_a_backend_the_next_append_syncs() {
     assert_eq!(log.durable_offset(), Offset(2));
 }
 
-/// `full_disk.rs` tests a sync that fails in the background thread.
+/// Covers a failed sync during an append. `full_disk.rs` covers one in the background thread.
 #[test]
 fn a_sync_that_fails_poisons() {
     let options = Options::new().sync_interval(Duration::ZERO);

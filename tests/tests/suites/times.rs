@@ -148,8 +148,8 @@ fn check<B: Backend>(log: &Log<B>, appended: &[Option<u64>], rng: &mut Rng) {
     }
 }
 
-/// Checks that a scan returned the same records as single reads. If no segment holds a stretch of offsets, the scan
-/// reports it only once.
+/// Checks that a scan returned the same records as single reads. The scan may have fewer errors, because it reports a
+/// range of offsets missing between segments only once.
 fn check_held(scanned: &[Given], read: &[Given]) {
     let sound = |given: &[Given]| -> Vec<Given> {
         let sound = given.iter().filter(|(_, found)| found.is_some());

@@ -46,7 +46,7 @@ impl Load<'_> {
         Ok(figures)
     }
 
-    /// Creates one stream with a message through the server, and copies its rows. Returns the database's growth in bytes.
+    /// Creates one stream through the server, then clones its rows in SQL. Returns the database's growth in bytes.
     async fn fill(&self, streams: usize) -> Result<f64> {
         let mut client = Client::Http(self.server.connect(0).await?);
         client.create(0, BYTES).await?;
@@ -97,11 +97,11 @@ impl Load<'_> {
         ]))
     }
 
-    /// Crashes the primary, and promotes a standby at once. Returns the milliseconds from the primary's end until each
-    /// client has appended again. The standby starts only now, so that it takes no processor time from other figures.
+    /// Crashes the primary, and promotes a standby at once. Returns the milliseconds from the crash until each client
+    /// has appended again. The standby is started here so that it takes no CPU time from earlier measurements.
     async fn fail_over(&mut self, appends: &Appends) -> Result<f64> {
         self.server.add_standby().await?;
-        // Fill the restarted server's caches, which the failover makes invalid.
+        // Warm the restarted server's caches, so that the failover has entries to invalidate.
         let request = async |client: &mut Client| appends.one(client).await;
         self.measure(&mut self.connect().await?, request, self.wait(super::TIME))
             .await?;
@@ -118,7 +118,7 @@ impl Load<'_> {
         Ok(ms_since(began))
     }
 
-    /// Lets each client append one message, which it sends again after status 503.
+    /// Appends one message from each client, retrying on status 503.
     async fn append_with_retries(&self, appends: &Appends) -> Result<()> {
         let append = async |mut client: Client| loop {
             match (appends.one(&mut client).await, &client) {

@@ -18,7 +18,7 @@ const ZEROED: Space = Space::Zeroed {
     chunk_bytes: 64 << 10,
 };
 
-/// Defines a floor: its name, what its records survive without a sync, and how to open it.
+/// Defines a floor. `$kept` names the kind of failure that its unsynced records survive.
 macro_rules! floor {
     ($constant:ident, $name:literal, $kept:literal, |$setup:ident| $open:expr) => {
         pub const $constant: Kind = Kind {

@@ -24,8 +24,8 @@ pub fn check_newest_store(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies and syncs the stores whose index is empty, because no record in them was synced. A log has to do this if it
-/// must not continue on bytes that only the page cache has.
+/// Copies and syncs each store that has no synced record, as shown by an empty index. Recovery needs this step so that
+/// new records do not follow bytes that exist only in the page cache.
 pub fn copy_unsynced_stores(directory: &Path) -> Result<()> {
     for store in stores(directory)? {
         if store.with_extension("index").metadata()?.len() == 0 {
@@ -35,7 +35,7 @@ pub fn copy_unsynced_stores(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies, syncs and checks the newest store. That is all of the recovery if the other segments were sealed in time.
+/// Copies, syncs and checks the newest store. Recovery needs no more if all other segments were sealed before the kill.
 pub fn recover_newest_store(directory: &Path) -> Result<()> {
     replace_by_copy(&newest_store(directory)?)?;
     check_newest_store(directory)

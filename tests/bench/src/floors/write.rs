@@ -147,8 +147,7 @@ impl Subject for Buffered {
     }
 }
 
-/// Writes and syncs eight records at a time. Eight threads that share each sync do the same, and also have to wake each
-/// other.
+/// Writes and syncs eight records at a time. Models a group commit by eight threads, without the cost of wakeups.
 pub struct InEights {
     buffered: Box<dyn Subject>,
     appended: u64,
@@ -309,16 +308,16 @@ fn pwritev(file: &File, parts: &[&[u8]], at: u64, flags: libc::c_int) -> Result<
     Ok(())
 }
 
-/// When the pages of a mapping are prepared for writing.
+/// When the pages of a mapping are prefaulted for writing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Populate {
-    /// They are not prepared, so the first write to each page causes a page fault.
+    /// The first write to each page causes a page fault.
     Never,
-    /// The thread that appends prepares 2 MiB at a time.
+    /// The appending thread prefaults 2 MiB at a time.
     Inline,
-    /// Another thread prepares 2 MiB at a time, ahead of the appends.
+    /// Another thread prefaults 2 MiB at a time, ahead of the appends.
     Thread,
-    /// All pages are prepared before the clock starts.
+    /// All pages are prefaulted before the clock starts.
     Before,
 }
 

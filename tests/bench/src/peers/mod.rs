@@ -1,4 +1,4 @@
-//! The peers: other logs and databases. Each has the fastest settings that keep the promise of the workload.
+//! The peers: other logs and databases. Each uses its fastest settings that give the durability a workload requires.
 
 mod commitlog;
 mod fjall;

@@ -1,4 +1,4 @@
-//! The peers of a build without the feature `peers`. Goals that name one of them are not measured.
+//! Placeholders for a build without the feature `peers`. Goals that compare with a peer are not measured.
 
 use anyhow::bail;
 

@@ -39,7 +39,7 @@ impl MessageExt for Message {
 
 struct Peer {
     engine: Engine,
-    /// The number of the next entry. `append_shared` counts its groups here instead.
+    /// The number of the next entry. `append_shared` reuses this field to count its Raft groups.
     next: std::sync::Mutex<u64>,
     sync: bool,
 }

@@ -24,7 +24,7 @@ pub const KIND: Kind = Kind {
     },
 };
 
-/// How many bytes of records wait in memory at most.
+/// The maximum size of the records buffered in memory.
 const WAITING_BYTES: usize = 1 << 20;
 
 struct Peer {

@@ -8,7 +8,7 @@ use std::{
 /// The `Stream-TTL` of the streams whose names begin with `brief`.
 pub(super) const TTL: Duration = Duration::from_secs(1);
 
-/// A request with its retries, and what the client has learned. Each message in a history has another value.
+/// A request, including its retries, and the outcome that the client saw. Message values are unique in a history.
 #[derive(Clone, Debug)]
 pub(super) struct Event {
     pub(super) stream: String,
@@ -27,12 +27,13 @@ pub(super) enum Did {
         expected: Option<u64>,
         offset: Option<u64>,
     },
-    /// An append was refused, although the client had seen the stream end at `expected`.
+    /// A conditional append got 412: the stream no longer ended at `expected`.
     Mismatch {
         value: u64,
         expected: u64,
     },
-    /// `values` lie before `next`. `from` is `None` for a read from the beginning. `is_end` tells that no more follow.
+    /// A read returned `values`, which end before offset `next`. `from` is `None` for a read from the start. `is_end`
+    /// is set if the read reached the end of the stream.
     Read {
         from: Option<u64>,
         values: Vec<u64>,
@@ -44,10 +45,10 @@ pub(super) enum Did {
     },
     /// Created the stream with this message.
     Create(u64),
-    /// A creation was refused.
+    /// A creation was refused because the stream exists.
     Exists,
     Delete,
-    /// A request has found no stream.
+    /// The stream was not found.
     Miss,
 }
 
@@ -57,8 +58,8 @@ impl Event {
     }
 }
 
-/// Returns the first violation in each stream. Streams whose names begin with `lasting` are never removed, and all their
-/// messages must have been read. The others must have at most 128 events.
+/// Returns the first violation in each stream. A stream named `lasting*` must never be deleted, and `history` must
+/// include a read of each of its messages. Any other stream may have at most 128 events.
 pub(super) fn violations(history: &[Event]) -> Vec<String> {
     let mut streams: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
     for event in history {
@@ -109,7 +110,8 @@ fn check_lasting(events: &[&Event]) -> Result<(), String> {
         Did::Trim { before } => Some((it.began, before)),
         _ => None,
     }));
-    // For each event: an upper bound on the stream's end when it began, and a lower bound when it finished.
+    // Each entry is `(event, before, after)`: the stream's end offset was at most `before` when the event began, and at
+    // least `after` when it finished.
     let mut ends = Vec::new();
     for &event in events {
         let wrong = |what: &str| Err(format!("{what}: {event:?}"));
@@ -175,7 +177,7 @@ fn check_lasting(events: &[&Event]) -> Result<(), String> {
     Ok(())
 }
 
-/// A stream's messages and the earliest time of its last use, or `None` if there is no stream.
+/// A stream's messages and a lower bound on the time of its last use, or `None` if the stream does not exist.
 type Life = Option<(Vec<u64>, Duration)>;
 
 /// Searches for a valid sequential order of the events (Wing and Gong's algorithm, with Lowe's cache).
@@ -218,7 +220,7 @@ fn check_lives(mut events: Vec<&Event>, expires: bool) -> Result<(), String> {
     Err(format!("no order explains {}", String::from_iter(lines)))
 }
 
-/// Returns the stream after an event, or `None` if this stream contradicts the event.
+/// Applies `did` to the stream state `life`. Returns `None` if that outcome is impossible in that state.
 fn after(did: &Did, life: Life, now: Duration) -> Option<Life> {
     Some(match (did, life) {
         (Did::Create(value), None) => Some((vec![*value], now)),

@@ -1,4 +1,4 @@
-//! Clients that send each request to any server, and record what they learn.
+//! Clients that send requests to random servers, and record the outcomes in a history.
 
 use std::{
     collections::HashMap,
@@ -19,9 +19,9 @@ use ureq::{Agent, http::Request};
 use super::checker::{Did, Event, TTL};
 
 pub(super) const SHARED: [&str; 2] = ["lasting-shared", "lasting-trimmed"];
-/// How many requests go to one name that is created and deleted. The checker's search needs short histories.
+/// How many requests `churn` sends to one stream name before it moves on. The checker's search needs short histories.
 const REQUESTS_A_NAME: u64 = 20;
-/// While only one server at a time is restarted, a request may try each server twice.
+/// The attempts allowed for a request during a rolling restart: two for each server.
 const CALM_ATTEMPTS_MAX: usize = 6;
 
 /// The state that all clients share.
@@ -58,7 +58,7 @@ impl Load {
         }
     }
 
-    /// Runs `fault`. If `is_doubted`, the reads during it stay out of the history. Changes are always recorded.
+    /// Runs `fault`. If `is_doubted`, omits concurrent reads from the history. Writes are always recorded.
     pub(super) fn doubt_reads_if(&self, is_doubted: bool, fault: impl FnOnce()) {
         if !is_doubted {
             return fault();
@@ -83,9 +83,9 @@ pub(super) struct Client<'a> {
     rng: Rng,
     agent: Agent,
     server: usize,
-    /// One for each server. It grows after each timeout, so that a slow server makes progress too.
+    /// The request timeout for each server. It grows whenever it expires, so that a slow server can still answer.
     timeouts: [Duration; 3],
-    /// Where the client has stopped in each stream.
+    /// The client's read cursor in each stream.
     cursors: HashMap<String, Cursor>,
     /// The bodies that this producer has appended to each stream.
     produced: HashMap<String, Vec<String>>,
@@ -179,7 +179,7 @@ impl<'a> Client<'a> {
         self.pause_ms(100);
     }
 
-    /// Keeps a stream alive through one server, and lets it expire at times.
+    /// Keeps a stream with a TTL alive by using it through one server, and sometimes lets it expire.
     pub(super) fn expire(&mut self) {
         let stream = &format!("brief-{}", self.value());
         let ttl = &[("stream-ttl", &*TTL.as_secs().to_string())];
@@ -210,7 +210,7 @@ impl<'a> Client<'a> {
         self.read_on(stream, "");
     }
 
-    /// Checks through each server that a stream is as the history has left it.
+    /// Reads the stream through each server, so that the checker sees its final state on all of them.
     pub(super) fn read_everywhere(&mut self, stream: &str) {
         for server in 0..3 {
             self.server = server;
@@ -243,7 +243,8 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Returns the message's offset, if the answer has it. Every other client names its producer in the record.
+    /// Appends as a producer, and returns the offset if the response has one. Odd-numbered clients put the producer in
+    /// the JSON record, even-numbered ones in HTTP headers.
     fn send_as_producer(
         &mut self,
         stream: &str,
@@ -291,7 +292,7 @@ impl<'a> Client<'a> {
         });
     }
 
-    /// Reads from where the client has stopped to the stream's end, and returns the cursor there.
+    /// Reads from the client's cursor to the stream's end, and returns the new cursor.
     fn read_on(&mut self, stream: &str, live: &str) -> String {
         loop {
             let (held, began) = (self.cursors.get(stream).cloned(), self.now());
@@ -310,7 +311,7 @@ impl<'a> Client<'a> {
                 return cursor;
             };
             if answer.status == 409 {
-                // A failover has dropped unacknowledged messages that the client has read.
+                // A 409 is valid only if a failover may have dropped unacknowledged messages that the client had read.
                 if !held.is_some_and(|it| self.load.is_doubted(it.began)) {
                     self.surprise(format!("{line}: 409 {}", answer.body));
                 }
@@ -318,7 +319,7 @@ impl<'a> Client<'a> {
                 continue;
             }
             if let (410, Some(from)) = (answer.status, from) {
-                // Record the 410 as an empty read from the beginning that ends after `from`.
+                // A 410 means that `from` was trimmed. Record it as a read from the start that is empty up to `from`.
                 let did = Did::Read {
                     from: None,
                     values: Vec::new(),
@@ -340,7 +341,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Removes only messages that were read, so that the checker knows them all.
+    /// Trims the stream. Reads it first, because the checker must see every message.
     fn trim(&mut self, stream: &str) {
         let began = self.now();
         self.read_all(stream);
@@ -369,7 +370,7 @@ impl<'a> Client<'a> {
         let ((value, body), began) = (self.message(), self.now());
         let headers = [headers, &[("if-none-match", "*")]].concat();
         let line = format!("PUT /v1/stream/{stream}");
-        // A deleted stream keeps its name while it has forks. Only odd-numbered streams are forked.
+        // Allow 409 for odd-numbered streams, which get forked: a deleted stream's name stays taken while it has forks.
         let ok: &[u16] =
             match stream.starts_with("churn") && stream.ends_with(['1', '3', '5', '7', '9']) {
                 true => &[201, 412, 409],
@@ -423,7 +424,7 @@ impl<'a> Client<'a> {
         self.insist((&format!("DELETE {fork}"), &[], ""), &[204, 404]);
     }
 
-    /// Records the outcome of a change that was sent once.
+    /// Records a write that is not retried. `read` interprets the answer; `perhaps` is used if the outcome is unknown.
     fn conclude(
         &self,
         stream: &str,
@@ -562,7 +563,8 @@ impl<'a> Client<'a> {
 }
 
 impl Answer {
-    /// Converts the response to a read that includes `last`: accepting a cursor confirms the message before it.
+    /// Converts the response to a `Did::Read`. Prepends `last`, the message before the cursor, because by accepting the
+    /// cursor the server confirms that message.
     fn read(&self, from: Option<u64>, last: Option<u64>) -> Did {
         Did::Read {
             from: from.map(|it| it - u64::from(last.is_some())),

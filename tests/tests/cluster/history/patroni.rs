@@ -27,7 +27,7 @@ pub(super) struct Patroni {
 struct Member {
     postgres: Postgres,
     api_port: u16,
-    /// From this member to etcd, and from the other members to its PostgreSQL and to its API.
+    /// Three relays: from this member to etcd, and from the other members to its PostgreSQL and to its Patroni API.
     relays: [Relay; 3],
 }
 
@@ -72,7 +72,7 @@ impl Patroni {
 impl Member {
     /// Asks Patroni's API. Returns null unless the status is 200.
     fn ask(&self, path: &str) -> Value {
-        // Frequent requests would keep Patroni busy.
+        // Throttle polling, so that it does not overload Patroni.
         thread::sleep(Duration::from_millis(100));
         let answer = ureq::get(format!("http://127.0.0.1:{}/{path}", self.api_port)).call();
         let body = answer.and_then(|it| it.into_body().read_to_vec());

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::postgres::Postgres;
 
-/// Whether a bug shows in one run depends on timing.
+/// The maximum runs for each bug. Timing decides whether a single run exposes it.
 const RUNS_MAX: usize = 20;
 
 struct Bug {

@@ -1,4 +1,4 @@
-//! Passes TCP connections on, unless it is cut.
+//! A TCP proxy that simulates network faults.
 
 use std::{
     io::{Read, Write},
@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-/// While a relay is cut, its connections stay open and their bytes wait, as in a network that drops packets. So old
-/// requests arrive late once it is mended.
+/// While a relay is cut, it keeps its connections open but forwards nothing, as in a network partition. The delayed
+/// requests arrive when the partition heals.
 pub(super) struct Relay {
     pub(super) port: u16,
     faults: Arc<Faults>,
@@ -55,7 +55,7 @@ impl Relay {
         self.faults.is_cut.store(is_cut, SeqCst);
     }
 
-    /// Makes the relay end a connection now and then, instead of passing an answer on.
+    /// While `is_lossy`, the relay sometimes closes a connection instead of forwarding a response.
     pub(super) fn lose_answers(&self, is_lossy: bool) {
         self.faults.is_lossy.store(is_lossy, SeqCst);
     }

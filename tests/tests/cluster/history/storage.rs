@@ -1,4 +1,4 @@
-//! The nodes that keep the logs, and how they fail: three of NATS, or one PostgreSQL.
+//! Injects faults into the storage: three NATS nodes, or one PostgreSQL instance.
 
 use std::{thread, time::Duration};
 
@@ -24,7 +24,7 @@ pub(super) const FAULTS: [Fault; 3] = [Fault::Killed, Fault::Stopped, Fault::Cut
 pub(super) trait Storage: Sync {
     fn store(&self) -> &dyn Store;
 
-    /// Returns the nodes' ports for servers.
+    /// Returns the port on which each node accepts connections from servers.
     fn ports(&self) -> Vec<u16>;
 
     /// Returns the URL for a server that reaches the nodes through these relays.
@@ -32,7 +32,7 @@ pub(super) trait Storage: Sync {
 
     fn leader(&self) -> usize;
 
-    /// Returns the faults that the leader has in every run.
+    /// Returns the faults that every run injects into the leader.
     fn leader_faults(&self) -> &'static [Fault];
 
     /// Causes a fault, and waits for its effects.
@@ -41,7 +41,7 @@ pub(super) trait Storage: Sync {
     /// Ends a fault. A primary that was replaced answers no more statements when this returns.
     fn end(&mut self, node: usize, fault: Fault);
 
-    /// Returns the leader, if it is a PostgreSQL.
+    /// Returns the PostgreSQL primary, or `None` on NATS.
     fn primary(&self) -> Option<&Postgres> {
         None
     }
@@ -51,7 +51,7 @@ pub(super) trait Storage: Sync {
 
 pub(super) struct RoutedNodes {
     nodes: Nodes,
-    /// Each relay between two nodes, with their numbers.
+    /// Each relay between two nodes, with the node numbers `[from, to]`.
     routes: Vec<([usize; 2], Relay)>,
 }
 
@@ -105,7 +105,7 @@ impl Storage for RoutedNodes {
             Fault::Stopped => self.nodes.0[node].signal(Signal::STOP),
             Fault::CutOff => self.cut(node, true),
         }
-        // Long enough for an election in most cases. All servers may be connected to this node, and get no answers.
+        // Sleep long enough for most elections. Waiting for answers could hang, since all servers may use this node.
         let seconds = if fault == Fault::Killed { 5 } else { 9 };
         thread::sleep(Duration::from_secs(seconds));
     }

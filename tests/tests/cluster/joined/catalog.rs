@@ -206,7 +206,7 @@ fn nats_is_asked_for_all_configurations_at_once_and_keeps_no_withdrawn_summary()
             < 1 << 20
     );
     drop(first);
-    // On a stalled machine the consumer times out, and the background work adds requests.
+    // Retry, because on a stalled machine a NATS consumer timeout and background work add requests.
     wait_until("a new server lists with few requests", || {
         let mut observer = Observer::of(&nodes, "$JS.API.>");
         let [second] = join(&nodes, "");

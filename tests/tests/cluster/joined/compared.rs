@@ -1,4 +1,4 @@
-//! Sends seeded requests to a single server, and each also to any of three joined ones. The answers must be the same.
+//! Sends each random request to a standalone server and to one of three joined servers. The responses must match.
 
 use fastrand::Rng;
 use proglog_tests::seeds;
@@ -70,7 +70,7 @@ fn compare(
     }
 }
 
-/// Returns a request whose effect does not depend on where a directory's segments end.
+/// Returns a request whose effect does not depend on segment boundaries.
 fn request_without_segments(rng: &mut Rng, step: usize) -> Request {
     loop {
         let mut request = request_or_rewrite(rng, step);
@@ -78,7 +78,7 @@ fn request_without_segments(rng: &mut Rng, step: usize) -> Request {
         if line.starts_with("PUT /v1/summary") && !line.contains("history") {
             line.push_str("&history=keep");
         }
-        // Only with this setting does a compaction include the last segment.
+        // Set `stream-compact`, because compaction otherwise skips the last segment.
         if line.starts_with("PUT /v1/stream") {
             request.headers.push(("stream-compact", "key".to_owned()));
         }
@@ -88,7 +88,7 @@ fn request_without_segments(rng: &mut Rng, step: usize) -> Request {
     }
 }
 
-/// Adds redactions, cuts, compactions and records with keys to the requests.
+/// Like `request`, but sometimes returns a redaction, a cut, a compaction or an append with a key.
 fn request_or_rewrite(rng: &mut Rng, step: usize) -> Request {
     let (log, offset) = (["", "/a", "/b", "/c"][rng.usize(..4)], rng.u8(..8));
     let keyed = json!({"value": "MQ==", "key": rng.u8(..2).to_string().repeat(4)});
@@ -230,7 +230,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
     }
 }
 
-/// Returns the answer of `server` without times and random numbers. Takes cursors and revisions from `other`.
+/// Sends `request` to `server`, with placeholders filled in from `other`. Strips times and random ids from the answer.
 fn answer(request: &Request, server: &Served, other: &Served) -> Value {
     let fill = |text: &str| {
         let mut text = text.to_owned();

@@ -15,7 +15,7 @@ use crate::{
 const CLIENTS: usize = 6;
 const ROUNDS: u64 = 12;
 
-/// Calls `client` with its number and its server on several threads at once.
+/// Runs `client` on `CLIENTS` threads at once, passing each its index and one of the servers.
 fn race<T: Send>(servers: &[Served], client: impl Fn(usize, &Served) -> T + Sync) -> Vec<T> {
     let (start, client) = (&Barrier::new(CLIENTS), &client);
     thread::scope(|scope| {
@@ -165,11 +165,12 @@ fn metadata(servers: &[Served]) {
     }
 }
 
-/// All servers remove records, and none forgets a producer whose records are gone.
+/// Checks that every server still recognizes a producer after retention has removed its records.
 fn retention(servers: &[Served], nodes: usize) {
     servers[0].ask("PUT /v1/stream/r", &[("stream-retain-bytes", "400")], "");
     let name = |at, round| format!("{at}-{round}");
-    // Until a server has seen all replicas follow one leader, a removal can leave the outcome of its append in doubt.
+    // Retry on 503. Until a server has seen all NATS replicas follow one leader, a concurrent removal can leave it
+    // unsure whether an append was stored.
     let sure = |send: &dyn Fn() -> (u16, String)| {
         let mut answers = iter::repeat_with(send).take(nodes);
         answers.find(|it| it.0 != 503).unwrap()
@@ -200,7 +201,7 @@ fn retention(servers: &[Served], nodes: usize) {
     });
 }
 
-/// Pushes and summaries that take several messages win or lose as a whole.
+/// Checks that racing pushes and summaries are atomic, even if they span several NATS messages.
 fn large(servers: &[Served]) {
     servers[0].ok("PUT /v1/stream/big", "");
     let text = |at: usize, bytes| format!("\"{}\"", at.to_string().repeat(bytes));

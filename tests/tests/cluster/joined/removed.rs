@@ -1,4 +1,4 @@
-//! Joined servers know the producers of removed records, even of records that they have never seen.
+//! Joined servers recognize a producer's retry of removed records, even if they never saw those records.
 
 use std::{fs, io::Write, process::Stdio};
 
@@ -36,7 +36,7 @@ fn run(store: &dyn Store, words: &str, input: &str, code: i32) -> String {
 fn a_records_producer_outlasts_its_records_and_all_servers(store: &dyn Store) {
     let [a, b] = join(store, "");
     a.ok("PUT /v1/stream/s", "");
-    // Each batch has several blocks, so a removal can take a part of it.
+    // Each batch spans several blocks, so that it can be partly removed.
     let append = |server: &Served, log: &str, batch: u64| {
         let line = |sequence| json!({"value": "MTEx".repeat(15_000), "producer": {"id": "cA==", "sequence": sequence}});
         let lines = Vec::from_iter((3 * batch..3 * batch + 3).map(|it| line(it).to_string()));
@@ -97,7 +97,7 @@ fn the_command_line_repeats_no_line_that_a_summary_has_replaced(store: &dyn Stor
             "",
             0,
         );
-        // The line cannot be compared once its record is gone.
+        // Later rounds fail: the summary has replaced the record that the resent line would be compared with.
         run(
             store,
             &format!("{append} --producer-id p"),

@@ -9,7 +9,7 @@ use super::Postgres;
 use crate::{nodes::wait_until, served::Served, store::Store};
 
 impl Postgres {
-    /// Adds empty streams `PREFIX1` and so on, with these further members in their configurations.
+    /// Adds `count` empty streams named `{prefix}1` and so on. `members` is extra JSON for each `stream.json`.
     fn add_streams(&self, prefix: &str, count: u64, members: &str) {
         self.sql(&format!(
             r#"CREATE TEMP TABLE new AS SELECT abs(hashtextextended('{prefix}', n)) AS id, '{prefix}' || n AS name
@@ -31,7 +31,7 @@ impl Postgres {
         );
     }
 
-    /// Returns the rows that were read in the schema, and the transactions, once all clients have left.
+    /// Waits until all clients have disconnected, then returns the numbers of rows read and transactions committed.
     fn work_done(&self) -> [u64; 2] {
         let clients = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND usename = 'app'";
         wait_until("the statistics are complete", || self.sql(clients) == "1");
@@ -174,7 +174,7 @@ fn another_server_enforces_retention_and_finishes_what_was_abandoned() {
 fn evicted_streams_lose_nothing_and_a_waiting_reader_keeps_its_stream() {
     let postgres = with_schema();
     postgres.add_streams("s", 400, r#","owner":"token:ops""#);
-    // This leaves room for 128 streams.
+    // With this memory limit, the server keeps at most 128 streams in memory.
     let server = &Served::start(&postgres, "--dir shop --memory-max 16M");
     server.ok("PUT /v1/stream/followed", "");
     let mut events = server.lines("/v1/follow?stream=followed&offset=-1");

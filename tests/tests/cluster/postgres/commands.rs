@@ -1,4 +1,4 @@
-//! Commands that work on streams without asking a server.
+//! Tests commands that access streams directly, without going through a server.
 
 use std::{
     fs,
@@ -86,7 +86,7 @@ fn import_carries_senders_summary_and_refusals(store: &dyn Store) {
 
     let server = Served::start(store, "--dir shop");
     server.ok("PUT /v1/stream/s", "");
-    // Only PostgreSQL lets a command write beside a server.
+    // On NATS, stop the server first. Only on PostgreSQL can a command write while a server runs.
     let server = (store.engine() == "postgres").then_some(server);
     for words in ["shop root", "shop/streams/s stream"] {
         let said = run(&format!("import {words} --append --keep-gaps"));

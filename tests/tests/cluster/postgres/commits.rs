@@ -17,7 +17,7 @@ use crate::{served::Served, store::Store};
 const STORE: &str = "proglog.store($1";
 const LOOK_UP: &str = "proglog.look_up($1";
 
-/// Gets a commit's statement and its connection to PostgreSQL. The client is cut off when this returns.
+/// Receives an intercepted commit statement and the socket to PostgreSQL. Afterwards the relay disconnects the client.
 type Trap = Box<dyn FnOnce(Vec<u8>, TcpStream) + Send>;
 
 /// A TCP proxy between the engine and PostgreSQL.
@@ -25,7 +25,7 @@ type Trap = Box<dyn FnOnce(Vec<u8>, TcpStream) + Send>;
 struct Relay {
     sent: Mutex<Vec<String>>,
     trap: Mutex<Option<Trap>>,
-    /// A statement with fewer messages is delayed instead of trapped, so that others gather behind it.
+    /// A statement with fewer messages is delayed instead of trapped, so that more appends queue up for the next one.
     trapped_messages_min: Mutex<usize>,
 }
 
@@ -133,7 +133,7 @@ fn until(mut is_done: impl FnMut() -> bool) {
     }
 }
 
-/// Sends a statement, and waits until its backend has ended.
+/// Sends a statement, and waits until the PostgreSQL process for that connection has exited.
 fn deliver(postgres: &Postgres, statement: &[u8], mut server: TcpStream) {
     let port = server.local_addr().unwrap().port();
     server.write_all(statement).unwrap();
@@ -176,7 +176,7 @@ fn an_append_whose_answer_is_lost_is_stored_once() {
     assert_eq!(values(&*log), "f");
 }
 
-/// Loses the answer to the next statement with three messages. Some of its streams lose their race.
+/// Drops the answer to the next statement with three or more messages, and gives some streams a version conflict.
 fn lose_shared_answer(
     relay: &Relay,
     postgres: Arc<Postgres>,
@@ -237,7 +237,7 @@ fn nothing_is_acknowledged_that_the_standby_lacks() {
             "ALTER SYSTEM SET synchronous_standby_names = '{name}'"
         ));
         postgres.sql_as_superuser("SELECT pg_reload_conf()");
-        // The checkpointer applies this setting, at the latest before the second checkpoint.
+        // Wait for the checkpointer to apply the setting. It does so before the second checkpoint at the latest.
         until(|| postgres.sql("SHOW synchronous_standby_names") == name);
         (0..2).for_each(|_| drop(postgres.sql_as_superuser("CHECKPOINT")));
     };
@@ -314,7 +314,7 @@ fn a_commit_reads_no_other_logs_and_updates_no_index() {
     open(&postgres, "log");
     let store = "SELECT outcome FROM proglog.check_epoch(NULL) epoch, proglog.logs, proglog.store(epoch, ARRAY[epoch], ARRAY[id], \
         ARRAY[version], '{use}', '{1}', '{1}', '{1}', '{1}', '{1}', '{}', '{}', '{}', '{}', '{}', '{}') WHERE server = 'log'";
-    // PostgreSQL plans the queries while the table has only one row.
+    // Make PostgreSQL plan the queries while the table has one row. The plans must stay cheap when it grows.
     let answer = postgres.sql(&format!(
         "ANALYZE proglog.logs; {store}; INSERT INTO proglog.logs (id, server) SELECT i, i FROM generate_series(1, 1000) i;
         SET enable_seqscan = off; {store};
@@ -326,7 +326,7 @@ fn a_commit_reads_no_other_logs_and_updates_no_index() {
 #[test]
 fn writers_that_race_get_distinct_offsets() {
     let postgres = Postgres::shared();
-    // Three writers share each statement, so it can have the same log twice.
+    // Three writers share each `Home`, so one statement can contain several appends to the same log.
     let homes = [(); 2].map(|()| postgres.home("log"));
     thread::scope(|scope| {
         for (home, value) in homes.iter().cycle().zip(["a", "b", "c", "d", "e", "f"]) {
@@ -437,7 +437,7 @@ fn a_log_of_many_blocks_is_trimmed_and_erased_in_steps() {
     let retention = proglog::Retention::new().bytes_max(postgres.sql(newest).parse().unwrap());
     log.enforce_retention_with(&retention, None).unwrap();
     assert_eq!(log.lowest_offset(), Ok(Offset(20_500)));
-    // The newest batch stays whole.
+    // Retention never removes any part of the newest batch.
     let batch = log
         .append_batch(&[NewRecord::new("3"), NewRecord::new("4")])
         .unwrap();

@@ -179,7 +179,7 @@ fn a_server_and_its_live_readers_move_to_the_promoted_host() {
     assert!(events.any(|it| it.contains("later")));
     assert_eq!(reader.ok("GET /v1/stream/a", ""), "[1,\"later\"]");
 
-    // The former primary comes back, and is first in the list.
+    // Restart the former primary, and put it first in the URL's host list.
     primary.control("start");
     primary.url = primary
         .url

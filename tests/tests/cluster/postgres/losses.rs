@@ -26,7 +26,7 @@ fn is_lost(server: &Served, stream: &str, cursor: &str) -> bool {
     cursor[..12].parse::<u64>().unwrap() > event["removedLife"].as_u64().expect(&events)
 }
 
-/// `lose` must take the database back to the time of `save`.
+/// Checks how servers handle lost commits. `lose` must roll the database back to its state when `save` ran.
 fn lose_commits(postgres: &Postgres, save: impl FnOnce(), lose: impl FnOnce()) {
     let [a, b] = &two_servers(postgres);
     for stream in ["s", "followed", "direct", "source", "deleted"] {
@@ -56,7 +56,7 @@ fn lose_commits(postgres: &Postgres, save: impl FnOnce(), lose: impl FnOnce()) {
     b.wait_for_readers(1);
     lose();
 
-    // These logs get the same versions and ends as before, while `b` still has the lost records.
+    // Append through `a` so that the logs reuse the lost versions and offsets, while `b` still caches the lost records.
     wait_until("the database answers", || {
         a.status("HEAD /v1/stream/none") == 404
     });
@@ -118,7 +118,7 @@ fn a_server_leaves_a_former_primary_that_still_accepts_writes() {
         .url
         .replace('@', &format!("@127.0.0.1:{},", standby.port()));
     let server = Served::start(&primary, "--dir shop");
-    // Only the former primary gets the next append.
+    // Stop replication, so that the next append never reaches the standby.
     standby.sql_as_superuser("ALTER SYSTEM SET primary_conninfo = ''");
     standby.control("stop");
     standby.control("start");

@@ -1,4 +1,4 @@
-//! Cuts, redactions and compactions, beside other servers and with servers that die in the middle.
+//! Tests cuts, redactions and compactions while other servers run, and when a server dies partway through.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::SeqCst},
@@ -35,7 +35,7 @@ fn copies(postgres: &Postgres, text: &str) -> String {
     ))
 }
 
-/// Sends a request to a new server, makes it fail at the first write of a row that matches, and kills it.
+/// Runs `request` on a new server while writes to `table` that match `condition` fail. Then kills the server.
 fn die_at(postgres: &Postgres, table: &str, condition: &str, request: impl Fn(&Served)) {
     postgres.sql(&format!(
         "CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql AS
@@ -82,7 +82,7 @@ fn a_redaction_reaches_a_fork_and_a_summary_that_come_just_before_its_commit() {
     let postgres = Postgres::shared();
     let [a, b] = &two_servers(&postgres);
     a.ok("PUT /v1/stream/s", r#""secret""#);
-    // A server repeats its transaction after this error, and holds no lock in between.
+    // Stall the server with serialization failures: it keeps retrying, and holds no lock between attempts.
     postgres.sql(
         "CREATE SEQUENCE attempts;
          CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS
@@ -273,7 +273,7 @@ fn rewrites_in_many_steps_leave_the_same_frames_as_on_a_disk() {
             });
             log.append_batch(&Vec::from_iter(records)).unwrap();
         }
-        // On a disk, the first redaction also seals the segment, so that it is compacted.
+        // On local files, the first redaction also seals the segment, which makes it eligible for compaction.
         for offset in 10..12 {
             log.redact(Offset(offset)).unwrap();
         }

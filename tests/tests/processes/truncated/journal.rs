@@ -1,5 +1,5 @@
-//! The writer's journal. The writer notes in this file what it is about to do and what it has done. The readers use
-//! these notes to check what they see.
+//! A file in which the test's writer records the start and the end of its operations. Readers check their results
+//! against it. It is unrelated to the server's journal.
 
 use std::{
     fs::{File, OpenOptions},
@@ -8,16 +8,16 @@ use std::{
     path::Path,
 };
 
-/// A note. A removal at the end of the log begins a new generation of records, which get the removed offsets again.
+/// A journal entry. Each cut starts a new *generation* of records, which reuse the removed offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// The writer is about to remove all records from an offset on.
     CutBegins { from: u64 },
-    /// The writer has removed these records. The next one gets this offset.
+    /// The cut is complete. The next record gets the offset `next`.
     CutEnds { next: u64 },
     /// The writer is about to remove the segments below an offset.
     RemovalBegins { before: u64 },
-    /// The writer has removed these segments. This is the new lowest offset.
+    /// The segments are removed, and the log now starts at `lowest`.
     RemovalEnds { lowest: u64 },
     /// All records below this offset were written to the operating system, but perhaps not synced.
     Written { next: u64 },
@@ -57,10 +57,9 @@ impl Entry {
     }
 }
 
-/// The journal's file, and the notes that were read from it.
+/// The journal's file, and the state built from the entries read so far.
 pub(crate) struct Journal {
-    /// The file, opened for appending. Only the writer has it. Notes are read through `file`, which has a position of
-    /// its own.
+    /// The writer's handle for appending, or `None` in a reader. Reads use `file`, which has its own position.
     appended: Option<File>,
     file: File,
     unread: Vec<u8>,
@@ -90,7 +89,7 @@ impl Journal {
         file.write_all(&entry.encode()).unwrap();
     }
 
-    /// Reads the new notes, and returns what all notes say.
+    /// Reads the new entries, and returns the updated state.
     pub(crate) fn read(&mut self) -> &Told {
         self.file.read_to_end(&mut self.unread).unwrap();
         let (entries, rest) = self.unread.as_chunks();
@@ -102,15 +101,14 @@ impl Journal {
     }
 }
 
-/// What the notes say about the log.
+/// The state of the log according to the journal.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Told {
-    /// For each removal at the end, the first offset that it removed. After the first one, the records are of
-    /// generation 1.
+    /// The first offset removed by each cut. `cuts[n]` starts generation `n + 1`.
     pub cuts: Vec<u64>,
-    /// Whether the last removal at the end is still going on.
+    /// Whether the last cut is still in progress.
     pub is_cutting: bool,
-    /// For each removal at the beginning, the offset below which it removed segments.
+    /// The `before` offset of each `RemovalBegins` entry.
     pub removals: Vec<u64>,
     pub is_removing: bool,
     /// The lowest offset of the log.
@@ -127,8 +125,8 @@ impl Told {
         match entry {
             Entry::CutBegins { from } => {
                 if let Some(killed) = self.cuts.last_mut().filter(|_| self.is_cutting) {
-                    // The writer was killed during the last removal. The new removal begins where the log ended then,
-                    // so it covers what the last one removed.
+                    // The writer was killed during the previous cut, so disregard that cut. The new one starts at the
+                    // recovered log's end, and thus covers whatever was really removed.
                     *killed = u64::MAX;
                 }
                 self.cuts.push(from);
@@ -158,7 +156,7 @@ impl Told {
         self.entries > 2
     }
 
-    /// Returns the generation of a record that is appended now, if no removal at the end is going on.
+    /// Returns the generation of a record appended now, provided that no cut is in progress.
     pub(crate) fn generation(&self) -> u64 {
         self.cuts.len() as u64
     }
@@ -170,26 +168,26 @@ impl Told {
         cut.map_or(0, |cut| cut as u64 + 1)
     }
 
-    /// Whether a record at this offset may have been removed after the notes `before`.
+    /// Whether the record at `offset` may have been removed since the snapshot `before`.
     pub(crate) fn may_have_removed(&self, before: &Self, offset: u64) -> bool {
         let cuts = &self.cuts[before.cuts.len() - usize::from(before.is_cutting)..];
         let removals = &self.removals[before.removals.len() - usize::from(before.is_removing)..];
         cuts.iter().any(|&from| from <= offset) || removals.iter().any(|&first| first > offset)
     }
 
-    /// Whether anything was removed after the notes `before`.
+    /// Whether anything was removed since the snapshot `before`.
     pub(crate) fn has_removed_since(&self, before: &Self) -> bool {
         !self.is_uncut_since(before)
             || before.is_removing
             || self.removals.len() > before.removals.len()
     }
 
-    /// Whether nothing was removed at the end of the log after the notes `before`.
+    /// Whether no cut has run since the snapshot `before`.
     pub(crate) fn is_uncut_since(&self, before: &Self) -> bool {
         !before.is_cutting && self.cuts.len() == before.cuts.len()
     }
 
-    /// Whether a removal after this generation has cut this batch in two, so that only its beginning is left.
+    /// Whether a cut after `generation` removed the end of `batch` but kept its start.
     pub(crate) fn is_cut_in(&self, generation: u64, batch: &Range<u64>) -> bool {
         let later = usize::try_from(generation).unwrap();
         self.cuts[later..]

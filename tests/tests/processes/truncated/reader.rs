@@ -1,4 +1,4 @@
-//! Reads the log, and checks with the writer's journal whether the log could look like that.
+//! Reads the log, and checks each result against the writer's journal.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +19,7 @@ use super::{
     record::check,
 };
 
-/// The number of records that each reader keeps for a while.
+/// How many records each reader holds on to, to check later that their bytes have not changed.
 const KEPT: usize = 300;
 
 /// Reads the log until `ended` is set.
@@ -116,7 +116,7 @@ impl Opened {
 struct Reader<'a> {
     log: &'a Opened,
     journal: &'a mut Journal,
-    /// What the journal said before the log was opened or refreshed last.
+    /// A snapshot of the journal from just before the log was last opened or refreshed.
     before: Told,
     kept: &'a mut VecDeque<(Record, Vec<u8>)>,
     reads: u64,
@@ -135,7 +135,7 @@ impl Reader<'_> {
         (lowest.unwrap().0, next.unwrap().0)
     }
 
-    /// Checks that the reader knows everything that was complete before its last refresh.
+    /// Checks that the reader's offsets reflect every operation that completed before its last refresh.
     fn check_bounds(&mut self) {
         let durable = self.log.engine().durable_offset().unwrap().0;
         let (lowest, next) = self.offsets();
@@ -160,7 +160,7 @@ impl Reader<'_> {
             durable <= next,
             "the durable offset {durable} is above the next offset {next}"
         );
-        // If an index has only one entry, the reader cannot know that the record is durable.
+        // Allow a lag of one record: an index with a single entry does not prove that its record is durable.
         assert!(
             durable + 1 >= synced,
             "the durable offset is {durable}, but records below {synced} were synced; the log has {lowest} to {next}"
@@ -274,7 +274,7 @@ impl Reader<'_> {
         self.check_in_order(from, found);
     }
 
-    /// Does the work of a scan for an engine without scans.
+    /// Emulates a scan with `read_batch`.
     fn read_to_end(&mut self, mut from: u64) {
         let mut generation_before = 0;
         loop {
@@ -293,8 +293,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Checks that no record is of an older generation than one before it. So the scan has seen one state of the log,
-    /// or the beginning of one state and the end of a later one.
+    /// Checks that generations never decrease during a scan: it may move on to a newer state of the log, but not back.
     fn check_in_order(&mut self, from: u64, found: Vec<Result<Record, Error>>) {
         let (mut at, mut generation_before) = (from, 0);
         for record in found {
@@ -377,7 +376,7 @@ impl Reader<'_> {
         (generation, batch)
     }
 
-    /// Checks that an offset was refused because its record was removed after the log listed it.
+    /// Checks that a failed read is explained by a removal since the last refresh.
     fn check_refused(&mut self, at: u64, kind: ErrorKind, error: &dyn std::fmt::Display) {
         assert_eq!(kind, ErrorKind::OffsetOutOfRange, "{at}: {error}");
         let now = self.journal.read();

@@ -1,4 +1,4 @@
-//! Values that name their records, so that each byte can be checked.
+//! Self-describing record values, of which a reader can verify every byte.
 
 use std::ops::Range;
 
@@ -6,8 +6,7 @@ use fastrand::Rng;
 use proglog::{Offset, Record};
 use proglog_tests::seeds;
 
-/// Returns the value of a record. It begins with the generation, the offset and the batch, and the other bytes follow
-/// from these.
+/// Returns a record's value: the three arguments, then random bytes seeded by `generation` and `offset`.
 pub(crate) fn value(generation: u64, offset: u64, batch: &Range<u64>) -> Vec<u8> {
     let mut value = Vec::new();
     for number in [generation, offset, batch.start, batch.end] {
@@ -17,8 +16,7 @@ pub(crate) fn value(generation: u64, offset: u64, batch: &Range<u64>) -> Vec<u8>
     let bytes = if rng.u8(..50) == 0 {
         rng.usize(3_000..9_000)
     } else {
-        // Values often have the same length. So records of different generations are often in the same place of the
-        // store.
+        // Favour one length, so that records of different generations often have the same position in the store.
         [40, rng.usize(..200)][usize::from(rng.u8(..4) == 0)]
     };
     seeds::extend(&mut value, bytes, &mut rng);

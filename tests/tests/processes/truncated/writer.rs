@@ -1,4 +1,4 @@
-//! The process that writes. It does everything to its log that a writer can do, until it is killed.
+//! The writer process. It runs random operations of every kind on its log until it is killed.
 
 use std::{path::Path, thread, time::Duration};
 
@@ -88,8 +88,8 @@ impl Writer<'_> {
         log
     }
 
-    /// Begins a new generation after a start. If the last writer was killed, the only records that may be missing are
-    /// those that it had not written yet or was removing.
+    /// Starts a new generation when the writer starts. Checks that no written record was lost, unless the previous
+    /// writer was killed during a cut.
     fn is_anew(&mut self, log: &dyn Engine) {
         let next = log.next_offset().unwrap().0;
         let told = self.journal.read();
