@@ -1,7 +1,7 @@
 //! An `Arc` that one thread can replace while others read it.
 //!
-//! Native builds use the `arc_swap` crate, whose readers take no lock. Wasm builds have a single thread, so a mutex
-//! does not delay anyone, and a browser does not have to load the code of `arc_swap`.
+//! Native builds use the `arc_swap` crate, whose readers take no lock. Wasm builds use a mutex instead: with a single
+//! thread it is never contended, and it keeps the download smaller.
 
 #[cfg(not(target_family = "wasm"))]
 pub(crate) use arc_swap::{ArcSwap, ArcSwapOption, Guard};

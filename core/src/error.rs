@@ -42,8 +42,8 @@ pub enum Error {
         next: Offset,
     },
 
-    /// The log was truncated below the offset that a [`Subscription`](crate::Subscription) has reached. New records get
-    /// offsets that the subscription has passed already.
+    /// The log was truncated below a [`Subscription`](crate::Subscription)'s next offset, so new records will reuse
+    /// offsets that the subscription has already read.
     #[error(
         "the log was truncated to offset {next} before record {offset} was read; continue from {next}"
     )]
@@ -127,7 +127,7 @@ pub enum Error {
         bytes: u64,
         /// The largest accepted size, in bytes.
         bytes_max: u64,
-        /// Advice on what to do. It ends the message.
+        /// What to do about the error. Appended to the error message.
         advice: &'static str,
     },
 
@@ -199,7 +199,7 @@ pub enum Damaged {
     /// The bytes are not a valid record.
     #[error("its bytes are not a valid record")]
     Malformed,
-    /// A valid record is in this place, but it has another offset.
+    /// The frame at the record's position is valid, but holds a record with a different offset.
     #[error("another record is in its place")]
     Misplaced,
     /// The record's bytes are missing: the store ends before them.
@@ -273,13 +273,12 @@ impl Error {
 }
 
 impl Error {
-    /// Returns whether the backend has not opened the file yet: see [`Backend::open`](crate::Backend::open). Propagate
-    /// such an error so that the caller can retry. It does not mean that the file is missing or damaged.
+    /// Returns whether the file is still being opened: see [`Backend::open`](crate::Backend::open). It is neither
+    /// missing nor damaged, so propagate the error and let the caller retry.
     pub(crate) fn is_not_yet(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Returns whether a record is damaged.
     pub(crate) fn is_corrupt(&self) -> bool {
         matches!(self, Self::Corrupt { .. })
     }
@@ -309,7 +308,7 @@ impl Error {
         }
     }
 
-    /// Returns whether this is an I/O error of the action `attempted`: "write", "sync" and so on.
+    /// Returns whether this is an [`Error::Io`] whose `action` equals `attempted`, such as "write" or "sync".
     pub(crate) fn is_of(&self, attempted: &str) -> bool {
         matches!(self, Self::Io { action, .. } if *action == attempted)
     }
@@ -321,7 +320,6 @@ impl Error {
         self.is_of("open") || self.is_of("write") && self.is_for_want_of_space()
     }
 
-    /// Returns whether a file is missing.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }

@@ -31,7 +31,7 @@ pub enum GapCause {
     /// The record was compacted: a later record has the same key, or deleted it.
     #[error("was compacted: a later record has the same key, or deleted it")]
     Compacted,
-    /// The record was damaged and could not be recovered, so it was given up.
+    /// The record was damaged and could not be recovered, so it was replaced by a gap.
     #[error("was lost: its record was damaged and could not be recovered")]
     Lost,
     /// The offset was skipped when the log was written: see [`Log::skip_to`](crate::Log::skip_to).
@@ -53,8 +53,8 @@ impl Gap {
         Self { first, last, cause }
     }
 
-    /// Returns the gap of these offsets. Returns `None` if there are none, or if they include `u64::MAX`, which no
-    /// record can have.
+    /// Creates a gap that covers `offsets`. Returns `None` if the range is empty or includes `u64::MAX`, which is not a
+    /// valid offset.
     #[must_use]
     pub fn of(offsets: RangeInclusive<Offset>, cause: GapCause) -> Option<Self> {
         let (first, last) = offsets.into_inner();
@@ -111,7 +111,7 @@ impl Gap {
 }
 
 impl GapCause {
-    /// Returns the number of this cause in a frame.
+    /// Returns the numeric code that a gap frame stores for this cause.
     #[must_use]
     pub fn code(self) -> u32 {
         match self {
@@ -123,7 +123,7 @@ impl GapCause {
         }
     }
 
-    /// Returns the cause that has this number in a frame.
+    /// Returns the cause for a gap frame's numeric `code`.
     #[must_use]
     pub fn of(code: u32) -> Self {
         match code {

@@ -21,14 +21,14 @@ const ENTRY: usize = size_of::<u32>() + size_of::<u64>();
 pub(crate) const ENTRY_BYTES: u64 = ENTRY as u64;
 const _: () = assert!(ENTRY_BYTES == 12);
 
-/// The first entry (offset 0, position 0) is all zeros, like preallocated space. If no other entry follows it, it
-/// counts as an entry only in a file of at most this many bytes.
+/// The maximum length of an index file with exactly one entry. The first entry (offset 0, position 0) is all zeros, so
+/// only the file's length distinguishes it from preallocated space.
 pub(crate) const LONE_ENTRY_BYTES_MAX: u64 = 2 * ENTRY_BYTES;
 
 /// The file is extended by at least this many bytes at a time, unless it is expected to stay smaller.
 const PREPARED_BYTES_MIN: u64 = 64 << 10;
-/// Number of entries that are written to the file at a time. A batch's entries are written together, because each call
-/// costs more than the entries themselves.
+/// Maximum number of entries per write. Entries are written in bulk because the overhead of a call exceeds the cost of
+/// copying them.
 const ENTRIES_AT_A_TIME: usize = (64 << 10) / ENTRY;
 /// Chunk size for bulk reads, in bytes.
 const CHUNK: usize = 1024 * ENTRY;
@@ -188,7 +188,7 @@ impl<F: BackendFile> Index<F> {
         Ok(entry.unwrap_or_default())
     }
 
-    /// Returns whether a hole may start at entry `n`, which requires the two entries before it to point to one frame.
+    /// Returns whether a hole may start at entry `n`: true if the two preceding entries have the same position.
     fn may_have_hole_at(&self, n: u64) -> Result<bool, BoxedError> {
         let Some(first) = n.checked_sub(2) else {
             return Ok(false);
@@ -207,9 +207,8 @@ impl<F: BackendFile> Index<F> {
         self.views.get_or_init(made).as_ref()
     }
 
-    /// Returns the positions of the last entries before entry `end`, in order. Entries before `lowest` are left out,
-    /// and there are at most 1,024. Missing entries have position 0. If the file is not mapped, one call reads them
-    /// all.
+    /// Returns the positions of the last 1,024 entries in `lowest..end` (or all, if there are fewer), in order. Missing
+    /// entries have position 0. If the file is not mapped, they are fetched in a single read.
     pub(crate) fn positions_before(&self, end: u64, lowest: u64) -> Result<Vec<u64>, BoxedError> {
         let start = end.saturating_sub(CHUNK_ENTRIES).max(lowest);
         let is_mapped = |n| n >= self.opened || self.views().is_some();
@@ -390,7 +389,7 @@ impl<F: BackendFile> Index<F> {
             // Unmap the old part before mapping the next one.
             writing.tail = None;
             let length = usize::try_from(bytes - start).unwrap_or(usize::MAX);
-            // If the file cannot be mapped, the entries are written below. If the disk is full, that write fails.
+            // Ignore a failure to map the file: the code below falls back to `write_at`, which reports a full disk.
             writing.tail = file.map_tail(start, length).ok().flatten();
         }
         match &mut writing.tail {
@@ -417,7 +416,7 @@ impl<F: BackendFile> Index<F> {
         Ok(self.trim()?)
     }
 
-    /// Does the same as [`Index::close`], but more entries may follow.
+    /// Flushes, truncates and syncs the file like [`Index::close`], but keeps the index usable.
     pub(crate) fn trim(&self) -> Result<(), BoxedError> {
         self.flush_to(self.entries())?;
         self.cut_to_written()
@@ -537,8 +536,8 @@ impl<F: BackendFile> Index<F> {
         Ok(())
     }
 
-    /// Returns whether `entries` is 1 and the only entry may be prepared space that was never written. Such an entry is
-    /// all zeros, and the file is longer than [`LONE_ENTRY_BYTES_MAX`].
+    /// Returns whether `entries` is 1 and that entry may really be preallocated space: it is all zeros, and the file is
+    /// longer than [`LONE_ENTRY_BYTES_MAX`].
     pub(crate) fn is_lone(&self, entries: u64) -> Result<bool, BoxedError> {
         Ok(entries == 1
             && self.file_bytes()? > Some(LONE_ENTRY_BYTES_MAX)
@@ -554,7 +553,7 @@ impl<F: BackendFile> Index<F> {
         if length == position {
             return Ok(true);
         }
-        // If the file has a single entry of zeros and more zeros follow, the entry may be prepared space too.
+        // The first entry is all zeros, so without a second one it cannot be distinguished from preallocated space.
         if length % ENTRY_BYTES != 0 || entries < 2 {
             return Ok(false);
         }
@@ -574,8 +573,7 @@ impl<F: BackendFile> Index<F> {
         length.map_err(|e| Error::io("inspect", &self.name, e))
     }
 
-    /// Returns whether the file has any bytes. It gets its first bytes after a record of its segment is on stable
-    /// storage.
+    /// Returns whether the file is non-empty, which implies that a record of its segment has been synced.
     pub(crate) fn is_begun(&self) -> Result<bool, BoxedError> {
         Ok(self.file_bytes()?.is_some_and(|bytes| bytes > 0))
     }
@@ -606,13 +604,12 @@ impl<F: BackendFile> Index<F> {
         removed.map_err(|e| Error::io("inspect", &self.name, e))
     }
 
-    /// Returns whether the index has an open file.
     pub(crate) fn has_file(&self) -> bool {
         self.file.is_some()
     }
 
-    /// Returns how many of the first `end` entries are in the file by now. Another process writes this file. The first
-    /// `known` entries are known to be in it.
+    /// Returns how many of the first `end` entries the writing process has stored in the file so far. Assumes that the
+    /// first `known` entries are there.
     pub(crate) fn entries_in_file(&self, known: u64, end: u64) -> Result<u64, BoxedError> {
         let Some(bytes) = self.file_bytes()? else {
             return Ok(0);
@@ -623,7 +620,7 @@ impl<F: BackendFile> Index<F> {
             Ok(self.entry(n)? == Some(decode(entry)))
         };
         let (mut there, mut end) = (known, end.min(bytes / ENTRY_BYTES));
-        // Usually the file has all entries, or no more than before.
+        // Before the binary search, try the common cases: the file has all `end` entries, or still only `known`.
         if there < end && is_there(end - 1)? {
             there = end;
         } else if there < end && !is_there(there)? {
@@ -686,7 +683,7 @@ impl<F: BackendFile> Index<F> {
         Ok(read)
     }
 
-    /// Reads bytes of the file from `position` on, from its mapped memory if it is closed. Returns how many it read.
+    /// Reads from `position` into `buffer` and returns the byte count. Uses mapped memory if the file is closed.
     fn read_stored(&self, buffer: &mut [u8], position: u64) -> Result<usize, BoxedError> {
         let Some(file) = &self.file else {
             let start = usize::try_from(position).unwrap_or(usize::MAX);
@@ -696,19 +693,18 @@ impl<F: BackendFile> Index<F> {
             buffer[..bytes].copy_from_slice(&rest[..bytes]);
             return Ok(bytes);
         };
-        // Entries in an unreadable block match no record, so they are rebuilt from the store.
+        // Ignore unreadable blocks. Their entries will match no record, and so will be rebuilt from the store.
         read_around(file, buffer, position, |_| ()).map_err(|e| Error::io("read", &self.name, e))
     }
 }
 
-/// Returns the size of this many entries in bytes.
+/// Converts a number of entries to bytes.
 fn bytes_in_memory(entries: u64) -> usize {
     usize::try_from(entries)
         .unwrap_or(usize::MAX)
         .saturating_mul(ENTRY)
 }
 
-/// Encodes an entry and adds it to `entries`.
 #[inline]
 pub(crate) fn push_entry(entries: &mut Vec<u8>, offset: u32, position: u64) {
     entries.extend_from_slice(&encode_entry(offset, position));

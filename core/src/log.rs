@@ -147,10 +147,9 @@ impl Log<FsBackend> {
     /// Opens the log in a directory that is already open as an [`FsBackend`]. The backend determines how files are
     /// accessed and how much space is prepared. Otherwise this works like [`Log::open`].
     ///
-    /// With [`FileAccess::Calls`](crate::FileAccess::Calls) no file is mapped into memory. If the disk cannot read a
-    /// sector, reading it then returns an error; a process that reads it through mapped memory is killed by the signal
-    /// SIGBUS. The same applies to a write if the disk is full and the store shares its blocks with a copy, as after
-    /// `cp` on XFS and btrfs. In return, each read makes a system call and copies the record.
+    /// With [`FileAccess::Calls`](crate::FileAccess::Calls) no file is mapped into memory, so each read costs a system
+    /// call and a copy. In return, two failures become errors instead of killing the process with SIGBUS: reading a bad
+    /// sector, and writing to a full disk when the store shares blocks with a copy (as after `cp` on XFS and btrfs).
     ///
     /// # Errors
     ///
@@ -182,7 +181,8 @@ impl Log<FsBackend> {
     /// itself and answers from the new state: with [`Error::OffsetOutOfRange`], or with the record that has this offset
     /// now.
     ///
-    /// A server's stream may lack its newest records. On Unix, [`Log::limitations`] then has [`Limitation::Journal`].
+    /// If the log is a server's stream, its newest records may still be in the server's journal and not visible here.
+    /// On Unix, [`Log::limitations`] then includes [`Limitation::Journal`].
     ///
     /// Every record that is returned was in the log at some time, exactly as it was appended. The records of one
     /// [`Log::read_batch`] were in the log at the same time. A [`Log::scan`] may continue in a later state of the log
@@ -218,9 +218,8 @@ impl Log<FsBackend> {
 }
 
 impl<B: Backend> Log<B> {
-    /// Opens the log on a backend for reading and appending. This log has no background thread. Appends do the work
-    /// that the thread of `Log::open` does: sealing full segments, preparing space, and syncing within
-    /// [`Options::sync_interval`].
+    /// Opens the log on a backend for reading and appending. Unlike `Log::open`, starts no background threads. Instead,
+    /// appends seal full segments, preallocate space, and sync within [`Options::sync_interval`].
     ///
     /// # Errors
     ///
@@ -326,9 +325,8 @@ impl<B: Backend> Log<B> {
     /// # Errors
     ///
     /// [`Error::TooLarge`] if the record is larger than [`Options::record_bytes_max`]; nothing is appended then.
-    /// [`Error::Io`] if the files cannot be written or synced. It is then unknown whether the record is in the log
-    /// until the log is opened again, and until then appends return [`Error::Poisoned`]. [`Error::SequenceConflict`],
-    /// [`Error::ReadOnly`].
+    /// [`Error::Io`] if the files cannot be written or synced. Further appends then return [`Error::Poisoned`]; reopen
+    /// the log to find out whether the record was stored. [`Error::SequenceConflict`], [`Error::ReadOnly`].
     ///
     /// # Example
     ///
@@ -462,8 +460,8 @@ impl<B: Backend> Log<B> {
         self.append_batch_with(drafts.iter().map(Draft::record), options)
     }
 
-    /// Appends [`Drafts`](crate::Drafts) as they are, in one write, if they are the frames that the log would write for
-    /// their records. For a large batch that is faster than [`Log::append_drafts`], which copies and encodes them again.
+    /// Appends [`Drafts`](crate::Drafts) unchanged, in one write, provided that the log would encode their records
+    /// identically. For a large batch this is faster than [`Log::append_drafts`], which copies and re-encodes them.
     ///
     /// Appends nothing and returns `None` if the drafts are empty, were encoded for another offset, do not match the
     /// expected offset, have a producer, are too large, or would lower the log's latest timestamp.
@@ -549,7 +547,7 @@ impl<B: Backend> Log<B> {
     ///
     /// A log opened read-only learns this offset from the index files when it is opened or refreshed, because the
     /// writer adds an index entry only after syncing the record. The offset is never higher than what the writer has
-    /// synced. It may miss one synced record, the first of the last segment. It is never higher than
+    /// synced. It may be one too low if the last segment has exactly one synced record. It is never higher than
     /// [`Log::next_offset`].
     ///
     /// ```
@@ -585,8 +583,8 @@ impl<B: Backend> Log<B> {
         self.shared.segments()
     }
 
-    /// Returns what was found in the segments that had to be scanned when the log was opened. The report is empty after
-    /// a clean close. Damage in other segments is found when they are read, or by [`Log::verify`].
+    /// Returns the results of the recovery scan that ran when the log was opened. The report is empty after a clean
+    /// close. Damage in segments that were not scanned is found when they are read, or by [`Log::verify`].
     ///
     /// ```
     /// use proglog::{Log, MemoryBackend, Offset, Options};
@@ -816,8 +814,8 @@ impl<B: Backend> Shared<B> {
         self.stop_workers();
         let leading = self.lead();
         let mut writer = self.writer_anyway();
-        // Set `closed` while holding all three locks. A read that rebuilds an index file holds one of them and checks
-        // `closed` first, so no read changes a file after the log is closed.
+        // Set `closed` while holding `leading`, `writer` and `opened`. A read that rebuilds an index file holds one of
+        // these locks and checks `closed` first, so no read changes a file after the log is closed.
         let opened = self.opened.hold();
         let was_closed = self.closed.swap(true, Release);
         drop(opened);

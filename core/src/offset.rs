@@ -27,13 +27,13 @@ impl Offset {
         self.plus(1)
     }
 
-    /// Returns the offset that is `records` higher. Saturates at `u64::MAX`.
+    /// Returns `self + records`, saturating at `u64::MAX`.
     #[must_use]
     pub const fn plus(self, records: u64) -> Self {
         Self(self.0.saturating_add(records))
     }
 
-    /// Returns how many offsets this one is above `earlier`, or 0 if it is not above it.
+    /// Returns `self - earlier`, saturating at 0.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)

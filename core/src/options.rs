@@ -15,8 +15,8 @@ use crate::{
 /// let options = Options::new().segment_bytes_max(16 << 20).durability(Durability::Written);
 /// ```
 ///
-/// With serde, a missing field gets its default value, and an unknown field is an error. The clock and
-/// `open_segments_max` are not serialized.
+/// With serde, a missing field gets its default value, and an unknown field is an error. `clock`, `open_segments_max`
+/// and `prepare_bytes_max` are not serialized.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -75,7 +75,7 @@ impl Options {
     }
 
     /// Sets the largest size of a store file, in bytes. If the next record or batch does not fit, the log begins a new
-    /// segment. One that is larger than this limit gets a segment of its own.
+    /// segment. A record or batch larger than this limit gets a segment of its own.
     #[must_use]
     pub fn segment_bytes_max(mut self, bytes: u64) -> Self {
         self.segment_bytes_max = bytes;
@@ -114,8 +114,8 @@ impl Options {
         self
     }
 
-    /// Sets how many sealed segments stay open for later reads, unless files are mapped. The default is 32. Lower it to
-    /// save file descriptors in a process with many logs.
+    /// Sets how many sealed segments stay open for later reads. The default is 32. Lower it to save file descriptors in
+    /// a process with many logs. The limit does not apply when files are memory-mapped.
     #[must_use]
     pub fn open_segments_max(mut self, segments: NonZero<u8>) -> Self {
         self.open_segments_max = segments;
@@ -123,7 +123,7 @@ impl Options {
     }
 
     /// Sets the maximum number of bytes that a busy log preallocates with zeros. The default is 4 MiB; the backend may
-    /// allow less. A lower value shortens a sync's wait for the zeros, but more syncs must also write metadata.
+    /// allow less. With a lower value, writing the zeros delays syncs less, but more syncs must update file metadata.
     #[must_use]
     pub fn prepare_bytes_max(mut self, bytes: u64) -> Self {
         self.prepare_bytes_max = bytes;
@@ -201,7 +201,7 @@ impl Options {
     }
 }
 
-/// Options for a single append, where it differs from the log's own options. A [`Durability`] converts into them.
+/// Options for a single append, which override the log's options. A [`Durability`] converts into this type.
 ///
 /// ```
 /// # use proglog::{Error, Log, MemoryBackend, Options};
@@ -237,21 +237,20 @@ impl AppendOptions {
         self
     }
 
-    /// Sets the offset that the first record must get. If it would get another one, nothing is appended, and
-    /// [`Error::Conflict`] gives that offset. So if several writers decide from the same records what to append, only
-    /// one of them succeeds.
+    /// Makes the append conditional: it succeeds only if the first record gets `offset`. Otherwise nothing is appended,
+    /// and [`Error::Conflict`] reports the log's next offset. Use this for optimistic concurrency control.
     ///
-    /// Records of a [producer](crate::NewRecord::producer) that are in the log already are recognized before this
-    /// check. The append then returns the offsets that they have.
+    /// A [producer](crate::NewRecord::producer)'s retry is recognized before this check, so it returns the original
+    /// offsets instead of a conflict.
     #[must_use]
     pub fn expected_next_offset(mut self, offset: impl Into<Offset>) -> Self {
         self.expected_next_offset = Some(offset.into());
         self
     }
 
-    /// Marks the records as copies from another log, so that all of them are appended, whatever their
-    /// [producer](crate::NewRecord::producer) appended before. A log may hold a producer's record twice, if it had
-    /// forgotten the first one when the second one came. The copy must then hold it twice too.
+    /// Marks the records as copied from another log, which turns off [producer](crate::NewRecord::producer)
+    /// deduplication. An exact copy needs this because the source may contain duplicates: a log appends a retry if it
+    /// has forgotten the producer.
     #[must_use]
     pub fn copied(mut self) -> Self {
         self.copied = true;
@@ -292,24 +291,24 @@ impl Retention {
         Self::default()
     }
 
-    /// Sets the largest total size of all stores, in bytes. While they are larger, the lowest segment is removed, but
-    /// never the active one.
+    /// Sets the maximum total size of all stores, in bytes. The oldest segments are removed until the total fits, but
+    /// the active segment always stays.
     #[must_use]
     pub fn bytes_max(mut self, bytes: u64) -> Self {
         self.bytes_max = Some(bytes);
         self
     }
 
-    /// Sets the largest age of a record, which counts from the time when the log
-    /// [received it](crate::Record::appended_ms), by [`Options::clock`]. A segment is removed once all its records are
-    /// older than this. To check that, the log reads the segment once, when its last record is too old.
+    /// Sets the maximum age of a record, measured on [`Options::clock`] from when the log [received
+    /// it](crate::Record::appended_ms). A segment is removed once all its records are older than `age`. When its last
+    /// record expires, the log reads the segment once to check the others.
     ///
     /// The log begins a new segment once the first record of the active one has reached a quarter of this age. So every
     /// record is removed by the time it is 1.25 times `age` old, or at the next
     /// [`Log::enforce_retention`](crate::Log::enforce_retention) after that.
     ///
-    /// A segment whose records have no times is removed together with the next segment that is removed for its age. A
-    /// time more than a day in the future is ignored. Without a clock, or if no record has a time, nothing is removed.
+    /// A segment without arrival times is removed when a later segment expires. Times more than a day in the future are
+    /// ignored. Without a clock, or if no record has an arrival time, nothing expires.
     #[must_use]
     pub fn age_max(mut self, age: Duration) -> Self {
         self.age_max = Some(age);

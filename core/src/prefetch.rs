@@ -2,10 +2,10 @@
 
 /// The size of a cache line.
 const LINE_BYTES: usize = 64;
-/// How far ahead memory is loaded.
+/// The prefetch distance.
 const AHEAD_BYTES: usize = 4 << 10;
 
-/// Begins to load the first bytes of `bytes`.
+/// Prefetches up to `AHEAD_BYTES` from the start of `bytes`.
 #[inline(always)]
 pub(crate) fn start_of(bytes: &[u8]) {
     let (lines, _) = bytes[..bytes.len().min(AHEAD_BYTES)].as_chunks::<LINE_BYTES>();
@@ -25,8 +25,8 @@ pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
     );
 }
 
-/// Prefetches for a writer: the `written` bytes that end at index `AHEAD_BYTES`. Otherwise each append to a mapped file
-/// stalls on a cache miss, because releasing the lock waits for all pending writes.
+/// Prefetches for a writer that has just advanced by `written` bytes, to stay `AHEAD_BYTES` ahead of it. Otherwise each
+/// append to a mapped file stalls on a cache miss, because releasing the lock waits for all pending writes.
 #[inline(always)]
 pub(crate) fn for_writing(bytes: &[u8], written: usize) {
     if let Some(ahead) = bytes.get(AHEAD_BYTES.saturating_sub(written)..AHEAD_BYTES) {
@@ -43,7 +43,7 @@ fn load(byte: &u8) {
     unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
 }
 
-/// Does nothing: stable Rust has no such function for other processors.
+/// Does nothing: stable Rust has no prefetch intrinsic for other architectures.
 #[cfg(not(target_arch = "x86_64"))]
 #[inline(always)]
 fn load(_: &u8) {}

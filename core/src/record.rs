@@ -254,8 +254,8 @@ impl<F: AsRef<[u8]>> Record<F> {
     }
 
     /// Returns the time when the log received the record, in milliseconds since 1970-01-01 UTC, by the log's clock.
-    /// This is the timestamp if the log had no clock, or if an old version of this crate wrote the record. A record
-    /// without a timestamp has neither time.
+    /// Equals the timestamp if the log had no clock, or if an old version of this crate wrote the record. Returns
+    /// `None` for a record without a timestamp.
     ///
     /// ```
     /// # use proglog::{Clock, Log, MemoryBackend, Offset, Options};
@@ -296,15 +296,14 @@ impl<F: AsRef<[u8]>> Record<F> {
         self.layout.batch_remaining
     }
 
-    /// Returns the offset of the last record in this one's batch. Consecutive records belong to one batch if this is the
-    /// same for both.
+    /// Returns the last offset of this record's batch. Consecutive records with the same result belong to one batch.
     #[must_use]
     pub fn batch_last(&self) -> Offset {
         self.layout.batch_last()
     }
 
-    /// Returns the number of records in the batch if this is the last record of a batch of at least two, otherwise 0.
-    /// This distinguishes the end of a batch from a single record after a batch whose end was truncated.
+    /// Returns the batch's record count if this record ends a batch of two or more, otherwise 0. The count
+    /// distinguishes a batch's real last record from a standalone record that reused its offset after a truncation.
     #[must_use]
     pub fn batch_records(&self) -> u32 {
         self.layout.batch_records
@@ -342,7 +341,7 @@ impl Record {
     ///
     /// # Errors
     ///
-    /// Returns what is wrong with the bytes.
+    /// A [`Damaged`] that says why the frame is invalid.
     ///
     /// # Example
     ///
@@ -413,7 +412,7 @@ impl<'a> Record<&'a [u8]> {
 }
 
 impl Record<&[u8]> {
-    /// Copies the record into memory of its own, so that it can be kept.
+    /// Copies the borrowed bytes into an owned record.
     #[must_use]
     pub fn to_record(self) -> Record {
         Record::of(Bytes::copy_from_slice(self.frame), self.layout)
@@ -581,8 +580,8 @@ impl Frames {
 impl Iterator for Frames {
     type Item = Result<Record, Damaged>;
 
-    /// Returns the next record. Its structure is checked, so no bytes can cause a panic. Its checksum is not, because
-    /// it was checked when the frames were read from the store.
+    /// Returns the next record. Validates its structure, so malformed bytes cannot cause a panic. Skips the checksum,
+    /// which was verified when the frames were read from the store.
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let frame = match self.split()? {

@@ -42,8 +42,8 @@ pub(crate) struct Scanned {
     pub(crate) torn_tail: Option<TornTail>,
     pub(crate) damage: Vec<Damage>,
     pub(crate) gaps: Gaps,
-    /// All gaps found so far, each with the position where its frame ends. If a torn tail begins before a gap, the gap
-    /// is removed from the result again.
+    /// The gaps found so far, each with the end position of its frame. Used to subtract a gap from `gaps` if it turns
+    /// out to be in the torn tail.
     gaps_met: Vec<(u64, Gap)>,
     /// The end position of the store's first frame if it is a gap that starts before the segment's base, otherwise 0.
     led_to: u64,
@@ -52,12 +52,12 @@ pub(crate) struct Scanned {
 }
 
 impl Scanned {
-    /// Returns the state before the first byte of a segment.
+    /// Returns the initial state for a scan of a whole segment.
     pub(crate) fn at_start(base: Offset) -> Self {
         Self::at(base, 0)
     }
 
-    /// Returns the state before a record that is known to begin at `position`.
+    /// Returns the initial state for a scan that starts with record `next`, at `position`.
     pub(crate) fn at(next: Offset, position: u64) -> Self {
         Self {
             entries: Vec::new(),
@@ -74,12 +74,12 @@ impl Scanned {
         }
     }
 
-    /// Returns whether appends can follow. They cannot in three cases:
+    /// Returns whether more records may be appended to the segment. The answer is `false` in three cases:
     ///
     /// * The segment ends in damage, which must stay. After a crash, a torn append could not be distinguished from this
     ///   damage.
-    /// * The segment ends in a part of a batch, because it was truncated there. After a crash, this part would be
-    ///   dropped.
+    /// * A truncation left an incomplete batch at the segment's end. If a later append were torn, recovery would drop
+    ///   that batch too.
     /// * The segment has only a gap that begins before its base. Its index must stay as it is, because it confirms the
     ///   gap.
     pub(crate) fn takes_appends(&self) -> bool {
@@ -107,11 +107,11 @@ pub(crate) enum End {
 
 /// Scans a store, continuing from the state `scanned`.
 ///
-/// The index is used only for what the store itself cannot show. After bad bytes, it shows where to look first. At the
-/// end of the last store, it shows which records may be missing.
+/// `index` supplies only what the store cannot: where the next record may start after bad bytes, and which records are
+/// missing from the end of the last store.
 ///
-/// A gap frame counts as bad bytes if it gives the segment too many offsets: more than `entries_max`, more than
-/// [`GAP_ENTRIES_MAX`] and more than the index has entries.
+/// A gap frame counts as bad bytes if it would give the segment more offsets than the maximum of `entries_max`,
+/// [`GAP_ENTRIES_MAX`] and the index's entry count.
 pub(crate) fn scan<F: BackendFile>(
     store: &StoreFile<F>,
     index: Option<&Index<F>>,
@@ -213,8 +213,8 @@ fn scan_to<F: BackendFile>(
         && mark.drops_records(&scanned)
     {
         mark.cut(&mut scanned, base, length);
-        // The index has wrong or missing entries for valid records that are cut off here. So it does not belong to this
-        // store, and its entries past the end of the store confirm nothing.
+        // Stop using the index. It did not confirm the valid records that were just cut off, so any entries past the
+        // end of the store must come from a different store.
         scan.index = None;
     }
     scan.missing_records(&mut scanned, end)?;
@@ -239,7 +239,7 @@ struct Scan<'a, F> {
     base: Offset,
     /// Base offset of the next segment. All records in this segment have lower offsets.
     limit: Offset,
-    /// Largest number of offsets in this segment that a gap can claim.
+    /// The maximum number of offsets that the segment may have after a gap is added.
     entries_max: u64,
     /// How many more bytes the search for records among bad bytes may read. Without this limit, crafted bytes could
     /// make the search endless, because every position could look like the start of a long record.
@@ -375,9 +375,9 @@ impl<F: BackendFile> Scan<'_, F> {
             End::Sealed { gap_from, .. } => gap_from,
         };
         let is_readable = |end| !self.window.store().has_unreadable(position..end);
-        // Treat the bytes as a torn tail if they cannot contain acknowledged records and no valid record follows. In
-        // the last segment they must also be readable, or they might hide such records. In a sealed segment, misplaced
-        // records may follow, because their offsets belong to the next segment.
+        // The bytes are a torn tail if they cannot contain acknowledged records and no valid record follows. In the
+        // last segment, an unreadable sector rules that out, because it might hide valid records. In a sealed segment,
+        // misplaced records do not rule it out, because their offsets belong to the next segment.
         if first >= promised
             && (matches!(end, End::Sealed { .. }) || is_readable(length))
             && (matches!(found, After::Nothing { .. })
@@ -446,9 +446,9 @@ impl<F: BackendFile> Scan<'_, F> {
             reason,
             bytes_only,
         });
-        // If records follow, each lost record needs an entry. At the end of the store the number of entries is limited,
-        // because bad bytes may claim more records than there is memory for. A lost record without an entry is still
-        // reported as missing.
+        // If valid records follow, give each lost record an index entry. If the damage reaches the end of the store,
+        // cap the entries, because `lost` could be large enough to exhaust memory. Lost records without an entry are
+        // still reported as missing.
         let confirmed = self.confirmed_entries(end).since(first);
         let entries = match bad {
             Bad::DamageToEnd => confirmed.max(LOST_ENTRIES_MAX),
@@ -486,9 +486,8 @@ impl<F: BackendFile> Scan<'_, F> {
         }
     }
 
-    /// Reports whole records at or after the next segment's base as damage. There are such records if someone has put
-    /// the files of two logs together. Readers get the next segment's records, but the ones here must not be lost
-    /// silently.
+    /// Reports records at or above the next segment's base as damage. They occur if the files of two logs were mixed.
+    /// The next segment's records shadow them, so without a report they would be lost silently.
     fn overlap(&mut self, scanned: &mut Scanned) -> Result<(), BoxedError> {
         let position = scanned.end;
         let records = self.misplaced_records(position)?.max(1);
@@ -506,7 +505,7 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(())
     }
 
-    /// Adds the entries of `records` records. All of them point to the end of the scanned part.
+    /// Adds `records` index entries, all with the position `scanned.end`, and advances `scanned.next`.
     fn push(&self, scanned: &mut Scanned, records: u64) -> Result<(), BoxedError> {
         for _ in 0..records {
             let Ok(relative) = u32::try_from(scanned.next.since(self.base)) else {

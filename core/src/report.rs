@@ -86,8 +86,7 @@ pub struct SegmentReport {
 }
 
 impl SegmentReport {
-    /// Reports the whole segment as a torn tail. Such a segment is dropped, because the one before it was torn by a
-    /// power cut.
+    /// Reports the whole segment as a torn tail. Used for a segment that recovery drops because an earlier one is torn.
     pub(crate) fn dropped(mut self) -> Self {
         self.torn_tail = Some(TornTail {
             segment: self.base,
@@ -194,7 +193,7 @@ pub struct Gaps {
     /// The number of offsets whose records were redacted.
     #[serde(default)]
     pub redacted: u64,
-    /// The number of offsets whose records were damaged and given up: the total of `lost_stretches`.
+    /// The number of offsets whose damaged records were replaced by gaps: the total of `lost_stretches`.
     pub lost: u64,
     /// The ranges of the offsets that `lost` counts.
     pub lost_stretches: Vec<Gap>,

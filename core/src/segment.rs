@@ -39,8 +39,8 @@ use crate::{
     store::{StoreFile, StoreWriter, out_of_memory},
 };
 
-/// Records of at most this size are written through the file's mapped memory, unless they must be synced at once. A
-/// system call for each of them would cost more than the copy.
+/// Records up to this size are written through mapped memory, unless they must be synced at once. For such small
+/// records, a system call would cost more than the copy.
 const MAPPED_RECORD_BYTES_MAX: u64 = 4 << 10;
 
 /// A store and its index. A segment numbers the records that are appended to it, starting at its base offset.
@@ -266,8 +266,7 @@ impl<B: Backend> Segment<B> {
         Ok(first..end)
     }
 
-    /// Returns the part of the file that the writer will soon need in memory, if any: its position and its length in
-    /// bytes. Each request is returned once.
+    /// Takes the writer's pending request to map part of the file in advance, as `(position, length in bytes)`.
     #[inline]
     pub(crate) fn take_wanted(&mut self) -> Option<(u64, usize)> {
         self.writer.take_wanted()
@@ -403,7 +402,7 @@ impl<B: Backend> Segment<B> {
         self.writer.end()
     }
 
-    /// Returns whether the store still has this many bytes and the index still has one entry for each offset.
+    /// Returns whether a failed append left the store and index unchanged. `store_bytes` is the store's earlier size.
     pub(crate) fn is_as_before(&self, store_bytes: u64) -> bool {
         let entries = self.reader.index.entries();
         self.store_bytes() == store_bytes && entries == self.next.since(self.base())
@@ -414,13 +413,12 @@ impl<B: Backend> Segment<B> {
         self.timestamp_ms_min
     }
 
-    /// Raises the latest timestamp to at least `timestamp_ms`, the latest one of the earlier segments.
+    /// Raises `timestamp_ms_min` to at least `timestamp_ms`.
     pub(crate) fn not_before(&mut self, timestamp_ms: u64) {
         self.timestamp_ms_min = self.timestamp_ms_min.max(timestamp_ms);
     }
 }
 
-/// Returns a buffer of `bytes` zeros.
 fn zeros(bytes: usize, name: &str) -> Result<Vec<u8>, BoxedError> {
     let mut zeros = Vec::new();
     let reserved = zeros.try_reserve_exact(bytes);

@@ -12,10 +12,10 @@ use std::{
 
 /// How many bytes of records a step reads or copies.
 const STEP_BYTES: u64 = 256 << 10;
-/// The fixed cost of a record in bytes, which is added to its size so that a step of small records stays short.
+/// A per-record overhead that counts towards `STEP_BYTES`, so that a step of many small records stays short.
 const RECORD_BYTES: u64 = 128;
 
-/// Runs all steps of some work.
+/// Polls `work` to completion.
 pub(crate) fn finish<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
@@ -25,7 +25,7 @@ pub(crate) fn finish<T>(work: impl Future<Output = T>) -> T {
     }
 }
 
-/// Ends a step.
+/// Ends the current step by yielding once.
 pub(crate) fn pause() -> impl Future<Output = ()> {
     let mut has_paused = false;
     poll_fn(move |_| match mem::replace(&mut has_paused, true) {

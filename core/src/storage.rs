@@ -51,9 +51,9 @@ pub trait Backend: fmt::Debug {
     /// Opens a file. If the file is missing, [`Access::Create`] creates an empty one; with the other kinds of access
     /// that is an error of kind [`io::ErrorKind::NotFound`]. An existing file keeps its bytes.
     ///
-    /// Some backends can open files only between calls to the log. If a file is not open yet, they return an error of
-    /// kind [`io::ErrorKind::WouldBlock`]. Once the file is open, the read or the opening of the log can be repeated. A
-    /// call that changes the log needs its files to be open beforehand, because this error would poison the log.
+    /// A backend that cannot open files synchronously returns an error of kind [`io::ErrorKind::WouldBlock`] until the
+    /// file is open. The caller can then retry the read, or retry opening the log. Calls that change the log cannot be
+    /// retried, because this error would poison it: open their files beforehand.
     ///
     /// # Errors
     ///
@@ -70,12 +70,12 @@ pub trait Backend: fmt::Debug {
 
     /// Renames a file. A file that already has the new name is replaced, and counts as removed. At every moment, that
     /// name refers to one of the two files. If power is cut before the directory is synced, the file has either the old
-    /// or the new name. The log needs this function to skip offsets, to rewrite segments, and if
-    /// [`Backend::prepare_bytes`] is not 0.
+    /// or the new name. The log needs this function to skip offsets, to rewrite segments, and for some kinds of
+    /// recovery.
     ///
     /// # Errors
     ///
-    /// The file keeps its old name.
+    /// After an error, the file must still have its old name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let _ = (from, to);
         Err(io::ErrorKind::Unsupported.into())
@@ -119,7 +119,7 @@ pub trait Backend: fmt::Debug {
     ///
     /// # Errors
     ///
-    /// It is then unknown which of these changes are durable.
+    /// After an error, it is unknown which of these changes are durable.
     fn sync_directory(&self) -> io::Result<()>;
 
     /// Returns the features that the log needs and this storage lacks, so that the user can be warned.
@@ -187,8 +187,8 @@ pub trait BackendFile {
     ///
     /// # Errors
     ///
-    /// It is then unknown which bytes are durable. A later sync may succeed without writing them, so the log does not
-    /// try again but poisons itself.
+    /// After an error, it is unknown which bytes are durable. A later sync may succeed without writing them, so the log
+    /// does not try again but poisons itself.
     fn sync(&self) -> io::Result<()>;
 
     /// Starts write-back of a byte range ahead of a sync. Does not wait and guarantees nothing. The later sync reports
@@ -199,7 +199,7 @@ pub trait BackendFile {
 
     /// Opens the same file a second time, so that another thread can write and sync it. An operating system reports a
     /// failed write only once per open file. If two threads shared one, the second thread would not learn that bytes
-    /// were lost. Returns `None` if threads can share one handle without missing errors.
+    /// were lost. Returns `None` if this backend needs no second handle.
     ///
     /// # Errors
     ///

@@ -60,7 +60,7 @@ impl Reading {
         }
     }
 
-    /// Returns whether the millisecond is known to last until the counter shows `ticks`.
+    /// Returns whether this reading is certain to be still current when the counter shows `ticks`.
     fn holds_at(self, ticks: u64) -> bool {
         ticks.wrapping_sub(self.ticks) < u64::from(self.ticks_left)
     }
@@ -90,7 +90,7 @@ mod counter {
     }
 }
 
-/// Other processors read the clock each time.
+/// A stub for other architectures, where `now_ms` reads the clock every time.
 #[cfg(not(target_arch = "x86_64"))]
 mod counter {
     pub(super) fn ticks() -> u64 {

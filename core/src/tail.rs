@@ -128,7 +128,6 @@ impl Tail {
         self.memory.capacity
     }
 
-    /// Returns the number of filled bytes.
     pub(crate) fn filled(&self) -> usize {
         self.filled
     }

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 
-/// The number of reference counters, about as many as threads that read at once. A thread always uses the same one.
+/// The number of reference counters, roughly the number of concurrent readers. Each thread always uses the same one.
 #[cfg(not(target_family = "wasm"))]
 const VIEWS: usize = 8;
 #[cfg(target_family = "wasm")]

@@ -23,7 +23,7 @@ pub(crate) use self::{
 };
 use crate::{Offset, Producer};
 
-/// The size of the length at the start of a frame.
+/// The size in bytes of a frame's length prefix.
 pub(crate) const LENGTH_BYTES: usize = 8;
 /// The maximum size of an encoded record: 1 GiB, so that each length in it fits in a `u32` or in a `usize` of wasm.
 pub(crate) const RECORD_BYTES_LIMIT: u64 = 1 << 30;
@@ -55,7 +55,7 @@ const HEADER_VALUE: u8 = (2 << 3) | BYTES;
 
 const _: () = assert!(CHECKSUM == 0x79 && CHECKSUM_BYTES == 1 + size_of::<u64>());
 
-/// A range of bytes in a frame. It is half the size of a `Range<usize>`, because each record holds two of them.
+/// A range of bytes in a frame. Uses `u32` instead of `usize` to save memory, because each record holds two spans.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Span {
     start: u32,
@@ -81,7 +81,7 @@ pub(crate) struct Times {
     pub(crate) own_ms: u64,
     /// The time when the log received the record.
     pub(crate) appended_ms: u64,
-    /// The latest own time of all records in the log up to this one.
+    /// The maximum `own_ms` of this record and all earlier records in the log.
     pub(crate) latest_ms: u64,
 }
 
@@ -115,7 +115,7 @@ impl Times {
     }
 }
 
-/// The offset and other small fields of a frame, and where its value and key are.
+/// A parsed frame: its scalar fields, and the byte ranges of its value and key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(crate) offset: Offset,

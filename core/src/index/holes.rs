@@ -8,8 +8,8 @@ use crate::error::BoxedError;
 /// The minimum number of entries in a hole. A smaller hole would save almost no disk space.
 const ENTRIES_MIN: u64 = 1024;
 
-/// Returns the part of a gap frame's entries to leave unwritten. The first two entries and the last one are always
-/// written: two entries with the same position signal that a hole may follow.
+/// Returns which of a gap's index `entries` to leave unwritten, if any. The first two and the last are always written:
+/// two entries with the same position signal that a hole may follow.
 pub(crate) fn hole_in(entries: Range<u64>) -> Option<Range<u64>> {
     let hole = entries.start + 2..entries.end.saturating_sub(1);
     (hole.end >= hole.start + ENTRIES_MIN).then_some(hole)
@@ -20,8 +20,8 @@ pub(crate) fn hole_in(entries: Range<u64>) -> Option<Range<u64>> {
 pub(super) struct Holes(Vec<(Range<u64>, u64)>);
 
 impl Holes {
-    /// Reads a whole file with `read`, and finds zeros between two entries that have the same position. Positions never
-    /// decrease, so the entries in between have that position too.
+    /// Scans the index file through `read` for holes: long runs of zeros between two entries with the same position.
+    /// Positions never decrease, so the omitted entries have that position too.
     pub(super) fn find(
         read: impl Fn(&mut [u8], u64) -> Result<usize, BoxedError>,
     ) -> Result<Self, BoxedError> {

@@ -59,7 +59,6 @@ impl<B: Backend> Writer<B> {
         &mut self.active
     }
 
-    /// Returns the active segment and drops the rest of the writer.
     pub(super) fn into_active(self) -> Segment<B> {
         self.active
     }
@@ -80,8 +79,8 @@ impl<B: Backend> Writer<B> {
         self.removals
     }
 
-    /// Stores the last records of each producer, which were found by reading the log. `removals` is the number of
-    /// removals before the log was read. If records were removed since, the result is out of date and is ignored.
+    /// Stores the result of a search for the producers' last records, unless records were removed during the search.
+    /// `removals` is the value of `self.removals` when the search began.
     pub(super) fn producers_are(&mut self, found: Producers, removals: u64) {
         if self.removals == removals {
             self.producers = Some(Box::new(found));
@@ -126,7 +125,7 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Appends records, all or none, and waits until they are as durable as requested.
-    // Not inlined, so that the generic functions that call this do not each contain a copy.
+    // Not inlined, to avoid a copy in each generic caller.
     #[inline(never)]
     pub(super) fn append_batch(
         self: &Arc<Self>,
@@ -233,8 +232,8 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Poisons the log after a failed append, unless the error left the segment unchanged. In that case earlier records
-    /// still wait in memory, and are written once the disk has space.
+    /// Poisons the log if `appended` is an error, unless the failure left the segment unchanged. In that case earlier
+    /// buffered records stay in memory, and are written once the disk has space.
     #[inline]
     fn poison_if_begun<T>(
         &self,
@@ -251,9 +250,9 @@ impl<B: Backend> Shared<B> {
         })
     }
 
-    /// Returns the writer if the active segment has room for `records` records with `bytes` bytes in total. An empty
-    /// segment takes a batch of any size. Otherwise makes room by beginning the next segment, or by sealing segments if
-    /// too many are unsealed, and returns `None`. The caller then has to try again.
+    /// Returns `writer` if the active segment is empty or has room for `records` records totalling `bytes` bytes.
+    /// Otherwise begins the next segment (or, if too many are unsealed, seals them) and returns `None`: the caller must
+    /// retry.
     #[cold]
     pub(super) fn with_room<'a>(
         self: &'a Arc<Self>,
@@ -370,7 +369,7 @@ impl<B: Backend> Shared<B> {
     pub(super) fn begin_next(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         match self.roll(writer) {
             Err(e) if e.left_all_as_it_was() => {
-                // Trying again cannot help if the directory was moved or replaced.
+                // Poison the log after all if its directory was moved or replaced, because a retry cannot succeed.
                 self.poison_if_failed(writer.active.reader().check_in_place())?;
                 Err(e)
             }
@@ -464,7 +463,7 @@ impl<B: Backend> Shared<B> {
         self.options.clock.now_ms().map(Duration::from_millis)
     }
 
-    /// Returns the next offset. A sync has to cover all records below it.
+    /// Returns the log's next offset, as the target for a sync.
     pub(super) fn next_to_sync(&self) -> Result<Offset, BoxedError> {
         let mut writer = self.writer()?;
         // Reset the timer of the sync interval, even if all records turn out to be durable already.

@@ -24,24 +24,24 @@ use crate::{Backend, Error, Offset, error::BoxedError, segment::sync_directory};
 /// Full segments are sealed once this many have accumulated, even during continuous appends without a sync. Deferring
 /// until then keeps the disk writes of sealing from slowing a short burst of appends.
 pub(super) const UNSEALED_KEPT: usize = 4;
-/// How many syncs a thread spins through before it sleeps. A thread that arrives during a sync also has to wait for the
-/// next one, because only the next one covers its records.
+/// The number of syncs during which a waiting thread spins before it sleeps: the sync in progress when it arrives, and
+/// the next one, which covers its records.
 const SYNCS_AWAKE: u32 = 2;
-/// After this many syncs the log is expected to sync often, so that preparing space is worthwhile.
+/// Preallocation starts after this many syncs, because it pays off only for a log that syncs often.
 const SYNCS_BEFORE_PREPARING: u64 = 8;
-/// The minimum number of bytes to prepare ahead of the records while appends are running.
+/// The minimum number of bytes to preallocate after the last record while appends are running.
 const PREPARE_BYTES_MIN: u64 = 64 << 10;
-/// Limits prepared space to this multiple of the last sync's size. Syncs wait while zeros are written, so more space would
-/// delay small syncs out of proportion.
+/// Limits preallocation to this multiple of the bytes in the last sync. Writing the zeros delays syncs, so the limit
+/// keeps that delay proportional to their size.
 const SYNCS_PREPARED: u64 = 2048;
-/// If a sync covers more bytes than this, the worker prepares space only while no records are appended. Writing zeros
-/// between such large syncs would cost more time than it saves.
+/// After a sync of more than this many bytes, the worker preallocates only when the log is idle. Writing zeros between
+/// such large syncs would cost more time than it saves.
 const SYNCED_BYTES_MAX: u64 = 128 << 10;
-/// Replaces [`SYNCED_BYTES_MAX`] if there is no worker, as in a browser. The appending thread then has to write the
-/// zeros itself, so no space is prepared after a sync of more than this many bytes.
+/// Without a worker, as in a browser, nothing is preallocated after a sync of more than this many bytes. Lower than
+/// [`SYNCED_BYTES_MAX`] because the appending thread has to write the zeros itself.
 const SYNCED_BYTES_MAX_ALONE: u64 = 32 << 10;
 
-/// The state of group commit: which thread syncs, and what needs a sync besides the active segment.
+/// The state of group commit, including the full segments and directory entries that still need a sync.
 #[derive(Debug)]
 pub(super) struct Commit<B: Backend> {
     state: Mutex<State>,
@@ -127,7 +127,7 @@ impl<B: Backend> Commit<B> {
         self.appended.store(next.0, Relaxed);
     }
 
-    /// Adds a segment that takes no more appends to the segments that wait to be sealed.
+    /// Queues a segment for sealing. It must take no more appends.
     pub(super) fn leave_unsealed(&self, entry: &Arc<SegmentEntry<B>>, segment: &Segment<B>) {
         let mut unsealed = self.lock_unsealed();
         unsealed.push_back(Unsealed {
@@ -138,7 +138,6 @@ impl<B: Backend> Commit<B> {
         self.unsealed_count.store(unsealed.len(), Release);
     }
 
-    /// Returns whether the segment with this base offset waits to be sealed.
     pub(super) fn is_unsealed(&self, base: Offset) -> bool {
         self.lock_unsealed()
             .iter()
@@ -164,7 +163,7 @@ impl<B: Backend> Commit<B> {
     }
 }
 
-/// The right to sync, seal and truncate. Only one thread at a time has it: the leader.
+/// A guard that grants the exclusive right to sync, seal and truncate. The thread that holds it is the leader.
 pub(super) struct Leading<'a, B: Backend> {
     shared: &'a Shared<B>,
 }
@@ -177,7 +176,7 @@ impl<B: Backend> Drop for Leading<'_, B> {
 }
 
 impl<B: Backend> Leading<'_, B> {
-    /// Runs `leave` on the state, and then gives up the right to lead. No other thread can lead in between.
+    /// Runs `leave` on the state and releases leadership, both under one lock.
     fn end<T>(self, leave: impl FnOnce(&mut State) -> T) -> T {
         let commit = &self.shared.commit;
         std::mem::forget(self);
@@ -194,7 +193,7 @@ impl<B: Backend> Commit<B> {
         self.led.store(true, Release);
     }
 
-    /// Runs `leave` on the state, gives up the right to lead, and wakes the waiting threads.
+    /// Runs `leave` on the state, releases leadership, and wakes the waiting threads.
     fn lead_no_more<T>(&self, leave: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let left = leave(&mut state);
@@ -258,7 +257,7 @@ impl<B: Backend> Shared<B> {
         Offset(self.commit.appended.load(Relaxed))
     }
 
-    /// Waits until no other thread leads, and then takes the right to lead.
+    /// Blocks until the calling thread becomes the leader.
     pub(super) fn lead(&self) -> Leading<'_, B> {
         let mut state = self.commit.lock();
         state.claims += 1;
@@ -279,7 +278,7 @@ impl<B: Backend> Shared<B> {
         self.commit(next)
     }
 
-    /// Wakes the sealer thread. Without it, seals the full segments here once [`UNSEALED_KEPT`] have accumulated.
+    /// Wakes the sealer thread or, if there is none, seals full segments once [`UNSEALED_KEPT`] have accumulated.
     pub(super) fn seal_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.wake_sealer() || self.commit.unsealed() < UNSEALED_KEPT {
             return Ok(());
@@ -287,7 +286,7 @@ impl<B: Backend> Shared<B> {
         self.lead().seal_all()
     }
 
-    /// Fills the store with zeros after its records, if that makes syncs faster. The worker does it if there is one.
+    /// Preallocates store space after position `end` if that will speed up syncs. Delegates to the worker, if any.
     fn prepare_ahead(
         self: &Arc<Self>,
         reader: &Arc<SegmentFiles<B::File>>,
@@ -343,8 +342,8 @@ impl<B: Backend> Leading<'_, B> {
         }
     }
 
-    /// Syncs all appended records, in order. With `entries_may_wait`, index entries for which the disk has no space stay
-    /// in memory.
+    /// Syncs all appended records, in order. If `entries_may_wait` is set and the disk is full, keeps index entries in
+    /// memory instead of failing.
     fn sync_in_order(&self, entries_may_wait: bool) -> Result<ActiveTo<B, u64>, BoxedError> {
         let shared = self.shared;
         let (reader, next) = shared.flush_for_sync()?;

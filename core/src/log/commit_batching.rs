@@ -7,8 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The longest time that a leader waits for more sync requests. A leader also never waits longer than a sync takes.
-/// Waking a thread takes less time than this limit.
+/// The longest time that a leader waits for more sync requests: long enough for a sleeping thread to wake up. The wait
+/// is also limited to the duration of the last sync.
 const PATIENCE_MAX: Duration = Duration::from_micros(200);
 /// If a call of `yield_now` takes longer than this, other threads need the processor, and a waiting thread goes to
 /// sleep.
@@ -21,7 +21,7 @@ pub(super) struct CommitBatching {
     taken: u64,
     /// The number of requests that the last sync served.
     served: u64,
-    /// The number of requests that will have arrived once each thread served by the last sync has sent another one.
+    /// The request count that the next leader waits for, assuming that each thread just served requests another sync.
     expected: u64,
     sync_started: Option<Instant>,
     sync_time: Duration,
@@ -63,10 +63,9 @@ impl CommitBatching {
         self
     }
 
-    /// Spins while another thread syncs, if syncs are so short that waking up would take as long as a sync. RocksDB's
-    /// writers do the same (`WriteThread::AwaitState`). Returns `true` once `came` says that the sync is done. Returns
-    /// `false` if the thread should sleep instead, or sync by itself because `is_led` says that no thread is syncing
-    /// any more.
+    /// Spins while another thread syncs, as RocksDB's writers do (`WriteThread::AwaitState`): waking from sleep can
+    /// take as long as a short sync. Returns `true` once `came()` reports that the caller's records are durable.
+    /// Returns `false` if the caller should sleep instead, or should become the leader because `is_led()` is false.
     pub(super) fn stay_awake(self, came: impl Fn() -> bool, is_led: impl Fn() -> bool) -> bool {
         if self.sync_time > PATIENCE_MAX {
             return false;

@@ -49,7 +49,7 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// Returns a longer limit, for a reset, which syncs the directory several times before it creates a segment.
+    /// Allows enough retries to outlast a reset, which syncs the directory several times before it creates a segment.
     pub(super) fn for_reset() -> Self {
         Self {
             left: TRIES * 20,
@@ -107,8 +107,8 @@ impl<B: Backend> Shared<B> {
         self.open_anew(writer, &list)
     }
 
-    /// Wakes subscriptions if the log now ends after `end`. If it does not, they must stay asleep: waiting
-    /// subscriptions refresh the log themselves, and would keep waking each other.
+    /// Wakes subscriptions only if the log has grown past `end`. Waiting subscriptions refresh the log themselves, so
+    /// waking them on every refresh would make them wake each other forever.
     fn wake_if_longer(&self, end: Offset) {
         if self.segments.load().next_offset() > end {
             self.subscribers.wake_anyway();
@@ -158,7 +158,7 @@ impl<B: Backend> Shared<B> {
         Ok(self.learn_durable(&list, writer.active().reader()))
     }
 
-    /// Tells subscriptions that the log was truncated, if it now ends before `end`.
+    /// Notifies subscriptions of a truncation if the log's new end, `next`, is below its old `end`.
     fn tell_if_truncated(&self, end: Offset, next: Offset) {
         if next < end {
             self.subscribers.truncated_to(next);
@@ -215,9 +215,8 @@ impl<B: Backend> Shared<B> {
         Ok(sealed_to)
     }
 
-    /// Returns whether to repeat an operation that failed with the segments of `list`. That makes sense if the log has
-    /// a new segment list by now, if files were replaced since they were listed, or if the writer was just truncating a
-    /// file. Lists the segments again if necessary.
+    /// Returns whether to retry an operation that failed on `list`: true if the list is outdated, if its files were
+    /// replaced, or if the writer may have been truncating a file. Reloads the segment list if necessary.
     pub(super) fn is_to_try_again(
         &self,
         list: &Arc<SegmentList<B>>,

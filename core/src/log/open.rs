@@ -62,8 +62,8 @@ impl Listed {
         let (Some(index), None) = (indexes.next(), indexes.next()) else {
             return false;
         };
-        // A real index is empty or begins with the relative offset 0. If the file is missing by now, the reset has
-        // continued.
+        // Rule out an unrelated file: a real index is empty or begins with relative offset 0. If the file has vanished
+        // since the listing, assume that the reset removed it.
         let mut offset = [0; size_of::<u32>()];
         match backend.open(index, Access::Read) {
             Ok(file) => file.read_at(&mut offset, 0).is_ok() && offset == [0; 4],
@@ -100,8 +100,8 @@ pub(super) fn open_beside_writer<B: Backend>(
     }
 }
 
-/// Checks that all opened segments existed at one moment after they were listed, and fails if they did not. Leaves out
-/// segments that were since removed from the beginning of the log.
+/// Lists the directory again, and fails if the segments in `listed` changed while they were being opened. Segments
+/// removed from the front of the log are not an error: they are dropped from `opened`.
 fn still_there<B: Backend>(
     backend: &B,
     listed: &Listed,
@@ -110,7 +110,7 @@ fn still_there<B: Backend>(
     let active = opened.active.base();
     let now = Listed::now(backend)?;
     let lowest = now.bases.first().copied().unwrap_or(active.next());
-    // A listing can miss files that are created or removed while it is read. So compare it with the new one.
+    // Compare both listings, because a single one can miss files that are created or removed while it runs.
     let then = listed.bases.iter().filter(|&&base| base >= lowest);
     let last = listed.bases.last().copied().unwrap_or(active);
     if lowest > active || !then.eq(now.bases_to(last)) || opened.active.reader().is_removed()? {
@@ -186,8 +186,8 @@ fn open_listed<B: Backend>(
         let lowest = sealed.first().copied().unwrap_or(active);
         remove_leftovers(backend, names, lowest..=active)?;
         if !opened.takes_appends && opened.segment.next_offset() == active {
-            // Only bad bytes are left, and a new segment cannot begin because it would have the same base. Recover
-            // again: the bad bytes now end the store, so they are cut off as a torn tail.
+            // The segment holds only damaged bytes, and a new segment would have the same base. Run recovery again: the
+            // damage is now at the end of the store, so it is cut off as a torn tail.
             drop(opened);
             opened = Segment::recover(backend, active, Place::Last, true, options)?;
             report.segments.extend(opened.report.take());
@@ -241,10 +241,9 @@ fn heal_rewritten<B: Backend>(
 /// Opens the last segment. First recovers the segments before it that may not have been sealed when the log was
 /// stopped.
 ///
-/// A segment is sealed before any record of a later segment is synced. The index of a segment durably gets its first
-/// entry before any record of that segment is reported as synced. So if the indexes of all later segments are empty, a
-/// segment can have a torn tail although it is not the last one. No record after this tail was ever reported as synced,
-/// so the later segments are removed.
+/// Before a record is reported as synced, all earlier segments are sealed and its own segment's index has a durable
+/// entry. So a segment other than the last can have a torn tail only if all later indexes are empty. In that case no
+/// later record was ever reported as synced, and the later segments are removed.
 fn open_unsealed<B: Backend>(
     backend: &B,
     names: &[String],
@@ -304,10 +303,9 @@ fn open_unsealed<B: Backend>(
     Ok(opened)
 }
 
-/// Makes sure that the last segment is kept if it is empty after recovery and records are missing before it. The next
-/// open would otherwise take the previous segment for one that was never sealed, and remove the last one. The log would
-/// then assign the offsets of the missing records again. To prevent that, extends the index of the previous segment up
-/// to the base of the last one.
+/// Extends the previous segment's index up to `last`, if records are missing before `last` and recovery will leave that
+/// segment empty. Otherwise the next open would mistake the previous segment for unsealed, remove segment `last`, and
+/// reuse the offsets of the missing records.
 fn keep_sealed<B: Backend>(
     backend: &B,
     sealed: &[Offset],
@@ -350,10 +348,9 @@ fn first_unsealed<B: Backend>(
         first -= 1;
         later = sealed[first];
     }
-    // Check that `first` is plausible. All unsealed segments must have an index, because a power cut can only remove
-    // the names of the newest segment's files. The segment before them must have been sealed: its own index or that of
-    // the first unsealed segment shows this. If either is not the case, indexes are missing or wrong and prove nothing,
-    // so all segments count as sealed.
+    // Check that a crash could have produced this state. Every unsealed segment must have an index file, because a
+    // power cut can lose only the newest segment's files. And the preceding segment must be provably sealed, by its own
+    // index or the next one. Otherwise the indexes are unreliable, so treat all segments as sealed.
     let unsealed = &sealed[first..];
     let plausible = unsealed.iter().all(|&base| has_index(base))
         && (first == 0

@@ -21,7 +21,7 @@ use crate::{
     steps::{finish, pause},
 };
 
-/// The number of producers that are remembered: those that appended last.
+/// The maximum number of producers to remember. The least recently active one is evicted first.
 const PRODUCERS_MAX: usize = 1024;
 /// If [`Producers::by_end`] has more entries than this, outdated ones are removed.
 const ENDS_MAX: usize = 4 * PRODUCERS_MAX;
@@ -151,14 +151,14 @@ impl Appended {
     }
 }
 
-/// The result of looking for a batch among those that its producer appended before.
+/// Whether a producer's batch is new, a retry, or a conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Known {
     /// The batch is new: its sequences are higher than those of all records that the producer appended.
     New,
-    /// The batch was appended before, from this offset on.
+    /// The batch is a retry. Contains the first offset of the original.
     Before(Offset),
-    /// The batch is neither new nor remembered. Contains the producer's last record.
+    /// The batch's first sequence is too low, but it matches no remembered batch. Contains the producer's last record.
     Passed(ProducerLast),
 }
 
@@ -167,8 +167,8 @@ enum Known {
 pub(super) struct Producers {
     /// The last batches of each producer, oldest first. Every producer has at least one.
     appended: HashMap<Id, VecDeque<Appended>>,
-    /// The end offset and producer of batches, oldest first. Includes each producer's last batch, and some outdated
-    /// entries for earlier batches.
+    /// The eviction queue: each batch's end offset and producer, oldest first. Only a producer's last entry counts; its
+    /// earlier ones are removed lazily.
     by_end: VecDeque<(Offset, Id)>,
 }
 
@@ -211,7 +211,7 @@ impl Producers {
         last.collect()
     }
 
-    /// Remembers a batch that was appended after all others.
+    /// Remembers the log's newest batch, which starts at offset `first`.
     pub(super) fn note(&mut self, numbered: &ProducerBatch, first: Offset) {
         let ProducerBatch { id, sequences } = *numbered;
         let new = Appended { sequences, first };
@@ -219,8 +219,8 @@ impl Producers {
         if let Some(last) = appended.back()
             && last.sequences.last >= sequences.first
         {
-            // The sequence is not higher, so the log had forgotten this producer when it appended the batch. Forget the
-            // earlier batches here too.
+            // The sequence did not increase, so the batch was copied or the log had forgotten this producer. Restart
+            // the producer's history.
             appended.clear();
         }
         if appended.len() == BATCHES_MAX {
@@ -251,7 +251,7 @@ fn last_to(appended: &HashMap<Id, VecDeque<Appended>>, id: Id, end: Offset) -> O
 
 /// The result of checking whether records may be appended.
 pub(super) enum Admitted<'a, B: Backend> {
-    /// The records may be appended by the thread that holds this lock.
+    /// The records may be appended. Contains the locked writer.
     Now(MutexGuard<'a, Writer<B>>),
     /// The records were already appended, at these offsets.
     Before(Range<Offset>),
@@ -271,7 +271,7 @@ impl<B: Backend> Log<B> {
         if let Some(removals) = removals_if_unknown()? {
             let found = shared.find_producers().await?;
             let mut writer = shared.writer()?;
-            // Keep the writer's producers if an append between two steps has loaded them, because they may be newer.
+            // An append between two steps may have loaded the producers. Do not overwrite that newer state.
             if writer.producers().is_none() {
                 writer.producers_are(found, removals);
             }
@@ -281,8 +281,7 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Checks whether records may be appended. Records of a producer must not have been appended before, unless they
-    /// are copied from another log, and the first record must get the expected offset.
+    /// Checks the producer's sequences (unless `options.copied` is set) and the expected offset before an append.
     ///
     /// Before reporting a duplicate or a conflict, waits until the existing records that cause it are as durable as
     /// `durability` requires.
@@ -296,8 +295,7 @@ impl<B: Backend> Shared<B> {
             Some(_) => self.writer_with_producers()?,
             None => self.writer()?,
         };
-        // Look for repeated records before checking the expected offset: records that were already appended would fail
-        // that check.
+        // Check for a retry first, because a retry of a successful append would fail the expected-offset check.
         if let (Some(numbered), Some(producers)) = (numbered, writer.producers())
             && !options.copied
         {
@@ -328,7 +326,7 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Returns the last record of a producer, after making it as durable as the log promises.
+    /// Returns a producer's last record, once that record is as durable as `Options::durability` requires.
     pub(super) fn producer_last(
         self: &Arc<Self>,
         id: &[u8],
@@ -389,7 +387,7 @@ impl<B: Backend> Shared<B> {
         while at < next {
             pause().await;
             if self.segments.load().bases().binary_search(&at).is_ok() {
-                // A batch never continues in the next segment, but can seem to if its last records were truncated.
+                // End the batch at a segment boundary. It can be incomplete here if its last records were truncated.
                 found.end_batch();
             }
             match self.in_segment(at, |segment| segment.read_batch(at, read_bytes)) {
@@ -465,7 +463,7 @@ impl Finding {
         let Some(Producer { id, sequence }) = record.producer() else {
             return;
         };
-        // Appends refuse longer ids, so another program wrote this record.
+        // Ignore an id that is too long. Appends reject such ids, so only another program can have written it.
         let Some(id) = Id::of(id) else { return };
         let (offset, last) = (record.offset(), record.batch_last());
         let one = Sequences::one(sequence);
@@ -479,7 +477,7 @@ impl Finding {
                 numbered.sequences = begun.sequences.and(one);
                 first = begun_at;
             } else {
-                // Records before this one are damaged, so the earlier batch ends here.
+                // This record does not continue `begun`, whose remaining records must be damaged. End that batch.
                 self.producers.note(&begun, begun_at);
             }
         }
@@ -535,7 +533,7 @@ mod tests {
         }
     }
 
-    /// Compaction uses a binary search on these ranges, so they must be in order.
+    /// The ranges from `last_batches` must be sorted, because compaction runs a binary search on them.
     #[test]
     fn what_is_found_of_a_damaged_log_is_in_order() {
         let mut random = 1_u64;

@@ -136,8 +136,8 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// [`Error::OffsetOutOfRange`], [`Error::Io`]; [`Error::Corrupt`] if the record is missing from all segments. Any
-    /// other damaged record has a location, and so has an offset in a [gap](Gap).
+    /// [`Error::OffsetOutOfRange`], [`Error::Io`]; [`Error::Corrupt`] if the record is missing from all segments. The
+    /// call succeeds for other damaged records and for offsets in a [gap](Gap).
     ///
     /// # Example
     ///
@@ -187,7 +187,7 @@ impl<B: Backend> Shared<B> {
         let list = self.segments.load();
         if let Some(entry) = list.entry_of(offset)
             && let Some(segment) = &*entry.reading()
-            // Check the bounds first: a caller that polls for new records would otherwise pay for two errors.
+            // Check the bounds first, so that a poll past the end does not build an error both here and below.
             && offset < segment.next_offset()
             && let Ok(record) = segment.read(offset)
         {
@@ -316,7 +316,7 @@ impl<B: Backend> Shared<B> {
         Ok(segment.corrupt(offset, segment.store_bytes(), Damaged::Missing))
     }
 
-    /// Reads a record, but never rebuilds a wrong index. Used by callers that hold the locks that rebuilding needs.
+    /// Reads a record without ever rebuilding the index. For callers that hold locks on which a rebuild would deadlock.
     pub(super) fn read_as_it_is(
         &self,
         list: &SegmentList<B>,
@@ -404,7 +404,7 @@ impl<B: Backend> Shared<B> {
             let base = active.base();
             let opened = Segment::scan_files(backend, base, Place::Last, false, options)?;
             if active.reader().is_removed()? {
-                // The scan may have read a different file that has this name by now.
+                // The store was replaced, so the scan may have read a different file of the same name.
                 let replaced = io::ErrorKind::NotFound.into();
                 return Err(Error::io("open", backend.name(), replaced));
             }

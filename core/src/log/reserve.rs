@@ -5,7 +5,7 @@ use std::io;
 use super::{Log, SegmentFiles, Shared};
 use crate::{Backend, Error, Result, error::BoxedError};
 
-/// Space is prepared automatically only if the disk has this many times as much available.
+/// Automatic preallocation requires free disk space of at least this multiple of the preallocated size.
 const AVAILABLE_MIN: u64 = 4;
 
 impl<B: Backend> Log<B> {
@@ -18,8 +18,8 @@ impl<B: Backend> Log<B> {
     ///
     /// Appends use up the space, and closing the log frees what is left. A log in a directory also prepares some space
     /// by itself; [`FsBackend::prepare`](crate::FsBackend::prepare) changes how much, or turns all preparing off.
-    /// `reserve` does nothing if preparing is turned off, in memory and in a sandbox. If `bytes` is more than the active
-    /// segment can still hold, only that much is prepared, which is no error. To reserve more, raise
+    /// `reserve` does nothing if preparing is turned off, or if the log is in memory or in a sandbox. `bytes` is
+    /// silently capped at the active segment's remaining capacity. To reserve more, raise
     /// [`Options::segment_bytes_max`](crate::Options::segment_bytes_max).
     ///
     /// # Errors
@@ -48,8 +48,8 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Prepares space automatically, up to position `to` in the store of `segment`, until `go_on` returns `false`. Does
-    /// nothing if the disk is nearly full.
+    /// Preallocates the store of `segment` up to position `to`, stopping early if `go_on` returns `false`. Unlike
+    /// `reserve`, silently does nothing if the disk is nearly full.
     pub(super) fn prepare(
         &self,
         segment: &SegmentFiles<B::File>,
@@ -66,8 +66,8 @@ impl<B: Backend> Shared<B> {
         self.poison_if_failed(segment.prepare(to, go_on)).map(drop)
     }
 
-    /// Returns the position at which the prepared space of a segment ends. This is the maximum size of a segment, or
-    /// the end of its store if a large batch made it longer.
+    /// Returns the position up to which `segment` may be preallocated: `segment_bytes_max`, or the end of its store if
+    /// a large batch made it longer.
     fn end_of(&self, segment: &SegmentFiles<B::File>) -> u64 {
         self.options.segment_bytes_max.max(segment.store_bytes())
     }
@@ -88,7 +88,7 @@ impl<B: Backend> Shared<B> {
         let failed = |e| Error::io("reserve space in", self.backend.name(), e);
         let available = self.backend.available_bytes().ok().flatten();
         if let Some(available) = available.filter(|&available| available < with_index(wanted)) {
-            // Check this first, instead of filling the disk to find out.
+            // Fail early instead of filling the disk.
             let short =
                 format!("not enough disk space: {wanted} more bytes needed, {available} available");
             return Err(failed(io::Error::new(io::ErrorKind::StorageFull, short)));

@@ -39,8 +39,7 @@ pub struct Scan<'a, B: Backend = DefaultBackend> {
     /// The exclusive end of the scan. With `None`, the scan runs until it catches up with the end of the log.
     end: Option<Offset>,
     chunk: Option<Chunk<B>>,
-    /// The last record, if it was read by itself and not from `chunk`. [`Scan::next_borrowed`] returns a reference to
-    /// it.
+    /// Owns the record that [`Scan::next_borrowed`] last lent out, if that record did not come from `chunk`.
     alone: Option<Record>,
     ended: bool,
 }
@@ -67,8 +66,8 @@ impl<B: Backend> Iterator for Scan<'_, B> {
 }
 
 impl<B: Backend> DoubleEndedIterator for Scan<'_, B> {
-    /// Returns the last record that was not returned yet. The first call fixes the end of the scan, which then leaves
-    /// out records appended later.
+    /// Returns the next record from the back. The first call freezes the end of the scan, so records appended later are
+    /// excluded.
     fn next_back(&mut self) -> Option<Self::Item> {
         let log_end = self.log.next_offset();
         let mut end = self.end.map_or(log_end, |end| end.min(log_end));
@@ -90,8 +89,7 @@ impl<B: Backend> DoubleEndedIterator for Scan<'_, B> {
                 segment,
                 ..
             } => {
-                // Report all records that are missing before the next segment as one error, and continue before the
-                // first of them.
+                // Skip back over the whole run of missing records, so that it yields only one error.
                 let held = self.log.end_of_segment(*segment);
                 self.end = Some(held.map_or(last, |held| held.max(self.next).min(last)));
             }
@@ -137,8 +135,8 @@ impl<'a, B: Backend> Scan<'a, B> {
     // Inlined for speed, except in a browser: see `parse_frame`.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub fn next_borrowed(&mut self) -> Option<Result<Record<&[u8]>>> {
-        // Get the bytes from `self.chunk` again. The borrow checker does not accept the ones that `next_in_chunk`
-        // returns, because `self` is used again below.
+        // Borrow the bytes from `self.chunk` again. Returning the borrow from `next_in_chunk` would keep `self` mutably
+        // borrowed in the code below.
         if let Some((_, frame, layout)) = self.next_in_chunk() {
             let bytes = &self.chunk.as_ref()?.bytes;
             return Some(Ok(Record::of(&bytes[frame], layout)));
@@ -149,8 +147,7 @@ impl<'a, B: Backend> Scan<'a, B> {
         }
     }
 
-    /// Returns the next record if it is in the chunk and valid: the bytes of the chunk, the range of the frame in them,
-    /// and the layout of the frame.
+    /// The fast path: takes the next record from the chunk. See [`Chunk::next`] for the result.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     fn next_in_chunk(&mut self) -> Option<(&Bytes, Range<usize>, Layout)> {
         if self.ended || self.end.is_some_and(|end| self.next >= end) {
@@ -223,8 +220,8 @@ impl<'a, B: Backend> Scan<'a, B> {
 }
 
 impl<B: Backend> Chunk<B> {
-    /// Returns the record with this offset if it is next in the chunk, valid, and still in the log: the bytes of the
-    /// chunk, the range of the frame in them, and the layout of the frame.
+    /// Consumes the next frame and returns `(chunk bytes, frame range, layout)`. Returns `None` unless the frame is a
+    /// valid record at `offset` and is still in the log.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(super) fn next(&mut self, offset: Offset) -> Option<(&Bytes, Range<usize>, Layout)> {
         let Chunk { segment, bytes, at } = self;
@@ -291,7 +288,8 @@ impl<B: Backend> Log<B> {
     /// counts as having the timestamp of the next record that has one. If the record to start with was truncated, the
     /// scan starts at the lowest offset.
     ///
-    /// That record is found by binary search, because each record is stored with the latest timestamp so far.
+    /// The starting record is found by binary search, which works because each frame stores the maximum timestamp so
+    /// far.
     ///
     /// # Errors
     ///

@@ -132,7 +132,7 @@ impl<B: Backend> SegmentList<B> {
             .get(self.bases.partition_point(|&base| base <= offset))
     }
 
-    /// Returns whether the list has this very entry, and not just one with the same base offset.
+    /// Returns whether the list contains `entry`, compared by pointer and not just by base offset.
     pub(super) fn has(&self, entry: &Arc<SegmentEntry<B>>) -> bool {
         self.entry_of(entry.base)
             .is_some_and(|found| Arc::ptr_eq(found, entry))
@@ -221,8 +221,8 @@ impl<B: Backend> OpenedSegments<B> {
     /// Opens a sealed segment, unless another thread has already opened it. If `index_verified` is set, also rebuilds
     /// its index, unless that is already verified.
     ///
-    /// `list` is the log's current list of segments. If `another_may_write` returns `true`, no file is changed, and the
-    /// last segment in the list is used to check that the opened files are still those of this segment.
+    /// `list` is the log's current segment list. If `another_may_write` returns `true`, this changes no file, and fails
+    /// if the last segment was removed, because a truncation may then have replaced this segment's files too.
     pub(super) fn open(
         &self,
         backend: &B,
@@ -281,7 +281,7 @@ impl<B: Backend> OpenedSegments<B> {
         if let Some(last) = listed_with
             && last.is_removed()?
         {
-            // The log was truncated in the meantime, so these names may lead to other files now.
+            // The log was truncated in the meantime, so the opened files may belong to a new segment of the same name.
             return Err(Error::io(
                 "open",
                 backend.name(),

@@ -163,7 +163,7 @@ impl<B: Backend> Subscription<B> {
     /// Continues at another offset, even if an error has ended the subscription.
     pub fn seek(&mut self, to: Offset) {
         self.chunk = None;
-        // Earlier truncations have no effect on the new offset.
+        // Discard any pending truncation notice, which applied to the old offset.
         self.truncation.take();
         self.next = to;
         self.ended = false;
@@ -196,7 +196,7 @@ impl<B: Backend> Subscription<B> {
             let before = self.next;
             self.chunk = None;
             let found = self.read_on();
-            // Check for truncations after reading, so that a record that replaced a truncated one is noticed.
+            // Check for truncation after the read, so as not to return a new record that reuses a truncated offset.
             if let Some(next) = self.truncation.take() {
                 self.next = before;
                 self.ended = false;
@@ -296,8 +296,8 @@ impl<B: Backend> Subscription<B> {
         }
     }
 
-    /// On a log opened read-only, polls for new records if a poll is due. Returns the time of the next poll, or `None` if
-    /// this process wakes the subscription itself.
+    /// Polls a read-only log for new records if a poll is due, and returns the time of the next poll. Returns `None` if
+    /// the log is writable or closed, and so needs no polling.
     fn look_again(&mut self) -> Result<Option<Instant>> {
         if !self.shared.read_only || self.shared.closed.load(Acquire) {
             return Ok(None);
@@ -338,8 +338,8 @@ impl Pace {
     const SHORTEST: Duration = Duration::from_millis(1);
     const LONGEST: Duration = Duration::from_millis(100);
 
-    /// Returns the time between two polls. It is an eighth of the time since the last new record, so records that come at
-    /// regular intervals are late by at most an eighth of the interval.
+    /// Returns the polling interval: an eighth of the time since the last new record. If records arrive regularly,
+    /// polling thus delays each by at most an eighth of their period.
     fn wait(&mut self, now: Instant) -> Duration {
         let found = *self.found.get_or_insert(now);
         (now.saturating_duration_since(found) / 8).clamp(Self::SHORTEST, Self::LONGEST)
@@ -469,7 +469,7 @@ mod stream {
                         continue;
                     }
                 };
-                // A stream that is not waiting must not slow down appends.
+                // Unregister the waker, because a registered one slows down appends.
                 this.waiting = None;
                 return Poll::Ready(found);
             }

@@ -1,8 +1,7 @@
 //! Wakes the subscriptions that wait for records.
 //!
-//! A thread that publishes records then checks whether anyone waits. A thread that wants to wait first registers its
-//! waker, and then checks once more for new records. At least one of the two notices the other, so no wake-up is lost
-//! (Dekker's algorithm):
+//! After publishing records, a thread checks for waiters. After registering its waker, a waiter checks once more for
+//! new records. At least one of the two notices the other, so no wake-up is lost (Dekker's algorithm):
 //!
 //! ```text
 //!  shows records                          waits for them
@@ -17,8 +16,8 @@
 //! and so does step 1. The fence comes after step 3, and loads after the fence see at least what was stored before it.
 //! So step 4 finds the value that step 1 stored, or a later one.
 //!
-//! This is also true for a new segment. The segment list with the new segment (`list` above) is published by a `SeqCst`
-//! operation of `arc_swap`, before any record in that segment.
+//! The same argument holds for records in a new segment. The segment list with the new segment (`list` above) is
+//! published by a `SeqCst` operation of `arc_swap`, before any record in that segment.
 //!
 //! If step 2 loads a nonzero count, the waker may not be registered yet when all wakers are taken. The waiting thread
 //! then takes the lock after the publishing thread has released it, so step 4 comes after step 1.
@@ -27,8 +26,8 @@
 //! waiting subscriptions write to the cache line of that load. A subscription that still has records to read does not
 //! wait, and costs appends nothing.
 //!
-//! The crate `event-listener` solves the same problem, but was twice as slow from append to wake-up. A thread that it
-//! wakes must first wait for a lock, which the waking thread still holds.
+//! The crate `event-listener` solves the same problem, but took twice as long from append to wake-up: its woken threads
+//! block on a lock that the waking thread still holds.
 
 #[cfg(not(target_family = "wasm"))]
 use std::time::Instant;
@@ -68,7 +67,7 @@ struct Wakers {
     /// The number of wakers that were ever registered.
     #[cfg(any(not(target_family = "wasm"), feature = "stream"))]
     count: u64,
-    /// The registered wakers, each with its number, in the order of the numbers.
+    /// The registered wakers, each with its registration number, in ascending order.
     left: Vec<(u64, Waker)>,
 }
 
@@ -109,7 +108,7 @@ impl Subscribers {
         lock(&self.looked)
     }
 
-    /// Registers a new subscription, and returns the value that tells it about truncations.
+    /// Registers a new subscription, and returns the slot through which it is notified of truncations.
     pub(super) fn subscribe(&self) -> Arc<Truncation> {
         let truncation = Arc::new(Truncation(NONE.into()));
         let mut truncations = lock(&self.truncations);
@@ -122,9 +121,8 @@ impl Subscribers {
 
     /// Tells all subscriptions that the records from `next` on were truncated.
     ///
-    /// Each truncation calls this twice: before readers can find new records at these offsets, and again when they can
-    /// no longer find the old ones. Between the two calls, a subscription may go back and read some of the old records
-    /// again.
+    /// Each truncation calls this twice: before new records can appear at these offsets, and after the old ones have
+    /// become unreadable. The second call is for a subscription that seeks back and rereads old records in between.
     pub(super) fn truncated_to(&self, next: Offset) {
         for truncation in lock(&self.truncations).iter().filter_map(Weak::upgrade) {
             truncation.0.fetch_min(next.0, Release);
@@ -183,8 +181,8 @@ mod waiting {
     use super::lock;
     use crate::{Backend, log::Shared};
 
-    /// A registered waker, which is called at most once. After registering it, the caller must check again for the
-    /// records that it wants to wait for.
+    /// The registration of a waker, which is woken at most once. After registering, the caller must check for new
+    /// records once more before it sleeps.
     #[derive(Debug)]
     pub(in crate::log) struct Waiting<B: Backend> {
         shared: Arc<Shared<B>>,
@@ -217,8 +215,8 @@ mod waiting {
             let left = &mut wakers.left[at].1;
             let before = (!left.will_wake(waker)).then(|| std::mem::replace(left, waker.clone()));
             drop(wakers);
-            // Release the lock before dropping the old waker. This may drop its task too, and with it another waiting
-            // stream, which needs the lock.
+            // Drop the old waker outside the lock: dropping it may drop its task, and with it another `Waiting`, whose
+            // destructor takes the lock.
             drop(before);
             false
         }
@@ -253,7 +251,6 @@ mod waiting {
 
     #[cfg(not(target_family = "wasm"))]
     impl Sleeper {
-        /// Creates a sleeper for the current thread.
         pub(in crate::log) fn new() -> Arc<Self> {
             Arc::new(Self {
                 thread: thread::current(),

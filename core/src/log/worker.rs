@@ -35,7 +35,7 @@ pub(super) struct Wanted<B: Backend> {
     /// The part of a store to map into memory.
     pub(super) map: Option<MapAhead<B>>,
     pub(super) sync_at: Option<Duration>,
-    /// Whether to prepare space as soon as no more records are appended.
+    /// Whether to preallocate space once the log is idle.
     prepare_at_rest: bool,
     stop: bool,
 }
@@ -96,7 +96,7 @@ impl<B: Backend> Worker<B> {
         self.employed.load(Acquire)
     }
 
-    /// Returns whether the log can start a thread when there is something to do.
+    /// Returns whether the log is allowed to start this thread.
     pub(super) fn can_be_employed(&self) -> bool {
         self.start.get().is_some()
     }
@@ -173,7 +173,7 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Runs in the thread: does the worker's tasks until it is stopped.
+    /// The worker thread's main loop: runs tasks until the worker is stopped.
     #[cfg(not(target_family = "wasm"))]
     fn work(self: &Arc<Self>) {
         let worker = &self.worker;
@@ -251,7 +251,7 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Runs in the sealer's thread until it is stopped.
+    /// The sealer thread's main loop.
     #[cfg(not(target_family = "wasm"))]
     fn seal_when_due(&self) {
         let _ended = PoisonIfPanicking(self);
@@ -282,7 +282,7 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Prepares as many bytes as were synced so far, but stops as soon as another record is appended.
+    /// Preallocates as many bytes as the log has synced since it was opened. Stops as soon as a record is appended.
     #[cfg(not(target_family = "wasm"))]
     fn prepare_until_appended(&self, appended: Offset) {
         let ahead = self.commit.synced_bytes().min(self.backend.prepare_bytes());

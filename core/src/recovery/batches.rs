@@ -12,7 +12,7 @@ pub(super) struct Mark {
     records: u64,
     unchecked_records: u64,
     damage: usize,
-    /// Whether a batch continues at this position.
+    /// Whether this position is in the middle of a batch.
     in_batch: bool,
 }
 
@@ -59,15 +59,14 @@ impl Mark {
 pub(super) struct Batches {
     /// The first offset that the index does not confirm as synced. `None` in a sealed segment, which drops no records.
     confirmed: Option<Offset>,
-    /// State of the scan at the offset `confirmed`. Nothing before it is ever cut off. If a truncation leaves only a
-    /// part of a batch, the index confirms this part, even while the rest is still being removed.
+    /// The checkpoint at offset `confirmed`. The scan never rolls back past it, even within a batch: a truncation can
+    /// deliberately keep part of a batch, and the index then confirms only that part.
     vouched_mark: Option<Mark>,
     /// The batch that is not complete yet: the state at its start, and its last offset.
     pub(super) open: Option<(Mark, Offset)>,
-    /// Bad bytes that may belong to an incomplete batch, because only records of the same batch follow so far. A power
-    /// cut can leave such bytes in place of a write that was not synced.
+    /// Bad bytes that no complete batch has followed yet. They may be an unsynced write that a power cut lost.
     holed: Option<Hole>,
-    /// State before the first space that was never written, or before the batch that contains this space.
+    /// The checkpoint before the first unwritten space or, if that space is inside a batch, before the batch.
     unwritten: Option<Mark>,
 }
 
@@ -110,8 +109,8 @@ impl Batches {
         }
     }
 
-    /// Adds a gap that ends before the offset `next`. If it is in a batch, its offsets count as records of this batch,
-    /// and the batch can be complete without them. Otherwise the gap counts like a single record.
+    /// Notes a gap that ends before offset `next`. Inside a batch, its offsets stand in for the batch's records, so it
+    /// can complete the batch. Outside a batch, it counts as a single record.
     pub(super) fn gap(&mut self, next: Offset, before: &Scanned) {
         let here = self.pass(Mark::of(before));
         let start = self.open.map_or(here, |(mark, _)| mark);
@@ -162,7 +161,7 @@ impl Batches {
         self.holed = None;
     }
 
-    /// Returns the state after which everything is part of the torn tail, if there is one.
+    /// Returns the checkpoint to roll back to, if any. Everything after it belongs to the torn tail.
     pub(super) fn incomplete_from(&self) -> Option<Mark> {
         let hole = self
             .holed
@@ -187,7 +186,7 @@ impl Batches {
         here
     }
 
-    /// Returns `mark`, or the state where the confirmed records end if that is later.
+    /// Returns the later of `mark` and `vouched_mark`, so that a rollback never drops confirmed records.
     fn unvouched(&self, mark: Mark) -> Option<Mark> {
         if mark.next >= self.confirmed? {
             Some(mark)

@@ -12,8 +12,7 @@ use crate::{
     store::StoreFile,
 };
 
-/// Returns the gap that a store begins with and the size of its frame in bytes, if the gap begins before the segment's
-/// base and contains it.
+/// Returns the store's first frame as `(gap, size in bytes)`, if it is a gap that starts below `base` and contains it.
 pub(crate) fn leading_gap<F: BackendFile>(
     store: &StoreFile<F>,
     base: Offset,
@@ -25,8 +24,8 @@ pub(crate) fn leading_gap<F: BackendFile>(
     Ok(gap.filter(|(gap, _)| leads(gap, base)))
 }
 
-/// Returns whether a segment may begin with this gap, although the gap begins before the segment's base. The gap must
-/// contain the base: the index then has an entry that confirms the gap.
+/// Returns whether `gap` starts below `base` and contains it. A segment may begin with such a gap, because the index
+/// entry for `base` confirms it.
 pub(crate) fn leads(gap: &Gap, base: Offset) -> bool {
     gap.first < base && gap.next() > base
 }
@@ -41,19 +40,19 @@ impl Scanned {
 }
 
 impl<F: BackendFile> Scan<'_, F> {
-    /// Returns whether this gap can be at `position`, where the offset `expected` should be.
+    /// Returns whether `gap` is valid at `position`, where the scan expects offset `expected`.
     pub(super) fn is_in_place(&self, gap: &Gap, position: u64, expected: Offset) -> bool {
         let begins = gap.first == expected || (position == 0 && leads(gap, self.base));
         begins && self.fits(gap)
     }
 
-    /// Returns whether the segment can contain all offsets of the gap. Each offset needs an index entry, so this limits
-    /// what a few crafted bytes can claim.
+    /// Returns whether all offsets of `gap` fit in the segment. Each offset needs an index entry, so without this limit
+    /// a tiny crafted frame could exhaust memory.
     pub(super) fn fits(&self, gap: &Gap) -> bool {
         gap.next() <= self.limit && gap.next().since(self.base) <= self.entries_max
     }
 
-    /// Adds a gap that is in the right place.
+    /// Adds `gap`, which has passed `is_in_place`, to `scanned`. `bytes` is the size of its frame.
     pub(super) fn take_gap(
         &self,
         scanned: &mut Scanned,
@@ -75,7 +74,8 @@ impl<F: BackendFile> Scan<'_, F> {
     /// If the bad bytes at `start` are the expected gap frame with one flipped bit, returns where the frame ends and
     /// the offset after the gap.
     ///
-    /// Gaps need this special check, because a short frame can cover far more offsets than its size would suggest.
+    /// The general search would miss the record after a damaged gap: it limits the number of lost offsets by the number
+    /// of bad bytes, but a short gap frame can cover any number of offsets.
     pub(super) fn flipped_gap(
         &mut self,
         start: u64,

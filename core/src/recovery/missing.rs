@@ -40,11 +40,10 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(())
     }
 
-    /// Adds the index entries that confirm records past the end of the store. They stay in the index file as they are,
-    /// because a crash could lose some of them if they were written again.
+    /// Copies to `scanned` the index entries of records past the end of the store. Copies them unchanged, so that the
+    /// index file need not be rewritten: a crash during a rewrite could lose them.
     ///
-    /// If the index does not match the records in the store, it belongs to another store and confirms none of these
-    /// records.
+    /// Copies nothing if the index disagrees with the records in the store, because it then belongs to another store.
     fn take_entries_past_end(&self, scanned: &mut Scanned) -> Result<(), BoxedError> {
         let held = entries_of(scanned);
         let Some(index) = self.index else {
@@ -108,8 +107,8 @@ fn entries_of(scanned: &Scanned) -> u64 {
     scanned.entries.len() as u64 / ENTRY_BYTES
 }
 
-/// Returns whether a record at `position` can be the next one after a record at `before`. Both positions are the same
-/// if the first record was lost.
+/// Returns whether consecutive records can have the positions `before` and `position`. The two may be equal if the
+/// first record was lost.
 fn may_follow(before: u64, position: u64) -> bool {
     let shortest = before.saturating_add(LENGTH_BYTES as u64);
     let longest = shortest.saturating_add(RECORD_BYTES_LIMIT);

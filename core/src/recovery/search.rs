@@ -29,7 +29,7 @@ pub(super) enum After {
 /// This many bytes of a frame are enough to read the length of its first field.
 const HEAD_BYTES: usize = LENGTH_BYTES + 1 + 10;
 
-/// Smallest cost of a read outside the window, in bytes of the read budget.
+/// The minimum charge to `budget_bytes` for a read outside the window.
 const READ_COST_BYTES: u64 = 512;
 
 /// Returns how many bytes a search may read. This is far more than ordinary damage needs, but bounds the time spent on
@@ -86,10 +86,9 @@ impl<F: BackendFile> Scan<'_, F> {
             }
         }
         let claimed_end = claimed_end.max(self.end_but_for_a_bit(start, expected, claimed_end)?);
-        // If the bad frame begins like a valid one, its value may contain bytes that look like records. So skip
-        // everything up to the end that the frame claims. Accept an earlier record only if the bad frame, shortened to
-        // end there, is the expected record, which means that just its length was damaged. Try such records until half
-        // of the budget is used up.
+        // A match before `claimed_end` may just be part of the bad frame's value. Accept one only if the bad frame,
+        // shortened to end at the match, is the expected record: then only its length was damaged. Once half the budget
+        // is spent, skip ahead to `claimed_end`.
         let reserve = self.budget_bytes / 2;
         let mut from = start + 1;
         loop {
@@ -108,7 +107,7 @@ impl<F: BackendFile> Scan<'_, F> {
                 });
             }
             if self.budget_bytes == 0 {
-                // These bytes were crafted to look like records everywhere. Keep them as damage.
+                // Only crafted input can exhaust the budget. Report the bytes as damage, so that they are not cut off.
                 return Ok(After::Misplaced {
                     records: most_records(length - start),
                 });
@@ -121,8 +120,8 @@ impl<F: BackendFile> Scan<'_, F> {
         })
     }
 
-    /// Searches for a record before the record `found`, which starts at `end`. The first search can miss a record whose
-    /// index entry is wrong, or whose bytes are covered by a damaged length.
+    /// Searches between `start` and `end`, the position of record `found`, for a record that `some_next_record` missed
+    /// because its index entry is wrong or a damaged length prefix spans it.
     ///
     /// A false match inside another record's value is rejected, because no unbroken chain of frames leads from it to
     /// `found`.
@@ -136,7 +135,7 @@ impl<F: BackendFile> Scan<'_, F> {
         if found == expected || (claimed_end == end && found == expected.next()) {
             return Ok(None);
         }
-        // Keep half of the budget for later, when records that the index points to must still be read.
+        // Reserve half of the budget for later searches through the index.
         let reserve = self.budget_bytes / 2;
         let mut from = start + 1;
         while self.budget_bytes > reserve
@@ -153,8 +152,7 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(None)
     }
 
-    /// Returns the first position from `at` on and before `end` where a frame may start, judging by its length and its
-    /// first tag.
+    /// Returns the first position in `at..end` that has a plausible length prefix and field tag.
     fn next_candidate(&mut self, mut at: u64, end: u64) -> Result<Option<u64>, BoxedError> {
         while at < end {
             let chunk = self.window.get_some(at)?;
@@ -168,8 +166,7 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(None)
     }
 
-    /// Returns whether frames with consecutive offsets fill the store from `position` up to `end`, so that the offset
-    /// `found` comes next.
+    /// Returns whether `position..end` holds an unbroken chain of frames whose offsets lead up to `found`.
     fn leads_to(
         &mut self,
         mut position: u64,
@@ -257,7 +254,7 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(end)
     }
 
-    /// Returns the next frame that starts where the index entry of its first offset points.
+    /// Uses the index to find the first valid frame after `start`. Returns its position and first offset.
     fn next_record_of_index(
         &mut self,
         start: u64,
@@ -284,7 +281,7 @@ impl<F: BackendFile> Scan<'_, F> {
             {
                 return Ok(Some((position, offset)));
             }
-            // Each entry costs little to read, but there may be many of them.
+            // Charge the budget for each entry, to bound this loop.
             self.spend(READ_COST_BYTES / 8);
             offset = offset.next();
         }
@@ -305,8 +302,8 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(records)
     }
 
-    /// Returns the first offset of the frame at `position`, if this frame can follow bad bytes that begin at `start`,
-    /// where the record `expected` should be.
+    /// Returns the first offset of the frame at `position`, if it is a plausible successor to the bad bytes in
+    /// `start..position`. `expected` is the offset that should have been at `start`.
     fn frame_after(
         &mut self,
         start: u64,
@@ -338,8 +335,8 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(confirmed.then_some(first))
     }
 
-    /// Returns whether a frame may begin at `position`, or only zeros follow. If not, the bytes before `position` that
-    /// look like a record may be only a part of another record's value.
+    /// Returns whether `position` is the start of a plausible frame or of the trailing zeros. If not, an apparent
+    /// record that ends there may really be part of another record's value.
     fn may_be_followed(&mut self, position: u64) -> Result<bool, BoxedError> {
         if position >= self.zeros_from()? {
             return Ok(true);
@@ -367,7 +364,7 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(None);
         };
         let whole = bytes as u64;
-        // A damaged record costs more of the budget, because its checksum may be computed up to 40 times.
+        // Charge extra for a bad checksum: parsing then tries 40 bit flips, and hashes the frame for each.
         let checked = self.ends_in_checksum(position, whole)?;
         let Some(frame) = self.read_aside(position, whole)? else {
             return Ok(None);
@@ -476,18 +473,17 @@ fn first_entry_past<F: BackendFile>(
     Ok(end)
 }
 
-/// Returns the largest number of records that can be in this many bytes.
+/// Returns the maximum number of records that fit in `bytes` bytes.
 fn most_records(bytes: u64) -> u64 {
     bytes.div_ceil(LENGTH_BYTES as u64)
 }
 
-/// Returns the first index in `bytes` where a frame may start: where the next bytes may be its length and the first tag
-/// of its record.
+/// Returns the first index in `bytes` that has a plausible length prefix and field tag.
 fn frame_start(bytes: &[u8]) -> Option<usize> {
     let mut at = 0;
     while let Some(head) = bytes.get(at..=at + LENGTH_BYTES) {
         if head[3] != 0 {
-            // A length begins with four zeros, so it cannot begin at this byte or at the next three.
+            // A length begins with four zeros, so the nonzero `head[3]` rules out the indexes `at..at + 4`.
             at += 4;
         } else if may_start_frame(head) {
             return Some(at);

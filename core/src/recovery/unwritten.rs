@@ -18,9 +18,9 @@ const LENGTH_ZEROS_MIN: u64 = (RECORD_BYTES_LIMIT.leading_zeros() / 8) as u64;
 const _: () = assert!(LENGTH_ZEROS_MIN == 4);
 
 impl<F: BackendFile> Scan<'_, F> {
-    /// Returns whether the bad bytes between `start` and the record at `end` contain a sector that was never written.
-    /// There is one if a power cut lost these bytes but kept later writes. `FORMAT.md` ("What a power cut leaves")
-    /// explains why.
+    /// Returns whether the bad bytes between `start` and the record at `end` contain a sector that was never written. A
+    /// power cut leaves such a sector when it loses one write but keeps later ones: see `FORMAT.md`, "What a power cut
+    /// leaves".
     pub(super) fn shows_unwritten_space(
         &mut self,
         start: u64,
@@ -40,8 +40,8 @@ impl<F: BackendFile> Scan<'_, F> {
             let zeros = sector_end - start;
             let length = whole.saturating_sub(LENGTH_BYTES as u64);
             let says = self.window.get(start, LENGTH_BYTES)? == length.to_be_bytes();
-            // A very short frame counts only if its first field agrees with its length. Otherwise the next record that
-            // was found may be a part of this frame's value.
+            // Trust a very short length only if the first field agrees with it. Otherwise the record found at `end` may
+            // really be part of this frame's value.
             let could_be = whole >= FRAME_BYTES_MIN || self.claimed_end(start)? == end;
             let as_it_says = says && could_be;
             let short = u64::from(length.leading_zeros() / 8) >= zeros;

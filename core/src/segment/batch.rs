@@ -9,7 +9,6 @@ use crate::{
     format::{FrameRow, FrameToWrite, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max},
 };
 
-/// Refuses a record that is larger than the log accepts.
 #[inline]
 pub(super) fn check_record_bytes(bytes: u64, options: &Options) -> Result<(), BoxedError> {
     if bytes <= options.record_bytes_max {
@@ -138,7 +137,6 @@ impl<'a> Batch<'a> {
         row.finish()
     }
 
-    /// Returns the number of records.
     pub(crate) fn records(&self) -> u64 {
         self.records.len() as u64
     }
@@ -168,7 +166,7 @@ pub(super) struct FramesToWrite<'a> {
     records: slice::Iter<'a, NewRecord<'a>>,
     next: Offset,
     remaining: u32,
-    /// Number of records in the batch, which the last frame stores. 0 if there is only one record.
+    /// The `batch_records` field of the last frame: the batch's record count, or 0 for a single record.
     closing: u32,
     now_ms: u64,
     /// Latest timestamp so far, in milliseconds since 1970.
@@ -206,8 +204,8 @@ impl<'a> Iterator for FramesToWrite<'a> {
     }
 }
 
-/// Returns the latest timestamp up to and including a record with the timestamp `own_ms`, and stores it in `latest_ms`.
-/// This timestamp never decreases, so a time can be found by binary search. Returns 0 if the record has no timestamp.
+/// Raises the running maximum `latest_ms` to at least `own_ms` and returns it, or returns 0 if `own_ms` is 0 (no
+/// timestamp). Frames store this maximum so that a time can be found by binary search.
 #[inline]
 pub(super) fn latest(latest_ms: &mut u64, own_ms: u64) -> u64 {
     if own_ms == 0 {

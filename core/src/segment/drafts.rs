@@ -84,8 +84,8 @@ pub(crate) struct Verbatim<'a> {
 }
 
 impl<B: Backend> Segment<B> {
-    /// Returns the drafts if they are one batch without a producer that continues this segment, in offsets and in time.
-    /// Does not check their checksums.
+    /// Returns `Some` if `frames` can be appended unchanged: one complete batch, without a producer, that starts at the
+    /// segment's next offset and does not lower its latest timestamp. Does not verify checksums.
     pub(crate) fn verbatim<'a>(&self, frames: &'a [u8]) -> Option<Verbatim<'a>> {
         let (mut next, mut latest_ms, mut bytes) = (self.next, self.timestamp_ms_min, 0);
         let mut last = None;
@@ -111,8 +111,8 @@ impl<B: Backend> Segment<B> {
         })
     }
 
-    /// Writes drafts that were checked for this segment to the file, without the buffer. The caller must first check
-    /// that there is [room](Self::has_room_for) for them. After an error nothing more may be appended.
+    /// Writes the result of [`Segment::verbatim`] directly to the file, bypassing the buffer. The caller must first
+    /// check that there is [room](Self::has_room_for) for them. After an error nothing more may be appended.
     pub(crate) fn append_verbatim(
         &mut self,
         drafts: &Verbatim<'_>,

@@ -61,11 +61,10 @@ pub(super) fn closed_cleanly<F: BackendFile>(
 
 const CHUNK: usize = 64 << 10;
 
-/// Does the same as [`closed_cleanly`] for the last segment, but accepts prepared space (zeros) after the last frame
-/// and the last entry, and no longer counts it as part of the store. So a log that was stopped between two appends
-/// opens without a scan.
+/// Like [`closed_cleanly`], but for the last segment: allows preallocated zeros after the last frame and index entry,
+/// and excludes them from the store's length. So a log that was killed between two appends opens without a scan.
 ///
-/// If there is prepared space, the last frame must have a checksum, because a frame without one may be zeros too.
+/// If zeros follow, the last frame must have a checksum. Otherwise that frame could itself be preallocated zeros.
 pub(super) fn at_rest<F: BackendFile>(
     store: &StoreFile<F>,
     index: &Index<F>,
@@ -119,7 +118,7 @@ pub(super) fn takes_appends<F: BackendFile>(
     let mut framed = last;
     for _ in 0..=GAPS_PASSED_MAX {
         let gap = match framed {
-            // Offsets in a gap count as if their records were still there.
+            // The batch is complete if it ends before `next`, even if gaps have replaced its last records.
             Framed::Record(record) => return Ok(record.batch_last() < next),
             Framed::Gap(gap) if gap.first <= base => return Ok(gap.first == base),
             Framed::Gap(gap) => gap,

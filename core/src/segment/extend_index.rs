@@ -1,4 +1,4 @@
-//! Extends the index of a sealed segment whose end is missing, so that it is still recognised as sealed.
+//! Extends the index of a sealed segment that has lost its last records, so that recovery still sees it as sealed.
 
 use super::{
     Place, Segment,
@@ -17,7 +17,7 @@ impl<B: Backend> Segment<B> {
     /// segment's base, or up to the gap that the next segment begins with. This includes records that are missing at
     /// the end of the store.
     ///
-    /// The length of the index then shows that the segment was sealed, even if nothing in the next segment does.
+    /// Recovery takes an index of full length as proof of sealing, even if the next segment's index is empty.
     pub(crate) fn extend_index_to(
         backend: &B,
         base: Offset,

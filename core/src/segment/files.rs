@@ -25,7 +25,7 @@ fn base_of(name: &str, suffix: &str) -> Option<Offset> {
     (base.to_string() == digits).then_some(Offset(base))
 }
 
-/// If `name` is the name of a copy that an interrupted truncation left behind, returns the name of the truncated file.
+/// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
 pub(crate) fn cut_name(name: &str) -> Option<&str> {
     let cut = name.strip_suffix(".cut")?;
     (store_base(cut).is_some() || index_base(cut).is_some()).then_some(cut)
@@ -36,7 +36,7 @@ pub(super) fn rewritten_name(name: &str) -> String {
     format!("{name}.rewritten")
 }
 
-/// If `name` is the temporary name of a file, returns the name that the file was about to get.
+/// The inverse of `rewritten_name`. Returns `None` unless `name` is the temporary name of a store or index.
 pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
     let to = name.strip_suffix(".rewritten")?;
     (store_base(to).is_some() || index_base(to).is_some()).then_some(to)

@@ -49,13 +49,13 @@ pub struct Extension {
     /// The bytes to append to the index. Write them only after the frames were synced, because an entry asserts that
     /// its record is durable.
     pub entries: Vec<u8>,
-    /// The end after the frames.
+    /// The log's new end, after the appended frames.
     pub end: LogEnd,
 }
 
 impl LogEnd {
-    /// Returns the end of the records that the last index confirms, and the bytes that follow them in the store.
-    /// Changes nothing. The default `LogEnd` is that of a new log, whose two files are empty.
+    /// Returns the end of the last indexed record, and any unconfirmed bytes that follow it in the store. Changes
+    /// nothing. For a new log, whose two files are empty, the end is `LogEnd::default()`.
     ///
     /// Returns `None` if more than `unconfirmed_bytes_max` bytes follow, or if the log needs recovery or a new segment
     /// before its next append. In that case, open the log for writing instead.

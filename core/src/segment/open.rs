@@ -123,7 +123,8 @@ impl<B: Backend> Segment<B> {
             && !matches!(place, Place::Sealed { next: limit } if next > limit)
         {
             if writable && matches!(place, Place::Last) {
-                // A process may have been killed after it truncated the store and before it synced it.
+                // Force a sync, because a previous process may have been killed between truncating and syncing the
+                // store.
                 store.assume_unsynced();
                 store.trim()?;
             }
@@ -234,11 +235,10 @@ impl<B: Backend> Segment<B> {
         })
     }
 
-    /// Writes all records without a confirming index entry to the disk again, before new records follow them. After a
+    /// Rewrites the records that the index does not confirm, before anything is appended. A sync is not enough: after a
     /// failed write-back the page cache holds bytes that the disk lacks, and later syncs succeed without writing them.
     ///
-    /// A copy replaces the store if possible, because ext4 can lose even bytes that are written again in the same
-    /// place.
+    /// Replaces the store with a copy if possible, because ext4 can lose even bytes that are rewritten in place.
     fn write_again(
         backend: &B,
         base: Offset,
@@ -311,7 +311,7 @@ impl<B: Backend> Segment<B> {
     /// the file instead of cutting it in place, because a reader in another process may still have these records
     /// mapped.
     ///
-    /// The log must open on a full disk too. If there is no space for the copy, the caller has to cut the file.
+    /// Ignores a full disk, so that the log still opens. The caller must then truncate the file in place.
     fn cut_records(
         backend: &B,
         base: Offset,
@@ -353,7 +353,7 @@ impl<B: Backend> Segment<B> {
         };
         match Self::gap_before(backend, next) {
             Err(e) if e.is_not_yet() => Err(e),
-            // If the next segment cannot be read, it confirms no gap.
+            // If the next segment cannot be read, assume that there is no gap.
             found => Ok(found.unwrap_or_default()),
         }
     }
@@ -426,8 +426,8 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Returns whether a segment that is not the last one may never have been sealed. This is possible if its index
-    /// ends before the next segment's base, or before the gap that the next segment begins with. Returns `false` if the
-    /// segment would then have more records than a segment can hold.
+    /// ends before the next segment's base, or before the gap that the next segment begins with. Returns `false` if
+    /// `base..next` has more offsets than one segment can hold.
     pub(crate) fn may_be_unsealed(
         backend: &B,
         base: Offset,
@@ -443,8 +443,8 @@ impl<B: Backend> Segment<B> {
         Ok(index.is_none_or(|index| base.plus(index.entries()) < next))
     }
 
-    /// Opens the active segment again and rebuilds its index from the records that `self` knows. The index file changes
-    /// only when the new index is flushed. Nothing may be appended to `self` afterwards.
+    /// Reopens the active segment, and rebuilds its index by scanning the store. The index file changes only when the
+    /// new index is flushed. Append only to the returned segment afterwards, never to `self`.
     pub(crate) fn verify_index(&mut self, backend: &B) -> Result<Self, BoxedError> {
         self.write_out()?;
         // Stop preallocating through `self`, or the worker could zero the frames that the reopened segment appends.
@@ -480,8 +480,7 @@ impl<B: Backend> Segment<B> {
         Ok(verified)
     }
 
-    /// Adds entries for the records before `next` that a scan no longer found. Readers then get an error that these
-    /// records are missing.
+    /// Pads the index up to offset `next`, for records that a rescan did not find. Reads then report them as missing.
     pub(crate) fn reaches_to(&mut self, next: Offset) -> Result<(), BoxedError> {
         while self.next < next {
             self.reader.index.push(self.writer.end())?;
@@ -518,8 +517,8 @@ impl<B: Backend> Segment<B> {
         // only the beginning of a batch.
         let index_bytes = next.since(base) * ENTRY_BYTES;
         if index_bytes == ENTRY_BYTES {
-            // Cut the index to two entries before cutting it to one. A single entry of zeros counts only in a file of
-            // at most two entries, so it stays valid even if a crash interrupts the last cut.
+            // Shrink the index to two entries first, in case a crash interrupts the cut to one. The first entry is all
+            // zeros, so in a longer file it could be mistaken for preallocated space.
             cut_file(backend, &index_name(base), LONE_ENTRY_BYTES_MAX)?;
         }
         cut_file(backend, &index_name(base), index_bytes)?;
@@ -552,13 +551,12 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.store.is_removed()
     }
 
-    /// Returns whether the index has an open file.
     pub(crate) fn has_index_file(&self) -> bool {
         self.index.has_file()
     }
 
-    /// Returns the offset before which the index now confirms all records. Use it only for a segment that was opened
-    /// read-only. All records before `known` must already be known to be durable.
+    /// Returns the offset below which the index file now confirms all records. Only for a read-only segment. `known` is
+    /// an earlier durable offset, from which the search starts.
     pub(crate) fn confirmed_to(&self, known: Offset) -> Result<Offset, BoxedError> {
         let shown = self.next_offset().since(self.base());
         let known = known.0.saturating_sub(self.base().0).min(shown);
@@ -611,9 +609,9 @@ fn first_bad(scanned: &Scanned) -> Option<u64> {
     torn.into_iter().chain(damaged).min()
 }
 
-/// Runs `look`, which scans a store and also returns the position of the first bad bytes. With `again`, repeats the
-/// scan until it finds no bad bytes, or finds them at the same position twice in a row, because a record that another
-/// process is still appending can look like damage.
+/// Runs `look`, a scan that returns the position of the first bad bytes along with its result. A record that another
+/// process is still appending can look like damage. So if `again` is set, rescans until the bad bytes are gone or have
+/// the same position twice in a row.
 fn settled<T>(
     again: bool,
     mut look: impl FnMut() -> Result<(Option<u64>, T), BoxedError>,

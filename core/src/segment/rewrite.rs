@@ -28,7 +28,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Write-back of a new file is started in chunks of this size, so that it overlaps with the copying.
 const BEGUN_BYTES: u64 = 1 << 20;
 
-/// WASI cannot start write-back early, so there a new store is synced in parts of this size. That keeps each step short.
+/// WASI cannot start write-back early, so there a new store is synced in chunks of this size. A single large sync would
+/// block other calls for too long.
 const SYNCED_BYTES: u64 = 8 << 20;
 
 /// Returns why a rewrite removes the record at an offset, or `None` if it stays. It is a trait object because generics
@@ -91,7 +92,7 @@ impl Rewritten {
         match written.await {
             Ok(removed) => Ok(Self { base, removed }),
             Err(e) => {
-                // Files that could not be removed are removed when the log is opened.
+                // Ignore errors: the next open removes leftover files.
                 let _ = remove_file(backend, &store).and_then(|()| remove_file(backend, &index));
                 Err(e)
             }
@@ -101,10 +102,9 @@ impl Rewritten {
     /// Replaces the segment's index by the new one. The store must be replaced next. If the index cannot be replaced,
     /// nothing was changed.
     ///
-    /// The index is replaced before the store. So if an index was opened before a store and has not been replaced by
-    /// the time the store is open, the two belong together. A crash can leave the new index beside the old store, but
-    /// never the old index beside the new store. After such a crash the new store still has its temporary name, which
-    /// tells the next opening to rebuild the index.
+    /// Replacing the index first has two purposes. A reader that opens the index, then the store, and finds the index
+    /// not yet replaced, cannot have the old index with the new store. And a crash between the two renames leaves the
+    /// new store under its temporary name, which tells the next open to rebuild the index.
     pub(crate) fn put_index_in_place<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
         let (_, index) = copies(self.base);
         replace_file(backend, &index, &index_name(self.base))
@@ -209,7 +209,7 @@ struct Copy<'a, F, G: BackendFile> {
     base: Offset,
     /// The first offset that is not copied yet.
     next: Offset,
-    /// The gap that ends before `next`, if it is not written yet.
+    /// A pending gap that ends at `next`. It is held back so that adjacent gaps can be merged.
     gap: Option<Gap>,
     index: SequentialWriter<G>,
     /// Number of entries in the new index.
@@ -319,7 +319,7 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
         Ok(())
     }
 
-    /// Adds the missing entries of all offsets before `next`. They point to the frame that is written next.
+    /// Extends the new index up to offset `next`. The added entries point to the frame that is written next.
     fn push_entries(&mut self, next: Offset) -> Result<(), BoxedError> {
         let mut hole = hole_in(self.entries..next.since(self.base));
         while self.entries < next.since(self.base) {
@@ -456,7 +456,7 @@ impl<G: BackendFile> SequentialWriter<G> {
         Ok(())
     }
 
-    /// Leaves the bytes up to `position` unwritten. They read as zeros once more bytes follow.
+    /// Seeks forward to `position`, leaving a hole that reads as zeros.
     fn skip_to(&mut self, position: u64) -> Result<(), BoxedError> {
         self.flush()?;
         self.written = position;

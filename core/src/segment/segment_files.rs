@@ -33,8 +33,8 @@ pub(crate) struct SegmentFiles<F> {
     base: Offset,
     /// The offset after the last record that was published. Readers see fewer records if some were truncated.
     next: AtomicU64,
-    /// All records from this offset on were truncated. This is kept apart from `next`, so that a thread that publishes
-    /// an earlier append cannot make them visible again.
+    /// The first truncated offset, or `u64::MAX`. Separate from `next`, so that a late `publish` cannot make truncated
+    /// records visible again.
     truncated: AtomicU64,
     pub(super) store: StoreFile<F>,
     pub(super) index: Index<F>,
@@ -77,8 +77,8 @@ impl<F: BackendFile> SegmentFiles<F> {
         Offset(self.next.load(Acquire).min(self.truncated.load(Acquire)))
     }
 
-    /// Makes all records before `next` visible to readers. Returns whether any of them are new to the readers. The
-    /// caller must then wake the threads that wait for records, which requires a `SeqCst` operation here.
+    /// Makes all records before `next` visible to readers. Returns `true` if any were not visible yet: the caller must
+    /// then wake subscriptions. The wake-up protocol in `subscribers.rs` requires `SeqCst` here.
     #[inline]
     pub(crate) fn publish(&self, next: Offset) -> bool {
         self.next.fetch_max(next.0, SeqCst) < next.0
@@ -99,17 +99,15 @@ impl<F: BackendFile> SegmentFiles<F> {
         Ok(self.store.file_bytes()? > self.store.len())
     }
 
-    /// Returns whether both files are read only through mapped memory, and closed.
+    /// Returns whether the store and index files are closed, so that all reads use mapped memory.
     pub(crate) fn is_mapped(&self) -> bool {
         self.store.is_sealed() && !self.index.has_file()
     }
 
-    /// Returns whether all index entries were verified.
     pub(crate) fn is_index_verified(&self) -> bool {
         self.index_verified.load(Relaxed)
     }
 
-    /// Reads the record at `offset`.
     #[inline]
     pub(crate) fn read(&self, offset: Offset) -> Result<Record, BoxedError> {
         let next = self.next_offset();
@@ -190,7 +188,8 @@ impl<F: BackendFile> SegmentFiles<F> {
 
     fn gap_of(&self, frame: &[u8], offset: Offset) -> Option<Gap> {
         let gap = parse_gap(frame).filter(|gap| gap.contains(offset))?;
-        // Read the end of the store before looking up the next entry. An append may change both in between.
+        // Load the store's length before looking up the next entry. In the other order, an append in between would make
+        // the last frame seem to end too early.
         let end = self.store.len();
         // All offsets of a gap have the same position in the index, and the next offset has another one.
         let position = self.position(offset).ok()?;
@@ -246,7 +245,7 @@ impl<F: BackendFile> SegmentFiles<F> {
     }
 
     /// Returns the layout and the size in bytes of the frame that `bytes` begins with. Returns `None` unless the frame
-    /// is whole, valid and has the offset `expected`. [`SegmentFiles::read`] then returns the reason.
+    /// is whole, valid and has the offset `expected`. Call [`SegmentFiles::read`] to learn the reason.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn layout_in(&self, bytes: &[u8], expected: Offset) -> Option<(Layout, usize)> {
         let whole = frame_bytes(bytes, bytes.len() as u64)?;
@@ -270,8 +269,7 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.entry(offset)?.map_or_else(|| Ok(self.store.len()), Ok)
     }
 
-    /// Returns the positions of the last records before `offset` according to the index. Records before `lowest` are
-    /// left out.
+    /// Like [`Index::positions_before`], but takes offsets instead of entry numbers.
     pub(crate) fn positions_before(
         &self,
         offset: Offset,
@@ -294,9 +292,9 @@ impl<F: BackendFile> SegmentFiles<F> {
         }
     }
 
-    /// Returns whether the frame of `offset` ends at `position`. The next record must start there. If there is no next
-    /// record, the store must end there: `end` is the end of the store. If the index was verified, bytes that belong to
-    /// no record may come in between.
+    /// Returns whether the index agrees that the frame of `offset` ends at `position`: the next record starts there or,
+    /// for the last record, `position` equals the store's length `end`. With a verified index, stray bytes may follow
+    /// the frame.
     fn ends_at(&self, offset: Offset, position: u64, end: u64) -> Result<bool, BoxedError> {
         let next = self.entry(offset.next())?.unwrap_or(end);
         Ok(next == position || (next > position && self.is_index_verified()))
@@ -489,10 +487,10 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.index.trim_where_space()
     }
 
-    /// Adds records that were found after the last one.
+    /// Adds and publishes the records that a refresh found. They end at offset `next` and position `end`.
     pub(super) fn extend(&self, entries: &[u8], next: Offset, end: u64) -> Result<(), BoxedError> {
-        // The new entries are not verified. If records were replaced in the meantime, a read notices it and searches
-        // for its record.
+        // Mark the index as unverified, so that a failed read rebuilds it: the writer may have replaced these records
+        // since the scan.
         self.index_verified.fetch_and(entries.is_empty(), Relaxed);
         self.index.extend(entries)?;
         self.store.end_at(end);
@@ -542,7 +540,7 @@ mod tests {
     type Meanwhile = (Offset, Box<dyn FnOnce()>);
 
     thread_local! {
-        /// An action that runs as soon as the index entry of an offset was looked up. It stands in for another thread.
+        /// A hook that runs right after an offset's index entry is looked up, to simulate a concurrent thread.
         static MEANWHILE: RefCell<Option<Meanwhile>> = const { RefCell::new(None) };
     }
 

@@ -30,12 +30,12 @@ const PAGE_BYTES: usize = 4096;
 /// * Each sector of a file has the bytes that it had before or after any one of the writes since the last sync. Sectors
 ///   are independent of each other, so a later append may survive while an earlier one is lost. Within a sector, a
 ///   write survives only together with the earlier writes.
-/// * Each file has any one of the lengths that it had since its last sync, whichever of its bytes survived. Lost bytes
-///   within this length have their old value, or are zeros if they were never written before.
+/// * Each file has one of the lengths that it had since its last sync, independently of which bytes survived. Lost
+///   bytes within that length have their old value, or are zeros if they were never written before.
 /// * Each file that was created, removed or renamed since the directory's last sync has its new name or its old one.
 ///
-/// A failed sync loses bytes as on Linux. They can still be read until the power cut, but later syncs succeed without
-/// writing them. Only a later write to the same sector puts them on the disk.
+/// As on Linux, a failed sync drops the pending writes. Their bytes stay readable until a power cut, but later syncs
+/// succeed without writing them. Only a later write to the same sector puts them on the disk.
 ///
 /// ```
 /// use proglog::{Error, Fault, FaultBackend, Log, Options};
@@ -59,9 +59,9 @@ pub struct FaultBackend {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// It returns an I/O error and changes nothing.
+    /// The operation returns an I/O error and changes nothing.
     Error,
-    /// It returns an I/O error after half of a write or sync. For any other operation, this is the same as
+    /// A write or sync does half of its work and then returns an I/O error. Any other operation fails as with
     /// [`Fault::Error`].
     Half,
     /// The disk is full: this operation and all later ones that need space fail.
@@ -82,7 +82,7 @@ struct Disk {
     files: Vec<Content>,
     operations: u64,
     fault: Option<(u64, Fault)>,
-    /// The reason why operations that need space fail, if they do.
+    /// `Fault::Full` or `Fault::Quota` while the disk is out of space.
     full: Option<Fault>,
 }
 
@@ -220,9 +220,9 @@ impl FaultBackend {
         PowerCuts::new(&self.disk(), 0, 0).sample(seed)
     }
 
-    /// Returns the states that a power cut may leave now, one after the other. If there are at most `states_max`,
-    /// returns all of them. Otherwise returns `states_max` of them: with all changes lost, with all kept, with only the
-    /// newest names, lengths or bytes kept, with single sectors lost or kept, and random ones that depend on `seed`.
+    /// Iterates over the states that a power cut could leave now. If there are more than `states_max`, returns a sample
+    /// of that size. The sample starts with the extremes: no unsynced change survives, all do, or only names, only
+    /// lengths or only bytes do. Next come states that lose or keep a single sector, then random ones based on `seed`.
     ///
     /// ```
     /// use proglog::{FaultBackend, Log, Options};
@@ -363,8 +363,8 @@ impl Content {
         }
     }
 
-    /// Writes only the first `written` changes and loses all other unsynced writes. Changes of length are not lost,
-    /// because file systems do write those again.
+    /// Simulates a failed sync: the first `written` changes become durable, and the remaining writes are lost. Length
+    /// changes stay pending, because real file systems retry them.
     fn fail_sync(&mut self, written: usize, sector_bytes: usize) {
         for (n, change) in mem::take(&mut self.unsynced).into_iter().enumerate() {
             match change {

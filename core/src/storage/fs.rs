@@ -128,8 +128,8 @@ impl FsBackend {
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
     }
 
-    /// Opens a directory for reading, also if it is an unfinished copy. Its files are not mapped, which is faster for
-    /// small ones, and lets a failing disk cause an error instead of a signal.
+    /// Opens a directory for reading, even if it is an unfinished copy. Uses system calls instead of mapping: that is
+    /// faster for small files, and a failing disk then causes an error instead of SIGBUS.
     #[cfg(not(target_family = "wasm"))]
     pub(crate) fn inspect(directory: &Path) -> Result<Self, crate::error::BoxedError> {
         let opened = Self::new(directory, 0, None).map(|it| it.file_access(FileAccess::Calls));
@@ -153,7 +153,6 @@ impl FsBackend {
         })
     }
 
-    /// Returns the path of the directory.
     #[cfg(not(target_family = "wasm"))]
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
@@ -209,8 +208,8 @@ impl FsBackend {
         options.open(path)
     }
 
-    /// Creates a directory and its missing parents. Those that root creates in another user's directory get its owner,
-    /// group and mode. Syncs nothing. [`FsBackend::create_file`] has an example.
+    /// Creates a directory and its missing parents. If root creates one inside another user's directory, it inherits
+    /// that directory's owner, group and mode. Syncs nothing. [`FsBackend::create_file`] has an example.
     ///
     /// # Errors
     ///
@@ -224,7 +223,7 @@ impl FsBackend {
         }
     }
 
-    /// Wraps a file that is already open and has this name in the directory.
+    /// Wraps an already open `file`. `name` is its name in the backend's directory.
     #[must_use]
     pub fn adopt(&self, file: File, name: &str) -> FsFile {
         #[cfg(windows)]
@@ -253,9 +252,9 @@ impl FsBackend {
     /// With 0, nothing is preallocated, not even by [`Log::reserve`](crate::Log::reserve).
     ///
     /// A log preallocates only after a few syncs. While records are being appended, it fills at most
-    /// [`Options::prepare_bytes_max`](crate::Options::prepare_bytes_max()). While the log is idle, it fills at most as
-    /// much as was synced before. It never fills more than the active segment can hold. Closing the log frees the
-    /// space.
+    /// [`Options::prepare_bytes_max`](crate::Options::prepare_bytes_max()). While idle, it fills at most as many bytes
+    /// as it has synced since it was opened. It never fills more than the active segment can hold. Closing the log
+    /// frees the space.
     #[must_use]
     pub fn prepare(mut self, bytes: u64) -> Self {
         self.prepare_bytes = bytes;
@@ -368,7 +367,7 @@ impl Backend for FsBackend {
             return file.sync_all();
         }
         let copy_name = format!("{name}{CUT_SUFFIX}");
-        // A copy that was left behind may belong to another user, so remove it.
+        // Remove a leftover copy instead of overwriting it: it may belong to another user.
         let _ = self.remove(&copy_name);
         let copied = (|| {
             let mut copy = self.open(&copy_name, Access::Create)?.file;
@@ -446,7 +445,7 @@ pub struct FsFile {
     /// The path by which the file was opened.
     #[cfg(not(windows))]
     path: PathBuf,
-    /// The file's device and inode, once they are needed.
+    /// The file's device and inode, cached on first use.
     #[cfg(not(windows))]
     identity: OnceLock<(u64, u64)>,
     #[cfg(unix)]
@@ -642,7 +641,7 @@ mod platform {
         std::os::windows::fs::FileExt::seek_write(file, bytes, position)
     }
 
-    /// Returns the device and the inode of a file. No other file has both while this one is open.
+    /// Returns the file's device and inode, which identify it uniquely while it is open.
     #[cfg(unix)]
     pub(super) fn identity(file: &File) -> io::Result<(u64, u64)> {
         use std::os::unix::fs::MetadataExt;
@@ -664,7 +663,7 @@ mod platform {
                     let device = makedev(found.stx_dev_major, found.stx_dev_minor);
                     return Ok((device, found.stx_ino));
                 }
-                // Old kernels and some containers do not have this call.
+                // Fall back to `symlink_metadata`: old kernels and some containers lack `statx`.
                 Err(rustix::io::Errno::NOSYS | rustix::io::Errno::PERM) => {}
                 Err(e) => return Err(e.into()),
             }
@@ -709,7 +708,7 @@ mod platform {
         file.sync_data()
     }
 
-    /// The standard library's function would also sync timestamps and other metadata.
+    /// Calls `fdatasync` directly, because on WASI `File::sync_data` also syncs timestamps and other metadata.
     #[cfg(target_os = "wasi")]
     pub(super) fn sync_data(file: &File) -> io::Result<()> {
         Ok(rustix::fs::fdatasync(file)?)

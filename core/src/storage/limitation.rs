@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// A guarantee that the log's storage cannot give. The log works all the same. The text says what
-/// may go wrong and what to do.
+/// A guarantee that the log's storage cannot give. The log still works. The `Display` text says what may go wrong and
+/// what to do.
 ///
 /// # Example
 ///

@@ -26,13 +26,12 @@ use crate::{
     zeros,
 };
 
-/// Number of bytes that one write fills with zeros. The writer may have to wait for one such write. The kernel caches
-/// the bytes of one write in pages of about that size. Larger pages would slow down small writes, and smaller pages
-/// would slow down large writes.
+/// The size of each write of zeros during preallocation. An append waits for at most one such write. The size also
+/// determines how large the kernel's cache pages are: larger pages slow down small writes, and smaller pages slow down
+/// large writes.
 const PREPARED_AT_A_TIME: usize = 64 << 10;
 
-/// The frames of a store. The file has the frames that were handed to the operating system. The last frames may be only
-/// in memory.
+/// The frames of a store. Flushed frames are in the file; the newest ones may exist only in the buffer `tail`.
 #[derive(Debug)]
 pub(crate) struct StoreFile<F> {
     /// `None` once the store is sealed and all of it is mapped.
@@ -55,7 +54,7 @@ pub(crate) struct StoreFile<F> {
     /// Position up to which the file was filled with zeros or is reserved for the writer's frames. `u64::MAX` means
     /// that no more zeros may be written.
     prepared: Mutex<u64>,
-    /// The next part of the file's memory, mapped ahead for the writer, and the position of its first byte.
+    /// The writer's next mapping, made in advance by the worker, and the file position of its first byte.
     next_tail: Mutex<Option<(u64, Tail)>>,
     /// Whether anything was written since the last sync.
     unsynced: AtomicBool,
@@ -120,8 +119,8 @@ impl<F: BackendFile> StoreFile<F> {
         self.end.store(end, Release);
     }
 
-    /// Allows mapped reads of the whole file. Only the process that writes the file may call this, because then no
-    /// other process truncates it.
+    /// Allows mapped reads of the whole file. Only the writer may call this, because only the writer can be sure that
+    /// no other process truncates the file.
     pub(crate) fn is_ours(&self) {
         self.mapped_to.store(u64::MAX, Relaxed);
     }
@@ -172,7 +171,7 @@ impl<F: BackendFile> StoreFile<F> {
         self
     }
 
-    /// Returns whether the file is closed and read only through its mapped memory.
+    /// Returns whether the file is closed, so that all reads use mapped memory.
     pub(crate) fn is_sealed(&self) -> bool {
         self.file.is_none()
     }
@@ -372,8 +371,8 @@ impl<F: BackendFile> StoreFile<F> {
         self.take_next_tail();
     }
 
-    /// Allows zeros to be written again after the end of the file. `end` is the end of all frames, including the frames
-    /// that are not flushed yet. Returns `false` if writing zeros was allowed already.
+    /// Resumes preallocation after `end_preparing`. `end` is the end of all frames, including unflushed ones. Returns
+    /// `false` if preallocation was not stopped.
     pub(super) fn prepare_again(&self, end: u64) -> Result<bool, BoxedError> {
         let mut prepared = self.prepared();
         if *prepared != u64::MAX {
@@ -403,7 +402,8 @@ impl<F: BackendFile> StoreFile<F> {
     /// file's length and block allocation do not change.
     ///
     /// The writer may append at the same time: its frames are never overwritten. Filling stops when `go_on` returns
-    /// `false`. It also stops if there is no more space, for example on a full disk, and then returns that error.
+    /// `false`. It also stops if there is no more space, for example on a full disk, and then returns
+    /// `Ok(Some(error))`.
     pub(crate) fn prepare(
         &self,
         end: u64,
@@ -420,7 +420,7 @@ impl<F: BackendFile> StoreFile<F> {
         // failed write only once for each open file, and both threads must see the error.
         let own = match shared.reopen() {
             Ok(own) => own,
-            // The file was truncated in the meantime.
+            // A truncation has removed or replaced the file in the meantime.
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Ok(Some(e)),
         };
@@ -456,8 +456,8 @@ impl<F: BackendFile> StoreFile<F> {
         if *prepared == u64::MAX {
             return;
         }
-        // Mapping fills the missing end of the file with zeros. If the file is shorter than the part that is reserved
-        // for the writer, the writer may be writing a large frame there, and the zeros would overwrite it.
+        // Do not map while the file is shorter than `prepared`. The writer may be writing a large frame there, and
+        // mapping extends the file with zeros, which would overwrite that frame.
         if self.file_bytes().map_or(true, |length| length < *prepared) {
             return;
         }
@@ -503,7 +503,7 @@ impl<F: BackendFile> StoreFile<F> {
     }
 }
 
-/// Methods for the only writer of the store.
+/// Methods that only `StoreWriter` uses.
 impl<F: BackendFile> StoreFile<F> {
     pub(super) fn file(&self) -> io::Result<&F> {
         // Only a sealed store has no open file, and it is never written.
@@ -538,7 +538,7 @@ impl<F: BackendFile> StoreFile<F> {
         self.written.store(written, Release);
     }
 
-    /// Replaces the memory in which readers find the last frames. The given position is that of its first byte.
+    /// Replaces the memory from which readers get the newest frames. `tail` is `(start position, bytes)`.
     pub(super) fn publish_tail(&self, tail: Option<(u64, Bytes)>) {
         // Store `tail` before `tail_start`. A reader that still sees the old start may then get a tail that begins
         // after its position, and falls back to the file.

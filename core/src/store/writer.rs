@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use super::StoreFile;
 use crate::{Error, Tail, error::BoxedError, format::frame_bytes, prefetch, storage::BackendFile};
 
-/// Size of the frame buffer if the file already has space for the frames. It equals the size of one write of zeros,
-/// because the kernel caches the bytes of one write together.
+/// Size of the frame buffer when writing into preallocated space. Equals `PREPARED_AT_A_TIME`, so that writes match the
+/// size of the cache pages that preallocation created.
 const BUFFER_BYTES: usize = 64 << 10;
 /// Size of the frame buffer if the file has to grow. The kernel finds space for one large write with less work than for
 /// several small ones.
@@ -20,7 +20,7 @@ const MAPPED_BYTES: RangeInclusive<usize> = 256 << 10..=4 << 20;
 
 /// If a sync is expected, write-back is started in chunks of this size, so that it overlaps with the encoding.
 const BEGUN_BYTES: u64 = 256 << 10;
-/// No sync is expected once this many bytes were appended after the last sync.
+/// After this many bytes without a sync, the writer no longer expects one, and stops starting write-back early.
 const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
 
 /// The writer of a store. A store has only one.
@@ -37,7 +37,7 @@ pub(crate) struct StoreWriter {
     mapped_bytes: usize,
     /// Position at which the next mapping should start. `None` once `take_wanted` has returned it.
     wanted: Option<u64>,
-    /// A buffer that was used before and can be used again.
+    /// An emptied buffer, kept for reuse.
     spare: Option<Tail>,
     end: u64,
     written: u64,
@@ -114,14 +114,14 @@ impl StoreWriter {
         if mapped && !self.refused {
             match self.map(store) {
                 Ok(Some(tail)) => {
-                    // Start the next mapping before the end of this one, because up to `BUFFER_BYTES` bytes here may
-                    // stay unused.
+                    // Make the next mapping overlap this one, because the writer may switch to it up to `BUFFER_BYTES`
+                    // before the end.
                     let end = self.end - tail.filled() as u64 + tail.capacity() as u64;
                     self.wanted = Some(end.saturating_sub(BUFFER_BYTES as u64));
                     self.use_tail(store, tail, true);
                     return Ok(());
                 }
-                // Stop mapping, even if only the disk is full: ordinary writes can use the space that is left.
+                // Fall back to ordinary writes for good. On a nearly full disk, they can still use the remaining space.
                 Ok(None) | Err(_) => self.refused = true,
             }
         }
@@ -168,7 +168,7 @@ impl StoreWriter {
         Ok(())
     }
 
-    /// Returns whether the file has space for a small buffer of frames.
+    /// Returns whether at least `BUFFER_BYTES` are preallocated after the last frame.
     fn has_space(&self) -> bool {
         self.claimed >= self.end + BUFFER_BYTES as u64
     }
@@ -199,8 +199,7 @@ impl StoreWriter {
         }
     }
 
-    /// Returns the file's memory from the end of the frames on. It may have been mapped ahead; otherwise it is mapped
-    /// now.
+    /// Returns a mapping for writing at `self.end`: the one that the worker made in advance, or else a new one.
     fn map<F: BackendFile>(&mut self, store: &StoreFile<F>) -> std::io::Result<Option<Tail>> {
         if let Some(tail) = self.mapped_ahead(store) {
             return Ok(Some(tail));
@@ -223,7 +222,7 @@ impl StoreWriter {
         Ok(tail)
     }
 
-    /// Takes the memory that was mapped ahead, if the frames end in it and it has enough room after them.
+    /// Takes the mapping that the worker made in advance, if it covers `LARGE_BYTES` from `self.end` on.
     fn mapped_ahead<F: BackendFile>(&self, store: &StoreFile<F>) -> Option<Tail> {
         let (start, mut tail) = store.take_next_tail()?;
         let before = usize::try_from(self.end.checked_sub(start)?).ok()?;
@@ -325,7 +324,6 @@ impl StoreWriter {
             .map_or(&[], |tail| tail.filled_from(from))
     }
 
-    /// Returns whether frames are written through the file's mapped memory.
     pub(crate) fn is_mapped(&self) -> bool {
         self.mapped
     }
@@ -357,7 +355,6 @@ impl StoreWriter {
     }
 }
 
-/// Returns the error for a failed memory allocation.
 pub(crate) fn out_of_memory(name: &str) -> BoxedError {
     Error::io(
         "allocate memory for",

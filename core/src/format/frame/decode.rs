@@ -18,8 +18,8 @@ pub(crate) enum Check {
     Structure,
 }
 
-/// Returns the size of the frame at the start of `bytes`, including its eight bytes of length. Returns `None` if that
-/// is more than `room` or than the maximum.
+/// Returns the size of the frame at the start of `bytes`, including its length prefix. Returns `None` if the frame
+/// exceeds `room` bytes or its record exceeds `RECORD_BYTES_LIMIT`.
 #[inline]
 pub(crate) fn frame_bytes(bytes: &[u8], room: u64) -> Option<usize> {
     let length = u64::from_be_bytes(*bytes.first_chunk::<LENGTH_BYTES>()?);
@@ -27,8 +27,8 @@ pub(crate) fn frame_bytes(bytes: &[u8], room: u64) -> Option<usize> {
     (length <= RECORD_BYTES_LIMIT && whole <= room).then_some(usize::try_from(whole).ok()?)
 }
 
-/// Returns whether a record can begin with this byte. It must be the tag of a field that this library or the Go book's
-/// program writes.
+/// Returns whether `byte` is a field tag that can begin a record, in this library's format or in that of the book
+/// *Distributed Services with Go*.
 pub(crate) fn is_field_tag(byte: u8) -> bool {
     matches!(
         byte,
@@ -94,8 +94,8 @@ fn parse_any_frame(frame: &[u8], check: Check) -> Result<Layout, Damaged> {
                 return Err(Damaged::Malformed);
             }
         }
-        // Otherwise the last nine bytes may be the end of a value that the Go book's program wrote. A value can hold
-        // any bytes.
+        // Otherwise the frame may be in the Go book's format, which has no checksum, with a value whose last nine bytes
+        // happen to look like a checksum field.
         return match parse_unchecked(frame) {
             Some(layout) if !is_checked_but_for_one_bit(frame) => Ok(layout),
             _ => Err(Damaged::Checksum),
@@ -162,8 +162,8 @@ fn after_times(mut rest: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Takes the number from the field with this tag, or returns 0 if another field comes next. Returns `None` to fall back
-/// to [`parse_checked`].
+/// Consumes the varint field `tag` from `rest` and returns its value, or 0 if another field comes next. `None` means
+/// that the caller must fall back to [`parse_checked`].
 #[inline(always)]
 fn number_of(tag: u8, rest: &mut &[u8]) -> Option<u64> {
     // The checksum field comes last and has nine bytes, so a valid frame has at least nine bytes left here.
@@ -176,7 +176,7 @@ fn number_of(tag: u8, rest: &mut &[u8]) -> Option<u64> {
     Some(number)
 }
 
-/// Takes the bytes from the field with this tag, or returns an empty span if another field comes next.
+/// Consumes the bytes field `tag` from `rest` and returns its span, or an empty span if another field comes next.
 #[inline(always)]
 fn bytes_of(tag: u8, frame: &[u8], rest: &mut &[u8]) -> Option<Span> {
     let before = rest.len();
@@ -378,8 +378,8 @@ pub(super) fn decode_header(mut rest: &[u8]) -> Option<(&str, &[u8])> {
     Some((name, value))
 }
 
-/// Decodes the time when a record was appended and, if it differs from the latest time, the record's own time. Later
-/// versions may add more numbers, which are ignored.
+/// Decodes the `times` field into `(appended_ms, own_ms)`. `own_ms` is absent if it equals `latest_ms`. Ignores any
+/// further numbers, which later versions may add.
 pub(super) fn decode_times(mut numbers: &[u8]) -> Option<(u64, Option<u64>)> {
     let appended_ms = varint(&mut numbers)?;
     let own_ms = match numbers {

@@ -29,7 +29,7 @@ const NUMBER_FIELD_BYTES_MAX: u64 = 1 + 10;
 const TIMES_FIELD_BYTES_MAX: u64 = 2 + 2 * 10;
 /// The maximum size of a tag and a length, in a record that is not too large.
 const TAG_AND_LENGTH_BYTES_MAX: u64 = 1 + 5;
-/// The maximum size of a frame without its headers, its producer, and the bytes of its value and key.
+/// The maximum overhead of a frame. Excludes the headers, the producer, and the bytes of the value and key.
 const FRAME_BYTES_BESIDE_MAX: u64 = LENGTH_BYTES as u64
     + 2 * TAG_AND_LENGTH_BYTES_MAX
     + 4 * NUMBER_FIELD_BYTES_MAX
@@ -80,8 +80,8 @@ impl FrameToWrite<'_> {
             + CHECKSUM_BYTES as u64
     }
 
-    /// Encodes the frame at the start of `out` and returns its size. `out` must have [`frame_bytes_max`] bytes, or at
-    /// least as many as the frame.
+    /// Encodes the frame at the start of `out` and returns its size. The frame must fit in `out`; [`frame_bytes_max`]
+    /// bytes are always enough.
     pub(crate) fn encode(&self, out: &mut [u8]) -> usize {
         let mut row = FrameRow::new(out);
         row.push(self);
@@ -126,7 +126,7 @@ impl FrameToWrite<'_> {
 /// that were just written causes a store-forwarding stall.
 pub(crate) struct FrameRow<'a> {
     out: &'a mut [u8],
-    /// The last frame, which has no checksum yet. Empty before the first.
+    /// The range in `out` of the last frame, which has no checksum yet. Empty before the first `push`.
     last: Range<usize>,
 }
 
@@ -148,7 +148,7 @@ impl<'a> FrameRow<'a> {
         self.out.len() - self.last.end
     }
 
-    /// Adds a frame. It needs as much room as for [`FrameToWrite::encode`].
+    /// Adds a frame, which must fit in [`FrameRow::room`] bytes.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn push(&mut self, frame: &FrameToWrite<'_>) {
         let start = self.last.end;
@@ -157,7 +157,7 @@ impl<'a> FrameRow<'a> {
         self.last = start..start + bytes;
     }
 
-    /// Completes the frames, and returns their size.
+    /// Writes the last frame's checksum, and returns the total size of the frames.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn finish(mut self) -> usize {
         self.complete_last();
@@ -172,7 +172,7 @@ impl<'a> FrameRow<'a> {
     }
 }
 
-/// Writes the checksum at the end of a frame that has all its other bytes.
+/// Fills in the checksum field at the end of an otherwise complete frame.
 #[cfg_attr(not(target_os = "unknown"), inline(always))]
 fn put_checksum(frame: &mut [u8]) {
     let Some((checked, field)) = frame.split_last_chunk_mut::<CHECKSUM_BYTES>() else {

@@ -51,7 +51,7 @@ impl Framed {
     }
 }
 
-/// Reads a whole frame, which holds a record or a gap. Allocates little memory.
+/// Parses a whole frame, which holds a record or a gap.
 #[inline(never)]
 pub(crate) fn parse_framed(frame: &[u8]) -> Result<Framed, Damaged> {
     match parse_frame(frame, Check::Checksum) {
@@ -79,7 +79,7 @@ pub(crate) fn parse_gap(frame: &[u8]) -> Option<Gap> {
     (last < u64::MAX && encode_gap(gap) == frame).then_some(gap)
 }
 
-/// Takes the number from the field with this tag, or returns 0 if another field comes next.
+/// Consumes the varint field `tag` from `rest` and returns its value, or 0 if another field comes next.
 fn number(tag: u8, rest: &mut &[u8]) -> Option<u64> {
     match rest.split_first() {
         Some((&first, after)) if first == tag => {

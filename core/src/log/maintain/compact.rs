@@ -144,7 +144,8 @@ pub struct Compacted {
 }
 
 impl Compacted {
-    /// Reports a log without segments as one segment of `store_bytes` bytes. `self` totals the rewritten parts.
+    /// Adapts the result for a log without segments, by reporting the whole log as one segment of `store_bytes` bytes
+    /// before compaction. On entry, the store sizes in `self` count only the rewritten parts.
     #[doc(hidden)]
     #[must_use]
     pub fn in_one_segment(mut self, base: Offset, store_bytes: u64, is_damaged: bool) -> Self {
@@ -205,11 +206,11 @@ pub enum LeftAloneReason {
 
 impl<B: Backend> Log<B> {
     /// Removes each record whose key has a later record. A *tombstone*, which is a record with a key and no value,
-    /// deletes its key. It is removed later: see [`Compaction::tombstones_kept`].
+    /// deletes its key. The tombstone itself is removed later: see [`Compaction::tombstones_kept`].
     ///
-    /// Records without a key stay, and so do all records in the active segment. The last records of each
-    /// [producer](NewRecord::producer) stay until it appends more, so that the log recognises them if they are sent
-    /// again. A reader can therefore see an older record of a key before the newest one.
+    /// Records without a key stay, and so do all records in the active segment. Each [producer](NewRecord::producer)'s
+    /// last batch also stays, so that the log can recognise a retry. A reader can therefore see an older record of a
+    /// key before the newest one.
     ///
     /// The remaining records keep their offsets. The offsets of removed records become [gaps](crate::Gap).
     ///
@@ -432,7 +433,7 @@ struct Latest {
     is_tombstone: bool,
     /// Whether the key has an older record.
     has_older: bool,
-    /// Whether an older record of the key stays in the log.
+    /// Whether an older record of the key survives compaction because it is in a producer's last batch.
     has_kept: bool,
     appended_ms: Option<u64>,
 }
@@ -555,9 +556,8 @@ impl<B: Backend> Marks<B> {
     }
 }
 
-/// A set of numbers that takes about one bit for each number if they are close together, and about 100 bytes for a
-/// number far from all others. A plain bit set could need far too much memory, because one small gap frame can put a
-/// very large distance between two records.
+/// A sparse bit set: about one bit per number in dense ranges, and about 100 bytes per isolated number. A plain bit set
+/// could need far too much memory, because a single gap frame can span a huge range of offsets.
 #[derive(Debug, Default)]
 struct Bits(HashMap<u64, Box<[u64; PAGE_WORDS]>>);
 

@@ -1,4 +1,4 @@
-//! Redaction: erases one record, or repeats another log's removals in a copy.
+//! Redaction: erases one record, or applies another log's gaps to a copy of that log.
 
 use std::sync::{Arc, PoisonError};
 
@@ -9,13 +9,13 @@ use crate::{
 };
 
 impl<B: Backend> Log<B> {
-    /// Removes one record for good, for example because it holds personal data. No file of the log has its bytes
-    /// afterwards, and a [gap](crate::Gap) with the cause [`GapCause::Redacted`] takes its place. The removal is
-    /// durable when this returns; after a crash, the record is there or removed.
+    /// Permanently erases one record, for example because it holds personal data. Afterwards no file of the log
+    /// contains its bytes, and a [gap](crate::Gap) with the cause [`GapCause::Redacted`] takes its place. The removal
+    /// is atomic, and durable when this returns.
     ///
-    /// Returns whether a copy still has the record: a [snapshot](Log::snapshot) shares the stores of sealed segments
-    /// where the file system has hard links. Redact it there too. The disk may keep the bytes until it needs the space
-    /// for other files.
+    /// Returns `true` if the record's store file was hard-linked elsewhere, as by a [snapshot](Log::snapshot). That
+    /// copy still has the record, so redact it there too. The bytes may also remain on disk until their blocks are
+    /// reused.
     ///
     /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
     ///
@@ -63,7 +63,7 @@ impl<B: Backend> Log<B> {
                 .and_then(|store| store.is_shared())
                 .map_err(|e| Error::io("open", name, e))?;
             let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
-            // Any truncation cancels the rewrite, even one that keeps the record.
+            // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
             if shared.rewrite(&entry, &[], &mut goes).await?.is_some()
                 || !self.has_frame(offset, &frame)?
             {
@@ -79,8 +79,8 @@ impl<B: Backend> Log<B> {
         }
     }
 
-    /// Removes the records in these gaps for good, as [`Log::redact`] removes one, but rewrites each segment only once.
-    /// A copy uses this to follow the removals of its original. Returns the number of removed records.
+    /// Permanently erases the records in `gaps`, like [`Log::redact`], but rewrites each segment only once. Use it to
+    /// replicate one log's removals in a copy. Returns the number of removed records.
     ///
     /// Offsets that are outside the log, or in a gap already, stay as they are. After a crash, call this function
     /// again, because later segments may still have their records.
@@ -127,7 +127,7 @@ impl<B: Backend> Log<B> {
                         gap.map(|gap| gap.cause)
                     });
                     let Some(rewritten) = finish(shared.rewrite(&entry, &[], &mut goes))? else {
-                        // A truncation cancelled the rewrite, but may have kept the records.
+                        // Retry: a truncation cancelled the rewrite, but the records may have survived.
                         continue;
                     };
                     removed += rewritten.records;
@@ -138,7 +138,7 @@ impl<B: Backend> Log<B> {
         Ok(removed)
     }
 
-    /// Returns the segment of a record, and seals it first, because only sealed segments can be rewritten.
+    /// Seals and returns the segment that holds `offset`. Only sealed segments can be rewritten.
     fn sealed_entry_of(&self, offset: Offset) -> Result<Arc<SegmentEntry<B>>, BoxedError> {
         loop {
             self.seal_with(offset)?;
@@ -152,7 +152,7 @@ impl<B: Backend> Log<B> {
         }
     }
 
-    /// Seals the segment of a record.
+    /// Seals the segment that holds `offset`. If it is the active segment, begins a new one first.
     pub(super) fn seal_with(&self, offset: Offset) -> Result<(), BoxedError> {
         let shared = &self.shared;
         let leading = shared.lead();

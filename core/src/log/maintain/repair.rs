@@ -60,7 +60,7 @@ pub struct SetAside {
     pub segment: Offset,
     /// The reason for removing the bytes.
     pub reason: SetAsideReason,
-    /// The number of whole records in these bytes. None of them was promised to be durable.
+    /// The number of complete records in these bytes. None of them had been acknowledged as durable.
     pub records: u64,
     /// The place where the bytes are kept.
     pub bytes: Kept,
@@ -108,7 +108,7 @@ impl Repair {
         offsets.fold(0, |sum, more| sum.saturating_add(more).saturating_add(1))
     }
 
-    /// Sets the name of the file that keeps the bytes removed from a segment.
+    /// Records `file` as the location of the bytes removed from `segment`.
     fn kept_in(&mut self, segment: Offset, file: &str) {
         let lost = self.lost.iter_mut();
         let lost = lost.filter(|lost| lost.segment == segment);
@@ -333,7 +333,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
         let mut n = 1;
         loop {
             let name = damaged_name(base, n);
-            // `names` lists only files, but a directory can have this name too.
+            // Also check `is_free`: a subdirectory may have this name, and `names` lists only files.
             if !names.contains(&name) && is_free(self.backend, &name) {
                 set_aside(self.backend, base, &name)?;
                 self.repair.kept_in(base, &name);
@@ -417,7 +417,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
     }
 }
 
-/// Returns `lost` with the reason that was found before the repair changed any file.
+/// Returns `lost` with its `reason` taken from the matching entry of `found`, if any: see `Repairing::found`.
 fn as_found(found: &[Lost], lost: &Lost) -> Lost {
     let at = found.partition_point(|found| found.first < lost.first);
     let before = found.get(at).filter(|found| found.first == lost.first);
@@ -427,7 +427,8 @@ fn as_found(found: &[Lost], lost: &Lost) -> Lost {
     }
 }
 
-/// Returns whether `name` is free. Also returns `true` if that is unknown: writing the file then fails and reports why.
+/// Returns whether no file or directory is called `name`. If in doubt returns `true`, so that the subsequent write
+/// fails and reports the cause.
 fn is_free<B: Backend>(backend: &B, name: &str) -> bool {
     let opened = backend.open(name, Access::Read);
     opened.is_err_and(|e| e.kind() != io::ErrorKind::InvalidInput)
@@ -439,7 +440,7 @@ struct Plan {
     lost: Vec<Lost>,
     set_aside: Vec<SetAside>,
     is_to_rewrite: bool,
-    /// Lost offsets at the end of this segment that get a new segment of their own, which has only a gap.
+    /// Lost offsets at the end of this segment, to be stored as a gap in a new, otherwise empty segment.
     told_after: Option<Gap>,
 }
 
@@ -482,8 +483,8 @@ impl Plan {
         else {
             return plan;
         };
-        // If the index goes on past the end of the store, the store was cut. Otherwise this segment may be whole, and
-        // the missing records were in other segments.
+        // An index that points past the end of the store shows that the store was truncated. Otherwise this segment may
+        // be intact, and the missing records belonged to segments that are gone.
         let was_cut = next.is_none() || found.index == IndexState::Disagrees || at_end.last == base;
         let fits = at_end.last.next().since(base) <= GAP_ENTRIES_MAX;
         if (plan.is_to_rewrite || was_cut) && fits {
@@ -514,7 +515,7 @@ impl Lost {
 }
 
 impl SetAside {
-    /// Describes damage that loses no offset of the segment.
+    /// Converts damage that costs the segment no records: stray bytes, or an overlap with the next segment.
     fn of(damage: &Damage, base: Offset) -> Self {
         Self {
             segment: base,

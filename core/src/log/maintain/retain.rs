@@ -19,7 +19,7 @@ use crate::{Backend, BackendFile, Error, Offset, Result, Retention, error::Boxed
 #[cfg(doc)]
 use crate::{Options, Record};
 
-/// Cached facts about a segment, which retention has read from its files.
+/// Retention's cache of a segment's size and arrival times.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Facts(Mutex<Known>);
 
@@ -33,7 +33,7 @@ struct Known {
 }
 
 impl Facts {
-    /// Forgets everything, because the segment was rewritten.
+    /// Clears the cache. Called after the segment was rewritten.
     pub(in crate::log) fn forget(&self) {
         *self.known() = Known::default();
     }
@@ -43,7 +43,7 @@ impl Facts {
     }
 }
 
-/// The most records that are read to find one with a time of arrival.
+/// The maximum number of records to read when searching for one with an arrival time.
 const RECORDS_READ_MAX: u32 = 64;
 /// A new segment begins when the first record of the active one is older than [`Retention::age_max`] divided by this
 /// number.
@@ -129,8 +129,8 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.retained_from(&list, retention, now_ms)?)
     }
 
-    /// Returns how far [`Options::clock`] is ahead of the time that [`Log::enforce_retention`] last used. Returns
-    /// `None` if the clock is trusted. A clock that may be wrong is not trusted for an hour: see [`AgeClock`].
+    /// Returns how far [`Options::clock`] is ahead of the time that [`Log::enforce_retention`] last used, or `None` if
+    /// the clock is trusted. After a large jump ahead, the clock is distrusted for an hour: see [`AgeClock`].
     #[must_use]
     pub fn clock_ahead(&self) -> Option<Duration> {
         self.shared.age_clock().ahead()
@@ -261,8 +261,8 @@ impl<B: Backend> Shared<B> {
                 match self.last_appended_ms(entry)? {
                     Some(last_ms) if cutoff.is_young(last_ms) => break,
                     Some(last_ms) if last_ms <= now_ms => {}
-                    // The segment has no time, or one far in the future from a wrong clock. It is removed only when a
-                    // later segment expires.
+                    // The segment's last arrival time is unknown, or far in the future because of a wrong clock. Remove
+                    // the segment only when a later one expires.
                     _ => continue,
                 }
                 // Check every record: imported records keep their times, so the last record may not be the youngest.
@@ -301,13 +301,13 @@ impl<B: Backend> Shared<B> {
         Ok(found.flatten())
     }
 
-    /// Returns whether a segment has a record that is too young to be removed. Reads each record only once.
+    /// Returns whether a segment has an unexpired record. Caches its progress, so that later calls need not reread.
     fn has_young(&self, entry: &Arc<SegmentEntry<B>>, cutoff: Cutoff) -> Result<bool, BoxedError> {
         let known = entry.facts.known().arrivals;
         let search = |segment: &SegmentFiles<B::File>| {
             let is_index_final = segment.is_index_verified() || entry.next.is_none();
             match known.read_on(segment, cutoff, is_index_final) {
-                // Rebuild the index and read again, because the index may be wrong instead of the record.
+                // A wrong index entry also looks like a damaged record, so rebuild the index and read again.
                 Err(e) if e.is_corrupt() => {
                     known.read_on(&*self.open_segment(entry, true)?, cutoff, true)
                 }
@@ -318,7 +318,7 @@ impl<B: Backend> Shared<B> {
         Ok(found.is_some_and(|found| found.has_young(cutoff)))
     }
 
-    /// Calls `ask` on a segment, and `keep` to remember the result. Returns `None` if the segment's files were removed.
+    /// Runs `ask` on the segment's files, then `keep` to cache the result. Returns `None` if the files were removed.
     fn ask<T>(
         &self,
         entry: &Arc<SegmentEntry<B>>,

@@ -11,9 +11,8 @@ use crate::{
 };
 
 impl<B: Backend> Shared<B> {
-    /// Rewrites a sealed segment without the given damage and without the records that `goes` selects, and replaces its
-    /// files durably. Returns `None` if the segment is no longer part of the log, because of a truncation in the
-    /// meantime. Nothing is changed then.
+    /// Rewrites a sealed segment, omitting `damage` and the records that `goes` selects, and durably replaces its
+    /// files. Returns `None` and changes nothing if a concurrent truncation removed `entry` from the segment list.
     ///
     /// Appends and reads continue while the new files are written. Syncs wait only while the new files replace the old
     /// ones. The caller holds the `compacting` lock, so that no other thread rewrites segments.

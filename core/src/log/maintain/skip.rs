@@ -8,8 +8,8 @@ use crate::{
     format::GAP_FRAME_BYTES_MAX, segment::make_of_gap,
 };
 
-/// The largest number of offsets in a gap that is stored among records. Each offset takes an index entry, so a larger
-/// gap gets a segment of its own.
+/// The maximum number of offsets in a gap that shares a segment with records. Each offset takes an index entry, so a
+/// larger gap gets a segment of its own.
 const OFFSETS_AMONG_RECORDS_MAX: u64 = 4096;
 
 /// Returns whether a gap is so large that it gets a segment of its own.
@@ -129,9 +129,8 @@ impl<B: Backend> Shared<B> {
         self.poison_if_failed(skipped).map(|()| true)
     }
 
-    /// Writes a segment that holds only the gap, and begins the next segment. All segments before the gap are sealed
-    /// first, because the new segment's index has an entry from the start. Recovery concludes from such an entry that
-    /// the earlier segments were sealed.
+    /// Writes a segment that holds only `gap`, and begins the next segment. Seals all earlier segments first: the gap's
+    /// segment is created with a non-empty index, which recovery takes as proof that they were sealed.
     fn begin_after(
         &self,
         leading: &Leading<'_, B>,

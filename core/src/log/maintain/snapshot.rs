@@ -1,8 +1,8 @@
 //! Copies a log as it was at one moment, even while another process writes it.
 //!
-//! The log is read in the same way as by a reader beside a writer: see `FORMAT.md`, "Reading beside a writer". The
-//! stores of sealed segments are hard-linked, because nothing is written to them any more: a truncation replaces files,
-//! and appends never go to a store that has another hard link (see `Segment::recover`). All other files are copied.
+//! The log is read as described in `FORMAT.md`, "Reading beside a writer". The stores of sealed segments are
+//! hard-linked, because nothing is written to them any more: a truncation replaces files, and appends never go to a
+//! store that has another hard link (see `Segment::recover`). All other files are copied.
 
 use std::{
     fs::{self, File},
@@ -36,10 +36,10 @@ impl Log<FsBackend> {
     /// was at one moment during the call. Returns the offsets in the copy. The whole copy is on stable storage when
     /// this returns, including records that the log itself had not synced yet.
     ///
-    /// Appends and reads of this and other processes do not wait. Of the records that are appended during the call, the
-    /// copy holds those up to some offset. A batch is copied whole or not at all. On file systems with hard links, the
-    /// copy shares the stores of sealed segments with the log. It then takes little more space and time than the last
-    /// segment. Later changes to one of the logs do not affect the other, but damage to a shared store damages both.
+    /// The call blocks no appends or reads, in any process. The copy includes a prefix of the records appended
+    /// meanwhile. A batch is copied whole or not at all. On file systems with hard links, the copy shares the stores of
+    /// sealed segments with the log. It then takes little more space and time than the last segment. Later changes to
+    /// one of the logs do not affect the other, but damage to a shared store damages both.
     ///
     /// The directory must be missing or empty. Until the copy is complete it is [`Unfinished`], so no program opens it,
     /// also after a crash. Only the log is copied: for the directory of a server or a stream, use
@@ -79,12 +79,13 @@ impl Log<FsBackend> {
 }
 
 impl Unfinished {
-    /// Copies the log in `source` like [`Log::snapshot`], to an unfinished copy or to a directory in its `streams`. Replaces
-    /// a log that is there. Syncs nothing, so that many logs can share one sync: see [`Unfinished::complete_log`].
+    /// Copies the log in `source` like [`Log::snapshot`], replacing any log in `directory`. `directory` must be an
+    /// [`Unfinished::path`] or a subdirectory of its `streams` directory. Syncs nothing, so that many logs can share
+    /// one sync: see [`Unfinished::complete_log`].
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] when `source` has no log, or `directory` is elsewhere; [`Error::Io`].
+    /// [`Error::InvalidArgument`] when `source` has no log, or `directory` is not in an unfinished copy; [`Error::Io`].
     pub fn copy_log(source: &Path, directory: &Path) -> Result<Range<Offset>> {
         let marks = [directory, &directory.join("../..")].map(|it| it.join(CopyOwner::MARK));
         if !marks.iter().any(|it| it.exists()) {
@@ -144,8 +145,7 @@ fn copy_files(source: &Path, directory: &Path) -> Result<Option<Range<Offset>>, 
             None => copy_active(source, &active, next, directory),
         };
         match copied {
-            // This segment was removed from the front of the log, and all lower ones were removed before it. Remove
-            // their copies.
+            // The writer has removed this segment, and therefore all lower ones. Discard the copies made so far.
             Err(e) if may_pass(&e) && entry.next.is_some() => remove_stores(directory)?,
             copied => copied?,
         }
@@ -161,8 +161,8 @@ fn copy_files(source: &Path, directory: &Path) -> Result<Option<Range<Offset>>, 
     Ok(Some(list.lowest()..next))
 }
 
-/// Extends the index of segment `base` to the last segment, if the end of segment `base` is missing and no index shows
-/// that it was sealed. Otherwise opening the copy would take it for unsealed, and drop the last segment.
+/// Prevents recovery from mistaking segment `base` for unsealed and dropping segment `last`. That can happen if records
+/// are missing between them and `last` has an empty index, so this extends `base`'s index up to `last`.
 fn keep_sealed(directory: &Path, base: Offset, last: Offset) -> Result<(), BoxedError> {
     let backend = FsBackend::inspect(directory)?;
     let bases: Vec<Offset> = Listed::now(&backend)?.bases().to_vec();
@@ -260,8 +260,8 @@ fn copy_entries(
     fs::write(to, entries).map_err(|e| failed("write", to, e))
 }
 
-/// Writes an index entry for each record that the log has found in its store. A damaged index may confirm a record in the
-/// original store, yet fail to confirm it in the shorter copy.
+/// Sets the entry in `entries` for each record that was found in the store. The source's index may be damaged, so a
+/// plain copy of it might not make recovery keep the same records.
 fn confirm_records(entries: &mut Vec<u8>, active: &SegmentFiles<FsFile>, next: Offset) {
     for (n, offset) in (0..=u32::MAX).zip(active.base().0..next.0) {
         let found = active.position(Offset(offset)).ok();

@@ -152,8 +152,8 @@ impl<B: Backend> Shared<B> {
         writer.active().write_out()?;
         leading.seal_all()?;
         writer.active().seal()?;
-        // If the new end of the log is within a gap, remove the whole gap frame, because a frame cannot be cut. A new
-        // gap frame is written for the offsets that stay.
+        // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
+        // frame is written below.
         let gap = self.gap_around(writer, list, next)?;
         let kept = gap.map_or(next, |gap| gap.first);
         self.durable_is(self.durable().min(next));
@@ -182,7 +182,7 @@ impl<B: Backend> Shared<B> {
         let begin = among_records.map_or(next, |gap| gap.first);
         let takes_it = among_records.is_none_or(|gap| {
             let bytes_max = GAP_FRAME_BYTES_MAX as u64;
-            // An empty segment takes a frame of any size, because a new segment would have the same base.
+            // An empty segment (`first == last`) must take the frame, because a new segment would have the same base.
             first == last || opened.segment.has_room_for(gap.offsets(), bytes_max)
         });
         if begin > first || !opened.takes_appends || !takes_it {
@@ -224,7 +224,7 @@ impl<B: Backend> Shared<B> {
         if let Err(e) = &found
             && let Error::Corrupt { segment, .. } = **e
         {
-            // The index may be wrong instead of the record. Rebuild the index and read again.
+            // A wrong index entry also looks like a damaged record, so rebuild the index and read again.
             match list.entry_of(segment).filter(|entry| entry.next.is_some()) {
                 Some(entry) => drop(self.open_segment(entry, true)?),
                 None => drop(self.prove_writer(writer)?),

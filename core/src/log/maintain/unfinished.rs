@@ -1,4 +1,4 @@
-//! A directory that no program opens until the copy in it is complete.
+//! The destination directory of a copy, marked so that other processes refuse to open it until the copy is complete.
 
 use std::{
     fs::{self, DirEntry, File},
@@ -13,7 +13,7 @@ use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs:
 /// A directory that `mkfs` creates. A destination that has nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The file names, other than those of segments, in a copy of a log or server directory. Suffixes may follow.
+/// Names that a copy of a log or server directory can contain besides segment files, each with an optional `.suffix`.
 const COPIED: [&str; 10] = [
     "proglog.lock",
     "proglog.unfinished",
@@ -123,8 +123,8 @@ impl Unfinished {
         &self.directory
     }
 
-    /// Gives the directory of one log in an unfinished copy, and its files, the owners and modes that they have in
-    /// `source`. With `syncs`, also syncs them. The directory that has the marker stays private until it is finished.
+    /// Copies owners and modes from the log in `source` to its copy in `directory`, and syncs the copy if `syncs` is
+    /// set. If `directory` holds the marker file, the directory itself stays private until [`Unfinished::finish`].
     ///
     /// # Errors
     ///
@@ -215,7 +215,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// The owners and modes of a log, which its copy gets.
+/// The source log's owners and modes, to be applied to the copy.
 #[derive(Debug)]
 struct Model {
     #[cfg(unix)]
@@ -321,7 +321,7 @@ fn is_marked(directory: &Path) -> bool {
     mark.is_ok_and(|it| it.is_file() && it.len() == 0)
 }
 
-/// Returns whether a copy writes a file or a directory of this name.
+/// Returns whether `entry` has a name that a copy could have created.
 fn is_copied(entry: &DirEntry) -> bool {
     let name = entry.file_name().to_string_lossy().into_owned();
     let after_base = name.trim_start_matches(|it: char| it.is_ascii_digit());
@@ -347,7 +347,7 @@ fn lock_mark(directory: &Path) -> Result<File> {
     }
 }
 
-/// Returns the path of the unfinished copy beside a missing destination.
+/// Returns the sibling path `{destination}.unfinished`, shortening the name if it would be too long.
 fn unfinished_name(destination: &Path) -> PathBuf {
     const SUFFIX: &str = ".unfinished";
     const NAME_BYTES_MAX: usize = 255;

@@ -84,10 +84,10 @@ where
 
 /// Checks segments, one after the other or several at the same time.
 trait SegmentChecker<B: Backend> {
-    /// Returns how many segments it checks at the same time.
+    /// Returns the maximum number of segments checked concurrently.
     fn at_once(&self) -> usize;
 
-    /// Checks `segments` and passes each result to `take`, in the order of the segments, until `take` says to stop.
+    /// Checks `segments` and passes each result to `take`, in order, until `take` fails or returns `Then::Again`.
     fn look(
         &mut self,
         shared: &Shared<B>,
@@ -103,7 +103,7 @@ type Looked = (Offset, Place);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Then {
     GoOn,
-    /// Stop, and check the segments that the log has now.
+    /// Stop, and resume with the log's current segment list.
     Again,
 }
 
@@ -248,7 +248,7 @@ impl<B: Backend> Shared<B> {
         let list = self.segments.load_full();
         let (active, sealed) = (list.active(), &list.entries()[..list.entries().len() - 1]);
         for some in sealed.chunks(eyes.at_once()) {
-            // Become the leader, so that no other thread seals a segment, and so shortens its files, during the check.
+            // Become the leader to block sealing, which would shorten files while they are being checked.
             let leading = self.lead();
             let some: Vec<Looked> = some.iter().map(|entry| to_look_at(entry)).collect();
             eyes.look(self, &some, &mut |_, found| take(found))?;
@@ -289,7 +289,7 @@ impl<B: Backend> Shared<B> {
                 }
                 let entry = &entries[at];
                 if at == 0 {
-                    // After a truncation, remove the old reports that this segment and the later ones replace.
+                    // After a truncation, this pass rechecks the segments from `entry` on. Drop their old reports.
                     report.segments.retain(|other| other.base < entry.base);
                 }
                 let found = found?;

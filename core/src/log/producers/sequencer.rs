@@ -1,4 +1,4 @@
-//! The rules of an append, for a log that does not store its frames in segments.
+//! Validates, deduplicates and encodes appends for a log that does not store its frames in segments.
 
 use std::ops::Range;
 
@@ -32,7 +32,8 @@ pub struct Sequencer {
     found: Finding,
 }
 
-/// The last batches of the producers that a [`Sequencer`] remembers. Store them before you remove their records.
+/// A snapshot of a [`Sequencer`]'s state: the last batches of each producer. Save it before you remove records, because
+/// the state cannot be rebuilt without them.
 ///
 /// They serialize as a list of producers, the least recently active first. Each is a pair of its id and its batches, and
 /// each batch is four numbers: its first and its last sequence, its first offset, and its number of records.
@@ -40,7 +41,7 @@ pub struct Sequencer {
 pub struct LastBatches(Vec<(Vec<u8>, Vec<[u64; 4]>)>);
 
 impl Sequencer {
-    /// Creates a sequencer that knows no producers. It uses the clock and the record size of `options`.
+    /// Creates a sequencer that knows no producers. It uses `options.clock` and `options.record_bytes_max`.
     #[must_use]
     pub fn new(options: Options) -> Self {
         Self {
@@ -49,7 +50,7 @@ impl Sequencer {
         }
     }
 
-    /// Creates a sequencer that knows the same producers as the one that these batches come from.
+    /// Restores a sequencer from the result of [`Sequencer::last_batches`].
     #[must_use]
     pub fn with_last_batches(options: Options, last: &LastBatches) -> Self {
         let mut sequencer = Self::new(options);
@@ -154,7 +155,7 @@ mod tests {
         let mut both = [(); 2].map(|()| Sequencer::new(options.clone()));
         let (mut next, mut sequences) = (Offset(0), [0_u64; 1500]);
         for step in 0..10_000 {
-            // Some producers fill their list of batches, and the many others displace each other.
+            // Alternate between a few producers, which reach `BATCHES_MAX`, and many, which evict each other.
             let producers = [4, sequences.len()][step % 2];
             let producer = rng.usize(..producers);
             let (id, unused) = (producer.to_string(), &mut sequences[producer]);

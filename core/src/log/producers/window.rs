@@ -8,8 +8,8 @@ use crate::{
     log::{SegmentFiles, Shared},
 };
 
-/// The size of a part at the end of the log, in bytes and in frames. It is not counted in offsets, because one gap
-/// frame can cover very many of them.
+/// How far back to search, in bytes and in frames. Counts frames instead of offsets, because one gap frame can span a
+/// huge number of offsets.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     bytes: u64,
@@ -61,7 +61,7 @@ impl<B: Backend> Shared<B> {
     }
 }
 
-/// Finds the last frames in a range of offsets, at most `frames_max`. Returns their first offset and their number.
+/// Finds the last `frames_max` frames in `offsets`, or all if there are fewer. Returns their first offset and count.
 ///
 /// The frames are counted by their positions in the index. Consecutive offsets with the same position belong to one
 /// frame: they are a gap or damaged bytes.
@@ -75,7 +75,7 @@ fn last_frames<F: BackendFile>(
         let positions = segment.positions_before(start, offsets.start)?;
         if row.is_some() && positions.first().copied() == row {
             // This frame has many offsets. Positions never decrease, so a binary search finds its first offset. Use
-            // `positions_before` as above, because it also returns a position for an entry that is missing or wrong.
+            // `positions_before` because, unlike `position`, it does not fail on a missing or wrong entry.
             let position = |offset: Offset| segment.positions_before(offset.next(), offset).ok();
             let is_of_row =
                 |offset| position(offset).is_some_and(|found| found.first() == row.as_ref());

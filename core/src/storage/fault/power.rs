@@ -15,7 +15,7 @@ pub struct PowerCuts {
     name_changes: Vec<NameChange>,
     /// The durable bytes of each file.
     files: Vec<Vec<u8>>,
-    /// The changes that may be lost. A state has one choice for each of them.
+    /// The unsynced names, lengths and sectors. Each state picks one possible value for each of them.
     doubts: Vec<Doubt>,
     next: usize,
     states: usize,
@@ -52,8 +52,7 @@ enum Kept {
     NamesAndLengthsAndOneSector(usize),
 }
 
-/// If there are too many states to return all, these are always returned. States with single sectors lost or kept are
-/// added.
+/// The states that a sample starts with, when there are too many states to return them all.
 const EXTREMES: [Kept; 5] = [
     Kept::Nothing,
     Kept::Everything,
@@ -93,7 +92,7 @@ impl PowerCuts {
         }
     }
 
-    /// Returns whether these are all states that are possible.
+    /// Returns whether the iterator covers every possible state, instead of a sample.
     #[must_use]
     pub fn are_all(&self) -> bool {
         self.are_all
@@ -104,7 +103,7 @@ impl PowerCuts {
         self.state(&self.by_chance(&mut Chance(seed)))
     }
 
-    /// Returns the choices for the state with this number.
+    /// Returns the index of the value that state `number` picks for each of `doubts`.
     fn choices(&mut self, number: usize) -> Vec<usize> {
         if self.are_all {
             let mut rest = number;
@@ -121,7 +120,8 @@ impl PowerCuts {
         let sectors: Vec<_> = (0..self.doubts.len())
             .filter(|&i| matches!(self.doubts[i], Doubt::Sector { .. }))
             .collect();
-        // Spend half of the remaining states on losing or keeping one sector each, chosen evenly from all sectors.
+        // In up to half of the remaining states, exactly one unsynced sector is lost, or exactly one survives. The
+        // chosen sectors are evenly spaced.
         let single = number - EXTREMES.len();
         let room = (self.states - EXTREMES.len().min(self.states)) / 2;
         let singles = (2 * sectors.len()).min(room);
@@ -157,8 +157,8 @@ impl PowerCuts {
     }
 
     fn by_chance(&self, chance: &mut Chance) -> Vec<usize> {
-        // Force each newest value with a probability of 1/8, 4/8 or 7/8. With a fixed 1/2, a record that spans many
-        // sectors would hardly ever survive.
+        // Vary the bias towards the newest values from state to state: 1/8, 4/8 or 7/8. With a fixed 1/2, a record that
+        // spans many sectors would hardly ever survive.
         let newest_in_8 = [1, 4, 7][chance.below(3)];
         let choice = |doubt: &Doubt| {
             if chance.below(8) < newest_in_8 {
@@ -264,8 +264,8 @@ impl Content {
                     position,
                     bytes: new,
                 } => *position..position + new.len(),
-                // Bytes that are cut off become zeros, and this may reach the disk later than the new length. When a
-                // file grows, its new bytes are zeros already.
+                // Model a truncation as zeroing the removed bytes, which may reach the disk later than the new length.
+                // Growing a file touches no sector, because its new bytes are zeros already.
                 Change::Length(length) => *length..before,
             };
             if touched.is_empty() {
@@ -293,7 +293,7 @@ impl Content {
     }
 }
 
-/// Adds the newest version, which may equal an older one.
+/// Makes `version` the last of `versions`, and removes an earlier duplicate.
 fn add<T: PartialEq>(versions: &mut Vec<T>, version: T) {
     // Keep the durable version first, because choice 0 means that all changes are lost.
     match versions.iter().position(|old| *old == version) {

@@ -6,12 +6,12 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// The directories of streams whose journal belongs to this process.
+/// The `streams` directories whose journal belongs to this process.
 static OWNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// Lets this process write to a server's streams although their journal exists. Only a server needs this.
 ///
-/// A stream's newest records may be in the journal alone, so another writer would give their offsets to other records.
+/// A stream's newest records may exist only in the journal, so another writer would reuse their offsets.
 /// [`DirectoryLock::acquire`](super::DirectoryLock::acquire) therefore refuses a directory that has a
 /// [`JournalOwner::DIRECTORY`] as a sibling, and either contains a `stream.json` or is in a directory named `streams`.
 #[derive(Debug)]

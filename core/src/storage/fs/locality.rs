@@ -1,4 +1,4 @@
-//! Finds out which writers see the locks of a file system.
+//! Determines whether a file system's locks are visible to all possible writers.
 
 use std::fs::File;
 
@@ -42,7 +42,8 @@ fn device(file: &File) -> Option<(u32, u32)> {
     Some((rustix::fs::major(device), rustix::fs::minor(device)))
 }
 
-/// Looks up a device in the text of `/proc/self/mountinfo`: see `proc_pid_mountinfo(5)`, `nfs(5)` and `mount.cifs(8)`.
+/// Returns whether `device` is mounted with server-side locking. `mounts` is the text of `/proc/self/mountinfo`: see
+/// `proc_pid_mountinfo(5)`, `nfs(5)` and `mount.cifs(8)`.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn is_locked_by_server(mounts: &str, device: &str) -> bool {
     let mut mounts = mounts.lines().filter_map(|line| line.split_once(" - "));

@@ -21,11 +21,10 @@ use crate::Result;
 /// The advisory lock of a log's directory. The operating system releases it when this value is dropped or when the
 /// process ends, however it ends.
 ///
-/// It is `flock` on the directory itself, so it needs no file. On a file system shared between machines (NFS, SMB, 9p,
-/// FUSE), other machines do not see that lock. There, the lock also covers the bytes of a file, `proglog.lock`, which
-/// stays in the directory and is otherwise ignored. On Linux, the lock on the file ends early if its process opens and
-/// closes the file in another way, for example to copy the directory.
-/// [`Backend::limitations`](crate::Backend::limitations) says where other machines may see neither lock. Windows cannot
+/// The lock is an `flock` on the directory itself. On a shared file system (NFS, SMB, 9p, FUSE) other machines do not
+/// see it, so a byte-range lock is also taken on the file `proglog.lock`, which stays in the directory. On Linux, that
+/// second lock is lost if the process closes any other descriptor of the file, for example while copying the directory.
+/// [`Backend::limitations`](crate::Backend::limitations) reports if other machines may see neither lock. Windows cannot
 /// lock a directory, so it locks only the file.
 ///
 /// [`FsBackend::open`](super::FsBackend::open) takes this lock itself. Only a program that writes to the directory in
@@ -43,10 +42,10 @@ pub struct DirectoryLock {
 
 #[cfg(not(target_os = "wasi"))]
 impl Drop for DirectoryLock {
-    /// Unlocks explicitly. Closing the files is not enough while another thread starts a child process, because the
-    /// child has them open too until it runs its program.
+    /// Unlocks explicitly. Closing the files is not enough if another thread is spawning a process, because the child
+    /// shares the descriptors between `fork` and `exec`.
     fn drop(&mut self) {
-        // Unlock the file first, because the next process that locks the directory will lock the file too.
+        // Unlock the file first. Otherwise another process could lock the directory and then fail to lock the file.
         #[cfg(unix)]
         if let Some(file) = self.file.take() {
             let _ = unlock_bytes(&file);
@@ -163,7 +162,7 @@ fn lock_file(directory: &Path, make: bool) -> io::Result<Option<File>> {
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn lock_bytes(file: &File) -> io::Result<()> {
     match fcntl_lock(file, FlockOperation::NonBlockingLockExclusive) {
-        // This error also means that another process holds the lock.
+        // `fcntl` may report a lock held by another process as `EACCES` instead of `EAGAIN`.
         Err(Errno::ACCESS) => Err(io::ErrorKind::WouldBlock.into()),
         locked => Ok(locked?),
     }

@@ -77,8 +77,8 @@ pub(super) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
     Ok(Some(Tail::mapped(map, before)))
 }
 
-/// Writes zeros from the end of the file to `end`. This is faster than only allocating the blocks, because the pages
-/// are then in memory, and are large enough that mapping them causes few page faults.
+/// Writes zeros to `from..end`. Faster overall than only allocating the blocks, because it leaves large pages in the
+/// page cache, so the mapping causes few page faults.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn fill_with_zeros(file: &File, mut from: u64, end: u64) -> io::Result<()> {
     use std::os::unix::fs::FileExt;
@@ -100,12 +100,12 @@ pub(super) fn map_tail(_: &File, _: u64, _: usize) -> io::Result<Option<Tail>> {
     Ok(None)
 }
 
-/// The largest page size of any system, which is a multiple of the actual page size.
+/// The largest page size of any supported system. Aligning to it also aligns to the actual page size.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// Returns whether the file system can overwrite allocated space without allocating more. Some file systems cannot,
-/// because they write every block to a new place.
+/// Returns whether the file system overwrites blocks in place. A copy-on-write file system can run out of space even
+/// when it overwrites allocated blocks.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 fn keeps_allocated_space(file: &File) -> io::Result<bool> {
     const EXT: i64 = 0xef53;

@@ -75,7 +75,7 @@ impl Owner {
         Self { mode, ..owner }.unless_root()
     }
 
-    /// Gives a directory that root has just created the owner of its parent.
+    /// If root has just created the directory `path`, sets its owner to that of its parent.
     pub(super) fn give_new_directory(path: &Path) {
         let owner = foreign_parent(path).and_then(|(parent, found)| {
             let mode = Some(found.mode() & 0o2775 | 0o700);
@@ -110,10 +110,10 @@ impl Owner {
         }
     }
 
-    /// Creates a missing file. `options` must include the option to create it.
+    /// Creates a file with this owner, group and mode. `options` must have `create` or `create_new` set.
     pub(super) fn make_file(self, options: &mut OpenOptions, path: &Path) -> io::Result<File> {
-        // Create the file with this mode at once. Otherwise a user who cannot open the log's other files could open
-        // this one.
+        // Set the mode at creation. Otherwise a user without access to the log could open the file before `take`
+        // restricts it.
         let file = options.mode(self.mode.unwrap_or(0o666)).open(path)?;
         self.take(&file);
         Ok(file)

@@ -42,7 +42,7 @@ pub(super) fn directory(directory: &File) -> io::Result<()> {
 pub(super) fn limitations(directory: &File) -> impl Iterator<Item = Limitation> {
     let unsupported = |synced: io::Result<()>| synced.is_err_and(|e| is_unsupported(&e));
     let cannot_sync = unsupported(fsync(directory).map_err(io::Error::from));
-    // On other systems, a plain sync also empties the drive's cache.
+    // Only Apple's systems need a special call to flush the drive's cache.
     let keeps_cache = cfg!(target_vendor = "apple") && unsupported(directory.sync_all());
     [
         (cannot_sync, Limitation::DirectorySync),
@@ -52,8 +52,8 @@ pub(super) fn limitations(directory: &File) -> impl Iterator<Item = Limitation> 
     .filter_map(|(applies, limitation)| applies.then_some(limitation))
 }
 
-/// Falls back to `fsync` if the first sync is not supported. On macOS, the standard library makes the drive empty its
-/// cache (`F_FULLFSYNC`), which some volumes refuse.
+/// Falls back to `fsync` if `synced` failed as unsupported. On macOS the standard library syncs with `F_FULLFSYNC`,
+/// which some volumes refuse.
 fn or_plainly(file: &File, synced: io::Result<()>) -> io::Result<()> {
     match synced {
         Err(e) if is_unsupported(&e) => Ok(fsync(file)?),

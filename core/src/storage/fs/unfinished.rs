@@ -15,8 +15,8 @@ static OWNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 /// Lets this process open the logs of an unfinished copy. [`Unfinished`](crate::Unfinished) already holds a
 /// `CopyOwner`, so create one only if you write the marker file yourself.
 ///
-/// [`FsBackend`](super::FsBackend) refuses a directory that has the file [`CopyOwner::MARK`], and the directories in its
-/// `streams`.
+/// Otherwise [`FsBackend`](super::FsBackend) refuses to open a directory that contains the file [`CopyOwner::MARK`], or
+/// any log in that directory's `streams` subdirectory.
 #[derive(Debug)]
 pub struct CopyOwner(PathBuf);
 

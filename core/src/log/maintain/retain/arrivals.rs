@@ -8,7 +8,7 @@ use crate::{BackendFile, Error, Offset, error::BoxedError, log::SegmentFiles};
 /// How many bytes are read at a time.
 const READ_BYTES: usize = 256 << 10;
 
-/// Decides from its arrival time whether a record is retained. Times are in milliseconds since 1970.
+/// Decides whether a record has expired, given its arrival time. Times are in milliseconds since 1970.
 #[derive(Clone, Copy)]
 pub(super) struct Cutoff {
     age_max: Duration,
@@ -46,15 +46,15 @@ impl Arrivals {
         self.newest_ms.is_some_and(|ms| cutoff.is_young(ms))
     }
 
-    /// Reads on until a young record is found or the segment ends. A damaged record is an error, unless
-    /// `skips_damage` is set.
+    /// Continues from `self.next` until it finds an unexpired record or the segment ends. A damaged record is an error,
+    /// unless `skips_damage` is set.
     pub(super) fn read_on<F: BackendFile>(
         mut self,
         segment: &SegmentFiles<F>,
         cutoff: Cutoff,
         skips_damage: bool,
     ) -> Result<Self, BoxedError> {
-        // Discard the summary if `horizon_ms` has crossed a record's arrival time, in either direction.
+        // Start over if `horizon_ms` has moved so far that a counted arrival time must now be ignored, or vice versa.
         if self.newest_ms.is_some_and(|ms| ms > cutoff.horizon_ms)
             || self.ignored_ms.is_some_and(|ms| ms <= cutoff.horizon_ms)
         {

@@ -8,10 +8,10 @@ use crate::{Offset, Retention};
 pub(super) const AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// A wall clock that is ahead by more than [`AHEAD_MAX_MS`] is trusted after it has kept its new time for this long.
 const DOUBTED_MS: u64 = 60 * 60 * 1000;
-/// The most records that are read to find the last one with a time of arrival.
+/// The maximum number of records to read when searching for the last one with an arrival time.
 const RECORDS_READ_MAX: usize = 64;
 
-/// The clock by which the ages of a log's records are counted. It does not trust a wall clock that jumps ahead.
+/// The clock that retention uses to compute the age of records. It does not trust a wall clock that jumps ahead.
 ///
 /// The clock keeps an expected time: the last time it trusted, plus the time that has passed since then. A wall clock
 /// that is more than a day ahead of the expected time may be wrong, as on a machine that has just started. It may also
@@ -62,9 +62,8 @@ impl AgeClock {
     /// the log received](crate::Record::appended_ms) the record at an offset, if that is known. It is called for a few
     /// offsets only.
     ///
-    /// The expected time starts at the time of the log's last record. But if the records of the last hour came more
-    /// than a day after the record before them, the clock may have been wrong already. Then the expected time continues
-    /// from that earlier record.
+    /// The expected time starts at the arrival time of the log's last record. However, if the log's final hour of
+    /// records follows a jump of more than a day, those times may come from a wrong clock. The jump is then subtracted.
     #[must_use]
     pub fn of_log(
         offsets: Range<Offset>,
@@ -105,7 +104,7 @@ impl AgeClock {
         }
     }
 
-    /// Returns the time by which ages are counted when the wall clock shows `wall_ms`.
+    /// Returns the current time for computing ages: `wall_ms` if the wall clock is trusted, else the expected time.
     pub fn now_ms(&mut self, wall_ms: u64, running: Duration) -> u64 {
         let read = Reading { wall_ms, running };
         let expected_ms = self.believed.map(|believed| believed.at(running));
@@ -128,8 +127,9 @@ impl AgeClock {
     }
 
     /// Reads the clock like [`AgeClock::now_ms`], and returns the retention to enforce at the time `wall_ms`. While the
-    /// wall clock is not trusted, `age_max` is extended by the size of the jump. Enforcing the original retention at
-    /// the expected time instead would not protect the records that arrived since the jump.
+    /// wall clock is not trusted, `age_max` is extended by the size of the jump. Simply enforcing `retention` at the
+    /// expected time would be unsafe: records that arrived since the jump would seem to be from the future, and
+    /// retention ignores such arrival times.
     ///
     /// ```
     /// use std::time::Duration;
@@ -147,8 +147,7 @@ impl AgeClock {
         }
     }
 
-    /// Returns how far the wall clock is ahead of the time by which ages are counted. Returns `None` if the wall clock
-    /// is trusted.
+    /// Returns how far the wall clock is ahead of the expected time, or `None` if the wall clock is trusted.
     #[must_use]
     pub fn ahead(&self) -> Option<Duration> {
         let (doubted, believed) = self.doubted.zip(self.believed)?;
