@@ -41,14 +41,14 @@ pub use self::{
 };
 
 /// The tokens that a server accepts: those in a file with one line of JSON per [`Token`], those of an
-/// [`IdentityProvider`], and the short-lived ones that either kind makes.
+/// [`IdentityProvider`], and the short-lived tokens issued to holders of either kind.
 #[derive(Debug)]
 pub struct Tokens {
     file: Option<Arc<Reloaded<Lines>>>,
     provider: Option<Arc<IdentityProvider>>,
 }
 
-// A panic leaves no list of tokens or keys half changed: each is replaced as a whole.
+// Unwind-safe because lists of tokens and keys are replaced as a whole, so a panic cannot leave one half changed.
 impl UnwindSafe for Tokens {}
 impl RefUnwindSafe for Tokens {}
 
@@ -81,8 +81,8 @@ impl Tokens {
         self
     }
 
-    /// Reads the file and the provider's keys again. Call this every few seconds: the server itself looks for new tokens
-    /// and keys, but not for removed ones. Keys at a URL are fetched in the background, twice a minute.
+    /// Reloads the tokens file and the provider's keys. Call this every few seconds to detect removals: by itself, the
+    /// server reloads only when it gets an unknown token. Keys at a URL are fetched in the background, twice a minute.
     ///
     /// If a file has changed, returns a message for the operator. Invalid lines give no rights. If a file cannot be read
     /// at all, the earlier tokens stay valid, because an editor may be replacing the file.

@@ -36,7 +36,7 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     }
 }
 
-/// Runs `work` as soon as its tenant has a thread, and one of `slots` is free. Dropping the future before then cancels it.
+/// Runs `work` on a thread, after taking a permit from the tenant and from `slots`. Can be cancelled until it starts.
 pub(crate) async fn run<T: Send + 'static>(
     slots: &Arc<Semaphore>,
     work: impl FnOnce() -> Outcome<T> + Send + 'static,
@@ -98,12 +98,12 @@ pub(crate) async fn turn(kind: Work) -> Outcome<Option<OwnedSemaphorePermit>> {
     }
 }
 
-/// Shows whether anybody still waits for the result of some work.
+/// Lets blocking work detect that its request was cancelled.
 pub(crate) struct Abandoned(Weak<()>);
 
 impl Abandoned {
-    /// Fails if the request was dropped, because its client has left. Also lets waiting threads run: on a busy processor,
-    /// other requests would otherwise wait for a whole time slice.
+    /// Fails if the request was cancelled by a disconnect. Also yields the thread, so that other requests on a busy
+    /// processor do not wait for a whole time slice.
     pub(crate) fn check(&self) -> Outcome<()> {
         thread::yield_now();
         self.0.upgrade().map(drop).ok_or(ServerError::Busy)

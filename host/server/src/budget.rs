@@ -24,7 +24,7 @@ const SMALL_APPEND_BYTES: usize = 256 << 10;
 const UNCOUNTED_RESPONSE_BYTES: usize = 1 << 10;
 /// The most records in one append: 1 MiB of one-byte values, which is a full batch of a Durable Streams producer.
 pub(crate) const RECORDS_MAX: u64 = 1 << 20;
-/// With a small budget, an append may have one record per this many bytes of budget, but at least `RECORDS_MAX_MIN`.
+/// An append may have one record per this many bytes of budget, clamped to `RECORDS_MAX_MIN..=RECORDS_MAX`.
 const BYTES_PER_RECORD: u64 = 1 << 10;
 const RECORDS_MAX_MIN: u64 = 100_000;
 /// The memory that is allowed for each cached stream, without its engine's buffers.
@@ -66,7 +66,7 @@ pub fn limit_memory(bytes: u64) -> bool {
     MEMORY_BYTES.set(bytes).is_ok()
 }
 
-/// Returns the whole limit on memory.
+/// Returns the total memory budget.
 pub(crate) fn memory_bytes() -> usize {
     let bytes = *MEMORY_BYTES.get_or_init(|| MEMORY_BYTES_DEFAULT);
     usize::try_from(bytes).unwrap_or(usize::MAX)
@@ -81,15 +81,15 @@ pub(crate) struct Budget {
     small_appends: Pool,
     large_responses: Pool,
     small_responses: Pool,
-    /// The most messages or records in one request. Small ones take far more memory than their text.
+    /// The maximum number of records in one request. Needed because each record has a fixed memory overhead.
     pub(crate) records_max: usize,
-    /// The most requests that all HTTP/2 connections share: one for each 64 KiB of memory.
+    /// The maximum number of concurrent requests across all HTTP/2 connections: one per 64 KiB of memory.
     pub(crate) http2_requests_max: usize,
     /// The memory that the engines of open streams may keep between calls.
     pub(crate) engine_bytes_max: u64,
     /// The size of a server's journal, whose records are also in memory.
     pub(crate) journal_bytes_max: u64,
-    /// How many unused streams a joined server caches. They use part of the budget of the journal, which it lacks.
+    /// How many unused streams a joined server caches. It has no journal, so the cache uses the journal's budget.
     pub(crate) cached_streams_max: usize,
     /// File descriptors, shared by connections and open streams.
     pub(crate) descriptors: Pool,
@@ -98,7 +98,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Returns the pool for a parsed append that needs this much memory. It holds its share until it completes.
+    /// Returns the pool for a parsed append that needs `bytes` of memory. An append holds its share until it completes.
     pub(crate) fn appends(&self, bytes: usize) -> &Pool {
         match bytes <= SMALL_APPEND_BYTES {
             true => &self.small_appends,
@@ -165,7 +165,7 @@ impl Pool {
         self.try_grow(&mut share, amount).ok().and(share)
     }
 
-    /// Makes a share at least this large, without waiting. The error says whether the pool or the tenant has no room.
+    /// Grows `share` to `amount` without waiting. The error distinguishes an exhausted pool from a tenant at its limit.
     pub(crate) fn try_grow(&'static self, share: &mut Option<Share>, amount: usize) -> Outcome<()> {
         let more =
             (amount.min(self.size)).saturating_sub(share.as_ref().map_or(0, Share::num_permits));
@@ -186,7 +186,7 @@ impl Pool {
         }
     }
 
-    /// Waits for a share, in the order of arrival: first among the requests of its tenant, then among all.
+    /// Waits until `amount` can be reserved. Queues for the tenant's allowance, then for the pool. Both are FIFO.
     pub(crate) async fn take(&'static self, amount: usize) -> Outcome<Share> {
         match self.try_take(amount) {
             Some(share) => Ok(share),

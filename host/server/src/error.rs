@@ -72,7 +72,7 @@ pub(crate) enum ServerError {
         reason: String,
         advice: &'static str,
     },
-    /// A backend's verdict is stale. Holds the number of the request's leading records that the log already has.
+    /// The log changed during the backend's check. Holds how many of the request's records are already stored.
     #[error(
         "the stream kept changing while the application's backend checked this request; try again"
     )]
@@ -86,7 +86,7 @@ pub(crate) enum ServerError {
     /// The stream's removal has begun, but is not durable yet.
     #[error("the stream is being deleted; try again in a second")]
     Leaving(Weak<dyn LeavingLog>),
-    /// The request's tenant is at a limit. Waiting for about this many seconds may help.
+    /// The request's tenant is at a limit. `seconds` is the suggested delay before a retry.
     #[error("{message}")]
     TooManyRequests { message: String, seconds: u64 },
     #[error("the server is stopping; use another one, or try again in a second")]

@@ -24,7 +24,7 @@ use crate::{Engine, Mode, Result};
 #[derive(Clone)]
 pub struct Home {
     pub(crate) backend: Arc<dyn HomeBackend>,
-    /// Set for a server's directory, where the journal needs it.
+    /// Direct file access for the journal. Set only if the home is a server's directory.
     pub(crate) disk: Option<Arc<dyn disk::Disk>>,
 }
 

@@ -84,7 +84,7 @@ const BYTES: &str = "application/octet-stream";
 /// The limit on concurrent blocking calls that are not tied to a particular log, such as creating a stream or parsing a
 /// body.
 const CALLS_MAX: usize = 64;
-/// Replaces [`CALLS_MAX`] on a joined server, whose calls mostly wait for storage that serves many at once.
+/// Replaces [`CALLS_MAX`] on a joined server. It is higher because those calls mostly wait for remote storage.
 const JOINED_CALLS_MAX: usize = 256;
 /// The limit on concurrent searches, each of which keeps a processor busy.
 const SEARCHES_MAX: usize = 4;

@@ -38,7 +38,7 @@ use crate::{
 pub struct Checkpointed {
     /// Whether there was a journal.
     pub had_journal: bool,
-    /// Whether a running server has made the checkpoint. The numbers are 0 then.
+    /// Whether a running server made the checkpoint. If so, `streams` and `damage_found` are 0.
     pub by_server: bool,
     /// The number of streams that had entries in the journal.
     pub streams: u64,
@@ -46,17 +46,17 @@ pub struct Checkpointed {
     pub damage_found: u64,
 }
 
-/// Writes the records in a stopped server's journal durably to their streams, and removes the journal. Expires and
-/// removes nothing else. If the server is running, waits for its next checkpoint instead.
+/// Writes the records in a stopped server's journal durably to their streams, and removes the journal. Does not apply
+/// expiry or retention. If the server is running, waits for its next checkpoint instead.
 ///
 /// `options` should have the server's segment sizes. With other sizes, only the segments' boundaries differ.
 ///
 /// # Errors
 ///
 /// [`ErrorKind::Locked`] if another writer has the directory open. [`ErrorKind::Io`] if a stream cannot be written: its
-/// records stay in the journal. The same if the disk cannot read the journal: [`metadata::repair`](crate::metadata::repair)
-/// gives up the unreadable appends. [`ErrorKind::InvalidArgument`] for invalid options, or a directory that is not a
-/// server's.
+/// records stay in the journal. Also `Io` if the journal is unreadable: use
+/// [`metadata::repair`](crate::metadata::repair) to discard the unreadable appends. [`ErrorKind::InvalidArgument`] for
+/// invalid options, or a directory that is not a server's.
 pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<Checkpointed> {
     options.validate()?;
     if server.is_dir() {
@@ -99,7 +99,7 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
     Ok(done)
 }
 
-/// Like [`checkpoint`], but gives up the appends that the disk cannot read.
+/// Like [`checkpoint`], but discards unreadable appends instead of failing.
 pub(crate) fn repair(server: &Path) -> Result<()> {
     let _lock = DirectoryLock::acquire(server)?;
     let home = Home::directory(EngineKind::Native, server);

@@ -1,4 +1,4 @@
-//! Tracks a stream's lives. A life is a generation of offsets: its number tells apart records that share an offset.
+//! Tracks a stream's *lives*: generation numbers that distinguish the old and the new record when an offset is reused.
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};

@@ -78,7 +78,7 @@ pub fn is_json_stream(directory: &Path) -> bool {
 ///
 /// # Errors
 ///
-/// Those of `read`. For a stream whose files a checkpoint has yet to create, the errors of [`wait_for_stream`].
+/// Those of `read`. If the stream exists only in the journal so far, also those of [`wait_for_stream`].
 pub fn unless_removed<T, E: From<Error>>(
     directory: &Path,
     read: impl FnOnce() -> std::result::Result<T, E>,
@@ -103,8 +103,8 @@ pub fn unless_removed<T, E: From<Error>>(
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`] if a file cannot be read, or has a newer version. For a stream whose files a checkpoint has yet to
-/// create, the errors of [`wait_for_stream`].
+/// [`ErrorKind::Io`] if a file cannot be read, or has a newer format version. If the stream exists only in the journal
+/// so far, also the errors of [`wait_for_stream`].
 pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     wait_for_files(directory)?;
     let journal = Observer::new(&directory.join(STREAMS));
@@ -159,7 +159,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`]. For a stream whose files a checkpoint has yet to create, the errors of [`wait_for_stream`].
+/// [`ErrorKind::Io`]. If the stream exists only in the journal so far, also the errors of [`wait_for_stream`].
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
     wait_for_files(from)?;
     (METADATA_FILES.iter()).try_for_each(|it| home_at(from).copy_file(it.name, &home_at(to)))
@@ -171,7 +171,7 @@ pub fn has_summary(directory: &Path) -> bool {
     directory.join(summary::FILE).is_file()
 }
 
-/// Returns whether a server may keep a file of this name in a log's directory, or a new or damaged copy of one.
+/// Returns whether `name` is that of a server's metadata file, possibly with the suffix `.new` or `.damaged-N`.
 #[doc(hidden)]
 pub fn is_metadata_name(name: &str) -> bool {
     let copied = METADATA_FILES.iter().map(|it| it.name);

@@ -101,7 +101,7 @@ metrics! {
     durable_offset: Amount => "durable_offset", "The offset up to which the log at / is on stable storage";
 }
 
-/// Counts lines of the server's log that were dropped.
+/// Adds to the count of diagnostic lines that could not be written to standard error.
 pub fn count_dropped_lines(lines: u64) {
     METRICS.dropped_lines.inc_by(lines);
 }

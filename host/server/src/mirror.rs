@@ -69,11 +69,11 @@ pub struct Mirror {
     /// these names, its copy replaces the old copy.
     removed: BTreeMap<String, u64>,
     progress: Mirrored,
-    /// Set while [`Mirror::follow`] gets announcements from the original.
+    /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
     changes: Option<Changes>,
     /// Whether the copy is marked as unfinished. `None` before the first call, and after an error.
     is_marked: Option<bool>,
-    /// Whether a call has caught up.
+    /// Whether the mirror has caught up at least once.
     has_caught_up: bool,
 }
 
@@ -97,7 +97,7 @@ type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 
 /// A log and its copy.
 struct Pair {
-    /// The display name of `from`, by which its changes are announced.
+    /// The display name of `from`, which identifies it in change notifications.
     name: String,
     /// The id of the stream, or `None` for the top-level log.
     id: Option<u64>,
@@ -159,7 +159,7 @@ impl Mirror {
             .map(drop)
     }
 
-    /// Runs a round of copying, and removes the copy's mark if the round is complete.
+    /// Runs one round of copying. If the round completes, removes the copy's "unfinished" marker.
     fn with_mark(
         &mut self,
         round: impl FnOnce(&mut Self, &mut Mark) -> Result<ControlFlow<()>>,
@@ -189,7 +189,7 @@ impl Mirror {
         let (mut copied, mut due) = (Ok(ControlFlow::Continue(())), Instant::now());
         let mut is_stopped = false;
         let waited = backlog.wait_for_checkpoint(|| {
-            // After an error, only wait: the checkpoint may be rewriting a log's end. The last round reports the error.
+            // After an error, pause until the checkpoint ends: it may be the cause. The final `copy_all` tries again.
             if copied.is_ok() && Instant::now() >= due {
                 copied = self.copy_all(mark, go_on);
                 due = Instant::now() + PAUSE;
@@ -242,7 +242,7 @@ impl Mirror {
         Backlog::of_server(path)?.map_or_else(|| Backlog::of_stream(path), |it| Ok(Some(it)))
     }
 
-    /// Copies the records that the originals' files have now.
+    /// Copies all logs, except for records that are still only in a server's journal.
     fn copy_all(&mut self, mark: &mut Mark, go_on: &mut GoOn<'_>) -> Result<ControlFlow<()>> {
         self.find_logs(None, mark)?;
         if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
@@ -404,7 +404,7 @@ impl Pair {
             pair.pass_summarized(Some(mark))?;
             pair.check_is_copy()?;
         }
-        // Check a local original before copying. The check only costs reading the records twice.
+        // Validate a local original up front, because reading local records twice is cheap.
         if pair.from.backend.path().is_some()
             && let Err(error) = pair.check_fits()
         {
@@ -414,7 +414,7 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Returns whether the copy has nothing of this log. The top-level log may exist, and be empty.
+    /// Returns whether the copy of this log is missing. An empty top-level log counts as missing.
     fn is_new(&self) -> bool {
         let is_empty = |log: &dyn Engine| log.next_offset() == log.lowest_offset();
         (self.target.as_deref()).is_none_or(|it| self.id.is_none() && is_empty(it))
@@ -534,7 +534,7 @@ impl Pair {
         self.open_copy()
     }
 
-    /// Creates the copy of a stream, which appears only when `fill` has copied its records and then its `stream.json`.
+    /// Creates a stream's copy atomically: `fill` writes to a hidden home, which becomes visible when complete.
     fn create_whole(
         &mut self,
         id: u64,
@@ -585,7 +585,6 @@ impl Pair {
             })
     }
 
-    /// Returns the first offset that is not copied yet.
     fn next(&self) -> Result<Offset> {
         match &self.target {
             Some(target) => target.next_offset(),

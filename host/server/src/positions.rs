@@ -1,9 +1,9 @@
 //! `positions.json`: how far `proglog append --follow` has read each file. The command line uses this module.
 //!
-//! A position is atomic with its lines: each followed file has a producer, the sequence is the position, and the last
-//! record of each batch has the header [`MARK_HEADER`]. So the log's state has the positions. `positions.json` adds each
-//! file's path. For a log without a server, it also keeps the positions once their records are removed. Only if records
-//! are removed that neither has seen is a position [in doubt](FilePosition::is_in_doubt).
+//! A position is stored atomically with its lines: each followed file is a producer, whose sequence is the position.
+//! The last record of each batch also has the header [`MARK_HEADER`]. `positions.json`, the *checkpoint*, adds each
+//! file's path. Without a server, it also preserves positions after their records are removed. A position is [in
+//! doubt](FilePosition::is_in_doubt) only if records are removed before a server or the checkpoint has seen them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ pub(crate) const FILE: &str = "positions.json";
 const POSITION_BYTES_MAX: usize = 16 << 10;
 /// Beyond this size, the files that have been idle longest are forgotten. Each change rewrites the whole checkpoint.
 const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
-/// The approximate size of a position in JSON, without its texts.
+/// The approximate size of a position in JSON, excluding its strings.
 const POSITION_OVERHEAD_BYTES: usize = 140;
 const FORMER_OVERHEAD_BYTES: usize = 50;
 
@@ -33,14 +33,14 @@ const FORMER_OVERHEAD_BYTES: usize = 50;
 pub struct FilePosition {
     /// The producer of the file's records.
     pub id: String,
-    /// The id as stored in the records, in base64, if a user's token changed it. Set only in the checkpoint.
+    /// The base64 producer id in the records, if a user's namespace makes it differ from `id`. Only in the checkpoint.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stored_id: String,
     /// The sequence of the file's last record, or 0.
     pub sequence: u64,
-    /// The offset of that record.
+    /// The offset of the file's last record.
     pub offset: Option<Offset>,
-    /// The value of its [`MARK_HEADER`]. Empty if it has none, as in logs of the first release.
+    /// The last record's [`MARK_HEADER`]. Empty if the header is missing, as in logs from the first release.
     pub mark: String,
     /// The name of the follower's machine. If the file is known only from records, this is `None` and the paths are
     /// empty.
@@ -50,7 +50,7 @@ pub struct FilePosition {
     /// The file's path without symbolic links, if that differs.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub target: String,
-    /// Identifies the file's directory if that is moved. 0 if unknown.
+    /// An id of the file's directory that survives a move. 0 if unknown.
     pub directory: u64,
     /// Whether a follower may append lines before it next updates the checkpoint.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -58,23 +58,23 @@ pub struct FilePosition {
     /// Whether the file no longer exists, and was read to its end.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_gone: bool,
-    /// Whether records were removed or redacted unseen, so that later lines may have been appended.
+    /// Whether the position may be too low, because records were removed or redacted before they were scanned.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_in_doubt: bool,
-    /// The read positions in the link's earlier targets, oldest first.
+    /// If `path` is a symbolic link, the read positions in its earlier targets, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerTarget>,
 }
 
-/// A file that a followed path no longer leads to.
+/// A file that a followed symbolic link used to point to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FormerTarget {
     /// The file's path without symbolic links.
     pub target: String,
-    /// How many bytes of the marked part were read.
+    /// The read position in this file, in bytes.
     pub position: u64,
-    /// The follower's fingerprint of those bytes.
+    /// The follower's fingerprint of the bytes that were read.
     pub mark: String,
 }
 
@@ -82,9 +82,9 @@ pub struct FormerTarget {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FollowerRequest {
-    /// Positions to store. The log's records take precedence.
+    /// Positions to store. If the log's records show a different position, that one is used.
     pub files: Vec<FilePosition>,
-    /// Asks for the positions of these machines, and for those of unknown machines.
+    /// The machines whose positions to return. Unless the list is empty, positions without an origin are returned too.
     pub origins: Vec<String>,
     /// Whether the follower is starting, or does not know whether its last append has succeeded.
     pub is_loading: bool,
@@ -97,7 +97,7 @@ pub type Request = FollowerRequest;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Response {
-    /// The positions that were asked for, and those that are ahead of the ones that were sent.
+    /// The positions for the requested `origins`, plus any stored position that is ahead of the one in the request.
     pub files: Vec<FilePosition>,
     /// If set, files older than this time may have been appended even though they have no stored position.
     pub incomplete_ms: Option<u64>,
@@ -112,7 +112,7 @@ pub(crate) struct Positions {
     incomplete_ms: Option<u64>,
     /// The records below this offset are included.
     end: Offset,
-    /// The hash of the record before `end`. It shows whether the log still has the same records.
+    /// The hash of the record before `end`, used to detect that the log was cut or replaced.
     last: Option<String>,
 }
 
@@ -133,7 +133,7 @@ pub fn exchange(
     exchange_with(log, None, home, request, now_ms)
 }
 
-/// Like [`exchange`], with the state that a server has left.
+/// Like [`exchange`], but also uses `state`, the producer state that a server has saved.
 pub(crate) fn exchange_with(
     log: &dyn Engine,
     state: Option<&State>,
@@ -154,8 +154,8 @@ pub(crate) fn exchange_with(
     Ok(response)
 }
 
-/// Does the work of [`exchange`] for the durable records below `end`. Returns the checkpoint if it must be stored.
-/// `state` is that of the log's server. `stored_id` returns the id that a producer of this follower has in records.
+/// Implements [`exchange`] for the durable records below `end`. Also returns the checkpoint if it changed. `state` is
+/// the server's producer state. `stored_id` maps a follower's producer id to its form in records.
 pub(crate) fn update(
     log: &dyn Engine,
     state: Option<&State>,
@@ -181,13 +181,13 @@ pub(crate) fn update(
         let is_in_doubt = from > Offset(0) && state.is_none_or(|it| it.unseen_below > Offset(0));
         cut = forget_cut(log, end, is_in_doubt, &mut files)?;
     }
-    // Read the records that the server has not seen either.
+    // Scan the records that neither the checkpoint nor `state` covers.
     let unseen = from..state.map_or(end, |it| it.unseen_below);
     let mut found = State::default();
     let is_overtaken = from < log.lowest_offset()?.min(unseen.end);
     let absent_below = replay(log, unseen, NO_HEADERS, |it| found.remember(it))?.absent_below;
     if let Some(state) = state.filter(|it| !it.is_full()) {
-        // The state reveals a cut even if its offsets were reused and the new records have since been removed.
+        // Rewind positions that are ahead of `state`. This detects a cut even after its offsets were reused.
         let lasts = state
             .record_producers()
             .map(|(id, last)| (key(&id), last.offset));
@@ -226,7 +226,7 @@ pub(crate) fn update(
         None => !request.origins.is_empty(),
     };
     answered.extend(files.iter().filter(is_asked).cloned());
-    // A user sees only her own files.
+    // Return only the files in the caller's namespace.
     answered.retain(|it| key_of(&it.id).as_deref() == Some(it.key()));
     answered.iter_mut().for_each(|it| it.stored_id.clear());
     let checkpoint = Positions {
@@ -250,7 +250,7 @@ pub(crate) fn note_cut(home: &Home, end: Offset) -> Result<()> {
     note_cut_if(home, end, home.version()?).map(drop)
 }
 
-/// Like [`note_cut`], if the files still have this version. Returns whether it has changed them.
+/// Like [`note_cut`], but conditional on the metadata `version`. Returns whether `positions.json` was changed.
 pub(crate) fn note_cut_if(home: &Home, end: Offset, version: u64) -> Result<bool> {
     const BEYOND: Offset = Offset(u64::MAX);
     let Some(mut stored) = read(home)? else {
@@ -269,7 +269,7 @@ pub(crate) fn note_cut_if(home: &Home, end: Offset, version: u64) -> Result<bool
 
 fn read(home: &Home) -> Result<Option<Positions>> {
     match home.read_json(FILE) {
-        // `read_json` has reported the damage. The search restores all positions whose records remain.
+        // Treat a damaged file as missing, so that positions are rebuilt from the log. `read_json` has logged it.
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
         stored => stored,
     }
@@ -311,8 +311,8 @@ impl FilePosition {
         Err(Error::new(ErrorKind::InvalidArgument, message))
     }
 
-    /// Merges a follower's position into this one. Advances only to a removed or damaged record, because the search of
-    /// the log has already found all readable ones.
+    /// Merges the follower's position `sent` into this one. Accepts a higher sequence only if its record is removed or
+    /// damaged, because the scan of the log would have found a readable record.
     fn merge(&mut self, sent: Self, log: &dyn Engine, end: Offset, is_loading: bool) -> Result<()> {
         let is_taken = match sent.offset {
             _ if sent.sequence <= self.sequence => sent.sequence == self.sequence,
@@ -329,7 +329,7 @@ impl FilePosition {
     }
 }
 
-/// Returns a producer's id as text if it has the form of a followed file's: it ends with `#` and 12 hexadecimal digits.
+/// Returns `id` as text if it looks like a followed file's producer id, which ends with `#` and 12 hexadecimal digits.
 fn file_id(id: &[u8]) -> Option<&str> {
     let (name, hash) = id.split_last_chunk::<12>().filter(|_| id.len() <= 32)?;
     let is_of_file = name.ends_with(b"#") && hash.iter().all(u8::is_ascii_hexdigit);
@@ -340,7 +340,7 @@ fn key(producer: &[u8]) -> String {
     file_id(producer).map_or_else(|| BASE64_STANDARD.encode(producer), str::to_owned)
 }
 
-/// Takes the positions of followed files below `end` from a state.
+/// Updates `files` with each producer's last record in `state`, if that record is below `end`.
 fn note(log: &dyn Engine, state: &State, end: Offset, files: &mut Files) -> Result<()> {
     for (producer, last) in state.record_producers() {
         let (key, id) = (key(&producer), file_id(&producer));
@@ -396,7 +396,7 @@ fn is_cut(log: &dyn Engine, file_key: &str, sequence: u64, offset: Offset) -> Re
     Ok(!read_sound(log, offset)?.is_none_or(is_same))
 }
 
-/// Keeps the checkpoint within its size. Returns whether a file that may still exist was forgotten.
+/// Evicts idle files to stay within [`CHECKPOINT_BYTES_MAX`]. Returns whether an evicted file may still exist.
 fn forget_idle(files: &mut Vec<FilePosition>) -> bool {
     let mut bytes: usize = files.iter().map(FilePosition::bytes).sum();
     let mut is_missed = false;

@@ -1,5 +1,5 @@
-//! The limits of each tenant. A *tenant* is a token of the tokens file together with the tokens that it makes, or a user
-//! of an identity provider.
+//! Per-tenant limits. A *tenant* is either a user of an identity provider, or a token from the tokens file plus the
+//! short-lived tokens issued with it.
 
 use crate::ServerError;
 
@@ -19,14 +19,14 @@ pub(crate) const TENANT_PREFIX: &str = "token:";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quotas {
-    /// The limits of each token of the tokens file. The tokens that it makes share them.
+    /// The limits of each token in the tokens file, shared with the short-lived tokens issued with it.
     pub token: Quota,
     /// The limits of each user of an identity provider. The request, live-read and share limits also apply to users
     /// named by a token from the tokens file, within that token's own limits.
     pub user: Quota,
     /// The maximum number of named readers per log, across all tenants. Each change rewrites the file that lists them.
     pub readers_max: u64,
-    /// The size of a header that a stream stores: `Content-Type`, `Stream-Expires-At` and `Stream-Seq`.
+    /// The size limit for each header that a stream stores: `Content-Type`, `Stream-Expires-At` and `Stream-Seq`.
     pub header_bytes_max: u64,
 }
 
@@ -40,14 +40,14 @@ pub struct Quota {
     pub forks_max: u64,
     /// The total size of these streams, whoever appends to them.
     pub bytes_max: u64,
-    /// Requests a second. Each 256 KiB that a request takes from the memory budget count as one more request.
+    /// Requests per second. Every 256 KiB of memory that a request reserves counts as an extra request.
     pub rate_max: u64,
     /// Live reads at the same time. A request that follows several streams counts once for each.
     pub live_readers_max: u64,
     /// Named readers in each log.
     pub readers_max: u64,
-    /// The percentage (1 to 100) that the tenant may use of the threads, and of the memory and connections left free by
-    /// others.
+    /// The tenant's maximum share, from 1 to 100 percent. Applies to all threads, and to the memory and connections
+    /// that other tenants are not using.
     pub share_percent: u8,
 }
 
@@ -97,7 +97,7 @@ impl Default for Quotas {
     }
 }
 
-/// Returns whether a tenant's key is that of a token of the tokens file.
+/// Returns whether `tenant` is a token from the tokens file, as opposed to an identity provider's user.
 pub(crate) fn is_token(tenant: &str) -> bool {
     tenant.starts_with(TENANT_PREFIX)
 }

@@ -1,4 +1,4 @@
-//! Compares the disk's free bytes and inodes with what streams must leave free.
+//! Checks the disk's free bytes and inodes against the reserve that streams may not use.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -6,7 +6,7 @@ pub(crate) use proglog_engine::home::{DiskSpace, Space};
 
 use crate::Home;
 
-/// A stream's directory, `stream.json`, store and index.
+/// One inode each for a stream's directory, `stream.json`, store and index.
 pub(crate) const INODES_PER_STREAM: u64 = 4;
 /// Caps the inode reserve, which is otherwise 2 % of the disk's inodes.
 const INODES_MAX: u64 = 10_000;
@@ -16,7 +16,7 @@ pub(crate) struct Reserve {
     server: Home,
     /// The reserve in bytes. 0 also disables the inode reserve.
     bytes: u64,
-    /// How many new streams in the journal may still need their files.
+    /// The number of streams that were created in the journal and may not have files yet.
     unwritten_streams: AtomicU64,
 }
 
@@ -56,7 +56,7 @@ impl Reserve {
         }
     }
 
-    /// Unlike creations, appends may use half of the reserved inodes, since they seldom need one.
+    /// Returns whether the disk is too full for appends. They seldom need inodes, so may use half of the inode reserve.
     pub(crate) fn refuses_appends(&self) -> bool {
         self.bytes > 0 && {
             let Headroom { free, reserve, .. } = self.headroom();

@@ -104,7 +104,7 @@ impl Run {
         )
     }
 
-    /// Leaves out steps and faults as long as the run breaks the same rule.
+    /// Minimizes a failing run: removes each step and fault that is not needed to violate `rule`.
     fn shrink(&mut self, rule: &str) {
         let attempt = |run: &mut Self, change: &dyn Fn(&mut Vec<Step>)| {
             let mut shorter = run.clone();
@@ -126,7 +126,7 @@ impl Run {
         }
     }
 
-    /// Describes the shortest form of a run that has failed.
+    /// Shrinks a failed run, and describes the result.
     fn report(mut self, violation: Violation) -> String {
         self.shrink(&violation.rule);
         let (outcome, simulation) = self.execute(true);
@@ -160,7 +160,7 @@ fn the_server_follows_its_model() {
     }
 }
 
-/// Runs that once found a rare fault. They show it only as long as the choice of steps stays the same.
+/// Regression seeds for rare bugs. They reproduce those bugs only while step generation is unchanged.
 #[test]
 fn rare_faults_stay_mended() {
     let seeds = [

@@ -35,8 +35,8 @@ pub fn sound_records(
     Ok(damage)
 }
 
-/// Calls `visit` with each record's offset in `offsets`, and the record or its corruption error. After a gap, the last
-/// error may be for an offset beyond the range.
+/// Calls `visit` for each record in `offsets`, with its offset and either the record or a corruption error. If the
+/// range ends in a gap, the last error may be for an offset beyond the range.
 pub(crate) fn walk(
     engine: &dyn Engine,
     offsets: Range<Offset>,
@@ -111,7 +111,7 @@ pub(crate) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<
     Ok(read_sound(engine, offset)?.map(|it| sha256(it.frame())))
 }
 
-/// Returns the [`fingerprint`] of the record before `end`. It shows whether a log still has the same records.
+/// Returns the [`fingerprint`] of the record before `end`, used to detect that a log was cut or replaced.
 pub(crate) fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Option<String>> {
     (end.0.checked_sub(1)).map_or(Ok(None), |last| fingerprint(engine, Offset(last)))
 }

@@ -28,9 +28,9 @@ use crate::{
     quota::{self, noun, raise},
 };
 
-/// A tenant may have its share of this many HTTP/1 requests at the same time.
+/// A tenant's limit on concurrent HTTP/1 requests is `Quota::share_percent` of this number.
 const REQUESTS: usize = 16_384;
-/// A tenant may use its share of this many threads at the same time.
+/// A tenant's limit on blocking threads is `Quota::share_percent` of this number.
 const THREADS: usize = 64;
 /// Each tenant may have this many connections, whatever its share is. A browser opens six.
 const CONNECTIONS_MIN: usize = 8;
@@ -61,11 +61,11 @@ pub(crate) struct Tenant {
     rate: Rate,
     refusals: Rate,
     memory: Memory,
-    /// One for each [`Work`].
+    /// The concurrency limits, indexed by [`Work`].
     turns: [Arc<Semaphore>; 4],
 }
 
-/// A kind of work for which a tenant's requests take turns, before they queue with those of other tenants.
+/// A kind of work with a per-tenant concurrency limit, which applies before the server-wide limit.
 #[derive(Clone, Copy)]
 pub(crate) enum Work {
     /// Any call on a blocking thread.
@@ -76,7 +76,7 @@ pub(crate) enum Work {
     Unpacking,
 }
 
-/// A running request of a tenant. It counts until its response and its blocking work have ended.
+/// A guard that counts a request against its tenant's limits, until the response and any blocking work have ended.
 pub(crate) struct Admission {
     tenant: Arc<Tenant>,
     /// This request's admission under the limits of the tenant's maker.
@@ -91,7 +91,7 @@ pub(crate) struct Admission {
 pub(crate) struct Room {
     /// How many connections the server could still accept.
     pub(crate) free_connections: usize,
-    /// How many requests the server takes at a time, if the request's protocol has a limit of its own.
+    /// The server's limit on concurrent HTTP/2 requests. `None` for an HTTP/1 request.
     pub(crate) requests: Option<usize>,
 }
 
@@ -123,7 +123,7 @@ impl Tenants {
         user: Option<&Arc<str>>,
         quotas: &Quotas,
     ) -> Arc<Tenant> {
-        // Most requests come from the same tenant as the last one on their connection.
+        // Fast path: most requests come from the same tenant as the previous request on their connection.
         let same = |last: &Arc<Mutex<Option<Connected>>>| {
             let last = lock(last);
             let last = (last.as_ref()).filter(|it| it.0.key == *user.unwrap_or(key));
@@ -178,7 +178,7 @@ impl Tenant {
         }
     }
 
-    /// Admits a request, or refuses it.
+    /// Admits a request if both the tenant and its maker are within their limits.
     pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, Refusal> {
         let is_new = self.connect();
         // Check the user's limits first, so that refused requests are not charged to the maker.
@@ -191,7 +191,7 @@ impl Tenant {
         Ok(Arc::new(admission))
     }
 
-    /// `is_new` is the result of [`connect`](Self::connect).
+    /// Applies this tenant's limits, but not its maker's. `is_new` is the result of [`connect`](Self::connect).
     fn admit_alone(
         self: Arc<Self>,
         room: Room,
@@ -267,8 +267,8 @@ impl Tenant {
         CONNECTION.try_with(connect).ok()
     }
 
-    /// Returns how long the tenant's next search must wait after one that took this long, so that its searches keep
-    /// to its share of a processor.
+    /// Returns the cooldown after a search that ran for the time `search`. The cooldown limits the tenant's searches to
+    /// its share of one processor.
     pub(crate) fn rest_after(&self, search: Duration) -> Duration {
         let percent = u32::from(self.outermost().quota.share_percent.clamp(1, 100));
         (search * (100 - percent) / percent).min(REST_MAX)
@@ -287,7 +287,7 @@ impl Tenant {
         }
     }
 
-    /// Returns the tenant's share of a pool that nobody else uses, and the advice to raise it.
+    /// Returns the most that the tenant may take from an otherwise unused pool, and advice on raising that limit.
     pub(crate) fn share_max(&self, pool_size: usize) -> (usize, String) {
         let tightest = self.and_maker().min_by_key(|it| it.quota.share_percent);
         let tightest = tightest.unwrap_or(self);
@@ -346,7 +346,7 @@ fn count_readers(admission: &Admission, streams: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// Returns the key of the tenant that the running request's streams and named readers count for.
+/// Returns the key of the tenant that is charged for the current request's streams and named readers.
 pub(crate) fn key() -> Option<Arc<str>> {
     with_tenant(|it| Arc::clone(&it.outermost().key))
 }
@@ -366,7 +366,7 @@ pub(crate) fn admission() -> Option<Arc<Admission>> {
     ADMISSION.try_with(Clone::clone).ok().flatten()
 }
 
-/// Runs `work` as a part of a request.
+/// Runs `work` with `admission` as the current request, so that its tenant is charged.
 pub(crate) fn scope<F: Future>(
     admission: Option<Arc<Admission>>,
     work: F,
@@ -378,7 +378,7 @@ pub(crate) fn sync_scope<T>(admission: Option<Arc<Admission>>, work: impl FnOnce
     ADMISSION.sync_scope(admission, work)
 }
 
-/// Runs a connection. It counts for the tenant of its last request, also while it is idle.
+/// Runs a connection's task. The connection is charged to the tenant of its last request, even while idle.
 pub(crate) fn connection<F: Future>(connection: F) -> impl Future<Output = F::Output> {
     CONNECTION.scope(Arc::default(), connection)
 }
@@ -403,7 +403,7 @@ pub(crate) mod tests {
         requests: Some(REQUESTS),
     };
 
-    /// Returns a request of a new tenant with this share.
+    /// Returns an admission for a new tenant with `share_percent`.
     pub(crate) fn admitted(key: &str, share_percent: u8) -> Option<Arc<Admission>> {
         let quota = Quota {
             share_percent,

@@ -1,4 +1,4 @@
-//! The operator's rules for what users write: which streams have authors, and which backend checks a stream.
+//! Rules for writes by users: which streams store each record's author, and which backend must approve a write.
 
 mod webhook;
 
@@ -7,7 +7,7 @@ use std::sync::Arc;
 pub(crate) use self::webhook::Webhook;
 use crate::access::{LogName, covers};
 
-/// Authors and checks for the streams that users share. Pass them to
+/// Selects the streams that record authors, and those whose writes a backend must approve. Pass the rules to
 /// [`Streams::with_write_rules`](crate::Streams::with_write_rules).
 ///
 /// They apply to JWTs and short-lived tokens, and never to the log at `/`. A pattern is a stream's name, or a prefix
@@ -40,8 +40,9 @@ impl WriteRules {
         Ok(())
     }
 
-    /// Asks the backend at `url` before a user writes to these streams, unless a narrower pattern has a check too. Signs
-    /// each request with each of `secrets`, one a line, as [Standard Webhooks](https://www.standardwebhooks.com) does.
+    /// Asks the backend at `url` before a user writes to a matching stream. Only the narrowest matching pattern
+    /// applies. `secrets` has one secret per line. Each signs every request, following
+    /// [Standard Webhooks](https://www.standardwebhooks.com).
     ///
     /// # Errors
     ///

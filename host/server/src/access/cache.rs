@@ -9,7 +9,7 @@ use std::{
 
 use super::Caller;
 
-/// The size of each of the two generations. When the newer one is full, the older one is dropped.
+/// The size limit of each of the cache's two generations. When the newer one is full, the older one is dropped.
 const GENERATION_BYTES_MAX: usize = 8 << 20;
 /// The estimated memory overhead per cache entry and per pattern, excluding their text.
 const ENTRY_BYTES: usize = 400;
@@ -30,12 +30,12 @@ struct Generation {
 }
 
 impl Cache {
-    /// The result may have expired, or be revoked.
+    /// Returns the cached caller for `token`, without checking for expiry or revocation.
     pub(super) fn get(&self, token: &[u8]) -> Option<Arc<Caller>> {
         let key = self.key(token);
         let generations = (self.generations.read()).unwrap_or_else(PoisonError::into_inner);
         let (known, caller) = generations.iter().find_map(|it| it.entries.get(&key))?;
-        // The timing reveals nothing: only a client that already has the signature gets this far.
+        // No constant-time comparison is needed: only a client that already has the signature gets this far.
         (known.as_bytes() == token).then(|| Arc::clone(caller))
     }
 

@@ -19,16 +19,16 @@ use crate::{Outcome, ServerError, quota::is_token};
 /// The longest single sleep while waiting for an expiry, because timers ignore changes to the system clock.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
-/// A verified token: its owner, its rights, and when it ends.
+/// A verified token: its owner, its rights and its expiry.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    /// The name of the token's line or of its user. Empty if it has none.
+    /// The token's `name` in the tokens file, or the user's name. May be empty.
     pub(crate) name: String,
     pub(super) rights: Rights,
     /// The rules that a provider's token did not meet. Used to explain a refusal.
     pub(super) unmet_rules: Vec<UnmetRule>,
     /// The key that the token's usage is counted under. It is stable across restarts, and not secret. Each line of the
-    /// tokens file and each subject of an identity provider has a key. A short-lived token uses its maker's.
+    /// tokens file and each subject of an identity provider has a key. A short-lived token uses its issuer's.
     pub(crate) tenant: Arc<str>,
     /// The key of the token's user, unique across all tenants. `None` for tokens from the tokens file.
     pub(crate) user: Option<Arc<str>>,
@@ -39,7 +39,7 @@ pub(crate) struct Caller {
     pub(super) anchor: Arc<Anchor>,
 }
 
-/// A line of the tokens file, or a key of an identity provider. Revoking it invalidates all tokens derived from it.
+/// A root of trust: a line of the tokens file, or an identity provider's key. Revoking it revokes all derived tokens.
 pub(super) struct Anchor {
     /// Identifies the anchor across restarts. Must not be shown, because it would help to guess a weak token.
     pub(super) fingerprint: [u8; 32],
@@ -103,7 +103,7 @@ impl Caller {
         Err(ServerError::protocol(403, "forbidden", message))
     }
 
-    /// Returns the end of a refusal's message: why the rules gave none of these rights. May be empty.
+    /// Explains why the JWT rules granted none of `rights`, as a suffix for an error message. May be empty.
     pub(super) fn why_not(&self, rights: &[Right], log: &str) -> String {
         (self.unmet_rules.iter())
             .filter(|it| it.right == Right::Admin || rights.contains(&it.right))
@@ -112,7 +112,7 @@ impl Caller {
             .collect()
     }
 
-    /// Returns what the token's holder may know about it.
+    /// Describes the token to its holder: name, rights, unmet rules and expiry.
     pub(crate) fn description(&self) -> impl Serialize {
         #[derive(Serialize)]
         struct Description<'a> {

@@ -20,7 +20,7 @@ static RING: CryptoProvider = CryptoProvider {
 /// Installs ring as the process's crypto provider, unless the embedding program has installed one.
 pub(super) fn install() {
     if CryptoProvider::try_get_default().is_none() {
-        // Ignore an error: another thread was first.
+        // An error only means that another thread installed a provider first.
         let _ = RING.install_default();
     }
 }
@@ -58,7 +58,7 @@ fn verifier(&algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVeri
     };
     let rsa = |parameters| match key.kind() {
         DecodingKeyKind::RsaModulusExponent { n, e } => {
-            // Some providers add a leading zero, which ring refuses.
+            // Strip leading zeros, which some providers add and ring rejects.
             let [n, e] = [n, e].map(|it| it.iter().copied().skip_while(|&it| it == 0).collect());
             Ok(VerifyingKey::Rsa(
                 parameters,

@@ -80,7 +80,7 @@ impl Lines {
         self.by_hash.get(&hash).cloned()
     }
 
-    /// Returns the lines of one name. There are several while an operator replaces a token.
+    /// Returns all tokens of `tenant`. There are several while an operator rotates a token.
     pub(super) fn of_tenant(&self, tenant: &str) -> &[Arc<Caller>] {
         self.by_tenant.get(tenant).map_or(&[], |it| it)
     }

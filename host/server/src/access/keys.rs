@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{caller::Anchor, fingerprint, source::Parsed};
 
-/// RFC 7518 asks for this length. A shorter secret could be guessed by anyone who has a token.
+/// The minimum from RFC 7518. Anyone who has a token could brute-force a shorter secret.
 const SECRET_BYTES_MIN: usize = 32;
 const RSA_BYTES_MIN: usize = 2048 / 8;
 /// Bounds the verification cost, because a token without a key id is tried with every key.
@@ -27,13 +27,13 @@ pub(super) struct ProviderKey {
     pub(super) anchor: Arc<Anchor>,
 }
 
-/// Parses keys. Fingerprints include `settings`, so changing the provider's settings invalidates short-lived tokens.
+/// Parses keys. Mixes `settings` into each key's fingerprint, so that new settings invalidate short-lived tokens.
 pub(super) struct KeyParser {
     pub(super) settings: [u8; 32],
 }
 
 impl KeyParser {
-    /// Leaves out keys that are not for signatures, or of an unsupported type.
+    /// Parses a JWKS. Skips encryption keys and unsupported key types.
     pub(super) fn jwks(
         &self,
         bytes: &[u8],
@@ -68,7 +68,7 @@ impl KeyParser {
         Ok(replace(before, keys, flaw))
     }
 
-    /// Parses one secret a line.
+    /// Parses one secret per line.
     pub(super) fn secrets(&self, bytes: &[u8], before: &[ProviderKey]) -> Parsed<Vec<ProviderKey>> {
         let lines = bytes.split(|&it| it == b'\n').map(<[u8]>::trim_ascii);
         let (long, short): (Vec<_>, Vec<_>) =
@@ -128,7 +128,7 @@ impl KeyParser {
     }
 }
 
-/// Parses a key as providers write it: numbers may be in plain base64 with padding, and unset members may be empty.
+/// Parses a JWK leniently: some providers write padded base64 instead of base64url, or leave unused members empty.
 fn standard_jwk(key: &Value) -> Option<Jwk> {
     let mut key = key.as_object()?.clone();
     key.retain(|_, it| !(it.is_null() || it == "" || it.as_array().is_some_and(Vec::is_empty)));

@@ -43,7 +43,7 @@ impl Owner {
         }
     }
 
-    /// Returns the stored form of the producer of a record. Leaves an id of invalid length for the log to refuse.
+    /// Returns the stored form of a record's producer id. An id of invalid length is unchanged, so the log rejects it.
     pub(crate) fn producer_id(&self, id: Vec<u8>) -> Outcome<Vec<u8>> {
         match self {
             Self::User(key) if (1..=Producer::ID_BYTES_MAX).contains(&id.len()) => {
@@ -66,7 +66,7 @@ impl Owner {
         }
     }
 
-    /// Checks a record's headers, and gives its producer its stored form.
+    /// Checks a record's headers, and converts its producer id to the stored form.
     pub(crate) fn mark(&self, record: &mut PostedRecord) -> Outcome<()> {
         self.check_headers(record.headers.iter().map(|it| &*it.name))?;
         if let Some((id, _)) = &mut record.producer {
@@ -98,7 +98,7 @@ pub(super) fn user_key(tenant: &str, user: &str) -> Arc<str> {
     format!("~{}:", BASE64_URL_SAFE_NO_PAD.encode(&hash[..HASH_BYTES])).into()
 }
 
-/// Splits a stored name into its user's key, which is empty if it has none, and the name that the client gave.
+/// Splits a stored name into the user's key (empty if absent) and the name that the client gave.
 pub(crate) fn split_owner(stored: &str) -> (&str, &str) {
     stored.split_at(if has_key(stored.as_bytes()) {
         KEY_BYTES

@@ -16,9 +16,9 @@ use super::{
 };
 use crate::{Outcome, ServerError};
 
-/// How far the provider's clock may be ahead of the server's. An expiry gets no such allowance.
+/// How far the provider's clock may be ahead of the server's. Applies to the `nbf` claim, but not to `exp`.
 const CLOCK_SKEW_SECONDS: u64 = 5;
-/// The limit of OpenID Connect.
+/// The maximum length of the `sub` claim in OpenID Connect.
 pub(super) const SUBJECT_BYTES_MAX: usize = 255;
 
 /// A service that logs users in and gives them JWTs.
@@ -49,7 +49,7 @@ pub struct IdentityProvider {
 pub enum ProviderKeys {
     /// The URL of a JSON Web Key Set with RSA, P-256, P-384 or Ed25519 keys.
     JwksUrl(String),
-    /// A file with such a set.
+    /// A file with a JSON Web Key Set.
     JwksFile(PathBuf),
     /// A file with one shared secret of at least 32 bytes on each line, for HS256, HS384 and HS512.
     SecretFile(PathBuf),
@@ -61,9 +61,9 @@ impl IdentityProvider {
     /// `audience` may be a comma-separated list. A token must name one entry in `aud` or, if it has no `aud`, in `azp`
     /// or `client_id`.
     ///
-    /// The patterns of `rules` may have claims in braces, such as `user/{sub}/*`. A claim that is missing or empty, or
-    /// has `/` or `*` in it, gives no right. An array gives one for each element. `{/groups}` also takes paths such as
-    /// `/red`, and `{orgs.*}` the keys of an object.
+    /// The patterns of `rules` may have claims in braces, such as `user/{sub}/*`. A claim that is missing, empty, or
+    /// contains `/` or `*` grants nothing. An array claim expands to one pattern per element. `{/groups}` also accepts
+    /// path values such as `/red`. `{orgs.*}` expands to the keys of the object `orgs`.
     ///
     /// # Errors
     ///
@@ -96,7 +96,7 @@ impl IdentityProvider {
         })
     }
 
-    /// Returns `None` if none of `keys` has signed the token. Does not check the expiry. Takes up to some milliseconds.
+    /// Verifies `token`, except its expiry. Returns `None` if none of `keys` signed it. May take a few milliseconds.
     pub(super) fn verify(
         &self,
         token: &str,
@@ -122,7 +122,7 @@ impl IdentityProvider {
         Ok(None)
     }
 
-    /// Falls back to `azp` and `client_id` only without `aud`: they name the requesting app, not the target service.
+    /// Checks `aud`. Uses `azp` or `client_id` only if `aud` is missing, because they name the client, not the service.
     fn check_audience(&self, claims: &Claims) -> Outcome<()> {
         // Also try the unsplit value, because a single audience may contain a comma.
         let own = || self.audience.split(',').chain([&*self.audience]);
@@ -162,7 +162,7 @@ impl IdentityProvider {
         })
     }
 
-    /// Describes a failed check. Quotes nothing of the token.
+    /// Converts a JWT error to a 401 error, without quoting the token.
     fn refusal(&self, kind: &ErrorKind) -> ServerError {
         refused(&match kind {
             ErrorKind::ImmatureSignature => {

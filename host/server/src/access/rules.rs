@@ -1,4 +1,4 @@
-//! Rules give rights by the claims of a JWT. A rule is a pattern with claims in braces, such as `user/{sub}/*`.
+//! Rules derive rights from a JWT's claims. A rule is a pattern with claims in braces, such as `user/{sub}/*`.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,7 @@ enum Term {
     Claim(String),
 }
 
-/// A rule that could not use a token's claim, or one of its values.
+/// A rule that did not fully apply to a token, because a claim was missing or had an unusable value.
 #[derive(Debug, Serialize)]
 pub(super) struct UnmetRule {
     pub(super) right: Right,
@@ -40,7 +40,7 @@ impl Rules {
         parsed.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Returns the rights that these claims give and the rules that they do not meet, or `None` for too many rights.
+    /// Returns the rights that `claims` grant, and the unmet rules. Returns `None` beyond [`PATTERNS_MAX`] patterns.
     pub(super) fn apply(&self, claims: &Claims) -> Option<(Rights, Vec<UnmetRule>)> {
         let (mut rights, mut unmet, mut left) = (Rights::default(), Vec::new(), PATTERNS_MAX);
         for (right, rule, parts) in &self.0 {
@@ -73,7 +73,7 @@ fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
         if claim.is_empty() || claim.contains('{') || text.contains('}') {
             return Err("has braces without a claim's name");
         }
-        // With `user/{sub}*`, the user `al` would get the streams of `alice`.
+        // Require a `/` before `*` or another claim: `user/{sub}*` would give the user `al` the streams of `alice`.
         if (after.split('/').next()).is_some_and(|it| it.contains(['*', '{'])) {
             return Err("needs a `/` between a claim and the next claim or `*`");
         }
@@ -119,7 +119,7 @@ fn values<'a>(claims: &'a Claims, term: &str) -> (Vec<Cow<'a, str>>, Option<Stri
     (safe, flaw.and_then(reason))
 }
 
-/// `a.b` is the claim of that name, or the member `b` of `a`. Both `a` and `b` may have dots, as URLs do.
+/// Looks up a claim. For `a.b`, tries that exact name, then the member `b` of `a`. Either part may itself contain dots.
 fn find<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
     let member = |(at, _)| find(claims.get(&name[..at])?.as_object()?, &name[at + 1..]);
     (claims.get(name)).or_else(|| name.match_indices('.').find_map(member))

@@ -1,4 +1,4 @@
-//! Short-lived tokens: JWTs that the server signs for the holder of another token, their *maker*.
+//! Short-lived tokens: JWTs that the server signs on request. The token that requests one is its *maker* (issuer).
 //!
 //! Each token's signing key is derived from the server's key and the maker's [`Anchor`]. So revoking the anchor
 //! invalidates the token, and the token reveals nothing about the anchor.

@@ -1,4 +1,4 @@
-//! The server's secret key, which signs short-lived tokens. It is created when the first one is made.
+//! The server's secret key, which signs short-lived tokens. The key is created when the first token is issued.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,9 +21,9 @@ pub(crate) const FILE: &str = "signing-key.json";
 pub(super) struct SigningKey {
     /// `None` for a server without streams, which makes no tokens.
     home: Option<Home>,
-    /// The cached key and the storage era in which it was read. In a new era, joined servers may have lost the file.
+    /// The cached key, with the `JoinedHome::era` at which it was read. A new era means that the file may be lost.
     key: Mutex<Option<(u64, Arc<hmac::Key>)>>,
-    /// Whether the file is known to have no key. Held while it is read or written.
+    /// Whether the key file is known to be missing or damaged. This lock is held while the file is read or written.
     is_missing: Mutex<bool>,
 }
 
@@ -51,7 +51,7 @@ impl SigningKey {
         (self.home.as_ref().and_then(Home::joined)).map_or(0, |it| it.era())
     }
 
-    /// Reads the key, if there is one. With `creates`, durably replaces a missing or damaged one. Blocks.
+    /// Loads the key into memory. If `creates` is set, durably replaces a missing or damaged key. Blocks.
     pub(super) fn load(&self, creates: bool) -> Result<()> {
         let is_missing = &mut *lock(&self.is_missing);
         let is_needed = self.get().is_none() && (creates || !*is_missing);

@@ -21,15 +21,15 @@ use super::fingerprint;
 use crate::{Outcome, ServerError, blocking, lock};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// The least time between two checks of a file for unknown tokens.
+/// The minimum interval between file checks triggered by unknown tokens.
 const FILE_PAUSE: Duration = Duration::from_millis(10);
-/// How long a file's modification time may stay the same although the file changes.
+/// The coarsest resolution of modification times. Two writes within this interval may get the same timestamp.
 const TIME_RESOLUTION: Duration = Duration::from_secs(2);
 const URL_BYTES_MAX: u64 = 1 << 20;
 const URL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between periodic fetches of a URL that works.
 const URL_PERIOD: Duration = Duration::from_secs(30);
-/// Unknown tokens cause one fetch in this time on average, and up to [`URL_BURST`] at once.
+/// Rate limit for fetches triggered by unknown tokens: one per this interval, with bursts of [`URL_BURST`].
 const URL_PAUSE: Duration = Duration::from_secs(5);
 const URL_BURST: u32 = 3;
 /// How many unknown tokens are remembered.
@@ -44,11 +44,11 @@ pub(super) struct Reloaded<T> {
     /// Held during a read.
     last: Mutex<LastRead>,
     has_failed: AtomicBool,
-    /// Held by the request or the background thread that reads. Other requests wait here, without a thread.
+    /// Locked while a request or the background thread reloads the source. Other requests wait asynchronously.
     pace: Arc<tokio::sync::Mutex<Pace>>,
 }
 
-/// Parses new content, and revokes the entries that it no longer has. On an error, the old content stays in use.
+/// Parses new content, and revokes the old entries that are missing from it. On an error, the old content stays in use.
 type Parse<T> = dyn Fn(&[u8], &T) -> Result<Parsed<T>, String> + Send + Sync;
 
 pub(super) struct Parsed<T> {
@@ -85,7 +85,7 @@ struct Pace {
 }
 
 impl<T: Default + Send + Sync + 'static> Reloaded<T> {
-    /// Reads a file at once, and fails if nothing in it is valid. Reads a URL only later, because it may be down.
+    /// Loads a file immediately, and fails if it has only invalid entries. Defers fetching a URL, which may be down.
     pub(super) fn open(
         place: Address,
         noun: &'static str,
@@ -124,7 +124,7 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
         Arc::clone(&self.content.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Reads a file, and returns a message if it has changed. Begins to fetch a URL if that is due.
+    /// For a file, rereads it and returns a message if it changed. For a URL, starts a background fetch if one is due.
     pub(super) fn reload(self: &Arc<Self>) -> Option<String> {
         if let Address::File(_) = self.place {
             return self.read();
@@ -154,10 +154,10 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
         Err(ServerError::protocol(503, "unavailable", message))
     }
 
-    /// Waits for a read that begins after this call. Concurrent calls share one. Skips a URL that was fetched too often.
+    /// Waits for a read that begins after this call. Concurrent calls share the read. Skips a rate-limited URL.
     ///
-    /// Returns whether a read began after the token's first arrival. One fetch thus decides all retries, however many
-    /// clients need to learn that their tokens are invalid.
+    /// Returns whether the source was read after `token` was first seen. So after one fetch, retries with an invalid
+    /// token get a definite refusal, even while further fetches are rate-limited.
     async fn read_after(self: &Arc<Self>, token: &[u8]) -> bool {
         let (arrived, hash) = (Instant::now(), fingerprint(&[token]));
         let mut pace = Arc::clone(&self.pace).lock_owned().await;
@@ -190,7 +190,7 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
                     if stamp(file).is_none_or(|it| lock(&this.last).stamp != Some(it)) {
                         this.read_and_log();
                     }
-                    // However large the file is, reading it takes at most a quarter of one thread's time.
+                    // Scale the pause with the read time, so that a large file uses at most 25% of one thread.
                     began + FILE_PAUSE.max(began.elapsed() * 4)
                 }
             };
@@ -270,8 +270,8 @@ impl fmt::Display for Address {
             Self::Url(url, _) => url.split('?').next().unwrap_or_default(),
         };
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
-        // A path may contain `@`. But if the text before the first `/` is not a valid host, the `/` is part of a
-        // password.
+        // Find the `@` that ends the login. An `@` after the first `/` belongs to the path, unless the port is invalid:
+        // then the `/` is part of a password.
         let authority = rest.split('/').next().unwrap_or_default();
         let host_end = authority.rsplit(['@', ']']).next().unwrap_or_default();
         let login = match host_end.split_once(':') {
@@ -282,7 +282,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Returns `None` if the file is missing, or so new that its next change might leave the same stamp.
+/// Returns the file's stamp, or `None` if the file is missing or too recent for the stamp to reveal another change.
 fn stamp(file: &Path) -> Option<Stamp> {
     let metadata = fs::metadata(file).ok()?;
     let modified = metadata.modified().ok()?;

@@ -22,7 +22,7 @@ use crate::{Home, Outcome, ServerError, blocking, quota::is_token};
 /// Longer tokens are not parsed.
 const JWT_BYTES_MAX: usize = 32 << 10;
 
-/// `Ok(None)` if no line or key verifies the token.
+/// The result of verifying a token. `Ok(None)` if no line of the tokens file and no provider key matches.
 type Attempt = Outcome<Option<Caller>>;
 
 pub(crate) struct Verifier {
@@ -34,7 +34,7 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// `home` keeps the key of short-lived tokens.
+    /// Creates a verifier. `home` stores the key that signs short-lived tokens.
     pub(crate) fn new(tokens: Arc<Tokens>, home: Option<Home>) -> Arc<Self> {
         crypto::install();
         let threads = thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2));
@@ -46,7 +46,7 @@ impl Verifier {
         })
     }
 
-    /// Returns the caller of a valid token that is in memory. Otherwise call [`verify`](Self::verify).
+    /// Looks up a valid token in memory. If this returns `None`, call [`verify`](Self::verify).
     pub(crate) fn known(&self, token: &[u8]) -> Option<Arc<Caller>> {
         // Use the cache only for possible JWTs: they begin with `e`, from the base64 of `{`.
         let cached = token.starts_with(b"e").then(|| self.cache.get(token));
@@ -150,8 +150,8 @@ impl Verifier {
 
     /// Verifies a token against the cached lines or keys, then against refreshed ones. Returns `None` if it is invalid.
     ///
-    /// If the source cannot be refreshed, fails with status 503, unless the token was revoked or `has_key` finds its
-    /// key.
+    /// A failed refresh gives status 503, unless the token is certainly invalid: it was revoked, or `has_key` says that
+    /// the key it names was already loaded.
     async fn search<T: Default + Send + Sync + 'static, F: Future<Output = Attempt>>(
         &self,
         source: &Arc<Reloaded<T>>,

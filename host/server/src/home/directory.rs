@@ -25,7 +25,7 @@ pub(crate) const REMOVED: &str = ".removed-";
 const SPARE_FILE: &str = "streams.spare";
 /// The directory whose empty files reserve inodes for removals on a full disk.
 const SPARE_DIRECTORY: &str = "streams.spare-inodes";
-/// Enough for a part of the journal, and for the files of a stream that only the journal has.
+/// The number of reserved inodes: enough for one journal part, and to create the files of one journaled stream.
 pub(crate) const SPARE_INODES: u64 = 16;
 
 struct Directory {
@@ -77,7 +77,7 @@ impl Directory {
         self.disk.identity(path).is_some()
     }
 
-    /// Fails unless `path` is the directory that was first found there.
+    /// Fails if the directory at `path` was removed or replaced since its identity was recorded in `first`.
     fn check_same(&self, path: &Path, first: &OnceLock<Identity>) -> Result<()> {
         // Read `first` before the disk: another thread may create the directory and set `first` in between.
         let was_found = first.get().is_some();
@@ -107,7 +107,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Replaces a file durably with the one that `write` creates at the given path.
+    /// Replaces `file` durably: calls `write` with a temporary path, then renames that file.
     fn replace(&self, file: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
         self.check_in_charge()?;
         let new = self.path.join(format!("{file}.new"));

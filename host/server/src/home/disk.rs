@@ -23,7 +23,7 @@ use crate::{Engine, EngineKind, Mode, Result};
 /// The device and inode numbers of a directory.
 pub(crate) type Identity = (u64, u64);
 
-/// Holds a lock or a right until it is dropped.
+/// Holds a directory lock or ownership of a journal until it is dropped.
 pub(crate) type Guard = Box<dyn Send>;
 /// Makes everything on a file system durable. Fails if any write has failed since this value was created.
 pub(crate) type SyncAll = Box<dyn Fn() -> io::Result<()>>;
@@ -45,7 +45,7 @@ pub(crate) trait Disk: Send + Sync {
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()>;
     /// Copies a log to a directory within an unfinished copy, and returns its next offset. Syncs nothing.
     fn copy_log(&self, from: &Path, to: &Path) -> proglog::Result<Offset>;
-    /// Gives a copied directory and its files the owners of the original. With `syncs`, also syncs them.
+    /// Copies file ownership from the directory `from` to its copy `to`. If `syncs` is set, also syncs the copy.
     fn complete_copy(&self, from: &Path, to: &Path, syncs: bool) -> proglog::Result<()>;
     fn read(&self, file: &Path) -> io::Result<Vec<u8>>;
     /// Like [`Disk::read`], but may stop after this many bytes.
@@ -83,7 +83,7 @@ pub(crate) trait Disk: Send + Sync {
         path: &Path,
         unconfirmed_bytes_max: usize,
     ) -> Result<Option<(LogEnd, Vec<u8>)>>;
-    /// Opens a log that needs no recovery read-only, without a sandbox.
+    /// Opens a log read-only with the native engine. The log must not need recovery.
     fn inspect_log(&self, path: &Path) -> Result<Box<dyn Engine>>;
     /// Creates or overwrites a file, without syncing it.
     fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()>;
@@ -93,7 +93,7 @@ pub(crate) trait Disk: Send + Sync {
     fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()>;
     /// Syncs a file or a directory.
     fn sync(&self, path: &Path) -> io::Result<()>;
-    /// Returns a function that syncs the whole file system of `path`, if this system has one that reports errors.
+    /// Returns a function that syncs the whole file system of `path`, or `None` if `syncfs` is missing or unreliable.
     fn file_system(&self, path: &Path) -> Option<SyncAll>;
     /// Returns whether a directory is a symbolic link, or is on another file system than its parent.
     fn is_mounted_apart(&self, path: &Path) -> bool;
@@ -232,7 +232,7 @@ impl Disk for FileSystem {
     fn space(&self, _path: &Path) -> DiskSpace {
         #[cfg_attr(not(unix), expect(unused_mut))]
         let mut space = DiskSpace::UNLIMITED;
-        // Some file systems report no size, or have no limit of inodes.
+        // Treat a total of 0 as unlimited: some file systems report no size or no inode limit.
         #[cfg(unix)]
         if let Ok(disk) = rustix::fs::statvfs(_path) {
             if disk.f_blocks > 0 {

@@ -35,7 +35,7 @@ impl Home {
         self.joined().is_some()
     }
 
-    /// Returns this home for the stream with this id only: see [`JoinedHome::pinned`].
+    /// Binds this home to the stream `id`, as opposed to a later stream of the same name: see [`JoinedHome::pinned`].
     pub(crate) fn pinned(self, id: u64) -> Self {
         let pinned = self.joined().map(|it| Self::of(it.pinned(id)));
         pinned.unwrap_or(self)
@@ -46,7 +46,7 @@ impl Home {
         self.joined().map_or(Ok(0), JoinedHome::version)
     }
 
-    /// Replaces a metadata file durably. Fails as a lost race unless the files still have this version.
+    /// Replaces a metadata file durably. Returns a lost-race error if [`Home::version`] is no longer `version`.
     pub(crate) fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
         match self.joined() {
             Some(joined) => joined.write_if(file, content, version),
@@ -67,7 +67,7 @@ impl Home {
     }
 }
 
-/// An error that may be a lost race.
+/// An error type that can report a lost race: a conditional write failed because another server wrote first.
 pub(crate) trait Racing {
     fn is_lost_race(&self) -> bool;
 }

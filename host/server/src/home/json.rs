@@ -37,7 +37,7 @@ impl Home {
         }
     }
 
-    /// Returns the content of a metadata file: see [`sealed`].
+    /// Serializes `content` with a checksum: see [`sealed`].
     pub(crate) fn seal(&self, file: &str, content: &impl Serialize) -> Result<Vec<u8>> {
         sealed(content).map_err(|error| self.damaged(file, &error))
     }
@@ -68,8 +68,8 @@ impl Home {
     }
 }
 
-/// Returns the content of a metadata file. The checksum goes into the innermost object at the end of `content`, so that
-/// object must be a struct: a map would read the checksum as an entry.
+/// Serializes `content` as JSON with a checksum. The checksum is added to the innermost object at the end of the JSON.
+/// That object must be a struct, because a map would deserialize the checksum as an entry.
 pub(crate) fn sealed(content: &impl Serialize) -> serde_json::Result<Vec<u8>> {
     let json = serde_json::to_vec(content)?;
     let (covered, braces) = split_braces(&json);
@@ -101,7 +101,7 @@ fn checksum_matches(json: &[u8]) -> Option<bool> {
     let (covered, member) =
         content.split_at(content.len().saturating_sub(MEMBER.len() + DIGITS + 1));
     let (name, digits) = member.split_at_checked(MEMBER.len())?;
-    // Accept a slightly damaged name. Otherwise that damage would turn off the check for the whole file.
+    // Allow two wrong bytes in the member's name. Otherwise damage there would look like a file without a checksum.
     let wrong_bytes = name.iter().zip(MEMBER).filter(|(a, b)| a != b).count();
     (wrong_bytes <= 2).then(|| digits.starts_with(&sha256(covered).as_bytes()[..DIGITS]))
 }

@@ -16,13 +16,13 @@ impl Home {
         (self.mark()?).map_or(Ok(()), |_| Err(Error::new(ErrorKind::Io, message())))
     }
 
-    /// Returns the content of the mark.
+    /// Returns the content of the marker file, if it exists.
     pub(crate) fn mark(&self) -> Result<Option<Vec<u8>>> {
         self.backend.read(CopyOwner::MARK)
     }
 
-    /// Marks the home as an unfinished copy, durably. Creates its directory if that is missing. The name of the `writer`
-    /// keeps other kinds of copies from continuing or removing this one.
+    /// Durably marks the home as an unfinished copy, and creates its directory if missing. `writer` names the kind of
+    /// copy, so that other kinds do not resume or remove it.
     pub(crate) fn set_mark(&self, writer: &str) -> Result<()> {
         if let Some((disk, path)) = self.disk.as_ref().zip(self.backend.path()) {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -37,12 +37,12 @@ impl Home {
         self.backend.write(CopyOwner::MARK, writer.as_bytes())
     }
 
-    /// Removes the mark durably. All files of the copy must be durable.
+    /// Durably removes the marker file. Sync all files of the copy first.
     pub(crate) fn remove_mark(&self) -> Result<()> {
         self.backend.remove(CopyOwner::MARK)
     }
 
-    /// Lets this process open the logs of a marked directory, until the result is dropped.
+    /// Lets this process open the logs of an unfinished copy, until the result is dropped.
     pub(crate) fn admit(&self) -> Option<CopyOwner> {
         // Ignore errors: opening a log reports them.
         CopyOwner::new(self.backend.path()?).ok()

@@ -72,8 +72,8 @@ pub(super) fn is_bearer(head: &Parts) -> bool {
     bearer_in(&head.headers).is_some() || token_in_url(&head.uri).is_some()
 }
 
-/// Replaces the offer of Basic authentication in a refusal. A browser would show its login dialog instead of letting the
-/// script renew its token.
+/// Replaces the `Basic` challenge of a 401 response with `Bearer`. With `Basic`, a browser would show its login dialog
+/// instead of letting the script renew its token.
 pub(super) fn ask_for_bearer(headers: &mut HeaderMap) {
     let challenge = const { HeaderValue::from_static("Bearer error=\"invalid_token\"") };
     headers.insert(header::WWW_AUTHENTICATE, challenge);
@@ -95,8 +95,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Returns the request's token: from its URL, as a `Bearer` token, or the password of `Basic` authentication, which
-/// browsers prompt for and then send unasked.
+/// Returns the request's token. Tries the URL, then `Bearer`, then the password of `Basic` authentication.
 fn token_in(head: &Parts) -> Option<Cow<'_, [u8]>> {
     if let Some(token) = token_in_url(&head.uri).or_else(|| bearer_in(&head.headers)) {
         return Some(token.into());

@@ -25,7 +25,7 @@ use crate::{
     tenant::{self, Room},
 };
 
-/// A response is throttled to its tenant's rate after each piece of this size or more. Small events are never delayed.
+/// After a body frame of at least this size, a response pauses if its tenant is over its rate limit.
 const PACED_BYTES: usize = 16 << 10;
 
 /// Calls `handler`, unless the request's tenant is at a limit.
@@ -70,7 +70,7 @@ fn close_if(closes: bool, mut response: Response) -> Response {
     response
 }
 
-/// Keeps the running request admitted, and within its rate, while a body is produced and sent.
+/// Keeps applying the tenant's concurrency and rate limits while a streaming body is sent.
 fn keep_admitted(response: Response) -> Response {
     let is_streamed = response.body().size_hint().exact().is_none();
     let Some(admission) = is_streamed.then(tenant::admission).flatten() else {

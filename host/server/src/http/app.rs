@@ -1,6 +1,6 @@
 //! Answers a request: checks its host and origin, finds its route, and measures it.
 //!
-//! [`App`] bypasses axum's router, which costs 20 % in the row `1-stream` of `make bench-server`.
+//! [`App`] bypasses axum's router, whose overhead is 20% in the `1-stream` benchmark of `make bench-server`.
 
 use std::{
     convert::Infallible,
@@ -32,7 +32,7 @@ use crate::{Engine, Streams, metrics::METRICS};
 /// A server's routes, for use without additional routes or middleware.
 ///
 /// It gives the same answers as the router of [`app_with_streams`](super::app_with_streams), but takes less processor
-/// time for each request, and for a server-sent event.
+/// time per request and per server-sent event.
 #[derive(Clone)]
 pub struct App {
     handler: Handler,
@@ -55,7 +55,7 @@ impl std::fmt::Debug for App {
 }
 
 impl App {
-    /// Takes the arguments of [`app_with_streams`](super::app_with_streams).
+    /// Creates the app. See [`app_with_streams`](super::app_with_streams) for the arguments.
     pub fn with_streams(
         engine: Arc<Box<dyn Engine>>,
         options: HttpOptions,
@@ -76,8 +76,8 @@ impl App {
         self
     }
 
-    /// Lets a plain read of a stream from its beginning return this many bytes of records. The default is 16 MiB. Other
-    /// reads return up to 1 MiB, which is also the lowest limit.
+    /// Sets the response size limit for non-live reads from a stream's beginning. The default is 16 MiB. All other
+    /// reads are limited to 1 MiB, and a lower value of `bytes` is raised to that.
     #[must_use]
     pub fn with_catch_up_bytes_max(self, bytes: usize) -> Self {
         if let Handler::Own(server) = &self.handler {

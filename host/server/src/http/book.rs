@@ -52,7 +52,7 @@ pub(super) async fn read(mut call: Call) -> Outcome<Response> {
     Ok(json_response(StatusCode::OK, body))
 }
 
-/// The book's answer to a read of one record.
+/// The response format of the book's API for a single record.
 #[derive(Clone, Copy)]
 struct Answer;
 

@@ -57,7 +57,7 @@ impl Call {
         &self.params.name
     }
 
-    /// Frees the headers before a long wait, except those that shape the answer to a read.
+    /// Frees the request headers before a long wait, except those needed to build the read's response.
     pub(super) fn forget_headers(&mut self) {
         let all = mem::take(&mut self.head.headers);
         for name in [
@@ -109,13 +109,13 @@ impl Call {
         Owner::of(self.caller.as_deref())
     }
 
-    /// Returns the operator's rules and the caller, if that is a user and the path names a stream.
+    /// Returns the write rules and the caller. Returns `None` unless the caller is a user and the path names a stream.
     pub(super) fn write_rules(&self) -> Option<(&WriteRules, &Arc<Caller>)> {
         let user = (self.caller.as_ref()).filter(|it| it.is_user() && !self.name().is_empty())?;
         Some((&self.server.streams.as_ref()?.write_rules, user))
     }
 
-    /// Returns the header that each record of the request must get.
+    /// Returns the author header to add to each record, if the caller is a user and the stream records authors.
     pub(super) fn author(&self) -> Outcome<Option<Header>> {
         match self
             .write_rules()
@@ -196,7 +196,7 @@ impl Call {
             .await
     }
 
-    /// Runs `work`, which processes this many bytes. Large work runs on another thread.
+    /// Runs `work` inline, or on another thread if `bytes`, the size of its input, is large.
     pub(super) async fn compute<T: Send + 'static>(
         &mut self,
         bytes: usize,
@@ -209,7 +209,7 @@ impl Call {
     }
 }
 
-/// Fails if a request that has `count` records cannot take another. The message calls them the `parts` of a `whole`.
+/// Fails if `count` has reached the record limit per request. `whole` and `parts` are nouns for the error message.
 #[inline]
 pub(super) fn check_record_count(count: usize, whole: &str, parts: &str) -> Outcome<()> {
     match count < BUDGET.records_max {

@@ -17,19 +17,19 @@ use crate::{
 
 /// The maximum number of checks for one request, when concurrent appends keep invalidating the verdict.
 const ROUNDS_MAX: usize = 8;
-/// The memory of a check besides its records.
+/// The fixed memory overhead of a check.
 const CHECK_BYTES: usize = 16 << 10;
-/// The size limit of a backend's answer is the check's reserved memory plus this much per batch.
+/// The bytes per batch by which the backend's answer may exceed the memory reserved for the check.
 const VERDICT_BYTES_MAX: usize = 1 << 10;
 const CROWDED: &str = "too many requests wait for the application's backend; try again in a second";
 
 impl Call {
-    /// Returns whether the request is a user's, and a backend checks its stream.
+    /// Returns whether the backend must check this request: the caller is a user, and the stream has a webhook.
     pub(super) fn is_checked(&self) -> bool {
         (self.write_rules()).is_some_and(|it| it.0.webhook(self.name()).is_some())
     }
 
-    /// Appends the batches that the backend accepts, up to the first that it does not.
+    /// Asks the backend to check `request`, then appends the batches before the first rejected one.
     pub(super) async fn append_checked(
         &mut self,
         log: &Arc<ServedLog>,
@@ -68,7 +68,7 @@ impl Call {
         verdict.objection.map_or(Ok(()), Err)
     }
 
-    /// Like [`Call::approve`], for any request without records.
+    /// Like [`Call::approve`], for a request without records. Does nothing if the request needs no check.
     pub(super) async fn approve_action(&mut self, action: &str) -> Outcome<()> {
         if !self.is_checked() {
             return Ok(());
@@ -77,7 +77,7 @@ impl Call {
         self.approve(about, Messages::default(), memory).await
     }
 
-    /// Asks the backend about the records after the first `known`. Charges `memory` to the backend's pool meanwhile.
+    /// Sends `request` to the backend, without its first `known` records. Meanwhile `memory` is in the webhook's pool.
     async fn ask(
         &mut self,
         mut about: Value,

@@ -21,7 +21,7 @@ use crate::{
     tenant::{self, Work},
 };
 
-/// A smaller body fits into one packet anyway.
+/// Smaller bodies are not compressed: they fit into one packet anyway.
 const BYTES_MIN: usize = 1 << 10;
 /// A large body is compressed only if a prefix of this size shrinks.
 const SAMPLE_BYTES: usize = 16 << 10;
@@ -88,7 +88,7 @@ impl Coding {
         let take = |bytes| BUDGET.responses(bytes).try_take(bytes);
         let turn = tenant::current().map(|it| it.turns(Work::Thread).try_acquire_owned());
         let turn = turn.transpose().ok()?;
-        // Do not charge the encoder's memory to the tenant: a small read would count as five requests.
+        // Do not charge the encoder's memory to the tenant: it is far more than a small read needs by itself.
         let memory = tenant::sync_scope(None, || take(body.len() + ENCODER_BYTES))?;
         let held = (turn, THREADS.try_acquire().ok()?, memory);
         let encode = move || {

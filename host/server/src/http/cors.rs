@@ -40,14 +40,14 @@ static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| {
     HeaderValue::from_static(list(&others, SentIn::Response).leak())
 });
 
-/// Adds the protocol's headers to a list of `others`.
+/// Appends the names of the protocol's request or response headers to the comma-separated list `others`.
 fn list(others: &str, sent_in: SentIn) -> String {
     let sent = (HEADERS.iter()).filter(|(_, it)| *it == sent_in || *it == SentIn::Both);
     let names: Vec<_> = sent.map(|(name, _)| *name).collect();
     format!("{others},{}", names.join(","))
 }
 
-/// The source of an answer's CORS headers: the request's origin, or `None` if that is not allowed.
+/// The origin to allow in a response's CORS headers. Holds `None` if the request has no allowed origin.
 pub(super) struct Grant(Option<HeaderValue>);
 
 impl Grant {

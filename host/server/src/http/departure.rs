@@ -25,7 +25,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 pub(super) struct Departure(Option<Pin<Box<Sleep>>>);
 
 impl Departure {
-    /// Fails if the client has reset the connection. Otherwise wakes the task when that may have changed.
+    /// Fails if the client has reset the connection. Otherwise schedules a wake-up for the next check.
     pub(super) fn check(&mut self, stream: &TcpStream, cx: &mut Context<'_>) -> io::Result<()> {
         if self.0.is_none() && !has_ended(stream, cx)? {
             return Ok(());

@@ -100,7 +100,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         .map(|name| call.require(Right::Read, LogName::Stream(name)))
         .transpose()?;
     let author = call.author()?;
-    // Require `admin` as for an import: a fork's inherited records may have any author, or none.
+    // If the new stream records authors, a fork needs `admin`: the inherited records may name any author, or none.
     if source.is_some() && author.is_some() && call.require(Right::Admin, call.log_name()).is_err()
     {
         let message = "a user needs the right `admin` to create a stream with authors as a fork; let the backend create it";
@@ -239,7 +239,7 @@ pub(super) fn add_error_headers(headers: &mut HeaderMap, error: &ServerError) {
 }
 
 /// Adds headers that sandbox the response. Messages are untrusted, so a browser that opens them as a page must not run
-/// scripts or read other data from this server. The empty answer to an append gets only what the protocol demands.
+/// scripts or read other data from this server. The empty answer to an append gets only `nosniff`, as required.
 pub(super) fn add_security_headers(headers: &mut HeaderMap, is_empty: bool) {
     headers.insert(NOSNIFF, const { HeaderValue::from_static("nosniff") });
     if is_empty {

@@ -17,7 +17,7 @@ impl ServerError {
                 (status_of(error.kind()), kind_name(error.kind()))
             }
             Self::Invalid(_) => (400, "bad_request"),
-            // Use an existing kind: older replicas set records aside only for kinds that they know.
+            // Reuse `invalid_argument`: older replicas treat a record as rejected only if they know the error kind.
             Self::Refused { .. } => (400, "invalid_argument"),
             Self::OldEpoch { .. } => (403, "old_epoch"),
             Self::NoSuchStream => (404, "not_found"),

@@ -1,6 +1,6 @@
 //! Finds the URL that a client has used, from the headers of a proxy: `Forwarded` (RFC 7239) or `X-Forwarded-…`.
 //!
-//! Any client can send these headers, so they may affect only that client's own answer, and never one that is cached.
+//! Any client can forge these headers. So use them only for that client's own response, and never for a cacheable one.
 
 use axum::http::{
     HeaderMap, header,
@@ -59,7 +59,7 @@ pub(super) fn prefix(headers: &HeaderMap) -> &str {
     prefix.unwrap_or_default().trim_end_matches('/')
 }
 
-/// Returns the first element of a list, which is that of the proxy nearest to the client.
+/// Returns the first element of a comma-separated header. The proxy nearest to the client wrote that element.
 fn first<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim())
 }

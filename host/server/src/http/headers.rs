@@ -5,7 +5,7 @@ use axum::http::{
     header::{self, AsHeaderName},
 };
 
-/// Returns a header's first value, unless it has other characters than visible ASCII.
+/// Returns a header's first value, if it is all visible ASCII.
 pub(super) fn ascii(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
@@ -18,14 +18,14 @@ pub(super) fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<I
     elements.filter(|it| !it.is_empty())
 }
 
-/// Sets a header, unless the value is not valid in one.
+/// Sets a header. Does nothing if `value` is not a valid header value.
 pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: impl TryInto<HeaderValue>) {
     if let Ok(value) = value.try_into() {
         headers.insert(name, value);
     }
 }
 
-/// Adds a header's name to the one `Vary` header.
+/// Appends `name` to `Vary`, keeping it a single header.
 pub(super) fn add_vary(headers: &mut HeaderMap, name: HeaderValue) {
     let joined = headers.get(header::VARY).and_then(|earlier| {
         HeaderValue::from_bytes(&[earlier.as_bytes(), b", ", name.as_bytes()].concat()).ok()

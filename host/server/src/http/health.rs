@@ -45,7 +45,7 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
             .map_or_else(|| log.last_failure(), Result::err)
             .map(ServerError::from)
             .or_else(|| log.check_metadata().err())
-            // A replaced directory matters only to streams: the log at `/` tracks its own directory.
+            // Ignore a replaced server directory if there are no streams: the log at `/` tracks its own directory.
             .or_else(|| {
                 streams
                     .filter(|it| it.has_any())?
@@ -71,8 +71,7 @@ pub(super) async fn health(call: Call) -> Outcome<Response> {
     answer(&health, health.error.is_none())
 }
 
-/// Answers like [`health`], for load balancers: also fails during shutdown, but not because the disk is full, since
-/// reads go on then.
+/// Like [`health`], for load balancers. Also fails during shutdown. Succeeds on a full disk, because reads still work.
 pub(super) async fn readiness(call: Call) -> Outcome<Response> {
     if *call.server.stopping.borrow() {
         return Err(ServerError::Stopping);
@@ -92,7 +91,7 @@ fn answer(health: &Health, is_ok: bool) -> Outcome<Response> {
     Ok(json_response(status, json_line(health)?.into()))
 }
 
-/// Metrics reveal other tenants' activity, so a user needs `read` on `/`.
+/// Requires a user to have `read` on `/`, because metrics reveal other tenants' activity.
 fn require_right_to_metrics(call: &Call) -> Outcome<()> {
     if call.caller.as_ref().is_some_and(|it| it.is_user()) {
         call.require(Right::Read, LogName::Root)?;

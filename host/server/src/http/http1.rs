@@ -1,4 +1,4 @@
-//! Serves HTTP/1, and frees the buffers of a connection that waits.
+//! Serves HTTP/1, and frees the buffers of idle connections.
 //!
 //! hyper's buffer grows to 400 KiB with a large request, and never shrinks. To free it, this module takes the
 //! connection back from hyper when it is idle between requests, and before a `GET`, which may wait a long time.
@@ -50,7 +50,7 @@ pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// A connection's bytes, which can be read ahead and put back.
+/// A connection with a pushback buffer: reads return the bytes in `unread` first.
 pub(super) struct Connection {
     io: Box<dyn Io>,
     pub(super) unread: Bytes,
@@ -113,7 +113,7 @@ struct Session {
 }
 
 impl Session {
-    /// Lets hyper serve the connection, and takes it back when its buffers should be freed. Returns `None` if it has ended.
+    /// Runs hyper on `connection` until its buffers should be freed. Returns the connection, or `None` if it is closed.
     async fn run(
         &mut self,
         connection: Connection,
@@ -217,8 +217,8 @@ fn placeholder_for(request: &Request) -> Vec<u8> {
     head
 }
 
-/// Detects when hyper starts waiting for headers, the only time that it uses a timer. Never fires: [`Session::run`]
-/// enforces the timeout.
+/// A fake timer that detects when hyper starts waiting for headers: hyper requests a timer only then. It never fires,
+/// because [`Session::run`] enforces the timeout.
 struct HeadTimer(Arc<Progress>);
 
 struct Never;
@@ -254,7 +254,7 @@ impl Connection {
         }
     }
 
-    /// Adds bytes to `unread`, and needs no buffer while it waits for them. Returns `false` if the client has left.
+    /// Reads more bytes into `unread`, without holding a buffer while waiting. Returns `false` on EOF or an error.
     pub(super) fn read_ahead(&mut self) -> impl Future<Output = bool> {
         poll_fn(|cx| {
             let mut bytes = [MaybeUninit::uninit(); BUFFER_BYTES / 2];
@@ -314,7 +314,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper flushes only after writing its whole buffer.
+        // hyper calls this only after writing its whole buffer, so a completed flush means that no output is pending.
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
         (self.progress.is_unflushed).store(flushed.is_pending(), Relaxed);
         flushed

@@ -1,7 +1,7 @@
 //! Serves HTTP/2, and keeps its connections within the server's limits.
 //!
-//! A client of HTTP/1.1 has one request on a connection, and stalls by not reading its socket. A client of HTTP/2 has many,
-//! and can stall each of them by flow control. So requests are counted here, and each has its own timeout for writing.
+//! Connection limits and socket timeouts are enough for HTTP/1.1, but an HTTP/2 connection carries many requests, and
+//! flow control can stall each one. So this module counts requests, and gives each its own write timeout.
 
 use std::{
     cell::Cell,
@@ -41,12 +41,12 @@ use super::{
 };
 use crate::{ServerError, budget::BUDGET, tenant};
 
-/// The most requests on a connection at the same time. Chromium sends no more.
+/// The maximum number of concurrent requests per connection. Matches Chromium's limit.
 const REQUESTS_MAX: u32 = 256;
 /// This many requests per connection are exempt from [`PLACES`], matching a browser's six HTTP/1.1 connections.
 const OWN_REQUESTS: usize = 6;
-/// The bytes of request bodies that a client may send before they are read, and so charged to the budget. An HTTP/1.1
-/// connection buffers about as much.
+/// The flow-control window of a connection. It bounds unread request bodies, which the memory budget does not count
+/// yet. An HTTP/1.1 connection buffers about as much.
 const CONNECTION_WINDOW_BYTES: u32 = 512 << 10;
 /// The flow-control window of one request. Smaller than the connection's, so that it cannot block other requests.
 const REQUEST_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 2;
@@ -54,7 +54,7 @@ const REQUEST_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 2;
 const HEAD_BYTES_MAX: u32 = 48 << 10;
 /// A response is passed to the connection in pieces of this size, so that a stall can be detected.
 const PIECE_BYTES: usize = 16 << 10;
-/// A piece of up to this size is copied.
+/// A final piece of up to this size is copied: see [`Pieces`].
 const COPIED_BYTES: usize = 1 << 10;
 
 /// Limits the requests beyond `OWN_REQUESTS`, across all connections.
@@ -96,7 +96,7 @@ pub(super) async fn serve(connection: Connection, app: App, stop: impl Future<Ou
     }
 }
 
-/// Runs each request as a task. Resets a request whose client takes nothing of its response for [`WRITE_WAIT`].
+/// Runs each request as a task. Resets the request if its response makes no progress for [`WRITE_WAIT`].
 #[derive(Clone)]
 struct Executor;
 
@@ -124,7 +124,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 struct Requests {
     begun: AtomicUsize,
     ended: AtomicUsize,
-    /// Notified by an answer with `Connection: close`, a header that HTTP/2 does not have.
+    /// Notified when a response has `Connection: close`. HTTP/2 lacks that header, so [`serve`] shuts down instead.
     closing: Notify,
 }
 
@@ -171,7 +171,7 @@ impl Requests {
         }
     }
 
-    /// Only the connection's task calls this.
+    /// Counts a new request, or returns `None` at the limit. Cannot race: only the connection's task calls this.
     fn begin(self: &Arc<Self>, places: &'static Semaphore) -> Option<Running> {
         let _place = match self.begun.load(Relaxed) - self.ended.load(Relaxed) {
             ..OWN_REQUESTS => None,
@@ -196,8 +196,8 @@ impl Requests {
 
 /// A response's body, in pieces.
 ///
-/// The connection queues a piece once all earlier pieces fit the client's window, and may keep the last piece after the
-/// request's task has ended. So the last piece is always a small copy, which holds no budgeted memory.
+/// hyper may keep the last piece queued after the request's task, and so its write timeout, has ended. That piece is
+/// therefore a small copy, so that a stalled client cannot hold on to the response's memory reservation.
 struct Pieces {
     body: Body,
     rest: Bytes,

@@ -88,7 +88,7 @@ pub(super) fn confirm(
                 .await;
         }
         let streams = Arc::clone(server.streams()?);
-        // Use the stream's own thread, so that a stream without a leader cannot exhaust the shared threads.
+        // Use the stream's own thread, so that waiting for one stream's NATS leader cannot exhaust the shared pool.
         match streams.get(&name) {
             Ok(stream) => {
                 let confirm = move |_: &_, need| streams.confirm(&name, need);

@@ -29,7 +29,7 @@ macro_rules! embed {
     };
 }
 
-/// Returns all files of the page except `/`, with their paths. Those of `page/` are also at `/`.
+/// Returns each embedded file with its URL path, except for `/`. Files in `page/` are also listed without that prefix.
 pub(super) fn files() -> impl Iterator<Item = (&'static str, &'static File)> {
     FILES.iter().flat_map(|file| {
         let paths = file
@@ -49,7 +49,7 @@ pub(super) fn is_wanted(call: &Call) -> bool {
         && call.accepts("text/html")
 }
 
-/// Returns the page itself, for `/`. The REST API uses the same path.
+/// Returns `index.html`, which shares the path `/` with the REST API.
 pub(super) fn index() -> Response {
     static INDEX: LazyLock<File> =
         LazyLock::new(|| File::new("/", include_bytes!("../../../../www/page/index.html")));

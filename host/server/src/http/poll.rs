@@ -1,4 +1,4 @@
-//! A read with a single response, during which the token may expire.
+//! Long polling that ends early when the caller's token expires.
 
 use std::{pin::pin, sync::Arc};
 

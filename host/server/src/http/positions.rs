@@ -28,13 +28,13 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         call.parse(body, false, parse).await?;
     let is_json = stream.as_ref().is_some_and(|it| it.is_json);
     let exchange = move |log: &ServedLog| -> Outcome<_> {
-        // Excludes cuts and other exchanges. Appends continue.
+        // Block cuts and other position exchanges, but not appends.
         let _alone = log.pause_maintenance();
         let version = log.home().map_or(Ok(0), Home::version)?;
         // Refresh the log after reading the version, so that its end is at least as new as `positions.json`.
         log.confirm_now(false)?;
         let (response, changed) = log.inspect(|engine, _| {
-            // Read the end and the state under one lock: the state has only each file's last record.
+            // Read `end` and `state` under one lock, or a concurrent append could move a file's position past `end`.
             let (end, state) = log.with_state(|state| (engine.next_offset(), state.clone()))?;
             let end = end?;
             if engine.durable_offset()? < end {

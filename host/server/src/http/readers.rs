@@ -32,7 +32,7 @@ struct InfoJson {
     readers_error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     producer: Option<ProducerLast>,
-    /// The id that the records of a user's producer have, in base64.
+    /// The producer id as stored in a user's records, in base64. It includes the user's namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     producer_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -74,7 +74,7 @@ fn from(query: &mut Query) -> Outcome<Option<Start>> {
     Ok(query.offset("from")?.map(|it| Start::At(it.into())))
 }
 
-/// Parses the cursor in `offset`. Unlike `from`, it names a life, so the read fails if earlier records were replaced.
+/// Parses the `offset` parameter as a cursor. Unlike `from`, a cursor lets the read detect a cut or recreated stream.
 fn after_cursor(query: &mut Query) -> Outcome<Option<Start>> {
     let message = "`offset` is invalid; give the Stream-Next-Offset of an earlier answer, or a number as `from`";
     let parse = |text: String| parse_cursor(&text).map_err(|_| ServerError::invalid(message));
@@ -358,7 +358,7 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
     let find = move |log: &ServedLog| {
         let mut found = removed_effects(log, stream.as_deref(), before..end)?;
         found.redacted = redacted;
-        // Readers must not learn who was refused, or why.
+        // Hide the backend's refusals from non-admins, who must not learn who was refused, or why.
         found.refusals.retain(|_| is_admin);
         json(&found.into_list())
     };

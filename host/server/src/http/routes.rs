@@ -224,7 +224,7 @@ impl Route {
         let is_guarded = call.server.tokens.is_some();
         let streams = (call.server.streams.clone()).filter(|_| self.path.starts_with("/v1/"));
         let is_bearer = is_guarded && access::is_bearer(&call.head);
-        // Move the request into the handler's future at once. Each future that holds it costs a copy.
+        // Move `call` into the handler's future here: capturing it in the `async` block would copy it again.
         let answer = self
             .identify(call)
             .unwrap_or_else(|error| Box::pin(async { Err(error) }));

@@ -205,7 +205,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                // Answers are written as a whole, so waiting to fill a packet would only delay them.
+                // Disable Nagle's algorithm: responses are written whole, so buffering would only delay them.
                 let _ = stream.set_nodelay(true);
                 return stream;
             }

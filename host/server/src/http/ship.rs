@@ -1,7 +1,7 @@
 //! Appends records that are shipped from another log, their *source*, to a stream or to the log at `/`.
 //!
-//! They arrive as frames in the store file format. A record's offset in its source is its *sequence*. The log knows
-//! each source's highest sequence, so a sender may repeat records, group them otherwise, and skip sequences.
+//! Records arrive as frames in the store file format. A record's offset in its source is its *sequence*. The receiving
+//! log deduplicates by each source's highest sequence, so a sender may resend or regroup records, and skip sequences.
 
 mod batches;
 mod source;
@@ -40,8 +40,8 @@ use crate::{
 
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
-/// A stream joins small batches up to these sizes, because each append costs as much as many records. The sandbox is
-/// fastest with at least 16 KiB of values.
+/// Limits for merging small batches into one append to a stream, which amortizes the fixed cost of an append. The wasm
+/// engine is fastest with at least 16 KiB of values per append.
 const GROUP_BYTES_MAX: usize = 192 << 10;
 const GROUP_RECORDS_MAX: usize = 4096;
 /// The approximate size of the headers that a stream adds to each record.
@@ -71,9 +71,9 @@ struct Shipped {
 /// The response to a part of an upload that is still incomplete.
 #[derive(Serialize)]
 struct Received {
-    /// The position of the next part.
+    /// The byte position at which the next part must start.
     received: usize,
-    /// Whether another server may have more parts, so that it is worth sending the same part again.
+    /// Whether this is a joined server. Another one may hold the earlier parts, so resending this part may succeed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     joined: bool,
 }
@@ -189,15 +189,15 @@ struct Push {
 }
 
 impl Request for Push {
-    /// The journal takes only requests with one append.
+    /// Returns `None` if the request needs several appends, which the journal does not support.
     fn journal_bytes(&self) -> Option<u64> {
         let author_bytes = self.author.as_ref().map_or(0, |it| it.value.len());
         let bytes = self.frames.len() + self.records * (SOURCE_HEADERS_BYTES + author_bytes);
         (self.records <= self.group_records_max && bytes <= GROUP_BYTES_MAX).then_some(bytes as u64)
     }
 
-    /// Appends the records that this log does not have yet, unless it has lost the record of `after`. The answer has the
-    /// source's last record, which is durable.
+    /// Appends the records that this log does not have yet. Fails if the log has lost the record that `after` names.
+    /// The result identifies the source's last record, which is durable.
     ///
     /// Batches stay together: if the frames lack the end of a batch, none of that batch is appended.
     fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended> {
@@ -219,7 +219,7 @@ impl Request for Push {
             let is_known = |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
             known += records.drain(..records.partition_point(is_known)).len();
             let (verdict, count) = (commit.verdict.as_deref(), group.len() + records.len());
-            // If the backend was shown stored records as new, its verdict on the later records may be wrong.
+            // Have the check repeated if the backend was shown a different set of records as new.
             if verdict.is_some_and(|it| count > 0 && it.known != known) {
                 return Err(ServerError::Outdated(known));
             }
@@ -312,7 +312,7 @@ fn parameter<'a>(call: &'a Call, name: &str) -> Option<&'a str> {
     Some(value.trim().trim_matches('"'))
 }
 
-/// Splits a parameter at its dots into three fields, and parses them. `form` is for the error message.
+/// Parses a parameter with three dot-separated fields. `form` describes the syntax in the error message.
 fn fields<A: FromStr, B: FromStr>(text: &str, form: &str) -> Outcome<(A, B, B)> {
     let parse = || {
         let (first, rest) = text.split_once('.')?;

@@ -29,17 +29,17 @@ pub(super) struct Socket(Arc<Mutex<Wire>>);
 
 struct Wire {
     stream: TcpStream,
-    /// The number of the only [`Loan`] that may write.
+    /// The id of the current [`Loan`]. Earlier loans can no longer write.
     loan: u64,
-    /// Whether hyper has flushed since that loan began. Until then, earlier bytes may be in its buffer.
+    /// Whether hyper has flushed since the loan began. Until then, a loan's write could overtake buffered bytes.
     is_flushed: bool,
     /// The bytes of a loan's last write that did not fit into the socket. They are sent before any others.
     rest: Vec<u8>,
     departure: Departure,
 }
 
-/// Lets a response's body lend the socket. A request has one only if the body's chunks reach the socket unchanged: on
-/// HTTP/1 without TLS, and without layers of an embedding program.
+/// Lets a response body lend the socket to another task. Available only if the body reaches the socket unchanged: on
+/// HTTP/1 without TLS or middleware.
 #[derive(Clone)]
 pub(super) struct Lender(Weak<Mutex<Wire>>);
 
@@ -55,7 +55,7 @@ pub(super) struct Lent(Lender);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sent {
     All,
-    /// The socket is full. The connection's task must be woken, and then sends the rest.
+    /// A partial write. The caller must wake the connection's task, which sends the rest.
     Part,
     Nothing,
 }
@@ -75,7 +75,7 @@ impl Socket {
         Lender(Arc::downgrade(&self.0))
     }
 
-    /// Runs `write` once the rest of a loan's write has been sent.
+    /// Sends any bytes left over from a loan's partial write, then runs `write`.
     fn poll_in_order<T>(
         &self,
         cx: &mut Context<'_>,
@@ -99,7 +99,7 @@ impl Lender {
         (Loan { wire, number }, Lent(self.clone()))
     }
 
-    /// Waits until the client has closed its sending side. Only a write can then show whether it has left.
+    /// Waits for end of input. Only a later write can show whether the client has disconnected or just half-closed.
     pub(super) fn sending_ends(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
             match self
@@ -113,7 +113,7 @@ impl Lender {
         })
     }
 
-    /// Returns the number for the next loan.
+    /// Invalidates the current loan, and returns the id for the next one.
     fn end_loan(&self) -> u64 {
         self.0.upgrade().map_or(0, |wire| {
             let wire = &mut *lock(&wire);
@@ -130,8 +130,8 @@ impl Drop for Lent {
 }
 
 impl Loan {
-    /// Writes the result of [`chunk_of`], without waiting. After an error it sends nothing, and leaves it to hyper to
-    /// find the error.
+    /// Writes a chunk from [`chunk_of`] without blocking. On an error, returns `Sent::Nothing`, so that hyper retries
+    /// the write and handles the error.
     pub(super) fn send(&self, chunk: &[u8]) -> Sent {
         let Some(wire) = self.wire.upgrade() else {
             return Sent::Nothing;
@@ -151,7 +151,7 @@ impl Loan {
     }
 }
 
-/// Returns bytes of a body as one chunk of HTTP/1.1's chunked coding. They must not be empty: that would end the body.
+/// Encodes `parts` as one HTTP/1.1 chunk. Their total length must not be 0: an empty chunk ends the body.
 pub(super) fn chunk_of(parts: &[&[u8]]) -> Vec<u8> {
     let bytes: usize = parts.iter().map(|it| it.len()).sum();
     let mut chunk = format!("{bytes:X}\r\n").into_bytes();
@@ -197,7 +197,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper flushes only after writing its whole buffer, and a TCP stream has no buffer to flush.
+        // hyper flushes only after writing its whole buffer, so a loan may now write. TCP itself needs no flush.
         self.poll_in_order(cx, |wire, cx| {
             wire.is_flushed = true;
             // Check for a disconnect here: during a response, hyper flushes on every poll but does not read.

@@ -26,7 +26,7 @@ pub(super) const CODINGS: &str = "gzip, zstd";
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 const PART_BYTES: usize = 64 << 10;
 
-/// The threads that unpack. They are few, because the budget does not count the decoders.
+/// Limits concurrent decompressions. The limit is low because decoder memory is outside the budget.
 static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(4)));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Coding {
     }
 }
 
-/// Passes a decoder of each frame to `add`, which must read it to its end.
+/// Calls `add` with a decoder for each zstd frame. `add` must read the whole frame.
 fn zstd_frames(
     mut packed: &[u8],
     mut add: impl FnMut(&mut dyn Read) -> Outcome<()>,

@@ -98,8 +98,8 @@ impl Upload {
         ServerError::protocol(413, "too_large", message)
     }
 
-    /// Returns the next part of a body, of which `bytes` have arrived. Sets `began` when it first has to wait: most
-    /// bodies arrive with their headers, and need no timer.
+    /// Returns the next part of `body`. `bytes` is the size received so far. Sets `began` only at the first wait,
+    /// because most bodies arrive with their headers and need no timer.
     async fn next_data(
         self,
         body: &mut Body,
@@ -156,7 +156,7 @@ mod tests {
         Box::leak(Box::new(Pool::new(size, None)))
     }
 
-    /// Receives a body that has this many parts of `bytes`, each followed by a pause.
+    /// Receives a body of `parts` parts with `bytes` bytes each. A pause follows each part.
     async fn received(
         (parts, bytes, pause_seconds): (usize, usize, u64),
         bytes_max: usize,

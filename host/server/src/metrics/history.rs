@@ -14,7 +14,7 @@ const AGE_MAX: Duration = Duration::from_secs(5 * 60);
 #[derive(Default)]
 pub(super) struct History(VecDeque<(Instant, Sample)>);
 
-/// The counts are totals since the process started. A size is 0 if it is unknown.
+/// The metrics at one moment. Counts are totals since the process started. An unknown size is 0.
 #[derive(Clone, Copy, Default, Serialize)]
 pub(super) struct Sample {
     pub(super) appended_records: u64,
@@ -27,7 +27,7 @@ pub(super) struct Sample {
 
 #[derive(Serialize)]
 pub(crate) struct SampleJson {
-    /// An age, unlike a time, does not depend on the client's clock.
+    /// The sample's age. Sent instead of a timestamp, so that clock skew does not matter.
     age_ms: u128,
     #[serde(flatten)]
     sample: Sample,

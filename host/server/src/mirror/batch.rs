@@ -1,7 +1,7 @@
 //! Creates the copies of many small streams, so that they share their syncs.
 //!
-//! For a directory, each is built in memory and written to a hidden directory. The directories get their names after one
-//! sync. In any other home they are created in parallel.
+//! If the destination is a directory, each stream is built in memory and written to a hidden directory. After one file
+//! system sync, all are renamed into place. For other destinations, streams are created in parallel.
 
 use std::{
     ops::ControlFlow,
@@ -25,7 +25,7 @@ use crate::{
 
 /// How many streams share a sync. An interrupted mirror copies these again.
 const STREAMS_PER_SYNC: usize = 4096;
-/// Limits for creating small streams: the number in parallel, the number per progress report, and their size.
+/// For remote destinations: streams created in parallel, streams per progress report, and the size limit per stream.
 const CREATED_AT_ONCE: usize = 8;
 const CREATED_PER_REPORT: usize = 16;
 const CREATED_BYTES_MAX: u64 = 1 << 20;
@@ -33,8 +33,8 @@ const CREATED_BYTES_MAX: u64 = 1 << 20;
 /// A stream that the copy lacks: its id, its pair, and the metadata files that are still to be written.
 pub(super) type NewStream<'a> = (u64, &'a mut Pair, &'a mut ChangedFiles);
 
-/// Copies the small streams, if the destination can share a sync. The caller must copy the rest, including any that
-/// failed in a directory.
+/// Copies the small streams in bulk, if the destination supports that. The caller must copy the remaining streams,
+/// including any whose hidden directory could not be written.
 pub(super) fn create_small(
     server: &Home,
     streams: &mut [NewStream<'_>],
@@ -157,7 +157,7 @@ fn write(
 }
 
 impl Pair {
-    /// Opens a copy that has these files, read-only, because opening it for writing takes syncs.
+    /// Opens the copy that was just written with the metadata `files`. Opens it read-only to avoid syncs.
     fn adopt_copy(&mut self, files: ChangedFiles) -> Result<()> {
         self.target = Some(self.to.open(Mode::Read, Options::new())?);
         self.is_read_only = true;

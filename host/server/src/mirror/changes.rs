@@ -1,4 +1,4 @@
-//! Decides which logs a following mirror examines, so that it is quiet while they are idle.
+//! Chooses the logs that `Mirror::follow` polls, so that idle logs cause little traffic.
 
 use std::{
     collections::BTreeMap,
@@ -11,31 +11,31 @@ use proglog_engine::home::{STREAMS, Watching};
 
 use crate::{Home, lock};
 
-/// Announcements can be lost, so the logs are also polled in turn, one per interval.
+/// Change notifications can be lost, so a round-robin *sweep* also polls one log per this interval.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many sweeps over the logs' records, their metadata and the list of streams are examined too.
+/// A sweep polls only records. After this many sweeps, all metadata and the list of streams are polled too.
 const SWEEPS_MAX: usize = 10;
-/// How long all logs are polled after a change that was not announced. Its writer may be an older proglog.
+/// How long to poll all logs after a change without a notification, such as one made by an older proglog.
 const POLLING_TIME: Duration = Duration::from_secs(60);
 
-/// The display names of homes, each with whether to examine its metadata too.
+/// The logs to poll. Maps a home's display name to whether its metadata must be polled too.
 pub(super) type Due = BTreeMap<String, bool>;
 
 pub(super) struct Changes {
     announced: Arc<Mutex<Due>>,
     _watching: Watching,
-    /// Whether the last round has copied all that was due.
+    /// Whether the last round completed.
     is_up_to_date: bool,
-    /// Whether the running round began up to date and without an announcement.
+    /// Whether this round should find no new records: the last round completed, and no notification has arrived since.
     expects_none: bool,
     unannounced: Option<Instant>,
-    /// The time of the last step of the sweep, and the steps since all logs were examined.
+    /// When the sweep last polled a log. `steps` counts its polls since the last round that covered all logs.
     swept: Instant,
     steps: usize,
 }
 
 impl Changes {
-    /// Returns `None` if the home announces nothing.
+    /// Subscribes to change notifications. Returns `None` if `home` does not provide them.
     pub(super) fn watch(home: &Home) -> Option<Self> {
         let announced = Arc::<Mutex<Due>>::default();
         let shared = Arc::clone(&announced);
@@ -74,7 +74,7 @@ impl Changes {
         Some(due)
     }
 
-    /// Ends a round that has copied all that was due.
+    /// Records that a round completed. `has_copied` says whether it found new records.
     pub(super) fn end(&mut self, has_copied: bool) {
         self.is_up_to_date = true;
         if has_copied && self.expects_none && lock(&self.announced).is_empty() {

@@ -4,10 +4,9 @@ use proglog::CopyOwner;
 
 use crate::{Home, Result};
 
-/// The content of the mark.
+/// The content of the marker file.
 const WRITER: &str = "mirror\n";
 
-/// The mark of a copy, during one call of the mirror.
 pub(super) struct Mark {
     copy: Home,
     is_set: bool,
@@ -15,7 +14,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// Reads the mark. Fails if the copy is one that something other than a mirror has left unfinished.
+    /// Reads the marker file. Fails if it exists and was not written by a mirror.
     pub(super) fn read(copy: &Home) -> Result<Self> {
         let mark = copy.mark()?;
         if mark.as_ref().is_some_and(|it| it != WRITER.as_bytes()) {
@@ -24,7 +23,7 @@ impl Mark {
         Ok(Self::known(copy, mark.is_some()))
     }
 
-    /// Returns the mark as an earlier call has left it.
+    /// Creates a `Mark` from a cached `is_set`, without reading the marker file.
     pub(super) fn known(copy: &Home, is_set: bool) -> Self {
         Self {
             copy: copy.clone(),

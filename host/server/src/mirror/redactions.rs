@@ -34,7 +34,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Call this before new records are copied. Warns if the copy has a redacted record, and cannot remove it.
+    /// Applies new redactions to the copy, or warns if its engine cannot redact. Call this before copying new records.
     pub(super) fn repeat_redactions(&mut self, files: &ChangedFiles) -> Result<()> {
         let Some(target) = &self.target else {
             return Ok(());
@@ -43,11 +43,11 @@ impl Pair {
         let state = files.iter().find(|it| it.0 == checkpoint::FILE);
         let listed = state.and_then(|it| serde_json::from_slice::<Listed>(&it.1).ok());
         let mut ranges = listed.map(|it| Vec::from(it.redacted)).unwrap_or_default();
-        // In a directory, any redaction also leaves a sealed segment with a new size.
+        // Also search new or resized sealed segments: in a directory, every redaction produces one.
         let mut sealed = self.source.segments()?;
         let from = &self.from.backend;
         if self.id.is_none() && from.path().is_none() && from.can_rewrite() {
-            // This log lists no redactions, and seals no segments. Search it again in each generation.
+            // A remote top-level log has no redaction list or sealed segments. Rescan it when its generation changes.
             (sealed.iter_mut())
                 .for_each(|it| (it.base, it.store_bytes) = (Offset(0), self.source.generation()));
         } else {

@@ -1,4 +1,4 @@
-//! Finds out which of the possible states the server is in, by requests that change nothing.
+//! Determines which candidate model matches the server, using requests that change no data.
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde_json::Value;
@@ -30,7 +30,7 @@ pub(super) enum Depth {
     Records,
 }
 
-/// Returns how many slots of a log are sure to have survived.
+/// Returns how many of a log's slots must survive a crash.
 pub(super) type Safe = fn(&Log) -> usize;
 
 /// Caches the server's answers, so that each request is sent once for all models.
@@ -89,7 +89,7 @@ impl Simulation {
         )
     }
 
-    /// Returns whether the models disagree about a log, or leave something open.
+    /// Returns whether a log's content is uncertain: the models disagree, or compaction may have removed a record.
     pub(super) fn is_in_doubt(&self, name: Name) -> bool {
         let log = &self.model().logs[name];
         let is_obsolete = |log: &Log| {
@@ -184,7 +184,7 @@ impl Audit<'_> {
             if name != ROOT && matches!(depth, Depth::Existence | Depth::Records) {
                 self.end(name, &mut log)?;
             }
-            // This comes before the bounds, because even an append that is refused may start retention.
+            // Probe the writers before checking the bounds, because even a refused append may trigger retention.
             if depth == Depth::Records && name != ROOT && !log.is_closed() {
                 self.writers(name, &mut log)?;
             }
@@ -266,7 +266,7 @@ impl Audit<'_> {
         let ends_with_import =
             (removed.iter().rfind(|it| it.is_sound())).is_some_and(|it| it.born_ms < START_MS);
         for slot in removed {
-            // A time far in the future counts as unknown, so the record goes with the next one that is too old.
+            // Retention ignores a far-future timestamp, and removes that record along with the next expired one.
             let is_old = retain_ms.is_some_and(|ms| {
                 time.age_max_ms(slot.born_ms) >= ms
                     || ends_with_import && time.was_corrected_since(slot.born_ms)
@@ -351,7 +351,7 @@ impl Audit<'_> {
             }
             from = next;
         }
-        // No reader gets a record before it is as durable as was asked.
+        // The server serves a record only once it has its requested durability, so mark the records as synced.
         log.sync_to(log.synced_if_served());
         Ok(())
     }
@@ -362,7 +362,7 @@ impl Audit<'_> {
             let is_right = match log.readers[reader] {
                 _ if log.has_damaged_readers => answer.status == 500 && answer.kind() == "corrupt",
                 None => answer.status == 404,
-                // A position beyond the end is moved back before the next append.
+                // Clamp the position to the log's end, as the server does before the next append.
                 Some(offset) => {
                     answer.json()["offset"]
                         .as_u64()
@@ -381,7 +381,7 @@ impl Audit<'_> {
         Ok(())
     }
 
-    /// Compares the last record that was shipped, through a request without records.
+    /// Checks the last shipped record against the model, by sending a ship request without records.
     fn source(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
         let answer = self.ask(Call::new("POST", path(SHIP, name))).json();
         let last = answer["sequence"].as_u64().zip(answer["offset"].as_u64());
@@ -422,7 +422,7 @@ impl Audit<'_> {
         )
     }
 
-    /// Compares the producers and `Stream-Seq`, through appends that are refused.
+    /// Checks the producers and `Stream-Seq` against the model, by sending appends that must be refused.
     fn writers(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
         let call = Call::new("POST", path("stream", name) + "?durability=buffered");
         let call = call.header(

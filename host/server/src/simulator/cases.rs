@@ -29,7 +29,7 @@ impl Simulation {
         simulation
     }
 
-    /// Starts the server, and opens its journal through other streams.
+    /// Starts the server, and creates unrelated streams to make it open its journal.
     fn start_journal(&mut self) {
         self.start().unwrap();
         for _ in 0..2 {
@@ -71,7 +71,7 @@ fn a_refused_creation_leaves_no_stream() {
 fn a_failed_creation_is_not_denied_while_a_crash_could_bring_it_back() {
     for heals in [false, true] {
         let mut simulation = Simulation::journaling();
-        // The commit fails, and so does the new part for the void entry.
+        // Fail the commit, and also the creation of the journal part whose void entry would cancel that commit.
         simulation.disk.volume().plan(1, DiskFault::FailedSync);
         simulation.disk.volume().broken = Some(JOURNAL.into());
         assert_eq!(simulation.call("PUT", "one").0, 500);
@@ -133,7 +133,7 @@ fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
         let config = format!("{STREAM}/stream.json");
         simulation.disk.write(config.as_ref(), b"damaged").unwrap();
         simulation.start_journal();
-        // Count the operations of the void entry, so that the fault strikes the sync after the lookup and the rename.
+        // Measure a void entry's disk operations, to aim the fault at the sync after DELETE's lookup and rename.
         let before = simulation.disk.volume().operations;
         simulation.server().runtime().block_on(async {
             simulation.server().journal().void(&["c"]).unwrap();
@@ -154,7 +154,7 @@ fn a_deleted_stream_stays_deleted_wherever_a_checkpoint_ends() {
     for operations in 0.. {
         let mut simulation = Simulation::journaling();
         assert_eq!(simulation.call("PUT", "one").0, 201);
-        // The void entry goes to a later part than the entries that it voids.
+        // Restart, so that the void entry goes to a later journal part than the entries that it cancels.
         simulation.restart_after_power_cut(0);
         assert_eq!(simulation.call("DELETE", "").0, 204);
         simulation.disk.volume().plan(operations, DiskFault::Crash);
@@ -182,7 +182,7 @@ fn nothing_is_lost_wherever_a_replay_a_commit_or_a_checkpoint_fails() {
             simulation.disk.volume().unsynced = has_shared_sync.then(Vec::new);
             assert_eq!(simulation.call("PUT", "one ").0, 201);
             simulation.empty_journal().unwrap();
-            // This message has sectors of its own, which no later write repairs.
+            // Make the message span whole sectors, so that no later write rewrites them and hides their loss.
             let two = "two ".repeat(300);
             assert_eq!(simulation.call("POST", &two).0, 204);
             simulation.end_process();
@@ -245,7 +245,7 @@ fn a_stream_that_a_checkpoint_cannot_open_refuses_appends() {
     let mut simulation = Simulation::journaling();
     assert_eq!(simulation.call("PUT", "").0, 201);
     simulation.empty_journal().unwrap();
-    // The tail does not fit into one index, so the checkpoint needs the engine.
+    // Append more records than one index holds, so that the checkpoint must open the stream with the engine.
     for _ in 0..10 {
         assert_eq!(simulation.call("POST", "x").0, 204);
     }

@@ -1,6 +1,6 @@
-//! Seeded runs in which users append through a backend that accepts, refuses, hangs and fails, and changes its mind.
+//! Seeded runs that test write checks. The mock backend randomly accepts, refuses, hangs or fails, even for a retry.
 //!
-//! Requests stay in their checks across steps here, so these runs have their own steps, and a model of each sender.
+//! A request may wait for the backend across steps, so these runs have their own step function and per-sender model.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,13 +40,13 @@ use crate::{IdentityProvider, ProviderKeys, Rights, Tokens, WriteRules, http::Gu
 
 const SECRET: &str = "dGhlIHNlY3JldCBvZiB0aGUgc2ltdWxhdG9y";
 const STREAMS: usize = 2;
-/// Three senders per stream, each a different user: a `Producer-Id`, a producer of records and a source.
+/// Three users send to each stream: one with `Producer-Id`, one through `/v1/records`, and one by shipping frames.
 const SENDERS: usize = 3 * STREAMS;
 
-/// A sender, and the number of one of its messages. A record has this as its value.
+/// A sender's index and a message number. The pair is also the record's value.
 type Message = (usize, u64);
 
-/// Each message below `next` was reported as stored or as refused.
+/// A sender's progress. Every message below `next` was acknowledged, unless it is in `refused`.
 #[derive(Default)]
 struct Sender {
     next: u64,
@@ -110,7 +110,7 @@ impl CheckedRun {
             1 => self.simulation.server().tidy(),
             2 => self.simulation.server().close_logs(),
             3..22 => self.send(),
-            // Several verdicts may meet in one commit.
+            // Sometimes answer two checks, so that their appends share a commit.
             _ => (0..self.random.u8(1..3)).for_each(|_| self.judge()),
         }
         self.simulation.advance(1);
@@ -168,7 +168,7 @@ impl CheckedRun {
         rules
     }
 
-    /// Sends a sender's next messages, or lets an attempt at earlier ones arrive late.
+    /// Sends a random sender's next messages, or a delayed duplicate of earlier ones.
     fn send(&mut self) {
         let sender = self.random.usize(..SENDERS);
         let Sender { next, refused } = &self.senders[sender];
@@ -200,7 +200,7 @@ impl CheckedRun {
             .push((sender, numbers, self.simulation.server().begin(&call)));
     }
 
-    /// Answers any of the waiting questions.
+    /// Answers a random pending check as the backend.
     fn judge(&mut self) {
         let mut questions = lock(&self.questions);
         questions.retain(|it| !it.answer.is_closed());
@@ -269,7 +269,7 @@ impl CheckedRun {
                 refused.insert(number);
                 *next = (number + 1).max(*next);
             }
-            // The sender has gone on since this attempt.
+            // A delayed duplicate may be rejected, because the sender has moved past it.
             (403 | 409, _) if numbers.end <= *next => {}
             (500..600, _) if answer.kind() != "bug" => {}
             _ => return violation("an answer has no cause", answer),

@@ -23,12 +23,12 @@ pub(super) fn wall_ms() -> u64 {
 pub(super) struct Time {
     /// The true time.
     pub(super) now_ms: u64,
-    /// How far the wall clock is ahead of it.
+    /// How far the wall clock is ahead of `now_ms`.
     pub(super) skew_ms: i64,
     jumps: Vec<Jump>,
-    /// Whether the server may have a reason to doubt its clock.
+    /// Whether the server may have seen its wall clock jump.
     pub(super) has_jumped: bool,
-    /// Whether the server may have lost the time that it trusts, so that it believes a jump at once.
+    /// Whether `clock.json` may be lost, in which case the server accepts a clock jump without delay.
     pub(super) is_unguarded: bool,
     /// The time of the server's last restart or fault.
     pub(super) undisturbed_ms: u64,
@@ -37,7 +37,7 @@ pub(super) struct Time {
 struct Jump {
     at_ms: u64,
     ms: i64,
-    /// The earliest time at which the server may believe it.
+    /// The earliest true time at which the server may accept the jump.
     believed_ms: u64,
 }
 
@@ -59,7 +59,7 @@ impl Time {
         WALL_MS.set(self.now_ms.strict_add_signed(self.skew_ms));
     }
 
-    /// Returns how long it takes until this many ticks have ended.
+    /// Returns the time until the `ticks`-th next tick boundary.
     pub(super) fn until_tick_ms(&self, ticks: u64) -> u64 {
         ticks * TICK_MS - (self.now_ms - START_MS) % TICK_MS
     }
@@ -76,8 +76,7 @@ impl Time {
         self.pass(0);
     }
 
-    /// Records a server start. The server cannot tell a forward jump from downtime, so it then trusts all earlier
-    /// jumps.
+    /// Records a server start. Forward jumps look like downtime, so the server may now trust those before the last one.
     pub(super) fn restart(&mut self) {
         self.undisturbed_ms = self.now_ms;
         let last = self.jumps.iter().rposition(|jump| jump.ms > 0);
@@ -91,7 +90,7 @@ impl Time {
         self.jump(-self.skew_ms);
     }
 
-    /// Returns whether the wall clock was set back by more than a day since this true time.
+    /// Returns whether the wall clock was set back by more than a day since the true time `born_ms`.
     pub(super) fn was_corrected_since(&self, born_ms: u64) -> bool {
         (self.jumps.iter()).any(|jump| born_ms <= jump.at_ms && jump.ms < -DAY_MS.cast_signed())
     }
@@ -105,7 +104,7 @@ impl Time {
         self.now_ms - born_ms + jumps.map(|jump| jump.ms.max(0).unsigned_abs()).sum::<u64>()
     }
 
-    /// Returns the lowest such age. Nothing is demanded of a server whose clock has jumped.
+    /// The lower bound that corresponds to `age_max_ms`. It is 0 once the clock has jumped.
     pub(super) fn age_min_ms(&self, born_ms: u64) -> u64 {
         if self.has_jumped {
             0

@@ -25,7 +25,7 @@ impl Simulation {
         if logs.any(|it| it.has_damaged_config) {
             return Ok(());
         }
-        // A real snapshot waits for the checkpoint that the server's thread runs.
+        // Run the checkpoint that a real snapshot would wait for: the simulated server has no background thread.
         self.empty_journal()?;
         self.note("snapshot");
         if self.snapshot.is_some() {
@@ -74,7 +74,7 @@ impl Simulation {
 
     fn copy_to(&self, path: &str) -> Result<()> {
         let disk = Arc::new(self.disk.clone());
-        // Within the runtime, the copy uses no other threads.
+        // Enter the simulator's runtime, which makes the copy single-threaded and so deterministic.
         let runtime = self.server().runtime();
         let _entered = runtime.enter();
         let mut copy = DirectoryCopy::within(disk, DIRECTORY.as_ref(), path.as_ref())?;

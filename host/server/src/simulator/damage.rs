@@ -32,13 +32,13 @@ impl Simulation {
         let Some(log) = self.model().live(name).cloned() else {
             return Ok(());
         };
-        // Damage to a record that the index does not confirm yet looks like a torn write. Opening the log confirms all.
+        // Open the log to confirm all records in its index. Damage to an unconfirmed record looks like a torn write.
         self.look_at(name, Depth::Bounds)?;
         self.shut_down(None)?;
         let files = self.disk.volume().files(&directory(name)).unwrap();
         sync_indexes(&files);
         let file = pick(random, &METADATA_FILES);
-        // A second flip could undo the first.
+        // Do not damage `readers.json` twice: the second flip could undo the first.
         let is_sound = file != "readers.json" || !log.has_damaged_readers;
         if let Some(content) = files.get(file).filter(|_| is_sound && !one_in(random, 3)) {
             self.flip(random, &directory(name), file, 0..content.len());
@@ -103,13 +103,13 @@ impl Simulation {
         let (mut model, number) = (self.model().clone(), self.next_number());
         let log = model.log(name);
         match file {
-            // The server then trusts the time of the last record, which an import may have brought.
+            // Without this file, the server trusts the last record's time, which may come from an import.
             "clock.json" => (self.time.is_unguarded, self.time.has_jumped) = (true, true),
             "readers.json" => log.has_damaged_readers = true,
             "stream.json" => {
-                // The stream's life numbers are unreadable, so advance the clock to give its successor different ones.
+                // Advance the clock, so that a recreated stream cannot reuse the now unreadable life numbers.
                 self.time.pass(self.time.until_tick_ms(1));
-                // Nobody knows any more how the stream is related to others.
+                // The stream's links to its source and its forks are lost.
                 (log.has_damaged_config, log.source) = (true, None);
                 let id = Some(log.id);
                 (model.logs.iter_mut().flatten().filter(|it| it.source == id))
@@ -127,7 +127,7 @@ impl Simulation {
         add_new(&mut self.models, [model]);
     }
 
-    /// Returns the name of a file of the server that has a record's value.
+    /// Returns the name of any server file that contains the value of `slot`.
     pub(super) fn file_with(&self, slot: &Slot) -> Option<String> {
         let value = slot.value();
         let unique = value.as_bytes().get(..UNIQUE_BYTES)?;
@@ -153,21 +153,21 @@ pub(super) fn directory(name: Name) -> PathBuf {
     }
 }
 
-/// Disks decay slowly, so the operating system has written the indexes before any damage.
+/// Syncs all index files. Bit rot is slow, so a real system would have written them back before any damage.
 pub(super) fn sync_indexes(files: &FaultBackend) {
     for index in (files.list().unwrap().iter()).filter(|it| it.ends_with(".index")) {
         files.open(index, Access::Write).unwrap().sync().unwrap();
     }
 }
 
-/// Returns the store that has a record, and the record's bytes in it.
+/// Returns the store file's name and the byte range of the record at `offset`.
 fn find_frame(files: &FaultBackend, offset: usize) -> Option<(String, Range<usize>)> {
     let mut records = stored_records(files).into_iter();
     let (store, bytes, _) = records.find(|it| it.2.offset().0 == offset as u64)?;
     Some((store, bytes))
 }
 
-/// Returns the records of each store up to its first damage, each with its store and its bytes there.
+/// Returns (store name, byte range, record) for all records. Reads each store only up to its first damage.
 pub(super) fn stored_records(files: &FaultBackend) -> Vec<(String, Range<usize>, Record)> {
     let mut records = Vec::new();
     for store in (files.list().unwrap().iter()).filter(|name| name.ends_with(".store")) {

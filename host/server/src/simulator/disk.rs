@@ -51,7 +51,6 @@ impl SimulatedDisk {
         })
     }
 
-    /// Returns the directory of a file, and the file's name.
     fn parent<'a>(&self, path: &'a Path) -> io::Result<(LogDirectory, &'a str)> {
         let name = path.file_name().unwrap().to_str().unwrap();
         Ok((self.directory(path.parent().unwrap())?, name))
@@ -215,7 +214,7 @@ impl Disk for SimulatedDisk {
         for below in self.subdirectories(path)? {
             self.remove_directory(&below)?;
         }
-        // File systems list in any order. In this one the metadata files are removed before the records.
+        // A real file system may use any order. Use the reverse order, which removes metadata before records.
         let directory = self.directory(path)?;
         for name in directory.list()?.iter().rev() {
             directory.remove(name)?;
@@ -228,7 +227,7 @@ impl Disk for SimulatedDisk {
         let names = self.volume().files(path)?.list()?;
         let names = names.iter().filter_map(|name| name.strip_suffix('/'));
         let mut paths: Vec<_> = names.map(|name| path.join(name)).collect();
-        // Some names are random, so they must not decide the order.
+        // Sort by directory number, because some names are random and runs must be deterministic.
         paths.sort_by_cached_key(|path| self.identity(path));
         Ok(paths)
     }
@@ -356,8 +355,8 @@ impl Opener for LogOpener {
     }
 }
 
-/// A directory that was opened. Like the core's `FsBackend`, it finds its files by their path, and fails once it was
-/// moved; files that are open go on working.
+/// An open directory. Like the core's `FsBackend`, it looks up files by path, so lookups fail after the directory is
+/// moved. Files that are already open keep working.
 struct LogDirectory {
     disk: SimulatedDisk,
     path: PathBuf,
@@ -457,7 +456,7 @@ struct File {
 }
 
 impl File {
-    /// Makes a change after which the file has at least this length.
+    /// Runs `change`, and charges the disk for any growth of the file to the length `bytes`.
     fn change(&self, bytes: u64, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let growth_bytes = bytes.saturating_sub(self.file.len()?);
         self.disk

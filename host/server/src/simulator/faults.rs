@@ -21,13 +21,13 @@ use super::{
 use crate::home::disk::Disk;
 
 const MOVED: &str = "/moved";
-/// Each request after a fault multiplies the possible states. With more than this, none is sent.
+/// `send_meanwhile` stops above this many models, because each request after a fault multiplies their number.
 const MODELS_MEANWHILE_MAX: usize = 60;
 
-/// A fault that strikes in the middle of a step.
+/// A fault that is triggered in the middle of a step.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fault {
-    /// How many changes to the disk succeed before it.
+    /// How many disk operations succeed before the fault.
     after: u64,
     kind: DiskFault,
     /// Whether a crash is a kill or a power cut.
@@ -37,7 +37,7 @@ pub(super) struct Fault {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outage {
     Kill,
-    /// With the seed that decides what is lost.
+    /// Holds the seed that selects which unsynced data is lost.
     PowerCut(u64),
 }
 
@@ -66,7 +66,7 @@ impl Fault {
         }
     }
 
-    /// Returns a fault that strikes any of this many operations.
+    /// Returns a fault at a random point within the next `operations` disk operations.
     pub(super) fn within(random: &mut Rng, operations: u64) -> Self {
         let after = random.u64(..=operations);
         Self {
@@ -75,7 +75,7 @@ impl Fault {
         }
     }
 
-    /// Returns a fault that strikes the sync of the next commit.
+    /// Returns a fault that fails the next commit's sync.
     pub(super) fn of_commit(random: &mut Rng) -> Self {
         Self {
             after: 0,
@@ -84,7 +84,7 @@ impl Fault {
         }
     }
 
-    /// Returns a fault for a checkpoint, which takes more operations than a request, and depends on its syncs.
+    /// Returns a fault for a checkpoint. Compared with `new`, it tends to trigger later, and more often fails a sync.
     pub(super) fn of_checkpoint(random: &mut Rng) -> Self {
         let (fault, operations) = (Self::new(random), pick(random, &[8, 25, 60]));
         let (after, kind) = match one_in(random, 3) {
@@ -126,7 +126,7 @@ impl Simulation {
         let Some(fault) = fault else {
             return Ok(false);
         };
-        // Work that follows an answer meets the fault too.
+        // Run the server's follow-up work while the fault is still armed.
         self.advance(1);
         if !self.is_failing() {
             self.disk.volume().heal();
@@ -170,8 +170,8 @@ impl Simulation {
         Ok(failed)
     }
 
-    /// Repairs the disk under the running server. The outcome of a failed request stays open until a later one is
-    /// acknowledged, so this sends one to each log that is in doubt.
+    /// Repairs the disk without a restart. A failed request's outcome is unknown until a later request is acknowledged,
+    /// so this appends to each log whose state is uncertain.
     pub(super) fn carry_on(&mut self, random: &mut Rng, failed: Vec<Request>) -> Checked {
         self.note("the disk works again; tidy");
         self.disk.volume().heal();
@@ -181,7 +181,7 @@ impl Simulation {
             let mut logs = self.models.iter().flat_map(|it| &it.logs[request.name]);
             let is_repeated = match &mut request.change {
                 Change::Position { .. } | Change::Follow(_) => true,
-                // The server cannot finish deleting a stream that it does not know.
+                // Always retry if `stream.json` is damaged: the server cannot finish that deletion by itself.
                 Change::Delete => logs.any(|log| log.has_damaged_config) || random.bool(),
                 Change::Create(create) => {
                     // Renumber the messages, so that files left by the first attempt are not mistaken for copies.
@@ -223,7 +223,7 @@ impl Simulation {
         }
     }
 
-    /// Appends a message durably, or repeats the closing of a stream.
+    /// Appends a message durably. If the stream is closed, sends another close request instead.
     pub(super) fn append_synced(&mut self, name: Name) -> Checked {
         for closes in [false, true] {
             let marks = Marks {
@@ -244,7 +244,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Removes old messages or a stream from a full disk.
+    /// Checks that old messages or a stream can be removed while the disk is full.
     fn make_room(&mut self, random: &mut Rng) -> Checked {
         let (name, action) = (
             self.stream(random, true),
@@ -269,7 +269,7 @@ impl Simulation {
         }
     }
 
-    /// Drops the server. Nothing that it does meanwhile reaches the disk.
+    /// Simulates a kill: drops the server, and discards any writes made by its destructors.
     pub(super) fn end_process(&mut self) {
         self.disk.volume().strike(DiskFault::Crash);
         self.readers.clear();
@@ -285,7 +285,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Starts the server, and looks only at the logs that may have changed. The others stay closed.
+    /// Starts the server, and audits only the logs that may have changed. The others stay closed.
     pub(super) fn start_and_settle(&mut self, safe: Safe) -> Checked {
         self.start()?;
         let may_expire = |log: &Log| log.is_expired(&self.time).0;
@@ -302,7 +302,7 @@ impl Simulation {
         })
     }
 
-    /// Ends the server suddenly, and starts it again. A fault may strike during a first attempt.
+    /// Crashes and restarts the server. If `again` is set, that fault interrupts a first attempt to restart.
     pub(super) fn crash(&mut self, outage: Outage, again: Option<Fault>) -> Checked {
         let mut has_lost_unsynced = self.may_lose && !self.disk.volume().is_crashed;
         let mut strike = |this: &mut Self, outage| {
@@ -316,7 +316,7 @@ impl Simulation {
         self.needs_tidy = self.is_failing() || again.is_some();
         strike(self, outage);
         if let Some(fault) = again {
-            // A start writes little, unless it replays a journal.
+            // Without a journal to replay, startup writes little, so inject only crashes.
             let kind = self.plan.journal.map_or(DiskFault::Crash, |_| fault.kind);
             self.inject(Some(Fault { kind, ..fault }));
             if let Ok(server) = Server::start(&self.disk, &self.plan) {
@@ -352,7 +352,7 @@ impl Simulation {
                 if self.disk.identity(JOURNAL.as_ref()).is_some() {
                     return violation("a stop leaves the journal", "");
                 }
-                // The records of an earlier process are synced only if this one has opened their log.
+                // Count a log as synced only if this process appended to it: a stop does not sync unopened logs.
                 let started_at = self.started_at;
                 let confirm = |log: &mut Log| {
                     if log.slots.last().is_some_and(|it| it.message > started_at) {

@@ -1,4 +1,4 @@
-//! Makes up requests that suit the state of the model: most of them are valid, and offsets count from the end.
+//! Generates requests from the model's state. Most are valid, and offsets are chosen relative to a log's end.
 
 use fastrand::Rng;
 use proglog::Durability;
@@ -33,8 +33,8 @@ impl Simulation {
         found.filter(|_| !one_in(random, 12)).unwrap_or(first + 1)
     }
 
-    /// Returns whether a log has few enough possible states to join concurrent requests. A fault multiplies the states
-    /// of all logs involved.
+    /// Returns whether a log has few possible states after a fault. Only such logs are used in concurrent requests,
+    /// because the state counts of all involved logs multiply.
     pub(super) fn has_few_losses(&self, name: Name) -> bool {
         let mut logs = self.models.iter().flat_map(|it| &it.logs[name]);
         self.models.len() <= FEW && logs.all(|log| log.slots.len() <= log.synced + FEW)
@@ -61,7 +61,7 @@ impl Simulation {
         (end + usize::from(one_in(random, 12))).saturating_sub(random.usize(..=back_max))
     }
 
-    /// Returns one of the offsets that answers have given, or one without a life.
+    /// Picks a cursor from a recent response, or a plain offset with no life number.
     fn bookmark(&self, random: &mut Rng, name: Name) -> Bookmark {
         let back_max = pick(random, &[0, 2, 8]);
         let given = self.bookmarks[name]
@@ -112,7 +112,7 @@ impl Simulation {
     pub(super) fn request(&mut self, random: &mut Rng, action: Action, name: Name) -> Request {
         let (action, name) = match action {
             Action::Create | Action::Fork => (action, self.stream(random, false)),
-            // After a fault, a redaction may be unfinished, and would withdraw a new summary later.
+            // Do not summarize after a fault: an interrupted redaction could resume and withdraw the summary.
             Action::Summarize if self.is_failing() => (Action::Append, name),
             Action::Delete | Action::Summarize | Action::Withdraw if name == ROOT => {
                 (Action::Append, name)
@@ -141,7 +141,7 @@ impl Simulation {
                 reader: random.usize(..READERS),
                 at: Some(self.bookmark(random, name)).filter(|_| !one_in(random, 8)),
             },
-            // Few requests can do anything with a closed stream.
+            // Sometimes delete a closed stream, because it refuses most other requests.
             _ if self.log(name).is_closed() && one_in(random, 4) => Change::Delete,
             _ if name != ROOT && action != Action::Close && self.plan.ships && random.bool() => {
                 Change::Append(self.shipment(random, name))
@@ -153,7 +153,7 @@ impl Simulation {
 
     fn create(&mut self, random: &mut Rng, is_fork: bool) -> Create {
         let mut settings = Settings::default();
-        // These are far from multiples of the tick, also after the waits of readers.
+        // Choose durations that end far from a multiple of `TICK_MS`, even after a reader's wait is added.
         let seconds = Some(pick(random, &[5, 16, 709, 100_006]));
         match random.u8(..3) {
             0 if self.plan.has_expiry => settings.ttl_seconds = seconds,

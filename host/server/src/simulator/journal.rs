@@ -1,5 +1,4 @@
-//! The steps that concern the journal: checkpoints with requests and faults in their middle, a stream that no
-//! checkpoint can write, and damage.
+//! Steps that test the journal: checkpoints interleaved with requests and faults, an unwritable stream, and damage.
 
 use std::{path::PathBuf, slice};
 
@@ -20,13 +19,13 @@ use super::{
 use crate::{Result, home::disk::Disk};
 
 pub(super) const JOURNAL: &str = "/server/streams/.journal";
-/// More requests within one checkpoint would leave too many states open.
+/// The request limit during one checkpoint. It bounds the number of possible model states.
 const REQUESTS_BETWEEN_MAX: usize = 3;
 
 impl Simulation {
     /// Runs a checkpoint. As in production, requests may arrive between any two of its steps.
     pub(super) fn checkpoint(&mut self, random: &mut Rng, name: Name) -> Checked {
-        // Most logs of a busy server are closed, and a checkpoint writes those in its own way.
+        // Sometimes close the logs, as a busy server does: checkpoints write closed logs through separate code.
         if random.bool() {
             self.close_logs();
             self.change(random, Action::Crowd, name, None)?;
@@ -83,7 +82,7 @@ impl Simulation {
 
     fn send_between(&mut self, random: &mut Rng, name: Name) -> Checked<(Request, Answer)> {
         let action = match self.plan.action(random) {
-            // A redaction would wait for the end of the checkpoint.
+            // Avoid redactions: they wait for the checkpoint to end, which would deadlock here.
             Action::Redact => Action::Append,
             action => action,
         };
@@ -98,7 +97,7 @@ impl Simulation {
         Ok((request, answer))
     }
 
-    /// Lets every change in one stream's directory fail. The other streams must go on, and the journal must not grow.
+    /// Fails all writes to one stream's directory. Other streams must keep working, and the journal must not grow.
     pub(super) fn break_directory(&mut self, random: &mut Rng) -> Checked {
         let broken = self.stream(random, true);
         if self.model().live(broken).is_none() {
@@ -109,9 +108,9 @@ impl Simulation {
         self.disk.volume().broken = Some(directory(broken));
         let mut failed = Vec::new();
         for round in 0..random.usize(1..=3) {
-            // The first sync of the whole file system may report the broken stream's failure.
+            // The checkpoint may fail in round 0, when the file system sync reports the broken stream's error.
             let done = self.run_checkpoint(|_| ());
-            // The newest part may have a twin.
+            // Allow two parts: the newest one, and its twin, which holds backup copies of some entries.
             if round > 0 && (done.is_err() || self.parts().len() > 2) {
                 return violation("one stream keeps old parts in the journal", "");
             }
@@ -142,9 +141,9 @@ impl Simulation {
         }
     }
 
-    /// Flips one bit of a record of the journal. That may cost the messages of one request, and must be reported.
+    /// Flips one bit in a journal entry. The server must report the damage, and may lose only that entry's messages.
     pub(super) fn damage_journal(&mut self, random: &mut Rng) -> Checked {
-        // Damage to a record that the index does not confirm yet looks like a torn write. A replay confirms all.
+        // Restart, so that the replay confirms all entries. Damage to an unconfirmed entry looks like a torn write.
         self.crash(Outage::Kill, None)?;
         let entries = self.entries();
         if entries.is_empty() {
@@ -160,12 +159,12 @@ impl Simulation {
         if warnings() == warned {
             return violation("damage to the journal is not reported", "");
         }
-        // Streams that rely on the journal must not meet a second damage.
+        // Run background work now, so that no stream still depends on this journal if it is damaged again.
         self.tidy_server();
         self.settle(Some(|log| log.written), |_, _| Depth::Records)
     }
 
-    /// Restarts the server on a full disk, twice. Every read must be answered as it is once the disk has room.
+    /// Restarts the server twice on a full disk. Checks that reads return the same results as after space is freed.
     pub(super) fn restart_on_full_disk(&mut self, random: &mut Rng) -> Checked {
         let reads = [
             ("HEAD", "stream", ""),
@@ -202,7 +201,7 @@ impl Simulation {
         self.disk.volume().heal();
         for (call, answer) in answers {
             let later = self.ask(call);
-            // The description of a log has the sizes of its files.
+            // Do not compare the body of `/v1/info`, which includes file sizes.
             let is_info = later.json().get("segments").is_some();
             if answer.status != later.status
                 || later.is_success() && !is_info && answer.body != later.body
@@ -216,7 +215,7 @@ impl Simulation {
         self.start_and_settle(|log| log.synced)
     }
 
-    /// Only a change from outside can make the journal disagree with a stream's files.
+    /// Checks that no `damaged-journal` file exists. Only external changes to a stream's files may cause one.
     pub(super) fn check_nothing_is_set_aside(&self) -> Checked {
         let files = self.disk.volume().files_below(0);
         match files.iter().find(|it| it.1.contains("damaged-journal")) {

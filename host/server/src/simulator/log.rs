@@ -7,19 +7,19 @@ use proglog::Durability;
 use super::clock::{SECOND_MS, Time};
 
 pub(super) const PRODUCERS: u8 = 2;
-/// The producers of records. The first is a followed file's.
+/// The producer ids used with `/v1/records`. The first has the form of a followed file's id.
 pub(super) const RECORD_PRODUCERS: [&str; 2] = ["f#0123456789ab", "till"];
 pub(super) const READERS: usize = 2;
-/// The length of a message's value, and of its shortest part that no other message has.
+/// The length of a message's value. Its first `UNIQUE_BYTES` bytes identify the message.
 pub(super) const VALUE_BYTES: usize = 8;
 pub(super) const UNIQUE_BYTES: usize = 6;
 
 /// One offset of a log. It stays in the model when its record is removed, unless a cut or a loss frees the offset.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Slot {
-    /// Unique in a run, but a fork has the numbers of its source.
+    /// The message's number. Unique in a run, except that a fork inherits its source's numbers.
     pub(super) message: u32,
-    /// The first message of the same request.
+    /// The number of the first message in the same request.
     pub(super) request: u32,
     /// 0 for a record that only closes the stream.
     pub(super) value_bytes: usize,
@@ -30,7 +30,7 @@ pub(super) struct Slot {
     /// Whether damage allows the server to forget the marks.
     pub(super) is_forgettable: bool,
     pub(super) may_be_compacted: bool,
-    /// Whether a compaction allows the server to forget the marks, once the later records of the source are lost.
+    /// Whether the record may be compacted and has a successor from the same sender. A replay may then lose `marks`.
     pub(super) is_overridden: bool,
     pub(super) durability: Durability,
     pub(super) born_ms: u64,
@@ -49,7 +49,7 @@ pub(super) enum Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Marks {
     pub(super) producer: Option<Producer>,
-    /// The record's sequence, if it was shipped from the one source of a run. Each record of such a request has one.
+    /// The record's sequence in its source log, if it was shipped.
     pub(super) shipped: Option<u64>,
     /// The index in [`RECORD_PRODUCERS`] and the sequence, if the record has a producer.
     pub(super) numbered: Option<(usize, u64)>,
@@ -78,7 +78,7 @@ pub(super) struct Settings {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Summary {
     pub(super) offset: usize,
-    /// A unique number, and the values of the messages that it was made of.
+    /// A unique number, followed by the values of the summarized messages.
     pub(super) content: String,
 }
 
@@ -106,11 +106,11 @@ pub(super) struct Log {
     pub(super) lowest: usize,
     /// The highest offset below which a request may have removed records.
     pub(super) removable: usize,
-    /// How many slots survive a kill, and how many a power cut or a failed write.
+    /// How many slots survive a kill. `synced` is how many survive a power cut or a failed write.
     pub(super) written: usize,
     pub(super) synced: usize,
     pub(super) readers: [Option<usize>; READERS],
-    /// The number in the stored position of a followed file.
+    /// The number from the last `Change::Follow`, which is stored as the followed file's path.
     pub(super) followed: Option<u32>,
     /// Whether the stream is kept only for its forks.
     pub(super) is_deleted: bool,
@@ -119,7 +119,7 @@ pub(super) struct Log {
     pub(super) created_ms: u64,
     /// The time from which [`Settings::lifetime_seconds`] counts.
     pub(super) born_ms: u64,
-    /// The last certain use, and the last possible one.
+    /// Lower and upper bounds on the time of the last use, for the time to live.
     pub(super) used_ms: (u64, u64),
 }
 
@@ -146,7 +146,7 @@ impl Marks {
 }
 
 impl Bookmark {
-    /// Returns an offset without a life, which matches any.
+    /// Returns a bookmark with life 0, which matches any life.
     pub(super) fn plain(offset: usize) -> Self {
         Self {
             text: format!("0_{offset}"),
@@ -209,7 +209,7 @@ impl Log {
         })
     }
 
-    /// Erases the marks of a producer's last record, if the server may have forgotten it. Returns whether it does.
+    /// Like [`Log::forget`], for the last record of the producer `id`.
     pub(super) fn forget_numbered(&mut self, id: usize) -> bool {
         self.forget(
             |it| it.numbered.is_some_and(|it| it.0 == id),
@@ -226,7 +226,7 @@ impl Log {
         kept.iter().any(|it| it.condition == Condition::Damaged)
     }
 
-    /// Returns the offset of the first record from here on, if that is damaged.
+    /// Finds the first record at or after `from` that is not removed. Returns its offset if it is damaged.
     pub(super) fn damage_from(&self, from: usize) -> Option<usize> {
         let condition = |offset: usize| self.slots[offset].condition;
         let first = (from..self.slots.len()).find(|&it| condition(it) != Condition::Removed)?;
@@ -237,7 +237,7 @@ impl Log {
         (self.slots.iter()).any(|it| it.is_forgettable && it.marks != Marks::default())
     }
 
-    /// Erases the last marks of some kind, if damage allows that. Returns whether it does.
+    /// Calls `erase` on the last marks that match `is_of_kind`. Returns `false` if the server must still know them.
     pub(super) fn forget(
         &mut self,
         is_of_kind: impl Fn(&Marks) -> bool,
@@ -248,8 +248,7 @@ impl Log {
         last.map(|it| erase(&mut self.slots[it].marks)).is_some()
     }
 
-    /// Returns the states that a replay may find, which cannot read the marks of damaged records. The first has
-    /// forgotten nothing.
+    /// Returns the possible states after a replay, which may lose damaged records' marks. The first is unchanged.
     pub(super) fn after_forgetting(self) -> Vec<Self> {
         let mut states = vec![self];
         let mut add = |is_of_kind: &dyn Fn(&Marks) -> bool, erase: fn(&mut Marks)| {
@@ -298,7 +297,7 @@ impl Log {
             .map_or(0, |at| at + 1)
     }
 
-    /// Returns the log as readers may see it: without records that still wait for the sync that they asked for.
+    /// Returns the log as readers may see it: without trailing `Synced` appends that are not durable yet.
     pub(super) fn visible(&self) -> Self {
         let mut log = self.clone();
         let waits = |it: &&Slot| it.durability == Durability::Synced && it.is_sound();
@@ -313,7 +312,7 @@ impl Log {
         offset < self.removable || self.settings.retains() && offset < self.slots.len()
     }
 
-    /// Returns whether the summary was made of the record at this offset.
+    /// Returns whether the summary covers `offset`.
     pub(super) fn is_summarized(&self, offset: usize) -> bool {
         self.summary.as_ref().is_some_and(|it| offset < it.offset)
     }
@@ -323,7 +322,7 @@ impl Log {
         (self.summary.as_ref()).is_some_and(|it| !self.may_lack(it.offset))
     }
 
-    /// Marks each record whose key has a later record.
+    /// Marks a record as `Obsolete` if a later record has the same key.
     pub(super) fn compact(&mut self) {
         for offset in self.lowest..self.slots.len() {
             let (slot, later) = self.slots[offset..].split_first_mut().unwrap();
@@ -340,7 +339,7 @@ impl Log {
         }
     }
 
-    /// Returns the log without the obsolete records that a later state lacks, if there are any.
+    /// Returns a copy without the `Obsolete` records that are removed in `later`, or `None` if nothing would change.
     pub(super) fn compacted_like(&self, later: &Self) -> Option<Self> {
         let mut compacted = None;
         for (at, (then, now)) in self.slots.iter().zip(&later.slots).enumerate() {
@@ -351,13 +350,13 @@ impl Log {
         compacted
     }
 
-    /// Notes that the server replays the log, in which compacted records have left no marks.
+    /// Models a replay of the log, after which the server may have forgotten the marks of compacted records.
     pub(super) fn replay(&mut self) {
         (self.slots.iter_mut())
             .for_each(|it| it.is_forgettable |= it.is_overridden && it.marks.is_of_each_record());
     }
 
-    /// Notes that an answer has confirmed the whole log.
+    /// Records that all slots have reached `durability`.
     pub(super) fn confirm(&mut self, durability: Durability) {
         match durability {
             Durability::Synced => self.sync_to(self.slots.len()),
@@ -383,8 +382,8 @@ impl Log {
         }
     }
 
-    /// Returns what may be left if only `safe` slots are sure to survive: whole requests are lost from the end, and a
-    /// gap may keep their offsets. The first state has lost nothing.
+    /// Returns the possible states if only the first `safe` slots must survive. Whole requests are lost from the end,
+    /// and may leave a gap. The first state has lost nothing.
     pub(super) fn losses(&self, safe: usize) -> Vec<Self> {
         let (slots, end) = (&self.slots, self.slots.len());
         let is_boundary =
@@ -412,8 +411,8 @@ impl Log {
         }
     }
 
-    /// Returns whether the log may accept an offset, and whether it must. Accepting is allowed if it misleads no
-    /// reader.
+    /// Returns whether the server may accept `bookmark`, and whether it must. It may if the preceding message is still
+    /// the one that the reader saw.
     pub(super) fn accepts(&self, bookmark: &Bookmark) -> (bool, bool) {
         let is_within = bookmark.offset <= self.end();
         let Some((id, before)) = bookmark.origin.filter(|_| is_within) else {

@@ -1,4 +1,4 @@
-//! Loses a block, a file or a whole part of the journal. That may cost the appends in it, and nothing else.
+//! Destroys a block, a file or a whole part of the journal. Only the appends stored there may be lost.
 
 use std::{ops::Range, path::PathBuf};
 
@@ -41,7 +41,7 @@ enum Loss {
 
 impl Simulation {
     pub(super) fn lose_from_journal(&mut self, random: &mut Rng) -> Checked {
-        // A replay confirms all entries.
+        // Restart, so that the replay confirms all entries and damage cannot look like a torn write.
         self.crash(Outage::Kill, None)?;
         let entries = self.entries();
         if entries.is_empty() {
@@ -90,7 +90,7 @@ impl Simulation {
             }
         };
         let mut lost: Vec<_> = entries.iter().filter(is_hit).cloned().collect();
-        // Without its index, as after a power cut, damage to a part's last batch cannot be told from a torn write.
+        // Sometimes empty the index too, unless the last batch is hit: that damage would then look like a torn write.
         let last = entries.iter().rfind(|it| it.part == *part).unwrap();
         let batch = |it: &StoredEntry| it.record.batch_last();
         if one_in(random, 3) && lost.iter().all(|it| batch(it) != batch(last)) {
@@ -134,7 +134,7 @@ impl Simulation {
             }
             self.start()?;
         }
-        // Streams that rely on the journal must not meet a second loss.
+        // Run background work now, so that no stream still depends on this journal if it is damaged again.
         self.tidy_server();
         self.disk.volume().unreadable = None;
         self.settle(Some(|log| log.written), |_, _| Depth::Records)
@@ -166,7 +166,7 @@ impl Simulation {
         entries
     }
 
-    /// Adds the model without the appends that only the `lost` entries have: they are a gap, or the stream ends before.
+    /// Adds a model that lacks the appends stored only in the `lost` entries. Each becomes a gap, or shortens the log.
     pub(super) fn doubt_entries(&mut self, entries: &[StoredEntry], lost: &[StoredEntry]) {
         let place = |it: &StoredEntry| (it.part.clone(), it.record.offset());
         let is_lost = |entry: &StoredEntry| lost.iter().any(|it| place(it) == place(entry));

@@ -187,7 +187,7 @@ impl Model {
             Change::Position { reader, ref at } => {
                 let (may, must) = at.as_ref().map_or((true, true), |at| log.accepts(at));
                 let offset = at.as_ref().map(|at| at.offset);
-                // The offset after a record that only closes the stream is a position too.
+                // A reader's position may also be just past the close marker.
                 if log.has_damaged_readers {
                     outcomes.push(refused(corrupt()));
                 } else if may || offset == Some(log.slots.len()) && log.end() < log.slots.len() {
@@ -199,8 +199,8 @@ impl Model {
         outcomes
     }
 
-    /// Returns the states in which a failure may leave a request half done. A redaction first withdraws the summary. The
-    /// log at `/` is a plain log, whose cut goes segment by segment.
+    /// Returns the states that a half-finished request can leave. A redaction may have only withdrawn the summary. A
+    /// cut of the log at `/` is not atomic, and may have removed only some segments.
     pub(super) fn partial_outcomes(&self, request: &Request) -> Vec<Self> {
         if let (&Change::Redact(offset), Some(log)) = (&request.change, self.live(request.name))
             && log.is_summarized(offset)
@@ -222,12 +222,12 @@ impl Model {
             self.changed(ROOT, |log| {
                 log.cut(kept);
                 log.replay();
-                // A cut syncs first. When the log is opened again, a gap may take the place of the rest.
+                // A cut syncs first, so records below `end` survive. Reopening may turn the others into a gap.
                 (log.written, log.synced) = (kept.min(end), kept.min(end));
             })
         };
         let mut states = Vec::from_iter(ends.clone().map(cut_to));
-        // The senders of the records in that gap may still be known, as after a redaction.
+        // Add states in which cut records became a gap, but the server still remembers their producers.
         let gaps = ends.flat_map(|kept| (end..kept).map(move |first| first..kept));
         for gap in gaps.filter(|it| {
             log.slots[it.clone()]
@@ -432,7 +432,7 @@ impl Model {
         outcomes
     }
 
-    /// Removes a record from a stream and its forks. A fork that `may_fail` may keep it.
+    /// Removes a record from a stream and its forks. A fork may keep the record if `may_fail` returns `true` for it.
     pub(super) fn redact(
         &self,
         name: Name,
@@ -451,7 +451,7 @@ impl Model {
                 self.descends_from(fork, log.id) && message == Some(log.slots[offset].message)
             };
             if let Some(fork) = fork.as_ref().filter(has_it) {
-                // A summary that was made after an earlier redaction in the fork stays.
+                // The fork may keep its summary if the record was already redacted there before the summary was made.
                 let was_removed = fork.slots[offset].condition == Condition::Removed;
                 let is_unaffected =
                     |it: &Summary| !it.content.contains(&fork.slots[offset].value());
@@ -484,7 +484,7 @@ fn is_at_end(log: &Log, append: &Append) -> (bool, bool) {
 fn repeated(log: &Log, append: &Append) -> Vec<Expected> {
     let wanted = Vec::from_iter(append.slots.iter().map(|it| it.marks.numbered));
     let count = wanted.len();
-    // A fork knows nothing of a record that it does not inherit, but the batch goes on after it.
+    // Tolerate a missing record in mid-batch: a fork inherits no sequence for it.
     let fits = |(at, it): (usize, &Slot)| {
         it.marks.numbered == wanted[at] || !it.is_sound() && (1..count - 1).contains(&at)
     };

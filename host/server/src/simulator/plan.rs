@@ -20,7 +20,7 @@ pub(super) enum Action {
     Redact,
     Compact,
     Position,
-    /// Several of the above at the same time.
+    /// Several concurrent requests to one log.
     Together,
     Read,
     Follow,
@@ -50,16 +50,16 @@ pub(super) enum Action {
     RestartOnFullDisk,
     Summarize,
     Withdraw,
-    /// Looks at a stream's revision.
+    /// Reads and checks a stream's revision.
     Sight,
     /// Compares a stream's revision before and after a restart.
     Reconnect,
-    /// Streams come and go while few inodes are free.
+    /// Creates and deletes streams while few inodes are free.
     Churn,
     StopAfterExpiry,
 }
 
-/// How often each action is taken in a run that has it.
+/// The relative frequency of each action, in runs that include the action.
 const WEIGHTS: [(Action, usize); 26] = [
     (Action::Create, 4),
     (Action::Append, 30),
@@ -90,7 +90,7 @@ const WEIGHTS: [(Action, usize); 26] = [
 ];
 /// The number of leading actions in a table of weights that every run includes.
 const ALWAYS: usize = 3;
-/// The further actions of a run that uses the journal. It has the first [`ALWAYS`] of these, too.
+/// Extra actions for runs that use the journal. The first [`ALWAYS`] entries are always included.
 const JOURNAL_WEIGHTS: [(Action, usize); 10] = [
     (Action::Checkpoint, 6),
     (Action::Crowd, 6),
@@ -104,7 +104,7 @@ const JOURNAL_WEIGHTS: [(Action, usize); 10] = [
     (Action::RestartOnFullDisk, 1),
 ];
 
-/// Likewise for a run with replicas.
+/// Extra actions for runs with replicas.
 const REPLICA_WEIGHTS: [(Action, usize); 7] = [
     (Action::Summarize, 12),
     (Action::Sight, 5),
@@ -122,9 +122,9 @@ pub(super) struct Plan {
     pub(super) index_bytes: u64,
     /// How many streams there may be at a time.
     pub(super) streams: usize,
-    /// Of 100 steps, how many meet a fault of the disk or a crash.
+    /// The percentage of steps with a disk fault or a crash.
     pub(super) fault_percent: u8,
-    /// Of 100 appends, how many ask for less than a sync.
+    /// The percentage of appends with a durability below `Synced`.
     pub(super) unsynced_percent: u8,
     pub(super) has_expiry: bool,
     pub(super) has_retention: bool,
@@ -165,14 +165,14 @@ impl Plan {
         }
     }
 
-    /// Lets most plans use the journal.
+    /// Enables the journal, with random limits, in four of five plans.
     pub(super) fn draw_journal(&mut self, random: &mut Rng) {
         if one_in(random, 5) {
             return;
         }
         self.journal = Some(JournalLimits {
             few_logs: pick(random, &[0, 0, 0, 0, 1, 2]).min((self.streams - 1).try_into().unwrap()),
-            // A step takes a millisecond.
+            // One to three steps, since each step takes a millisecond.
             window_ms: pick(random, &[1, 1, 3]),
             append_bytes_max: pick(random, &[120, 10_000, 10_000]),
             bytes_max: pick(random, &[600, 3000, 100_000, 100_000]),
@@ -182,7 +182,7 @@ impl Plan {
             linger: Duration::from_secs(pick(random, &[0, 30])),
         });
         self.has_shared_sync = !one_in(random, 3);
-        // A checkpoint leaves full segments to the engine.
+        // Often use large segments: a checkpoint bypasses the engine only if the records fit into the segment.
         if random.bool() {
             self.segment_bytes = 20_000;
         }
@@ -192,7 +192,7 @@ impl Plan {
         self.actions.extend(draw_actions(random, &JOURNAL_WEIGHTS));
     }
 
-    /// Gives a third of the plans replicas.
+    /// Enables replicas in a third of the plans.
     pub(super) fn draw_replicas(&mut self, random: &mut Rng) {
         if one_in(random, 3) {
             (self.has_replicas, self.ships) = (true, !one_in(random, 4));

@@ -1,4 +1,4 @@
-//! Readers of each kind, and the rule for what they get: each message once and in order, or an error.
+//! Simulates readers on each route, and checks that they get every message once and in order, or an error.
 
 use std::{mem, ops::Range};
 
@@ -21,7 +21,7 @@ use super::{
 };
 
 pub(super) const LINES: &str = "application/x-ndjson";
-/// More events in a row than this mean that the server spins.
+/// More consecutive events than this indicate an endless loop in the server.
 const EVENTS_MAX: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -53,14 +53,14 @@ pub(super) struct Reader {
     pub(super) name: Name,
     pub(super) call: Call,
     pub(super) route: Route,
-    /// The reader's possible positions. Empty for `offset=now` beside other requests.
+    /// The reader's possible positions. Empty if unknown, because `offset=now` raced with other requests.
     pub(super) from: Vec<Bookmark>,
-    /// For a named reader, the offsets that were removed before it came.
+    /// For a named reader, the number of offsets that were removed before it could read them.
     pub(super) named: Option<usize>,
     /// Whether the reader consumes events only in the steps that serve slow readers.
     pub(super) is_slow: bool,
     pub(super) began_ms: u64,
-    /// Each state that its log had since then. An answer must be right for one of them.
+    /// Every state of the log since `began_ms`. A response must match at least one.
     pub(super) states: Vec<Option<Log>>,
     pub(super) has_met_fault: bool,
     pub(super) progress: Progress,
@@ -68,15 +68,15 @@ pub(super) struct Reader {
 
 pub(super) enum Progress {
     Asking(JoinHandle<Response>),
-    /// The body, and what was received of the next events.
+    /// The event stream's body, and the received text that is not parsed yet.
     Listening(Body, String),
     Done,
 }
 
-/// An answer, or the events up to a `control` or an `error`.
+/// One response, or the server-sent events up to and including the next `control` or `error` event.
 #[derive(Debug, Default)]
 struct Chunk {
-    /// The kind of the error, if it is one.
+    /// The error kind, if the read failed.
     error: Option<String>,
     body: Option<String>,
     next: Option<String>,
@@ -192,7 +192,7 @@ impl Reader {
         format.join(slots.map(|(_, slot)| slot))
     }
 
-    /// Checks an error against one state of a log that can be read.
+    /// Checks that the state `log` justifies an error of this `kind`.
     fn check_error(
         &self,
         log: &Log,
@@ -213,7 +213,7 @@ impl Reader {
                 let skipped = next.and_then(|next| log.slots.get(damaged..next));
                 let skips_damage =
                     skipped.is_some_and(|it| !it.is_empty() && !it.iter().any(|it| it.is_sound()));
-                // The record that only closes a stream lies beyond its end.
+                // A damaged close marker is at `log.end()`, so `next` cannot skip past it.
                 skips_damage
                     || damaged == log.end() && next == Some(damaged)
                     || self.is_of_records()
@@ -224,7 +224,7 @@ impl Reader {
         require(is_right, || format!("a read fails with {kind:?}"))
     }
 
-    /// Checks a chunk against one state of the log. Returns where the reader is after it.
+    /// Checks a chunk against one state of the log. Returns the reader's next position.
     fn check(
         &self,
         log: Option<&Log>,
@@ -325,7 +325,7 @@ impl Reader {
         Ok(chunk.error.is_none() && !chunk.is_closed)
     }
 
-    /// Checks that a reader has a reason to wait, or to get no more events.
+    /// Checks that it is correct for the reader to be still waiting or, if `has_ended`, for its events to have ended.
     fn check_silence(&self, has_ended: bool, now_ms: u64) -> Checked {
         let is_due = now_ms - self.began_ms >= self.route.wait_ms();
         let is_gone = |log: &Option<Log>| log.as_ref().is_none_or(|log| log.is_deleted);
@@ -367,7 +367,7 @@ impl Simulation {
         }
     }
 
-    /// Checks what the readers have got meanwhile.
+    /// Receives and checks the readers' pending responses and events.
     pub(super) fn serve_readers(&mut self, also_slow_ones: bool) -> Checked {
         let runtime = self.server().runtime();
         let _entered = runtime.enter();

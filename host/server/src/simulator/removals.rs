@@ -1,4 +1,4 @@
-//! What replicas rely on: a stream's revision, its list of gaps, and its summary.
+//! Checks the data that replicas rely on: a stream's revision, its list of gaps, and its summary.
 
 use fastrand::Rng;
 use serde_json::Value;
@@ -122,7 +122,7 @@ impl Simulation {
         let sight = self.sights[name].iter().rev().nth(back).cloned();
         let (revision, seen) =
             sight.map_or(("0".to_owned(), Log::default()), |it| (it.revision, it.log));
-        // The replica has followed the stream since, but knows of no later removal.
+        // Model a replica that has received all later records, but has missed any later removals.
         let log = self.model().logs[name].clone().unwrap_or_default();
         let slots = log
             .slots
@@ -150,7 +150,7 @@ impl Simulation {
         }
     }
 
-    /// Notes that the streams which compact themselves may be doing so now.
+    /// Updates the models for a background compaction that may run on any stream with `Settings::compacts`.
     pub(super) fn expect_compactions(&mut self) {
         for name in 0..NAMES {
             self.update(name, |log| {
@@ -159,7 +159,7 @@ impl Simulation {
                     let is_gone = |it: &&Slot| {
                         matches!(it.condition, Condition::Removed | Condition::Obsolete)
                     };
-                    // Each of the empty segments that must stay has at least one offset.
+                    // The server may remove leading empty segments, but keeps 32, which span at least 32 offsets.
                     let empty = log
                         .slots
                         .iter()

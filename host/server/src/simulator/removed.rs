@@ -1,4 +1,4 @@
-//! Lets streams come and go, and checks that their files go too.
+//! Deletes and expires streams, and checks that their files are removed.
 
 use fastrand::Rng;
 
@@ -14,7 +14,7 @@ use crate::home::{REMOVED, disk::Disk};
 
 /// How long the simulated server keeps the files of removed streams.
 pub(super) const KEPT_MS: u64 = HOUR_MS;
-/// Enough for one stream at a time, but not for the files of all in [`Simulation::churn`].
+/// Enough inodes for one stream at a time, but not for all streams that [`Simulation::churn`] creates.
 const FREE_INODES: u64 = 60;
 
 impl Simulation {
@@ -55,7 +55,7 @@ impl Simulation {
         self.tidy(random, None)
     }
 
-    /// Checks after the background work that no removed stream is kept for too long, whatever restarts came between.
+    /// Checks that no removed stream's directory outlives [`KEPT_MS`], even across restarts. Call after `tidy_server`.
     pub(super) fn check_removed_files(&mut self) -> Checked {
         let all = self
             .disk

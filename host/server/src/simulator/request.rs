@@ -12,7 +12,7 @@ use super::{
     log::{Bookmark, Marks, RECORD_PRODUCERS, Settings, Slot},
 };
 
-/// The number of a log. A stream's name is a letter.
+/// The index of a log in the model. Streams 1, 2, … are named `a`, `b`, ….
 pub(super) type Name = usize;
 /// The log at `/`.
 pub(super) const ROOT: Name = 0;
@@ -71,7 +71,7 @@ pub(super) struct Fork {
     pub(super) source: Name,
     /// `None` for the source's end.
     pub(super) at: Option<Bookmark>,
-    /// The sub-offset: the fork also gets this many bytes of this many more messages.
+    /// The sub-offset: how many messages after `at` the fork also inherits, each truncated to `value_bytes`.
     pub(super) messages: usize,
     pub(super) value_bytes: usize,
 }
@@ -80,7 +80,7 @@ pub(super) struct Fork {
 pub(super) struct Append {
     pub(super) slots: Vec<Slot>,
     pub(super) if_match: Option<Bookmark>,
-    /// Whether it goes to `/v1/records`.
+    /// Whether to send the append to `/v1/records` instead of `/v1/stream`.
     pub(super) as_records: bool,
     /// Whether the records are copies that keep their time of arrival.
     pub(super) is_copied: bool,
@@ -237,7 +237,7 @@ impl Append {
         let values: Vec<_> = self.slots.iter().map(|it| format.value(it)).collect();
         let records = self.slots.iter().zip(&values);
         let records = records.map(|(slot, value)| NewRecord::new(value).key(slot.key.as_slice()));
-        // The source's clock is far behind, which must not age its records.
+        // Use a very old source timestamp, to check that retention ignores it.
         let records: Vec<_> = records.map(|it| it.timestamp_ms(1000)).collect();
         let options = AppendOptions::new();
         let sequencer = Sequencer::new(Options::new().clock(Clock::NONE));

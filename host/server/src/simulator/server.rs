@@ -34,7 +34,7 @@ const NO_ANSWER: u16 = 999;
 /// Enough scheduler turns for any read to finish.
 const TURNS: usize = 6;
 
-/// Dropping it ends all its tasks, as a kill does.
+/// A running server. Dropping it ends all its tasks, as a kill does.
 pub(super) struct Server {
     runtime: Runtime,
     router: Router,
@@ -89,7 +89,7 @@ impl Server {
         })
     }
 
-    /// Does with the journal what `proglog repair` does.
+    /// Repairs the journal like `proglog repair`.
     pub(super) fn repair_journal(disk: &SimulatedDisk, plan: &Plan) -> Result<()> {
         let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
@@ -134,7 +134,7 @@ impl Server {
         self.runtime.spawn(response.map(Result::unwrap))
     }
 
-    /// Compares the tenants' accounts with the streams, and `with_logs` also with the sizes of their logs.
+    /// Checks the tenants' storage accounts against their streams. If `with_logs` is set, also checks log sizes.
     pub(super) fn check_accounts(&self, with_logs: bool) -> Checked {
         let checked = (self.runtime).block_on(async { self.streams.check_accounts(with_logs) });
         checked.or_else(|detail| violation("an account is wrong", detail))
@@ -147,7 +147,7 @@ impl Server {
         answer(response.ok().and_then(Result::ok))
     }
 
-    /// Gives each task this many turns.
+    /// Yields to the scheduler `turns` times, so that other tasks can run.
     pub(super) fn run(&self, turns: usize) {
         self.runtime.block_on(async {
             for _ in 0..turns {
@@ -170,7 +170,7 @@ impl Server {
         })
     }
 
-    /// Lets time pass. It passes only while no task can go on.
+    /// Advances tokio's paused clock by `ms`. The clock moves only while all tasks are idle.
     pub(super) fn pass(&self, ms: u64) {
         (self.runtime).block_on(async { sleep(Duration::from_millis(ms)).await });
     }

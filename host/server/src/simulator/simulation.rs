@@ -42,23 +42,23 @@ pub(super) struct Simulation {
     pub(super) models: Vec<Model>,
     /// The state at the time of the snapshot, if there is one.
     pub(super) snapshot: Option<Model>,
-    /// The offsets that answers have given, the latest last.
+    /// The cursors from earlier responses, oldest first.
     pub(super) bookmarks: [Vec<Bookmark>; NAMES],
-    /// The states that replicas have seen, the latest last.
+    /// The states that replicas have seen, oldest first.
     pub(super) sights: [Vec<Sight>; NAMES],
     pub(super) readers: Vec<Reader>,
     /// When the directory of each removed stream was first seen.
     pub(super) removed: BTreeMap<PathBuf, u64>,
-    /// The last number that a message or a stream has got.
+    /// The last number assigned. Messages and streams share this counter.
     pub(super) number: u32,
-    /// The last number when the server started.
+    /// The value of `number` at the last server start.
     pub(super) started_at: u32,
     pub(super) is_moved: bool,
     /// Whether the last requests were sent together.
     is_crowded: bool,
     /// Whether a log may have failed, so that it loses unsynced records when it is opened again.
     pub(super) may_lose: bool,
-    /// Whether the next start must be followed by the background work, which repairs what a fault has left.
+    /// Whether to call `tidy_server` after the next start, to clean up after a fault.
     pub(super) needs_tidy: bool,
     /// The requests and faults so far, if tracing is on.
     pub(super) trace: Option<Vec<String>>,
@@ -113,7 +113,7 @@ impl Simulation {
         }
     }
 
-    /// Returns whether a fault excuses a status of 500 or more.
+    /// Returns whether a fault is in effect, so that 5xx responses are acceptable.
     pub(super) fn is_failing(&self) -> bool {
         self.is_moved || self.disk.volume().has_failed
     }
@@ -166,7 +166,7 @@ impl Simulation {
                     _ => false,
                 };
                 if hides_earlier_state && self.may_lose {
-                    // No audit can show any more whether a failed append was durable, so readers may have got it.
+                    // Readers may have seen a failed append. Allow that now: after this request, no audit can tell.
                     let mut durable = model.clone();
                     (durable.logs[request.name].iter_mut())
                         .for_each(|log| log.confirm(Durability::Synced));
@@ -175,7 +175,7 @@ impl Simulation {
                 if let (Change::Delete, Some(log)) = (&request.change, model.live(request.name))
                     && log.removable > log.lowest
                 {
-                    // No audit can show any more how far a removal went.
+                    // Readers may have seen the removal. Allow that now: after the deletion, no audit can tell.
                     let mut removed = model.clone();
                     removed.log(request.name).lowest = log.removable;
                     self.show_to_readers(&removed);
@@ -188,7 +188,7 @@ impl Simulation {
         explained
     }
 
-    /// Applies a request to each state in which it may find a log that has failed.
+    /// Like `apply`, but after a fault also tries each state in which the log has lost unsynced records.
     fn apply_after_loss(&self, model: &Model, request: &Request, answer: &Answer) -> Vec<Model> {
         let name = model.needed_by(request);
         let Some(log) = model.live(name).filter(|_| self.may_lose) else {
@@ -201,7 +201,7 @@ impl Simulation {
         let mut after = Vec::new();
         for state in log.losses(log.synced) {
             for model in self.apply(with(model.clone(), &state), request, answer) {
-                // Until the log is opened again, it may hide records or offsets that it will have afterwards.
+                // Also keep the state without the loss: a failed log may only be hiding records until it is reopened.
                 let only_looks =
                     matches!(request.change, Change::Create(_)) || !answer.is_success();
                 if only_looks && model.logs[name].as_ref() == Some(&state) {
@@ -220,7 +220,7 @@ impl Simulation {
             && answer.json()["copies_left"] == true
             && outcomes.iter().any(|(expected, _)| answer.is_as(expected))
         {
-            // The answer admits that a fork which could not be opened still has the record.
+            // `copies_left` means that a fork may have failed to open, and may still have the record.
             outcomes = model.redact(request.name, offset, |_| true);
         }
         let outcomes = outcomes.into_iter();
@@ -232,12 +232,12 @@ impl Simulation {
                 .chain(partial)
                 .collect();
         }
-        // The server may refuse a request before any write has failed.
+        // The server may refuse with `disk_full` as a precaution, before any write has failed.
         let frees_space = matches!(request.change, Change::Delete | Change::RemoveBefore(_));
         if answer.kind() == "disk_full" && !frees_space && self.disk.volume().is_nearly_full() {
             return vec![model];
         }
-        // A request that a deletion overtakes does not learn whether the stream has forks.
+        // A request that races with a deletion may get `not_found` instead of `deleted`, even if forks remain.
         let is_deleted = model.logs[request.name]
             .as_ref()
             .is_some_and(|log| log.is_deleted);
@@ -333,7 +333,7 @@ impl Simulation {
         add_new(&mut self.bookmarks[name], [bookmark]);
     }
 
-    /// Sends requests on a disk without faults, and finds out what their answers leave open.
+    /// Audits the effects of `requests` that their answers do not show, such as retention. Assumes no disk fault.
     pub(super) fn settle_after(&mut self, requests: &[Request]) -> Checked {
         self.settle(None, |name, log| {
             let mut own = requests.iter().filter(|it| it.name == name).peekable();
@@ -356,7 +356,7 @@ impl Simulation {
     }
 }
 
-/// Notes what a successful answer makes durable.
+/// Marks as durable the records that a successful `change` guarantees.
 fn confirm(change: &Change, before: &Option<Log>, log: &mut Log) {
     match change {
         Change::Append(append) => log.confirm(append.slots[0].durability),

@@ -97,7 +97,7 @@ impl Simulation {
         self.serve_readers(action == Action::ServeSlowReaders)
     }
 
-    /// Checks everything, and again after a power cut.
+    /// Ends a run with a full audit, a power cut, and another full audit.
     pub(super) fn finish(&mut self, seed: u64) -> Checked {
         self.serve_readers(true)?;
         self.settle(None, |_, _| Depth::Records)?;
@@ -150,7 +150,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// A fork can be read at the offsets that its source has given.
+    /// Copies the source's bookmarks to a new fork, which must accept them up to the fork offset.
     fn inherit_bookmarks(&mut self, request: &Request, answer: &Answer) {
         if let (Change::Create(create), 201) = (&request.change, answer.status)
             && let Some(fork) = &create.fork
@@ -177,7 +177,7 @@ impl Simulation {
         }
     }
 
-    /// Lets time pass, and first lets the server finish what it can.
+    /// Runs the server until it is idle, and advances both its clock and the model's by `ms`.
     pub(super) fn advance(&mut self, ms: u64) {
         self.server().pass(ms);
         self.time.pass(ms);
@@ -195,7 +195,7 @@ impl Simulation {
                 "{} s pass; tidy",
                 ticks / rounds * TICK_MS / 1000
             ));
-            // A reader that waits all this time uses its stream.
+            // A reader that waits through the whole interval keeps its stream from expiring.
             let end_ms = self.time.now_ms + ms;
             let waiting = self.readers.iter().filter(|it| {
                 let is_waiting =
@@ -232,7 +232,7 @@ impl Simulation {
     }
 
     fn jump(&mut self, random: &mut Rng) -> Checked {
-        // Whole ticks: about a year, or an hour.
+        // Round the jumps down to whole ticks.
         let [year, hour] = [365 * DAY_MS, HOUR_MS].map(|ms| (ms / TICK_MS * TICK_MS).cast_signed());
         match pick(
             random,
@@ -319,7 +319,7 @@ impl Simulation {
         self.models[0].logs[to] = Some(copy);
         self.look_at(from, Depth::Records)?;
         self.look_at(to, Depth::Records)?;
-        // For removed records, the source keeps only the latest effects. Truncating the copy can undo those.
+        // Only the latest marks of removed records are exported, so a cut of the copy cannot restore earlier ones.
         self.update(to, |log| {
             (log.slots[..source.lowest].iter_mut()).for_each(|slot| slot.is_forgettable = true);
         });

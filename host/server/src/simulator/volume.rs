@@ -16,7 +16,7 @@ use proglog_engine::reopening::PAUSE;
 
 use crate::reserve::DiskSpace;
 
-/// The server's reserve is never read. To save time, each byte of it stands for this many.
+/// To save time, one stored byte of the spare-space file counts as this many bytes. The server never reads that file.
 pub(super) const RESERVE_SCALE: usize = 1 << 16;
 pub(super) const RESERVE: &str = "streams.spare";
 
@@ -26,9 +26,9 @@ pub(super) enum DiskFault {
     Once(Fault),
     /// Like `Once`, but only the syncs of files count as operations.
     FailedSync,
-    /// Only this many bytes are free, and those that are freed later.
+    /// Shrinks the disk to leave `free_bytes` free. Removing files frees more.
     Full { free_bytes: u64 },
-    /// Only this many inodes are free, and those that are freed later.
+    /// Leaves only `free_inodes` free. Removing files frees more.
     NoInodes { free_inodes: u64 },
     /// The process ends: no operation has an effect any more.
     Crash,
@@ -56,19 +56,19 @@ pub(super) struct Volume {
     capacity_bytes: Option<u64>,
     /// How many files and directories the disk holds. `None` if it has no such limit.
     pub(super) inodes: Option<u64>,
-    /// How many of them other programs have taken.
+    /// The number of inodes that other programs use.
     foreign_inodes: u64,
     pub(super) is_crashed: bool,
     /// Whether an operation has failed since [`Volume::heal`].
     pub(super) has_failed: bool,
-    /// How long clients have waited for a failed log to be opened again. Only the engines' clock counts this.
+    /// Extra time on the engines' clock only. Used to skip the pause before a failed log is reopened.
     pub(super) waited: Duration,
     /// Every change in this directory fails.
     pub(super) broken: Option<PathBuf>,
     /// A file with bytes that cannot be read.
     pub(super) unreadable: Option<(PathBuf, std::ops::Range<usize>)>,
-    /// The files that wait for a sync of the whole file system, each with its directory. `None` if there is no such
-    /// sync.
+    /// The files that `sync_all` will sync, each with its directory's number. `None` if this disk does not support
+    /// syncing the whole file system.
     pub(super) unsynced: Option<Vec<(usize, FaultFile)>>,
 }
 
@@ -82,7 +82,7 @@ impl Volume {
         volume
     }
 
-    /// Lets a fault strike after this many more operations.
+    /// Schedules `fault` after `operations` more operations.
     pub(super) fn plan(&mut self, operations: u64, fault: DiskFault) {
         match fault {
             DiskFault::FailedSync => self.sound_syncs = Some(operations),
@@ -112,7 +112,7 @@ impl Volume {
         self.waited += PAUSE;
     }
 
-    /// Loses a part of everything that is not synced.
+    /// Simulates a power cut, which loses a random part of the unsynced data.
     pub(super) fn cut_power(&mut self, seed: u64) {
         self.unsynced.iter_mut().for_each(Vec::clear);
         for (directory, seed) in self.directories.iter_mut().zip(seed..) {
@@ -137,7 +137,7 @@ impl Volume {
         let unsynced = self.unsynced.clone().unwrap_or_default();
         let (mut synced, mut directories) = (Ok(()), BTreeSet::from([self.find(parent)?]));
         for (directory, file) in unsynced {
-            // An engine that has the file open would be told of the failure too, which this disk cannot do.
+            // Skip open logs: a real sync failure would also be reported to their engine, which is not simulated.
             if self.directories[directory].writer.strong_count() == 0 {
                 synced = synced.and(self.sync(directory, &file));
             }
@@ -153,7 +153,7 @@ impl Volume {
         synced
     }
 
-    /// Makes a change in a directory that needs this many more bytes, unless a fault strikes.
+    /// Runs `change` as one operation in `directory`, subject to injected faults. It needs `growth_bytes` of space.
     pub(super) fn change<T>(
         &mut self,
         directory: usize,
@@ -278,7 +278,6 @@ impl Volume {
         Some(usize::from_be_bytes(entry.try_into().unwrap()))
     }
 
-    /// Returns the number of a directory.
     pub(super) fn find(&self, path: &Path) -> io::Result<usize> {
         let found = names(path).try_fold(0, |parent, name| self.child(parent, name));
         found.ok_or_else(|| io::ErrorKind::NotFound.into())

@@ -12,7 +12,7 @@ thread_local! {
 }
 
 pub(super) fn warnings() -> u64 {
-    // With a subscriber for one thread only, `tracing` can disable a warning that another thread reaches first.
+    // Subscribe globally: `tracing` may cache a warning as disabled if a thread without a subscriber hits it first.
     static SUBSCRIBED: Once = Once::new();
     SUBSCRIBED.call_once(|| {
         tracing::subscriber::set_global_default(WarningCounter).unwrap();

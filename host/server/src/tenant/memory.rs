@@ -1,7 +1,7 @@
 //! Tracks each tenant's usage of each memory pool.
 //!
 //! A tenant may hold a percentage of the memory that other tenants leave free. So some memory stays free however many
-//! tenants stall, and the number of tenants need not be known. A tenant's only request may exceed the share.
+//! tenants stall, and the number of tenants need not be known. A request may exceed the share if it runs alone.
 
 use std::{
     collections::HashMap,
@@ -58,7 +58,7 @@ pub(super) struct Memory {
 #[derive(Default)]
 struct Portion {
     bytes: AtomicUsize,
-    /// Whether a request waits. Others must not overtake it.
+    /// Whether a request is waiting for memory. If so, `try_grow` fails, to preserve the order of arrival.
     is_awaited: AtomicBool,
     /// Counts the responses that were sent.
     releases: AtomicUsize,
@@ -67,7 +67,7 @@ struct Portion {
     queue: tokio::sync::Mutex<Option<(usize, Instant)>>,
 }
 
-/// Memory that counts for a tenant until this is dropped.
+/// Memory that is charged to a tenant until this value is dropped.
 pub(crate) struct Held {
     tenant: Arc<Tenant>,
     purpose: Purpose,
@@ -87,14 +87,14 @@ impl Held {
         &self.tenant.memory.portions[self.purpose as usize]
     }
 
-    /// Holds `more` bytes, if the tenant's share allows it now. The pool has `free` bytes.
+    /// Reserves `more` bytes if the tenant's share allows it now. `free` is the pool's free size.
     pub(crate) fn try_grow(&mut self, more: usize, free: usize) -> bool {
         let has_grown = !self.portion().is_awaited.load(SeqCst) && self.count(more, free);
         self.bytes += if has_grown { more } else { 0 };
         has_grown
     }
 
-    /// Holds `more` bytes as soon as the tenant's share allows it, in the order of arrival.
+    /// Waits in FIFO order until the tenant's share allows `more` bytes, then reserves them.
     pub(crate) async fn grow(&mut self, more: usize, free: impl Fn() -> usize) -> Outcome<()> {
         struct Awaited<'a>(&'a AtomicBool);
         impl Drop for Awaited<'_> {
@@ -162,8 +162,8 @@ impl Held {
         self.tenant.busy(what, "share")
     }
 
-    /// Counts a body that was read for several tenants, until the result is dropped. A body counts once, however many
-    /// readers of the tenant send it. Returns `None` if the tenant's share has no room.
+    /// Charges a shared response body to the tenant until the result is dropped. The body is charged once, however many
+    /// of the tenant's readers receive it. Returns `None` if it would exceed the tenant's share.
     pub(crate) fn adopt(mut self, body: &Bytes, free: usize) -> Option<Bytes> {
         let (tenant, address) = (Arc::clone(&self.tenant), body.as_ptr().addr());
         let mut all = lock(&tenant.memory.adopted);

@@ -39,17 +39,17 @@ impl Rate {
         (ahead.unwrap_or(ahead_max)).saturating_sub(Duration::from_secs(1))
     }
 
-    /// Counts `amount / per_unit` units of work that is under way. Later work pays for any excess.
+    /// Charges `amount / per_unit` units unconditionally. Any excess over the rate delays later work.
     pub(super) fn spend(&self, amount: u64, per_unit: u64) {
         let _ = self.add(self.unit_ns.saturating_mul(amount) / per_unit, u64::MAX);
     }
 
-    /// Like `spend`, but without reading the clock. For a fraction of a unit, just after its admission.
+    /// Like `spend`, but without reading the clock. Use only for small amounts, right after `admit`.
     pub(super) fn spend_at_once(&self, amount: u64, per_unit: u64) {
         (self.paid_ns).fetch_add(self.unit_ns * amount / per_unit, Relaxed);
     }
 
-    /// Returns the time until the work so far is within the rate, if it is not now.
+    /// Returns the time until usage is back within the rate limit, or `None` if it already is.
     pub(super) fn excess(&self) -> Option<Duration> {
         let ns = self.ahead_ns().checked_sub(SECOND_NS)?;
         Some(Duration::from_nanos(ns))

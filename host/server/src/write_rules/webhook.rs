@@ -34,7 +34,7 @@ use crate::{
 
 /// How long a check may take. It is shorter than the grace period at shutdown.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Below the five-second idle timeout of Node.js and uvicorn, so that no request is sent on a closing connection.
+/// The idle timeout of pooled connections. Below the 5 s of Node.js and uvicorn, so this side always closes first.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const CONNECTIONS_MAX: usize = 256;
 const SECRET_BYTES_MIN: usize = 24;

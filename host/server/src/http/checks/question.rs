@@ -13,7 +13,7 @@ use crate::{
     state::is_reserved,
 };
 
-/// A longer reason is cut, because the stream stores it.
+/// The backend's reason for a refusal is truncated to this length, because the stream stores it.
 const REASON_BYTES_MAX: usize = 500;
 
 #[derive(Serialize)]
@@ -23,7 +23,7 @@ pub(super) struct Question {
     pub(super) batches: Vec<Box<RawValue>>,
 }
 
-/// The number of a batch's records, and their JSON.
+/// A batch's record count, and its records as JSON.
 pub(crate) type Batch = (usize, Box<RawValue>);
 
 pub(crate) fn batch_of<'a>(records: impl Iterator<Item = NewRecord<'a>>) -> Outcome<Batch> {
@@ -54,7 +54,7 @@ impl Checkable for Posted {
     }
 }
 
-/// Refuses unknown keys: a misspelled `end` would make a verdict unconditional.
+/// The backend's answer. Unknown keys are errors, because a misspelled `end` would silently drop that precondition.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `verdicts`")]
 struct AnswerJson {
@@ -66,11 +66,11 @@ struct AnswerJson {
 #[serde(deny_unknown_fields, expecting = r#"a verdict like {"ok":true}"#)]
 struct VerdictJson {
     ok: bool,
-    /// Accepts any JSON, even a string cut inside a character, so that a bad reason cannot invalidate the verdict.
+    /// Raw JSON, so that a malformed reason, such as half a surrogate pair, cannot invalidate the verdict.
     reason: Option<Box<RawValue>>,
 }
 
-/// Parses the answer to a question whose batches have these numbers of records.
+/// Parses the backend's answer. `sizes` has the record count of each batch that was sent.
 pub(super) fn parse_verdict(body: &[u8], sizes: &[usize]) -> Result<Verdict, BoxError> {
     let AnswerJson { verdicts, end } = serde_json::from_slice(without_bom(body))
         .map_err(|error| format!("its answer is invalid: {error}"))?;

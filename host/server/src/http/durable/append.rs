@@ -47,8 +47,8 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     }
 }
 
-/// Appends to the cached stream without first checking the shared storage. That is safe, because an append to a deleted
-/// stream fails. Only refusals are checked against the storage.
+/// Appends on a joined server, optimistically using the cached stream. The storage itself rejects an append to a
+/// deleted stream. If a refusal may be due to a stale cache, refreshes the cache and tries again.
 async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
     use ServerError::{Closed, ContentType, Deleted, Invalid, NoSuchStream};
     let need = Need {
@@ -137,7 +137,7 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
         true => Box::pin(call.append_checked(&stream.log(), action, request, memory)).await?,
         false => stream.log().append(request, memory).await?,
     };
-    // For a producer, the status shows whether its messages were new.
+    // A producer gets 200 for new messages, and 204 for a duplicate.
     let is_new = epoch.is_some() && has_messages && appended.records > 0;
     let mut response = if is_new {
         StatusCode::OK
@@ -197,13 +197,13 @@ fn lines(body: Vec<u8>) -> Outcome<Messages> {
     Ok(Messages::new(body, parts))
 }
 
-/// Returns where a value lies in the body that it is borrowed from.
+/// Returns the byte range of `value` within `body`. `value` must borrow from `body`.
 fn part_of(body: &[u8], value: &RawValue) -> Range<usize> {
     let start = value.get().as_ptr().addr() - body.as_ptr().addr();
     start..start + value.get().len()
 }
 
-/// Finds the elements of the array in this body, up to the most that one request may have.
+/// Collects the byte ranges of a JSON array's elements. Fails beyond the record limit per request.
 struct Elements<'a>(&'a [u8]);
 
 impl<'de> Visitor<'de> for Elements<'de> {

@@ -1,10 +1,10 @@
 //! Sends new events to the readers at a stream's end, straight to their sockets.
 //!
 //! Waking a connection's task costs nearly as much as the system call that sends a small event. So idle readers at the
-//! same place form a *group*. One task waits for the group's next chunk and writes it to all sockets. A reader leaves
-//! its group as soon as it cannot take a chunk at once, and then continues through its connection.
+//! same offset form a *group*. One task waits for the group's next chunk and writes it to all sockets. If a write would
+//! block, that reader leaves the group, and its connection's task takes over again.
 //!
-//! Without groups, a delivery in the row `events` of `make bench-server` takes 1.9 times the processor time.
+//! Without groups, the `events` benchmark of `make bench-server` takes 1.9 times the processor time per delivery.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -29,24 +29,24 @@ use crate::{
 
 /// How long a stream may be idle before the client is sent a keep-alive `control` event.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// Larger events go through the connections. That bounds the copies, which the memory budget does not count.
+/// Larger events are sent by each connection's task, because a group makes copies outside the memory budget.
 const EVENTS_BYTES_MAX: usize = 8 << 10;
-/// The most sockets that one task writes to. Several threads can then serve a large group, and none for long.
+/// The maximum number of sockets per task. A larger group is split into several tasks, which can run in parallel.
 const SOCKETS_MAX: usize = 256;
 
 /// A server's groups of idle readers. Each group is removed by its own task.
 #[derive(Default)]
 pub(in crate::http) struct Groups(Mutex<HashMap<GroupKey, Vec<IdleReader>>>);
 
-/// The address of the log, and the life and offset of the cursor. The group's task keeps the log alive.
+/// The log's memory address, `Cursor::life` and `Cursor::offset`. The group's task keeps the log allocated.
 type GroupKey = (usize, u64, Offset);
 
-/// The event that the members of a group wait for.
+/// The log and cursor at which a group of readers waits.
 #[derive(Clone)]
 pub(super) struct Group {
     pub(super) server: Arc<Server>,
     pub(super) log: Arc<ServedLog>,
-    /// The same for all readers of a stream.
+    /// Not part of [`GroupKey`], because all readers of a stream use the same format.
     pub(super) format: Events,
     pub(super) from: Cursor,
 }
@@ -91,14 +91,14 @@ impl Group {
         tokio::spawn(self.serve());
     }
 
-    /// Waits for the next chunk, or for the time of a keep-alive event, and sends it to the members.
+    /// Waits for the next chunk or the keep-alive timeout, then sends the events to the members.
     async fn serve(self) {
         let read = read_from(self.from);
         let (stopping, timer) = (&self.server.stopping, pin!(sleep(read.wait)));
         let found = self.log.read_live(read, stopping, self.format, timer).await;
         let members = lock(&self.server.groups.0).remove(&self.key());
         let mut members = members.unwrap_or_default();
-        // Check the chunk again, for members that joined after the read.
+        // Check that the chunk is still current: a member that joined after the read must not get stale data.
         let is_current = |(chunk, _): &(Chunk, _)| self.log.is_current(chunk, chunk.bounds.next);
         let Some((chunk, events)) = found.ok().filter(is_current) else {
             return members
@@ -117,7 +117,7 @@ impl Group {
         self.send(members, &chunk, &events);
     }
 
-    /// Sends a chunk's events. The members that took them join the next group.
+    /// Sends a chunk's events. Members whose sockets accepted all bytes join the group at `chunk.next`.
     fn send(mut self, members: Vec<IdleReader>, chunk: &Chunk, events: &Bytes) {
         let (common, mut staying) = (chunk_of(&[events]), Vec::with_capacity(members.len()));
         for member in members {

@@ -1,4 +1,4 @@
-//! The validators of a stream's messages, and how long caches may keep them.
+//! HTTP caching of a stream's messages: entity tags, `Cache-Control` and cache cursors.
 
 use std::{sync::atomic::Ordering::Relaxed, time::SystemTime};
 
@@ -32,8 +32,7 @@ pub(super) fn etag(bounds: &Bounds, from: Offset, to: Offset, form: &str) -> Str
     format!("\"{content:x}-{from}-{}-{place}{form}\"", cursor_text(to))
 }
 
-/// Returns the stream ends that `If-Match` allows. Each is given as an offset, or as the ETag of a read that ended
-/// there.
+/// Parses `If-Match` into the cursors at which the stream may end. Accepts offsets and the entity tags of reads.
 pub(in crate::http) fn expected_ends(request: &HeaderMap) -> Outcome<Option<Vec<Cursor>>> {
     if !request.contains_key(header::IF_MATCH) {
         return Ok(None);
@@ -50,8 +49,7 @@ pub(in crate::http) fn expected_ends(request: &HeaderMap) -> Outcome<Option<Vec<
     Ok(Some(ends))
 }
 
-/// Lets caches use an answer without asking again, for `--cache-seconds` but at most `seconds_max`. Returns `false` if
-/// that is 0.
+/// Sets `max-age` to `--cache-seconds`, capped at `seconds_max`. If the result is 0, sets nothing and returns `false`.
 pub(super) fn allow_reuse(call: &Call, seconds_max: u32, headers: &mut HeaderMap) -> bool {
     let seconds = call.server.cache_seconds.load(Relaxed).min(seconds_max);
     if seconds == 0 {
@@ -59,7 +57,7 @@ pub(super) fn allow_reuse(call: &Call, seconds_max: u32, headers: &mut HeaderMap
     }
     let scope = match call.server.tokens {
         Some(_) => {
-            // The next user of a browser must not get this user's answers.
+            // Vary by token, so that the next user of the browser does not get this user's cached responses.
             add_vary(headers, header::AUTHORIZATION.into());
             "private"
         }

@@ -31,7 +31,7 @@ use crate::{
 
 /// An event response ends after this time. Clients then reconnect, which lets a proxy merge their requests into one.
 const EVENTS_FOR: Duration = Duration::from_secs(60);
-/// Ends a response whose time is up. `EventSource` then reconnects after a second instead of three or five.
+/// Sent last, after [`EVENTS_FOR`]. Makes `EventSource` reconnect after 1 second instead of the default 3 to 5.
 const RECONNECT: &[u8] = b"retry: 1000\n\n";
 /// Tells nginx to pass each event on at once.
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
@@ -91,7 +91,7 @@ pub(super) async fn events(
 pub(super) fn event_response() -> Response {
     [
         (header::CONTENT_TYPE, "text/event-stream"),
-        // A proxy that compresses would hold the events back until its buffer is full.
+        // `no-transform` forbids proxies to compress, which would delay events until a buffer is full.
         (header::CACHE_CONTROL, "no-cache, no-transform"),
         (ACCEL_BUFFERING, "no"),
     ]
@@ -115,7 +115,7 @@ pub(super) fn unknown_event_id() -> ServerError {
 /// The state of one response.
 struct Follower {
     _in_use: InUse,
-    /// The reader's next read.
+    /// The log, format and cursor of the next read.
     group: Group,
     caller: Option<Arc<Caller>>,
     lender: Option<Lender>,
@@ -152,7 +152,7 @@ impl Follower {
         Some(last)
     }
 
-    /// Returns the next chunk that must go through the connection, or `None` if the response's time is up.
+    /// Returns the next chunk that the group has not written directly to the socket, or `None` at `deadline`.
     async fn read(&mut self) -> Outcome<Option<(Chunk, Bytes)>> {
         if Instant::now() >= self.deadline {
             return Ok(None);

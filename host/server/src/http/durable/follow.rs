@@ -1,10 +1,10 @@
 //! Follows many streams in one response of server-sent events, at `/v1/follow`.
 //!
-//! The streams take turns. A stream with unread records requeues at once. A stream at its end waits for a read shared
-//! with the log's other readers. Large chunks are read one at a time, and only when the connection is ready to send. So
-//! a stalled client holds little memory.
+//! The streams are served round-robin, one chunk per *turn*. A stream with unread records requeues at once. A caught-up
+//! stream waits for new records, and shares that read with the log's other readers. Large chunks are read one at a
+//! time, and only when the connection is ready to send, so a stalled client holds little memory.
 //!
-//! The streams of a `list` are independent: each may have its own token, and a limit refuses only that stream.
+//! The streams in a POST body's `list` are independent: each may have its own token, and hits limits separately.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -53,9 +53,9 @@ use crate::{
     streams, tenant,
 };
 
-/// The most streams in a query. Each event's id has all their offsets, and must fit into a proxy's limit for a header.
+/// The stream limit for GET. An event id holds every stream's offset, and must fit within proxies' header size limits.
 const QUERY_STREAMS_MAX: usize = 100;
-/// The most streams in a body.
+/// The stream limit for POST.
 const BODY_STREAMS_MAX: usize = 1000;
 /// The body size limit. Fits [`BODY_STREAMS_MAX`] names, each with a token of the usual size.
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -63,7 +63,7 @@ const BODY_BYTES_MAX: usize = 2 << 20;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a turn waits for a read that it shares with other readers, before it reads by itself.
 const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
-/// How many streams of one request a joined server confirms at a time.
+/// How many streams of one request a joined server refreshes from shared storage concurrently.
 const CONFIRMED_AT_ONCE: usize = 8;
 /// An upper bound on the size of a stream's name.
 const NAME_BYTES_MAX: usize = 1024;
@@ -86,10 +86,10 @@ enum Wanted {
 /// How a request names its streams.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// The events have ids.
+    /// In the query of a GET. Only this form gives events an id.
     Query,
     Map,
-    /// A stream is no longer followed once one of its notices would exceed `bytes_max`.
+    /// In the body's `list`. A stream is dropped from the response once one of its notices exceeds `bytes_max`.
     List {
         bytes_max: Option<usize>,
     },
@@ -271,7 +271,7 @@ async fn answer(
     Ok(event_response().map(|_| Body::from_stream(events)))
 }
 
-/// Verifies the streams' own tokens. Ends each stream whose token is refused or cannot be checked now, and returns its error.
+/// Verifies the per-stream tokens. Ends each stream whose verification fails, and returns its index and error.
 async fn verify_all(server: &Server, streams: &mut [Followed]) -> Vec<(usize, ServerError)> {
     let Some(verifier) = &server.tokens else {
         return Vec::new();
@@ -306,7 +306,7 @@ fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered
         .filter(|it| it.1.start.is_some())
         .map(|(index, followed)| {
             followed.is_counted = !is_list || tenant::follow(1).is_ok();
-            // A request that this one replaces may still be counted briefly, so wait before reporting a limit.
+            // Wait before reporting the reader limit: the client's previous request may still count towards it.
             let wait = if followed.is_counted {
                 Wait::No
             } else {
@@ -363,13 +363,13 @@ struct Followed {
     name: String,
     /// Where the next read begins. `None` once the stream has ended.
     start: Option<Start>,
-    /// Set at the first use. A stream that later takes the name is not followed.
+    /// Resolved once, on first use, so a stream that is recreated under the same name is not followed.
     source: Option<(Arc<ServedLog>, Payload, InUse)>,
-    /// Held from a joined server's confirmation until `source` is set.
+    /// Keeps the stream in a joined server's cache from `confirm_all` until `source` is set.
     pin: Option<streams::Pin>,
-    /// Whether the last event was an error after which the stream is tried again.
+    /// Whether the last event reported a temporary error (status 429 or 503).
     is_retrying: bool,
-    /// The stream's own token, until it is verified as `caller`.
+    /// The per-stream token. `verify_all` takes it and sets `caller`.
     token: Option<String>,
     caller: Option<Arc<Caller>>,
     /// Whether the stream counts as a live reader of the request's tenant.
@@ -385,7 +385,7 @@ impl Followed {
         }
     }
 
-    /// Returns the stream's log, and finds it the first time.
+    /// Returns `source`. The first call checks the caller's rights and looks up the stream.
     fn source(
         &mut self,
         server: &Server,
@@ -460,7 +460,7 @@ enum Wait {
 /// A stream that may have changes to report.
 struct Turn {
     index: usize,
-    /// Whether the stream has waited at its end.
+    /// Whether the stream had caught up and was waiting for new records.
     is_live: bool,
     /// The next chunk, if it is small and was read during the wait.
     early: Option<(Chunk, Bytes)>,
@@ -468,7 +468,7 @@ struct Turn {
 
 type Waiting = Pin<Box<dyn Future<Output = Turn> + Send>>;
 
-/// The wait also ends when the stream's token expires or is revoked.
+/// Yields the stream's next turn after `wait`. Stops waiting for records if the token expires or is revoked.
 fn turn(index: usize, wait: Wait, caller: Option<Arc<Caller>>) -> Waiting {
     Box::pin(async move {
         let (is_live, mut early) = (matches!(wait, Wait::After(..)), None);
@@ -508,7 +508,7 @@ struct Turns {
     streams: Vec<Followed>,
     wanted: Wanted,
     form: Form,
-    /// One for each stream that has not ended, except during its turn.
+    /// One future per unfinished stream, except for the stream being served.
     turns: FuturesUnordered<Waiting>,
     keep_alive: Pin<Box<Sleep>>,
     /// `None` once the client has closed its sending side.
@@ -541,8 +541,8 @@ impl Turns {
                 self.unsent.push_back(Bytes::from_static(b":\n\n"));
                 return Ok(());
             }
-            // A device reconnects whenever it adds a stream. Probe soon, so that an abandoned request releases its
-            // slots.
+            // The client may have disconnected, as devices do whenever they add a stream. Send a keep-alive now to find
+            // out, so that an abandoned request releases its reader slots.
             Some(()) = OptionFuture::from(self.lender.as_ref().map(Lender::sending_ends)) => {
                 self.keep_alive.as_mut().reset(Instant::now());
                 has_ended = true;
@@ -654,7 +654,7 @@ impl Turns {
         is_passing.then_some(Wait::Retry)
     }
 
-    /// Queues an event whose object has the stream's name and these members.
+    /// Queues an event whose JSON object has the stream's name, followed by `members`.
     fn add_event(&mut self, index: usize, members: Bytes) {
         let name = Value::from(&*self.streams[index].name);
         let head = format!("event: stream\ndata:{{\"stream\":{name},");

@@ -16,7 +16,7 @@ use crate::{
     streams::{Stream, media_type},
 };
 
-/// Room for the names and ids of a chunk's events and for its `control` event.
+/// Buffer space to reserve per chunk for event names, event ids and the `control` event.
 const FRAMING_BYTES: usize = 288;
 
 /// How the messages of an answer are joined.
@@ -137,8 +137,8 @@ pub(super) fn error_event(error: &ServerError) -> Bytes {
     out.into()
 }
 
-/// If a client's cache cursor is ahead of the clock, returns the shared `data` event and a `control` event of the
-/// client's own. Other clients take `events` as they are.
+/// Returns the shared `data` event and a client-specific `control` event, if `client_cursor` has reached the current
+/// cache cursor. Returns `None` if the client can use `events` unchanged.
 pub(super) fn for_cursor(
     chunk: &Chunk,
     events: &Bytes,

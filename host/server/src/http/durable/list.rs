@@ -20,7 +20,7 @@ use crate::{
     tenant::Work,
 };
 
-/// The maximum page size with details, which require reading each log, and the number of parallel reads.
+/// The maximum page size with `details=true`, which reads each listed log.
 const DETAILED_MAX: usize = 100;
 const READ_AT_ONCE: usize = 4;
 
@@ -41,7 +41,7 @@ struct List<'a> {
 struct Listed<'a> {
     name: &'a str,
     content_type: &'a str,
-    /// Without details, `None` until the stream is first used.
+    /// `None` if the stream has not been used yet, unless the request has `details=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_offset: Option<Offset>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,7 +106,7 @@ fn answer(streams: &Streams, selection: &Selection, with_details: bool) -> Outco
     })
 }
 
-/// Omits unreadable details. An outage clears `with_details`, so that the remaining streams do not each wait for it.
+/// Builds a stream's list entry. If storage is unavailable, clears `with_details` so that later entries skip the read.
 fn describe<'a>(streams: &Streams, config: &'a Config, with_details: &AtomicBool) -> Listed<'a> {
     let stream = streams
         .get(&config.name)

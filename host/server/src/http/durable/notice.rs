@@ -12,9 +12,9 @@ use crate::{
     served::{Bounds, Chunk, Format, Read, Scope, Start},
 };
 
-/// The size of the chunks that a reader catches up with. The other streams of its request get a turn after each.
+/// The chunk size while catching up. After each chunk, the request's other streams get a turn.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The size of the chunks that are read before the connection is ready for them.
+/// The size limit for chunks that are prefetched before the connection is ready to send.
 const EARLY_CHUNK_BYTES: usize = 4 << 10;
 
 /// The content of a notice besides its offsets.
@@ -25,11 +25,11 @@ pub(super) enum Payload {
     Nothing,
 }
 
-/// The members of an event's JSON object, except for the stream's name, on one line. All readers share them.
+/// Renders an event's JSON members on one line, without the stream's name. All readers share the result.
 #[derive(Clone, Copy)]
 pub(super) struct Notice {
     pub(super) payload: Payload,
-    /// Whether to fail for a record that exceeds [`EARLY_CHUNK_BYTES`].
+    /// Whether the read is a prefetch, which fails on a record larger than [`EARLY_CHUNK_BYTES`].
     pub(super) is_early: bool,
 }
 
@@ -51,7 +51,7 @@ impl Notice {
 }
 
 impl Payload {
-    /// Returns whether a chunk leaves nothing to read. Frames include a last record that only closes the stream.
+    /// Returns whether nothing follows `chunk`. For `Frames`, an empty record that closes the stream must be read too.
     pub(super) fn is_at_end(self, chunk: &Chunk) -> bool {
         match self {
             Self::Frames => chunk.next.offset >= chunk.bounds.next,
@@ -65,8 +65,8 @@ impl Payload {
 }
 
 impl Format for Notice {
-    /// Early notices can share a name with the others, because their `bytes_max` differs. A stream has only one message
-    /// type.
+    /// Identifies the format for shared reads. Need not encode `is_early`, because such reads differ in `bytes_max`, or
+    /// the `Events` variant, because a stream has only one.
     fn name(self) -> &'static str {
         match self.payload {
             Payload::Messages(_) => "notices of messages",
@@ -126,7 +126,7 @@ impl Format for Notice {
             }
             Payload::Messages(Events::Json) => {
                 out.extend_from_slice(br#","messages":"#);
-                // In JSON, line breaks occur only between tokens.
+                // Replace line breaks with spaces. This is safe, because in JSON they occur only between tokens.
                 out.extend(body.iter().map(|&byte| match byte {
                     b'\n' | b'\r' => b' ',
                     byte => byte,

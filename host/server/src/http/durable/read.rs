@@ -87,7 +87,7 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
     if live.is_some() {
         headers.insert(CURSOR, cache_cursor(client_cursor).into());
         if chunk.is_empty {
-            // A client that sends cursors continues at another URL, so the cached answer cannot hide messages from it.
+            // Caching an empty response is safe if the client sends `cursor`: its next poll uses a different URL.
             if is_fixed && client_cursor.is_some() && !chunk.is_last() {
                 allow_reuse(&call, TIMEOUT_CACHE_SECONDS, &mut headers);
             }

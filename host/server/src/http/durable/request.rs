@@ -21,14 +21,14 @@ const DIGITS: usize = 16;
 const GROUP: u64 = 10_000_000_000_000_000;
 /// An offset's first group of digits is `life * LIFE_FACTOR + offset / GROUP`.
 const LIFE_FACTOR: u64 = 10_000;
-/// Follows the offset in the id of the event that reports a stream's closure.
+/// The suffix on the id of the event that reports a stream's closure.
 pub(super) const CLOSED_MARK: &str = ".closed";
 
 pub(in crate::http) fn cursor_text(cursor: Cursor) -> String {
     cursor_bytes(cursor).map(char::from).iter().collect()
 }
 
-/// Returns the text of a cursor. It is part of every answer, and `format!` is several times slower.
+/// Formats a cursor. Avoids `format!`, which is several times slower, because every response has a cursor.
 pub(super) fn cursor_bytes(Cursor { life, offset }: Cursor) -> [u8; 2 * DIGITS + 1] {
     let high = life
         .saturating_mul(LIFE_FACTOR)

@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::sync::mpsc::Receiver;
 use tonic::Status;
 
-/// A message follows a byte that says whether it is compressed, and its length as a big-endian `u32`.
+/// The size of a message's prefix: a compression flag byte, then the length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;
 
 /// The messages that a client sends.
@@ -61,7 +61,7 @@ impl Incoming {
             .map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// Returns the next bytes, or fewer if the body ends.
+    /// Reads exactly `bytes` bytes, or fewer if the body ends.
     async fn take(&mut self, bytes: usize) -> Result<Vec<u8>, Status> {
         let mut taken = Vec::new();
         while self.rest.len() < bytes - taken.len() {
@@ -77,7 +77,7 @@ impl Incoming {
     }
 }
 
-/// Returns the body of a response with these messages. It ends with the first error.
+/// Returns a response body that streams `messages`. The first error ends the body and becomes its gRPC status.
 pub(super) fn outgoing<M: Message + 'static>(messages: Receiver<Result<M, Status>>) -> Body {
     let frames = unfold(Some(messages), async |messages| {
         let mut messages = messages?;

@@ -48,7 +48,7 @@ pub(super) struct GetServersResponse {
     pub(super) servers: Vec<ListedServer>,
 }
 
-/// The message `Server`.
+/// Called `Server` in `log.proto`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct ListedServer {
     #[prost(string, tag = "1")]

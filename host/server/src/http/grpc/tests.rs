@@ -1,4 +1,4 @@
-//! Tests of the service: those of the book, restated, and the messages against `log.proto`.
+//! Ports of the book's gRPC tests, and a check that the message types match `log.proto`.
 
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@ use proglog::{Damaged, Frame, Frames, Offset, Record};
 
 use crate::{Outcome, ServerError};
 
-/// The most records in a batch. That is more than an index of the default size has room for.
+/// The maximum number of records in a batch. It exceeds the capacity of a default-sized index.
 const RECORDS_MAX: usize = 1 << 20;
 
 /// Records that were appended together.
@@ -15,7 +15,6 @@ pub(super) struct SourceBatch {
     pub(super) is_whole: bool,
 }
 
-/// Splits the frames of a store into batches.
 pub(super) struct Batches {
     rest: Frames,
     /// The first record of the next batch, if it was read already.

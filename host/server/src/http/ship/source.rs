@@ -21,14 +21,14 @@ pub(super) enum Source {
     Named(String),
 }
 
-/// The last record that a sender saw acknowledged. It may come from a source that the sender used earlier.
+/// The last record that a sender saw acknowledged. Its `source` may be one of the sender's earlier ids.
 pub(super) struct Receipt {
     source: Source,
     last: ProducerLast,
 }
 
 impl Source {
-    /// Takes the id in base64.
+    /// Parses the base64 `id`, and puts it into the caller's namespace.
     pub(super) fn new(call: &Call, id: &str) -> Outcome<Self> {
         let id = parse_producer_id(id)?;
         if !(1..=Producer::ID_BYTES_MAX).contains(&id.len()) {
@@ -64,7 +64,7 @@ impl Source {
         }
     }
 
-    /// Returns the source's last record. Fails if the log has lost the record of `after`.
+    /// Returns the source's last record. Fails if the log has lost the record that `after` names.
     pub(super) fn last_after(
         &self,
         after: Option<&Receipt>,
@@ -110,8 +110,8 @@ impl Receipt {
         last.is_some_and(|it| it.sequence >= self.last.sequence)
     }
 
-    /// Looks for the record at its offset, because the log may have forgotten its source. In the log at `/`, a record
-    /// that was removed on purpose counts too.
+    /// Returns whether the log has the acknowledged record. Reads the record itself, because the log's state may have
+    /// forgotten the source. For the log at `/`, also returns `true` if the record was removed on purpose.
     fn is_in(&self, engine: &dyn Engine) -> Outcome<bool> {
         let (sequence, offset) = (self.last.sequence, self.last.offset);
         let read = engine.read(offset);

@@ -1,4 +1,4 @@
-//! Collects the parts of frames that are too large for one request.
+//! Reassembles multi-part uploads, which carry batches that are too large for one request.
 //!
 //! The parts stay in memory, and count toward the budget for bodies. They are not durable: if they are lost, the
 //! response tells the sender to start over.
@@ -33,7 +33,7 @@ type UploadKey = (String, Option<Arc<str>>, Source);
 /// The position of one request's body within a multi-part upload.
 #[derive(Clone, Copy)]
 pub(super) struct Part {
-    /// The sequence of the last record. Together with `bytes`, it identifies the frames.
+    /// The sequence of the upload's last record. `last` and the total size `bytes` identify the upload.
     last: u64,
     position: usize,
     bytes: usize,
@@ -71,7 +71,7 @@ impl Part {
         })
     }
 
-    /// Returns the position after this part.
+    /// Validates the part's size, and returns the byte position of its end.
     fn end(self, body: &Charged) -> Outcome<usize> {
         // Cap an upload at half the pool, to leave memory for others, and at its tenant's share, so that it can finish.
         let (bytes, size) = (self.bytes, BUDGET.bodies.size);
