@@ -157,17 +157,24 @@ pub(super) fn copy_store<B: Backend>(
     let file = open_file(backend, &store, Access::Read)?;
     // If a crash leaves this file behind, it is removed when the log is opened.
     let copy = rewritten_name(&store);
-    let mut out = SequentialWriter::new(backend, &copy)?;
     let length = file.len().map_err(|e| Error::io("inspect", &store, e))?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     let mut chunk = vec![0; CHUNK_BYTES.min(length)];
-    loop {
-        match read(&file, &mut chunk, out.end()).map_err(|e| Error::io("read", &store, e))? {
-            0 => break,
-            read => out.put(&chunk[..read])?,
+    let mut out = SequentialWriter::new(backend, &copy)?;
+    let write = || {
+        loop {
+            match read(&file, &mut chunk, out.end()).map_err(|e| Error::io("read", &store, e))? {
+                0 => break,
+                read => out.put(&chunk[..read])?,
+            }
         }
+        out.finish()
+    };
+    if let Err(e) = write() {
+        // A partial copy could keep the disk full.
+        let _ = remove_file(backend, &copy);
+        return Err(e);
     }
-    out.finish()?;
     replace_file(backend, &copy, name)?;
     sync_directory(backend)
 }

@@ -247,3 +247,20 @@ fn a_record_that_fits_is_appended_even_if_its_index_entry_does_not() {
     assert_eq!(log.next_offset(), Offset(3));
     assert_eq!(log.read(Offset(2)).unwrap().value(), b"value");
 }
+
+#[test]
+fn a_recovery_without_room_for_its_copy_leaves_no_part_of_it() {
+    let disk = Small::new(1 << 20, 0);
+    let log = open(&disk).unwrap();
+    log.append(&[7; 2000]).unwrap();
+    log.close().unwrap();
+    disk.remove("0.index").unwrap();
+    disk.free.set(1000);
+    let log = open(&disk).unwrap();
+    let names = disk.list().unwrap();
+    assert!(
+        !names.iter().any(|it| it.contains("rewritten")),
+        "{names:?}"
+    );
+    assert_eq!(log.append("fits").unwrap(), Offset(1));
+}
