@@ -139,12 +139,18 @@ impl EngineArgs {
         options: Options,
     ) -> Result<(Destination, bool), Failure> {
         let (to, is_json) = self.open_destination(directory, options)?;
+        self.refuse_closed(directory, &*to.log)?;
+        Ok((to, is_json))
+    }
+
+    /// Fails if `log` is a closed stream. Does nothing for a server's URL, because the server checks that itself.
+    pub(crate) fn refuse_closed(&self, directory: &Path, log: &dyn Engine) -> Result<(), Failure> {
         if self.is_stream_in_cluster(directory)
             || !self.is_remote(directory) && directory.join(CONFIG_FILE).exists()
         {
-            check_not_closed(&self.metadata_home(directory)?, &*to.log)?;
+            check_not_closed(&self.metadata_home(directory)?, log)?;
         }
-        Ok((to, is_json))
+        Ok(())
     }
 
     pub(crate) fn is_stream_in_cluster(&self, log: &Path) -> bool {

@@ -62,7 +62,7 @@ pub(crate) struct Create {
     /// With --fork, take only the records before this offset
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset, requires = "fork")]
     before: Option<Offset>,
-    /// With --before, also take this many bytes of the record at that offset, or of a JSON stream this many records
+    /// Also inherit N bytes of the record at --before. For a JSON stream, N counts records
     #[arg(long, value_name = "N", value_parser = parse_number, requires = "before")]
     sub_offset: Option<u64>,
     /// Close the stream at once, so that it takes no appends

@@ -9,10 +9,7 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
-use proglog_host::{
-    Engine, Error, ErrorKind, Streams,
-    metadata::{check_not_closed, import_effects},
-};
+use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
 
 pub(super) use self::args::Import;
 use self::{
@@ -485,9 +482,8 @@ impl Importer<'_> {
         let is_first = self.summary.imported.records == 0 && self.summary.absent == 0;
         if let Some(log) = &self.log
             && is_first
-            && (engine.is_stream_in_cluster(dir) || dir.join("stream.json").exists())
         {
-            check_not_closed(&engine.metadata_home(dir)?, &**log)?;
+            engine.refuse_closed(dir, &**log)?;
         }
         if self.unsynced_bytes == 0 {
             self.synced = (self.summary, self.next);

@@ -42,7 +42,7 @@ pub(crate) struct NewToken {
     /// Make a short-lived token that lasts this long, at most 30d
     #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     expires: Option<Duration>,
-    /// Add the token even if FILE has one of this name, in order to replace that
+    /// Add a second token of this name to FILE, to rotate the first
     ///
     /// Both work, with the same limits and users, until you delete the old line. Its short-lived tokens end with it.
     #[arg(long, conflicts_with = "expires")]
