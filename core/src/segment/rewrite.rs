@@ -161,7 +161,7 @@ pub(super) fn copy_store<B: Backend>(
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     let mut chunk = vec![0; CHUNK_BYTES.min(length)];
     let mut out = SequentialWriter::new(backend, &copy)?;
-    let write = || {
+    let mut write = || {
         loop {
             match read(&file, &mut chunk, out.end()).map_err(|e| Error::io("read", &store, e))? {
                 0 => break,
