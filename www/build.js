@@ -88,7 +88,7 @@ function optimize(name) {
 }
 
 /**
- * Bundles each entry for browsers into one file, with its worker as text in it, and the compressed module in the worker.
+ * Bundles each browser entry into one file. The file embeds the worker's source, which embeds the gzipped wasm module.
  */
 async function bundleInline() {
   const wasm = gzipSync(readFileSync(join(dist, "proglog_bg.wasm")), { level: 9 }).toString("base64");
@@ -102,7 +102,7 @@ async function bundleInline() {
  * Bundles a file. Replaces its imports of spawn.js and wasm.js by spawn.inline.js and wasm.inline.js.
  *
  * @param {string} entry
- * @param {Record<string, string>} texts the texts that these two import, by name
+ * @param {Record<string, string>} texts the strings that the .inline.js files import, by module specifier
  * @returns {Promise<string>}
  */
 async function bundle(entry, texts) {

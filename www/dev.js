@@ -17,7 +17,7 @@ const TYPES = {
   ".svg": "image/svg+xml",
   ".wasm": "application/wasm",
 };
-/** Headers copied from the server's own page, so that anything that its policy forbids fails here too. */
+/** Headers copied from the real server's page, so that the same security policy applies in development. */
 const PASSED_ON = ["content-security-policy", "referrer-policy", "x-content-type-options"];
 
 const here = dirname(fileURLToPath(import.meta.url));

@@ -27,8 +27,8 @@ const CHECKSUM = 15;
  */
 
 /**
- * The place of a field in a frame. Its tag (and length) begin at `start`, its content at `content`; it ends before
- * `end`.
+ * A field's byte positions in a frame. Its tag, followed by any length prefix, begins at `start`. Its content runs from
+ * `content` to `end` (exclusive).
  *
  * @typedef {{ field: FieldName, start: number, content: number, end: number }} Part
  */
@@ -60,7 +60,7 @@ const CHECKSUM = 15;
  * @property {boolean} isGap whether this is not a record but a gap: offsets removed on purpose, the last of which is
  *   `offset`
  * @property {bigint | undefined} checksum XXH3-64 of all bytes before it; records written by the Go program of the book
- *   have none
+ *   "Distributed Services with Go" have none
  * @property {Bytes} frame the bytes of the whole frame
  * @property {Part[]} parts the place of each field in `frame`, in order; together they cover the frame
  */
@@ -181,7 +181,7 @@ export function decodeFrames(frames) {
  *
  * @param {NewRecord[]} records
  * @param {number} [nowMs] the current time, in milliseconds since 1970; 0 if it is unknown
- * @param {ArrayBuffer} [spare] an unused buffer, to write to if the records nearly fill it
+ * @param {ArrayBuffer} [spare] a buffer to reuse; ignored unless the records fit and nearly fill it
  * @returns {Bytes}
  */
 export function encodeBatch(records, nowMs = 0, spare) {
@@ -249,12 +249,12 @@ const ENCODER = new TextEncoder();
 /**
  * @param {Output} output
  * @param {NewRecord} record
- * @param {number} nowMs the default for when the record was appended and for its timestamp
+ * @param {number} nowMs the default for `timestampMs` and `appendedMs`
  */
 function encodeRecord(output, { value, key, headers, timestampMs, appendedMs, producer }, nowMs) {
   const ms = checkedMs(timestampMs ?? nowMs);
   const start = output.begin(LENGTH_BYTES);
-  // Check the value again: a getter may return another one this time.
+  // `encodeBatch` has checked `value`, but a getter may return something else on this second access.
   output.bytesField(VALUE, checked(value, "the value"));
   output.numberField(TIMESTAMP_MS, ms);
   if (isGiven(key)) output.bytesField(KEY, checked(key, "the key"));
@@ -291,7 +291,7 @@ function checkedMs(ms) {
 /** Typical overhead of a record in bytes: its length, its timestamp, and the tag and length of its value. */
 const RECORD_BYTES = 24;
 const U32_VALUES = 2 ** 32;
-/** How many values four bytes of a varint can have. */
+/** Four varint bytes hold 28 bits. */
 const U28_VALUES = 2 ** 28;
 
 /**
@@ -391,7 +391,7 @@ class Output {
   }
 
   /**
-   * Writes the length of everything since `start` in front of `start`.
+   * Fills in the length field that `begin` reserved, with the number of bytes written since `start`.
    *
    * @param {number} start
    */

@@ -2,11 +2,11 @@
 //
 // Options, with their defaults:
 //   --rounds 3                      number of rounds
-//   --ms 2000                       duration of each measurement; in a short one SQLite does not reach its speed
+//   --ms 2000                       duration of each measurement; SQLite needs time to reach full speed
 //   --records 1000,100000,1000000   sizes of the logs that are opened
 //   --starts 7                      how often each log is opened
 //   --firsts 7                      how often each database is created in a new profile of the browser
-//   --only REGEXP                   measures only the rows whose title matches; `replica` selects the replica's, which
+//   --only REGEXP                   measures only rows whose title matches; `replica` selects the replica rows, which
 //                                   need the program in PROGLOG_BIN, and are measured `--starts` times
 //   --directory DIR                 directory for the browser's profile; it has to be on a disk
 //   --json FILE                     also writes the results to this file
@@ -121,7 +121,7 @@ function printReplica({ rows, quota }, addedBytes) {
 }
 
 /**
- * Returns proglog's number divided by that of another subject, for each round.
+ * Returns, for each round, proglog's result divided by the result of the subject `other`.
  *
  * @param {Row["subjects"]} subjects
  * @param {string} other

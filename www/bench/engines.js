@@ -1,5 +1,5 @@
-// The engines that are measured in a worker: the package's wasm module, SQLite, and the floor. The floor is a single
-// file that is written and flushed. The indexed floor is the least that a log with an index has to do.
+// The engines that are measured in a worker: the package's wasm module, SQLite, and two baselines. The "floor" only
+// writes and flushes one file. The "indexed floor" adds the minimum I/O that an index needs.
 
 import { encodeBatch } from "../frame.js";
 import { ExportedLog } from "../src/exported.js";
@@ -34,7 +34,7 @@ async function openProglog(name) {
   const exports = await module.default({ module_or_path: new URL("../dist/proglog_bg.wasm", import.meta.url) });
   const files = await Files.open(Promise.resolve(module.Directory), name);
   const log = new ExportedLog(exports, name, {});
-  /** A buffer to use again, as in the package. @type {ArrayBuffer | undefined} */
+  /** The previous batch's buffer, reused as in the package. @type {ArrayBuffer | undefined} */
   let spare;
   /** @param {Uint8Array[]} values */
   const appendBatch = async (values) => {
@@ -106,7 +106,7 @@ const ZEROS_AHEAD_BYTES = 1 << 20;
 
 /**
  * @param {string} name
- * @param {boolean} isIndexed whether to write zeros beforehand, and an index entry for each value after its flush
+ * @param {boolean} isIndexed whether to preallocate the file with zeros, and write index entries after each flush
  */
 async function openFloor(name, isIndexed) {
   const root = await navigator.storage.getDirectory();

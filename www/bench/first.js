@@ -74,7 +74,7 @@ function inWorker(subject) {
   });
 }
 
-// The name of a worker is its subject.
+// This file is also the worker script. The worker's name selects the subject to measure.
 const run = IN_WORKER[/** @type {any} */ (globalThis).name];
 if (run) {
   await run();

@@ -3,9 +3,9 @@
 /** @typedef {import("./engines.js").Engine} Engine */
 
 /**
- * What to append. `bytes` is the size of a record, and `batch` the number of records in a batch; with 1, records are
- * appended one by one. `atOnce` is the number of appends at the same time, each durable by itself. The first `warmUps`
- * turns are not measured; then appends are measured for `ms` milliseconds.
+ * A workload. `bytes` is the record size, and `batch` the number of records per batch (1 means single appends).
+ * `atOnce` is the number of concurrent appends, each individually durable. After `warmUps` unmeasured iterations,
+ * appends are measured for `ms` milliseconds.
  *
  * @typedef {{ bytes: number, batch: number, atOnce: number, warmUps: number, ms: number }} Work
  */
@@ -17,7 +17,7 @@
  */
 
 /**
- * Appends for a while as `Work` says. Then reads the last record back, to check that all records are there.
+ * Runs a workload. Then checks the record count and the last record, to verify that the engine stored everything.
  *
  * @param {Engine} engine
  * @param {Work} work
@@ -31,7 +31,7 @@ export async function measure(engine, { bytes, batch, atOnce, warmUps, ms }) {
   let times = 0;
   const turn = async () => {
     times += atOnce;
-    // Number the value, so that the check can tell that it is the last one.
+    // Make `last` unique in each iteration, so that the final check cannot accept an earlier record.
     number.setFloat64(0, times);
     if (batch > 1) await engine.appendBatch(values);
     else await Promise.all([...before, last].map((value) => engine.append(value)));

@@ -20,7 +20,7 @@ const CLIENTS = {
 const STORE = "records";
 
 /**
- * Measures appends to a new database, and deletes it.
+ * Creates a database, measures appends to it, and deletes it.
  *
  * @param {string} subject the engine's name; with " in the worker" after it, the measurement runs in the worker
  * @param {Work} work
@@ -51,7 +51,7 @@ export async function append(subject, work) {
  */
 export async function make(subject, records) {
   const name = `of-${records}`;
-  // Fill it in the fastest way, because this is not measured.
+  // Filling is not measured, so SQLite does it inside its worker, which is faster.
   const engine = subject === "sqlite" ? await Remote.open(subject, name) : await clientOf(subject).open(name);
   if (engine instanceof Remote) await engine.fill(records, 100, 1000);
   else await fill(engine, records, 100, 1000);

@@ -73,7 +73,8 @@ export async function measureReplica(directory, plan, tell = () => {}) {
 /** Calls a function of replica_page.js. @typedef {(name: string, stream: string, count: number, subject?: string) => Promise<any>} Call */
 
 /**
- * Opens the first replicas of `fillDevice` in two tabs. Returns the time of the first append after each switch between them.
+ * Opens the first `count` replicas that `fillDevice` created, in each of two tabs. Returns the append latency after
+ * each tab switch.
  *
  * @param {Site} site
  * @param {(page: Page) => Call} callIn
@@ -98,7 +99,7 @@ async function measureRows(call, { rounds, backlog, records, edits, keystrokes }
   await call("post", "full", records);
   const letters = await call("makeDocument", "large", keystrokes);
   const count = (/** @type {number} */ number) => number.toLocaleString("en");
-  /** The subject `proglog` returns one time for each title. The goal applies to the first title. */
+  /** `ours` returns one duration for each of `titles`. `ratioMax` applies only to the first title. */
   const comparisons = [
     {
       titles: [`a backlog of ${count(backlog)} records reaches the server`, "… and is confirmed on the device"],
@@ -145,8 +146,8 @@ async function measureRows(call, { rounds, backlog, records, edits, keystrokes }
 }
 
 /**
- * Returns how many bytes the replica has beyond the log, in the page and in the worker together, and how many each adapter
- * adds to the replica. They are minified and gzipped, without the adapters' peers.
+ * Returns the code size that the replica adds to the log (page and worker together), and that each adapter adds to the
+ * replica. Sizes are in bytes, minified and gzipped, without peer dependencies.
  */
 export async function addedBytes() {
   const { peerDependencies } = JSON.parse(readFileSync(join(WWW, "package.json"), "utf8"));

@@ -1,5 +1,5 @@
-// The page's half of replica.js. Each function measures one subject once, and returns milliseconds. The code is loaded
-// before, but no worker, database or connection is open.
+// The browser side of replica.js. Each function measures one subject once, and returns milliseconds. When a measurement
+// starts, the code is already loaded, but no worker, database or connection is open.
 
 import { stream } from "@durable-streams/client";
 import { Replica } from "proglog/replica";
@@ -37,7 +37,7 @@ function check(holds, what) {
 }
 
 /**
- * Watches the end of a stream. `reached` resolves to the time at which it has this many records.
+ * Follows a stream. `reached` resolves to the time at which the stream has `count` records.
  *
  * @param {string} url
  * @param {number} count
@@ -68,7 +68,7 @@ export async function post({ url, count }) {
   return (await reached) - began;
 }
 
-/** Connects a replica with a backlog. Also returns the time until no record is pending. @param {Work} work */
+/** Returns the times until the server has a replica's backlog, and until nothing is pending. @param {Work} work */
 export async function backlog({ url, count }) {
   await request(url, "PUT");
   const replica = await Replica.open(url);
@@ -104,7 +104,7 @@ export async function newReplica({ url, name, count }) {
 export async function newClient({ url, count }) {
   const began = performance.now();
   const found = [];
-  // Without a live mode the client may return after one response.
+  // Loop, because with `live: false` the client may stop after one response, before the end of the stream.
   for (let offset = "-1", isAll = false; !isAll; ) {
     const response = await stream({ url, offset, live: false, fetch: (input, init) => fetch(input, { ...init, cache: "no-store" }) });
     for (const value of await response.json()) found.push(value);
@@ -157,7 +157,7 @@ export async function edit(work, subject) {
 /**
  * Stores the same large document with both subjects, each in its most compact form. Returns the text's length.
  *
- * @param {Work} work `count` is the number of keystrokes. Each tenth moves the cursor, and each fifth deletes
+ * @param {Work} work `count` is the number of keystrokes. One in ten moves the cursor, and one in five deletes
  */
 export async function makeDocument({ url, name, count }) {
   const doc = new Y.Doc();
@@ -176,7 +176,7 @@ export async function makeDocument({ url, name, count }) {
   await provider.destroy();
   const persistence = await new IndexeddbPersistence(name, doc).whenSynced;
   await storeState(persistence);
-  // This transaction waits for the ones before it.
+  // Wait for the writes to finish: IndexedDB completes this empty transaction only after the earlier ones.
   await persistence.get("none").then(() => new Promise((resolve) => persistence.db?.transaction("updates").addEventListener("complete", resolve)));
   await persistence.destroy();
   return text.length;
@@ -203,7 +203,10 @@ function openNote({ url, name }, n) {
   return Replica.open(`${url}/${n}`, { user: name, online: false });
 }
 
-/** Stores 2 KB in many replicas, and leaves some open. Returns the most bytes of quota that they took. @param {Work} work @param {string} open */
+/**
+ * Stores 2 KB in each of `work.count` replicas, and leaves the first `open` open. Returns peak quota use in bytes.
+ * @param {Work} work @param {string} open
+ */
 export async function fillDevice(work, open) {
   const usage = async () => Number((await navigator.storage.estimate()).usage);
   const before = await usage();
@@ -226,7 +229,7 @@ export async function openNotes(work) {
   await Promise.all(notes.map((note) => note.refused()));
 }
 
-/** Returns the time of the slowest of some appends, one of which waits for this tab to take the files over. */
+/** Returns the highest latency of ten appends. One of them has to wait until this tab becomes the leader. */
 export async function appendWhenLeading() {
   let slowest = 0;
   for (let n = 0; n < 10; n++) {

@@ -14,8 +14,8 @@ import { FIRST } from "./first.js";
 /** @typedef {import("./measure.js").Measured} Measured */
 
 /**
- * What to measure. Appends are measured in `rounds` rounds; see `Work` in measure.js for `warmUps` and `ms`. Logs with
- * these numbers of `records` are opened `starts` times. `only` selects measurements by their title.
+ * What to measure. Appends are measured in `rounds` rounds; see `Work` in measure.js for `warmUps` and `ms`. `records`
+ * lists log sizes, and a log of each size is opened `starts` times. `only` filters measurements by title.
  *
  * @typedef {object} Plan
  * @property {number} rounds
@@ -68,7 +68,7 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
   const site = await Site.startPlain(profile);
   try {
     const version = site.version;
-    // Measure the starts first, in a profile that the appends have not yet written gigabytes to.
+    // Measure opening first, before the append measurements write gigabytes to the profile.
     const sizes = records.filter((size) => !only || only.test(startTitle(size)));
     const started = await measureStarts(site, sizes, starts, tell);
     const wanted = WORK.filter(({ title }) => !only || only.test(title));
@@ -99,8 +99,8 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
  * @param {string} directory
  * @param {number} rounds
  * @param {(what: string) => void} tell
- * @returns {Promise<{ row: Row, gzippedBytes: Record<string, number> }>} also the size of the files that a page loads for
- *   it, minified and gzipped
+ * @returns {Promise<{ row: Row, gzippedBytes: Record<string, number> }>} `gzippedBytes` is the size of each subject's
+ *   code, minified and gzipped
  */
 export async function measureFirst(directory, rounds, tell = () => {}) {
   const row = newRow("first write", "ms", FIRST);
@@ -132,7 +132,7 @@ export async function measureFirst(directory, rounds, tell = () => {}) {
   return { row, gzippedBytes };
 }
 
-/** @param {string} path of a file in www/ */
+/** @param {string} path relative to www/ */
 function gzippedBytesOf(path) {
   const bytes = readFileSync(join(WWW, path));
   const published = extname(path) === ".wasm" ? bytes : transformSync(bytes, { minify: true, format: "esm" }).code;
@@ -154,7 +154,7 @@ async function measureStarts(site, sizes, rounds, tell) {
   for (const { subject, size } of subjects) {
     tell(`making ${size} records, ${subject}`);
     await once(site, subject, "make", size);
-    // Open it once without measuring, so that its files are in the page cache.
+    // Open the database once without measuring, to warm the page cache.
     await once(site, subject, "start", size);
   }
   for (let round = 0; round < rounds; round++) {

@@ -1,5 +1,5 @@
-// Runs an engine in a worker. It performs single calls of the page, or measures appends in the worker itself, which
-// leaves out the time between page and worker.
+// Runs an engine in a worker. The page either sends each call separately, or has the worker run a whole measurement,
+// which excludes the messaging overhead.
 
 import { ENGINES } from "./engines.js";
 import { fill, measure } from "./measure.js";

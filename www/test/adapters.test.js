@@ -28,7 +28,7 @@ const writer = newToken("writer", "create", "append", "read");
 const ARGS = ["--engine", "native", "--tokens", tokens, "--disk-reserve", "1M", "--record-bytes-max", "200K"];
 /** @type {Server} */
 let server;
-/** Closes what a test has opened. @type {(() => Promise<unknown>)[]} */
+/** Cleanup functions that run after each test. @type {(() => Promise<unknown>)[]} */
 const closers = [];
 
 before(async () => {
@@ -164,7 +164,7 @@ for (const [where, offset, left] of /** @type {const} */ ([["in the middle", 1, 
   test(`Yjs: a redaction ${where} leaves every document and the server, and keeps what was typed after it`, async () => {
     const name = `redacted${offset}`;
     const [ann, bob] = [await openDoc(name, "ann"), await openDoc(name, "bob")];
-    // The undo stack keeps deleted content in the document.
+    // Add an undo manager, whose stack retains deleted content. The redaction must erase that copy too.
     new Y.UndoManager(bob.text, { trackedOrigins: new Set([bob.provider]) });
     const words = ["one ", "SECRET ", "three"].map((word, n) => (n === offset ? `${name}-private ` : word));
     for (const word of words) {
@@ -439,7 +439,7 @@ test("the manual's examples run, and the published types accept what is right an
     useSyncExternalStore(store.subscribe, store.getSnapshot).state.toFixed();
     // @ts-expect-error there is no such event
     provider.on("nothing", () => {});
-    // @ts-expect-error a row has a text
+    // @ts-expect-error `text` is required
     plain.insert({ id: 1 });
     // @ts-expect-error the state is a number
     store.getSnapshot().state.length;`);
@@ -468,7 +468,7 @@ function todo(id, text) {
 }
 
 /**
- * Opens a collection, and a live query of its open rows. `shown` gets each new result of the query.
+ * Opens a collection, and a live query of its unfinished todos. `shown` collects each new result of the query.
  *
  * @param {string} name the stream
  * @param {string} device
@@ -515,7 +515,7 @@ function filesWith(text, devices) {
   return entries.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name)).filter((path) => readFileSync(path).includes(text));
 }
 
-/** Waits until a function returns this value. @param {() => unknown} actual @param {unknown} expected */
+/** Waits until `actual()` equals `expected`. @param {() => unknown} actual @param {unknown} expected */
 async function becomes(actual, expected) {
   const deadline = Date.now() + 90_000;
   while (!isDeepStrictEqual(await actual(), expected)) {

@@ -1,4 +1,4 @@
-// Tests `proglog/ai` with the SDK's `Chat` and a real server. chat.test.js has the browser.
+// Tests `proglog/ai` with the AI SDK's `Chat` and a real server. The browser tests are in chat.test.js.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -39,8 +39,8 @@ test("readers wait through a model's silence and an outage, but not for a dead b
   const { chat, run } = await new App({ timeoutSeconds: 3 }).ask();
   await until(async () => (await messages(run.stream)).at(-1).type === "alive");
 
-  // Simulate an outage longer than the timeout, after which only the reader reconnects. From its third connection on,
-  // each connection advances the clock.
+  // Simulate an outage longer than the timeout, after which only the reader can reconnect. From the reader's third
+  // reconnection on, each one advances the clock by 4 s.
   let [isDown, reads] = [true, 0];
   intercept(t, (url) => {
     if (url.endsWith("follow") && ++reads > 2 && !isDown) advance(4000);
@@ -84,7 +84,7 @@ test("a stop aborts the model while the server is down, and does not end the nex
   Object.defineProperty(app, "answers", { value: app.answers });
   const { chat, run } = await app.ask();
   let isDown = true;
-  // Fail only the request that stopping makes, so that a new question could overtake it.
+  // Stall `stop` by failing only its `?last=1` request, to give a new question the chance to overtake it.
   intercept(t, (url) => (isDown && url.endsWith("?last=1") ? new Response("", { status: 502 }) : undefined));
   const stopped = app.transport.stop(app.id);
   await until(() => run.signal.aborted && chat.status === "ready");
@@ -214,11 +214,11 @@ test("mistakes are explained, and the model is not asked", async () => {
   await assert.rejects(transport.reconnectToStream({ chatId: "c" }), /return that of `answers.write`/);
 });
 
-/** A backend for one chat, with a model that the test controls and that ignores its signal. */
+/** A backend for one chat. The test controls its language model, which ignores the abort signal. */
 class App {
   /** @type {string} */
   id = crypto.randomUUID();
-  /** The model's requests. @type {any[]} */
+  /** One entry for each call of the model. @type {any[]} */
   runs = [];
   #options;
 

@@ -1,5 +1,5 @@
-// Runs the tests of the page and the package, one file after the other. Beside them, those of the log in browsers run
-// once more, in Firefox.
+// Runs the test files of the page and the package sequentially. In parallel, a second process runs the files in
+// `IN_FIREFOX` with Firefox.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -9,10 +9,10 @@ import { spec } from "node:test/reporters";
 import { fileURLToPath } from "node:url";
 import { inspect } from "node:util";
 
-// The first files wait most of the time, and leave the processor to Firefox.
+// Mostly idle tests come first, so that the parallel Firefox run gets the CPU.
 const ALL = ["node", "pushing", "replica", "device", "search", "sync", "checks", "adapters", "ai", "liars", "wrong", "log", "order", "ship", "tabs", "replica_tabs", "moments", "package", "pack", "dist", "page", "page_streams", "page_demo", "proxies", "providers", "users", "chat", "offline", "bench"];
 const IN_FIREFOX = ["package", "tabs", "replica_tabs", "order", "ship", "private", "offline"];
-/** Ends a file whose test hangs, so that the others are still reported. */
+/** Timeout for each test file, so that a hang does not prevent the other files from being reported. */
 const FILE_MS_MAX = 15 * 60_000;
 
 /** @param {string[]} names */
@@ -26,7 +26,7 @@ async function runFiles(names) {
   report.pipe(process.stdout, { end: false });
   await once(report, "end");
   if (failures.length === 0) return;
-  // .ci/test repeats this at the end of its output.
+  // .ci/test repeats this list of failures at the end of its output.
   console.log(`failures:\n${failures.join("\n")}\ntest result of Node.js: FAILED`);
   process.exitCode = 1;
 }

@@ -9,7 +9,10 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 
 /** @typedef {{ stream: string, user: string, action: string, batches: { value: string }[][] }} Question */
-/** @typedef {(question: Question, response: import("node:http").ServerResponse) => unknown} Judge gives the answer's JSON, unless it answers itself */
+/**
+ * @typedef {(question: Question, response: import("node:http").ServerResponse) => unknown} Judge
+ *   returns the JSON body, or writes to `response` itself
+ */
 
 /** @type {Judge} */
 export const accept = ({ batches }) => ({ verdicts: batches.map(() => ({ ok: true })) });
@@ -41,7 +44,7 @@ export class Backend {
     this.#server.keepAliveTimeout = 0;
   }
 
-  /** Returns the options that give these streams authors and this backend. @param {string} pattern */
+  /** Returns server options that enable authors, and checks by this backend, for `pattern`. @param {string} pattern */
   options(pattern) {
     return ["--authors", pattern, "--check", `${pattern}=${this.url}`, "--check-secret-file", this.secretFile];
   }

@@ -1,5 +1,5 @@
-// Three servers on a cluster of three pass the suite of Durable Streams behind the manual's load balancer, which gives
-// each request to the next server. `make test-long` runs this: with three nodes, the suite's deadlines need an idle machine.
+// Runs the Durable Streams conformance suite on three servers that share a three-node NATS cluster, behind the manual's
+// round-robin load balancer. It is part of `make test-long`, because it meets the deadlines only on an idle machine.
 
 import { ok } from "node:assert/strict";
 import { writeFileSync } from "node:fs";
@@ -19,7 +19,7 @@ test("three servers behind HAProxy follow the protocol", async (t) => {
 });
 
 /**
- * Starts three nodes, and returns the options that `proglog` needs for them.
+ * Starts three NATS nodes, and returns the options that `proglog` needs for them.
  *
  * @param {import("node:test").TestContext} t
  * @param {Scratch} scratch

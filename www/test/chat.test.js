@@ -113,7 +113,7 @@ async function tryChat(t, language) {
     await page.reload();
     await shows(page, "error", "fail", "1 2 ", "An error occurred.");
     const { url } = await (await app.call("GET", "alice")).json();
-    // On a busy machine the token may expire before it is used.
+    // Retry, because on a busy machine the token may expire before it is used.
     await until(async () => (await read({ ...(await (await app.call("GET", "bob")).json()), url })).status === 403);
   });
 
@@ -150,7 +150,10 @@ async function tryChat(t, language) {
   assert.deepEqual(errors, []);
 }
 
-/** A server, a backend, and a site. For each piece the model makes a request to the site, which waits until the test releases it. */
+/**
+ * A proglog server, a backend, and a web server. The fake model requests `/piece` before it emits each chunk, and that
+ * request blocks until the test calls `release`.
+ */
 class App {
   #language;
   #scratch = new Scratch();
@@ -287,7 +290,7 @@ async function shows(page, ...expected) {
   await until(async () => JSON.stringify(await shown()) === JSON.stringify(expected)).catch(async () => assert.deepEqual(await shown(), expected));
 }
 
-/** Asks for a stream without extending its life. @param {{ url: string, token: string }} grant */
+/** Sends HEAD, which does not renew the stream's TTL. @param {{ url: string, token: string }} grant */
 function read({ url, token }) {
   return fetch(url, { method: "HEAD", headers: { authorization: `Bearer ${token}` } });
 }

@@ -1,4 +1,4 @@
-// Authors and checks: each route that writes, on one server and on joined ones; then replicas and the command line.
+// Tests `--authors` and `--check`: every write route (on one server and on two), replicas, and the command line.
 
 import assert from "node:assert/strict";
 import { execFile, execFileSync } from "node:child_process";
@@ -31,7 +31,7 @@ const refuseNegatives = ({ batches }) => ({ verdicts: batches.map((batch) => ({ 
 const fail = (_, response) => response.writeHead(500).end();
 
 const backend = await Backend.start(scratch.path);
-/** Requests go to each in turn. @type {Server[]} */
+/** The running servers, used round-robin. @type {Server[]} */
 let servers = [];
 let [turn, streams] = [0, 0];
 /** Tokens of one user, without and with the right `admin`. */
@@ -39,7 +39,7 @@ let [ada, adaAdmin] = ["", ""];
 
 after(() => (backend.stop(), scratch.remove()));
 
-/** For each way to write: its route, the check's action, how many records get an author, and a request to a stream. */
+/** Each entry is [route, `action` sent to the backend, number of records that get an author, request builder]. */
 const WRITES = /** @type {[string, string, number, (stream: string) => Request | Promise<Request>][]} */ ([
   ["post /v1/stream", "append", 3, (s) => [`POST stream/${s}`, "[1,2,3]"]],
   ["post /v1/stream", "append", 3, (s) => [`POST stream/${s}`, "[1,2,3]", { "stream-seq": "a" }]],
@@ -59,7 +59,7 @@ const WRITES = /** @type {[string, string, number, (stream: string) => Request |
 /** The routes that add no record to a stream, close none, and store no summary. */
 const OTHERS = /^(get|head) |^post \/(producers|$)|\/v1\/(tokens|follow|readers|positions|compact)|^delete \/v1\/(stream|records)/;
 
-/** The kinds of senders. Each gives a request that appends `n`, and may follow a refusal of `n - 1`. */
+/** One request builder for each producer API. The request appends `n`, and is valid even if `n - 1` was refused. */
 const SENDERS = /** @type {((stream: string, n: number) => Request | Promise<Request>)[]} */ ([
   (s, n) => [`POST stream/${s}`, `${n}`, { "producer-id": "p", "producer-epoch": n, "producer-seq": 0 }],
   (s, n) => [`POST records/${s}`, line(n, { producer: { id: "cA==", sequence: n } })],
@@ -229,7 +229,7 @@ describe("backends and clients", () => {
   test("requests that wait for a backend leave memory for other streams", async () => {
     // Each append with this body needs the whole memory budget for large appends.
     const [stream, other, body] = [await create(), await create("", "plain"), JSON.stringify("x".repeat(900_000))];
-    // On a loaded machine, the check may run out of time first.
+    // Retry, because on a loaded machine the held check may time out before the other append finishes.
     for (let attempt = 0, status = 0; status !== 204; assert.ok(++attempt < 6, "the other stream waits for the check")) {
       const [held, waiting] = [hold(), send(ada, `POST stream/${stream}`, body)];
       await until(() => held.length === 1);
@@ -369,7 +369,7 @@ function line(value, fields) {
   return `${JSON.stringify({ value: btoa(`${value}`), ...fields })}\n`;
 }
 
-/** Returns a batch for each value, with sequences from `first` on. @param {number[]} values @param {object} [fields] */
+/** Returns frames, one batch per value, numbered from `first`. @param {number[]} values @param {object} [fields] */
 async function frames(values, first = 0, fields) {
   const stream = await create(JSON.stringify(Array(first).fill(0)), "plain");
   for (const value of values) await ok(backendToken, `POST records/${stream}?copied=true`, line(value, fields));
@@ -383,7 +383,7 @@ async function summaryOf(stream) {
   return [`PUT summary/${stream}?offset=${offset}&revision=${revision}&history=keep`, "x"];
 }
 
-/** Makes the backend hang. Returns a list that collects one function per question; calling it sends the answer. */
+/** Makes the backend hang. Returns a list that gains one function per check request; call it to send the answer. */
 function hold() {
   /** @type {((judge: Judge) => void)[]} */
   const held = [];

@@ -1,4 +1,4 @@
-// Tests many replicas of one device in Node.js, with a real server: closed ones, their connection, and their files.
+// Tests a device with many replicas, in Node.js with a real server: closed replicas, the shared connection, and files.
 
 import assert from "node:assert/strict";
 import { cpSync, readdirSync, rmSync } from "node:fs";
@@ -66,7 +66,7 @@ async function restart(meanwhile, ...args) {
  *
  * @param {TestContext} t
  * @param {string} directory
- * @param {string[]} [failing] the logs that fail to open once, or with "stamp " to be looked at
+ * @param {string[]} [failing] faults to inject once each: "NAME" fails `open` of that log, "stamp NAME" fails `stamp`
  */
 async function openHub(t, directory, failing = []) {
   const { storage, end } = await openStorage(join(scratch.path, directory));
@@ -553,7 +553,7 @@ test("a stream is created again after a restore, but not after a deletion", asyn
   };
   const removed = await Promise.all(["deleted", "final", "revived", "lasting"].map(write));
   for (const name of ["deleted", "final", "revived", "lasting"]) await ask("DELETE", `stream/gone/${name}`);
-  // Purge the deleted streams' files, so that the server knows only that deletions happened.
+  // Purge the deleted streams' files. The server then knows that streams were deleted, but not which.
   await restart(() => {}, "--keep-removed", "0s");
   await until(() => !readdirSync(join(scratch.path, "server/streams")).some((name) => name.startsWith(".removed")));
   await backUp();

@@ -1,4 +1,4 @@
-// Packs the tests' program as `make dist` packs a release, and uses the archives on a machine without Rust.
+// Packages the program under test as `make dist` does, and checks that the archives work without Rust.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -51,7 +51,7 @@ test("the program runs, and has its manual pages and completions", () => {
   assert.equal(unpacked("share/zsh/site-functions/_proglog"), run("completions", "zsh"));
   assert.equal(unpacked("share/fish/vendor_completions.d/proglog.fish"), run("completions", "fish"));
 
-  // With --help, the program still refuses unknown options.
+  // Validate the systemd unit's options without starting a server: unknown options fail even with --help.
   const [, unit = ""] = unpacked("proglog.service").match(/^ExecStart=\/usr\/local\/bin\/proglog (.*)/m) ?? [];
   assert.match(run(...unit.split(" "), "--help"), /Usage: proglog serve/);
 });

@@ -1,4 +1,4 @@
-// An identity provider on 127.0.0.1, and the tokens of real ones in the shapes that they document.
+// A mock identity provider on 127.0.0.1, and sample tokens in the formats that real providers document.
 
 import { createHmac, generateKeyPairSync, sign } from "node:crypto";
 import { once } from "node:events";

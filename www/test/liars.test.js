@@ -21,7 +21,7 @@ import { originOf } from "./site.js";
 const ERRORS = 3;
 const RECORDS = 20n;
 
-// After a failed attempt, `syncTo` pauses until the network is back. End each pause after 1 ms.
+// After a failed attempt, `syncTo` backs off. An `online` event ends that wait, so fake one after 1 ms.
 globalThis.addEventListener = (/** @type {string} */ type, /** @type {any} */ call) => {
   if (type === "online") setTimeout(call, 1);
 };
@@ -33,7 +33,7 @@ after(() => scratch.remove());
 const says = (body, status = 200, headers = {}) =>
   /** @type {Answering} */ ((_, response) => response.writeHead(status, headers).end(body));
 /**
- * Gives this answer only to requests that send records. Answers all others as a server that has no records yet.
+ * Uses `answering` only for requests that send records. GET requests get 404, as from a server without records.
  *
  * @param {Answering} answering @returns {Answering}
  */

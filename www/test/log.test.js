@@ -1,5 +1,5 @@
-// Tests a log in Node.js where the shared vectors do not: the parts of a frame, large batches, compaction, retention,
-// conflicts, and the module's exports.
+// Tests, in Node.js, the log features that the shared vectors do not cover: the parts of a frame, large batches,
+// compaction, retention, conflicts, and the module's exports.
 
 import assert from "node:assert/strict";
 import { mkdirSync, readFileSync, readdirSync } from "node:fs";

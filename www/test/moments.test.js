@@ -1,5 +1,4 @@
-// What can happen to a page of a real Chromium at any moment: it is hidden, frozen or closed, its data is deleted, or
-// power is cut.
+// Tests interruptions in Chromium: a page is hidden, frozen or closed, its data is deleted, or the power fails.
 
 import assert from "node:assert/strict";
 import { readdirSync, rmSync, statSync, truncateSync } from "node:fs";
@@ -27,7 +26,7 @@ after(async () => {
 afterEach(() => site.closePages());
 
 /**
- * Opens a log in a page. The page's global `log` is then the log.
+ * Opens a log in a page, as the global `log`.
  *
  * @param {Page} page
  * @param {string} name
@@ -68,7 +67,7 @@ test("an append is made once if its page is frozen meanwhile", async () => {
     await open(page, `frozen ${bytes}`);
     await page.evaluate((bytes) => {
       const shown = /** @type {any} */ (globalThis);
-      // All three appends have the same value and timestamp.
+      // The three appends are identical, but must not be deduplicated as retries.
       const value = new Uint8Array(bytes);
       shown.appended = Promise.all([value, value, value].map((value) => shown.log.append(value, { timestampMs: 7 })));
     }, bytes);
@@ -129,7 +128,7 @@ test("a power cut loses nothing that was acknowledged, whatever names the browse
   const page = await cut.newPage();
   await open(page, "old");
   await append(page, "old");
-  // Chromium stores file names in its own `.log` files, which it never syncs.
+  // Chromium keeps file names in `.log` files that it never syncs. Note their sizes, to roll them back after the kill.
   await new Promise((resolve) => setTimeout(resolve, 1500));
   const logs = join(profile, "Default", "File System");
   const files = readdirSync(logs, { recursive: true, encoding: "utf8" }).filter((file) => file.endsWith(".log"));

@@ -77,7 +77,7 @@ test("a directory is the native one's, byte for byte, and goes both ways", async
   assert.equal(run(["read", directory, "61"]), "from Node.js\n");
   assert.deepEqual(readDirectory(join(scratch.path, "copy")), readDirectory(directory));
 
-  // Files with other names are left alone, even if a name is not valid UTF-8.
+  // Files that do not belong to the log are left alone, even if their names are not valid UTF-8.
   writeFileSync(join(directory, "notes.txt"), "not the log's");
   const unlike = Buffer.concat([Buffer.from(`${directory}/`), Buffer.from([0xff, 0xfe])]);
   writeFileSync(unlike, "");
@@ -400,7 +400,7 @@ test("what is given may change once a call has begun", async () => {
   const batch = log.appendBatch(["one", /** @type {any} */ (lie), "two"]);
   await assert.rejects(batch, { kind: "InvalidArgument", message: /neither a string nor a Uint8Array/ });
   assert.equal(log.nextOffset, 1n);
-  // The getter of this value appends to the log. The two appends must not share the buffer that an earlier batch left.
+  // This value's getter appends to the log. The outer and the nested append must not both reuse the spare buffer.
   const bytes = (/** @type {number} */ fill) => new Uint8Array(10_000).fill(fill);
   await log.append(bytes(1));
   /** @type {Promise<bigint>[]} */
@@ -435,8 +435,8 @@ test("an archive has all files, however long their paths", async () => {
   const log = await Log.open(source, { segmentBytesMax: 100 });
   for (let n = 0; n < 20; n++) await log.append(`record ${n}`);
   await log.close();
-  // A tar header has 100 bytes for a path. After a directory path of 92 bytes, there is room for the shortest file
-  // names only, and after a longer one for none.
+  // A tar header has 100 bytes for a path. With a 92-byte directory path, only the shortest file names fit. With a
+  // longer directory path, none do.
   for (const bytes of [92, 93, 120, 300]) {
     const path = `${"a/".repeat(bytes / 2)}${bytes % 2 ? "b" : ""}`.replace(/\/$/, "b");
     fs.cpSync(source, join(scratch.path, "within", path), { recursive: true });
@@ -611,7 +611,7 @@ test("a module gets at its directory's files and nothing else, whatever it asks"
   assert.equal(open("a", 1), 0);
   const fd = view.getUint32(0, true);
 
-  // Write "two" and "parts" in one call, and read them into parts of other lengths.
+  // Write "two" and "parts" with one vectored write, and read them back into buffers of different lengths.
   const parts = (/** @type {number[]} */ ...numbers) => numbers.forEach((number, n) => view.setUint32(100 + 4 * n, number, true));
   bytes.write("twoparts", 2000);
   parts(2000, 3, 2003, 5);

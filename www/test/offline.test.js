@@ -123,7 +123,7 @@ test("the manual's app opens and changes offline, agrees afterwards, logs out, a
   await add(eve, "rice");
   await shows(bob, "ul", "tea (ann)rice (eve)");
 
-  // After logging out, this browser opens an empty list: the server's answers do not reach it any more.
+  // Logging out must erase the local list. Go offline first, so that the list cannot be downloaded again.
   await bob.evaluate(() => navigator.serviceWorker.ready);
   const tab = await site.newTabBeside(bob);
   tab.on("dialog", (dialog) => dialog.accept("bob").catch(() => {}));
@@ -282,7 +282,7 @@ function newToken(name, rights) {
 
 /** Bundles a program, and writes a page for it. @param {string} name @param {string} contents */
 async function bundle(name, contents) {
-  // Without tsconfig.json, whose paths would replace the package's exports.
+  // The empty `tsconfigRaw` disables tsconfig.json, whose `paths` would override the package's `exports`.
   await build({ stdin: { contents, resolveDir: WWW }, outfile: join(files, `${name}.js`), bundle: true, format: "esm", tsconfigRaw: {} });
   writeFileSync(join(files, `${name}.html`), `<!doctype html><body><script type="module" src="${name}.js"></script>`);
 }

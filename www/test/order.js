@@ -5,7 +5,7 @@
 /** @typedef {{ value: string, isRedacted?: boolean }} Held */
 
 /**
- * Returns a function that gives whole numbers below its argument.
+ * Returns a seeded random generator. Each call returns an integer from 0 to `end - 1`.
  *
  * @param {number} seed
  */
@@ -62,7 +62,7 @@ export async function unawaitedCalls(log, seed, steps) {
       const first = log.subscribe(isAtEnd ? { from: "end" } : {}).next();
       expect("append", held.push({ value }) - 1, log.append(value));
       expect("subscribe", isAtEnd ? value : left()[0], first.then(({ value }) => text(value ?? undefined)));
-      // The subscription reads the record only after a notification. Wait, so that no call removes it first.
+      // The subscription reads the record later, when notified. Wait for that read, or a call could remove the record.
       waitsFor = first.catch(() => {});
     },
     (at) => {

@@ -20,7 +20,7 @@ const HTML = '<!doctype html><title>app</title><script type="module" src="main.j
 
 const BUNDLERS = readFileSync(join(WWW, "docs/bundlers.md"), "utf8");
 const PAGES = ["docs/log.md", "docs/bundlers.md", "docs/replicas.md", "README.md"].map((name) => readFileSync(join(WWW, name), "utf8"));
-/** The programs on those pages. The first three are the first steps, more examples, and one for Node.js. */
+/** The JavaScript blocks in `PAGES`. The first three are the quick start, further examples, and the Node.js example. */
 const SHOWN = [...PAGES.join("").matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
 
 const scratch = new Scratch();
@@ -186,7 +186,7 @@ test("in Node.js: a directory that the program opens", async () => {
   assert.match(run(PROGRAM, ["verify", "orders"], app), /^sound +2 records/);
   assert.equal(run(PROGRAM, ["read", "orders", "1"], app), "paid\n");
 
-  // In Node.js, the browser's entry fails and names the right one.
+  // In Node.js, the browser entry fails with an error that points to `proglog/node`.
   const wrong = newApp("node-browser", `${program("proglog")}\nconsole.log(JSON.stringify(outcome));`);
   assert.match(JSON.parse(run(process.execPath, ["main.js"], wrong)).error, /^ProglogError: .*proglog\/node/);
 });
@@ -279,7 +279,7 @@ await log.read(5);
 await Log.open("orders", { durability: "fsync" });
 // @ts-expect-error there is no such kind
 new ProglogError("Nothing", "");
-// @ts-expect-error there may be none
+// @ts-expect-error `record` may be undefined
 record.value;
 // @ts-expect-error
 removed.toFixed(damaged);
@@ -307,7 +307,7 @@ const log: Log = await Log.open("./orders", options);
 const first: bigint | undefined = (await log.read(await log.append(new Uint8Array(3))))?.offset;
 await log.close();
 console.log(first, ProglogError.name);
-// @ts-expect-error there is no page to ask
+// @ts-expect-error `persist` exists only in browsers
 await Log.open("./orders", { persist: true });
 `,
   );

@@ -12,7 +12,7 @@ import { IN_CHROMIUM, Site } from "./site.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const VECTORS = join(WWW, "..", "tests", "vectors");
-/** How often a worker is ended in the middle of appends. The moments repeat after 40 rounds. */
+/** How many times a worker is killed during appends. The kill timings repeat after 40 rounds. */
 const KILL_ROUNDS = Number(process.env["PROGLOG_KILL_ROUNDS"] ?? 40);
 
 const scratch = new Scratch();
@@ -154,7 +154,7 @@ test("a worker that is ended in the middle of appends leaves all that was acknow
       const log = await proglog.Log.open(name, {
         segmentBytesMax: 10_000,
         worker: () => {
-          // After its worker was ended, the log must not continue with another one.
+          // Refuse to create a second worker, so that the log cannot continue after the kill.
           if (worker) throw new Error("it was ended");
           return (worker = new Worker("/src/worker.js", { type: "module" }));
         },
@@ -204,7 +204,7 @@ test("a worker that is ended in the middle of appends leaves all that was acknow
 
 test("where the browser gives no more room that is told, all is readable, and appends go on once there is", IN_CHROMIUM, async () => {
   const session = await site.session(page);
-  // Chromium reserves a part of the quota for each open file that grows.
+  // Leave generous headroom, because Chromium reserves quota for each open file that grows.
   const { usage } = await session.send("Storage.getUsageAndQuota", { origin: site.origin });
   await session.send("Storage.overrideQuotaForOrigin", { origin: site.origin, quotaSize: usage + 20_000_000 });
   const [first, read, second] = await page.evaluate(async () => {

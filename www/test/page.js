@@ -1,5 +1,5 @@
-// Runs the tests of the page in a real Chromium, each with a server and a profile of its own. With PAGE=files, the page
-// comes from its files instead of the program. SCREENSHOTS names a directory for pictures of it.
+// Setup for the page's tests in Chromium. Each test gets its own server and browser profile. With PAGE=files, the tests
+// use the page's source files instead of the embedded copy. SCREENSHOTS names a directory for screenshots.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -19,11 +19,11 @@ const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.mi
 /** How long a test waits for something to appear on the page. */
 const SHOWN_MS_MAX = Number(process.env["SHOWN_MS_MAX"] ?? 120_000);
 
-/** Arguments with which a server starts soonest. */
+/** Selects the engine that starts fastest. */
 export const NATIVE = ["--engine", "native"];
 /** Chromium reports these statuses if the page asks about a stream during or after its deletion. */
 export const DELETED = [404, 410, 503];
-/** With a wrong password, the browser's own login is tried once and then cancelled. */
+/** Context options that dismiss the browser's HTTP login dialog: the wrong password is tried once, then it cancels. */
 export const CANCELS_LOGIN = { httpCredentials: { username: "anyone", password: "wrong" } };
 
 export const scratch = new Scratch();
@@ -93,7 +93,7 @@ export function button(name) {
   return page.getByRole("button", { name, exact: true });
 }
 
-/** Opens an address of the page. @param {string} hash */
+/** Opens the server's URL plus `hash` in a new tab, which becomes `page`. @param {string} hash */
 export async function newTab(hash) {
   const own = complaints;
   page = await context.newPage();
@@ -106,13 +106,13 @@ export async function newTab(hash) {
   return page;
 }
 
-/** Returns the complaints other than Chromium's reports of answers with these statuses. @param {number[]} statuses */
+/** Returns `complaints` without Chromium's messages about these HTTP statuses. @param {number[]} statuses */
 export function complaintsBut(...statuses) {
   return complaints.filter((it) => !statuses.some((status) => it.includes(`responded with a status of ${status} `)));
 }
 
 /**
- * Checks the page as it is now, wide and narrow, light and dark: axe finds nothing, and it is no wider than the screen.
+ * Checks the page for accessibility violations (with axe) and horizontal overflow, at two widths and in both themes.
  *
  * @param {string} name for the screenshots
  * @param {(width: number) => Promise<unknown>} [check] further checks for each width
@@ -129,7 +129,7 @@ export async function checkLooks(name, check) {
       await page.waitForFunction(() => document.getAnimations().length === 0);
       if (screenshots) await page.screenshot({ path: join(screenshots, `${name}-${width}-${colorScheme}.png`), fullPage: true });
       papers.add(await page.evaluate(() => getComputedStyle(document.body).backgroundColor));
-      // Only the colours differ in the dark.
+      // The dark theme changes only colours, so run only the colour rules for it.
       const options = { preload: false, ...(colorScheme === "dark" && { runOnly: ["color-contrast", "link-in-text-block"] }) };
       // Try again if axe finds something: it misjudges an element that the page replaces while it runs.
       await becomes(async () => {
@@ -158,7 +158,7 @@ export async function said(section, message) {
 }
 
 /**
- * Waits until the page shows the expected values. It may draw the changes of one action at different times.
+ * Waits until `shown()` equals `expected`. Polls, because the page may render one action's changes in several steps.
  *
  * @template T
  * @param {() => Promise<T>} shown
@@ -180,7 +180,7 @@ export function focused() {
   });
 }
 
-/** Presses the tab key until this element has the focus. Its outline must be visible then. @param {string} name */
+/** Presses Tab until the element `name` has the focus, and checks its focus outline. @param {string} name */
 export async function tabTo(name) {
   for (let n = 0; n < 120; n++) {
     await page.keyboard.press("Tab");

@@ -14,7 +14,7 @@ import { PROGRAM, nativeStore } from "./program.js";
 
 beforeEach(async () => {
   await startServer();
-  // Begin as after an earlier visit, without the examples.
+  // Mark the page as already visited, so that it does not append its example records.
   await (await newTab("icon.svg")).evaluate(() => localStorage.setItem("proglog disk visited /", "true"));
   await page.close();
   complaints.length = 0;
@@ -32,7 +32,7 @@ async function opened(page) {
 
 test("the first visit shows examples and their bytes, writes nothing to the server, and has no empty table", async () => {
   assert.equal(await page.getByRole("table").count(), 0);
-  // The second time, the log has records already.
+  // On the second visit the log already has records, so the examples must not be appended again.
   for (let visit = 0; visit < 2; visit++) {
     await page.evaluate(() => localStorage.clear());
     await page.reload();
@@ -175,7 +175,7 @@ test("a server that does not answer is told of until it does", async () => {
   const log = region("The server");
   await log.locator(".state[data-state=open]").waitFor();
   await context.setOffline(true);
-  // The page still has a request open that waits for records. Append a record to end it; the next request then fails.
+  // The page's long poll is still open. Append a record to complete it, so that the next request fails.
   await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("meanwhile") }) });
   await said(log, "the server does not answer");
   await context.setOffline(false);
@@ -523,8 +523,7 @@ function offsets(log) {
 }
 
 /**
- * Moves the focus to the element with this name, and presses a key there. Chooses a radio button with an arrow key
- * instead.
+ * Tabs to the element `name`, and presses `key`. For the radio button "written", uses an arrow key instead.
  *
  * @param {string} name
  * @param {string} key

@@ -90,7 +90,7 @@ test("the demo finds a name that the token allows, or says what to do, as it doe
   await button("Log out").click();
   await logIn(team);
 
-  // A page that is not in a secure context has no such property.
+  // Simulate an insecure context, where `navigator.storage` is undefined.
   await page.evaluate(() => Object.defineProperty(navigator, "storage", { value: undefined, configurable: true }));
   await button("Start the demo").click();
   await said(page.getByRole("main"), "over HTTPS or on localhost");

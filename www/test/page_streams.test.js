@@ -218,7 +218,7 @@ test("a long stream is scrolled, jumped through, filtered and followed, with few
   const [list, follows] = [page.locator(".records"), page.getByLabel("Follow the end")];
   await becomes(async () => (await offsets()).at(-1), count - 1);
 
-  /** Scrolls until the list has an offset. It must have each record once and in order all the time. */
+  /** Scrolls until the list reaches `offset`. Checks at each step that the listed offsets are consecutive. */
   const scrollTo = (/** @type {number} */ offset, /** @type {number} */ top) =>
     becomes(async () => {
       await list.evaluate((list, top) => (list.scrollTop = top), top);
@@ -340,7 +340,7 @@ test("a pasted token opens what it allows until it ends", async () => {
   // Revoke the token.
   const file = args.at(-1) ?? "";
   writeFileSync(file, readFileSync(file, "utf8").split("\n").filter((line) => line.includes("reader")).join("\n"));
-  // An unknown token makes the server read the file at once.
+  // An unknown token makes the server reload the tokens file immediately.
   await fetch(`${server.url}v1/token`, { headers: { authorization: "Bearer unknown" } });
   await said(region("Log in"), "get a new token");
   assert.doesNotMatch(await page.innerText("body"), /secret/);

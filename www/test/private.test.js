@@ -1,4 +1,4 @@
-// Opens a log and a replica in a private window of Firefox, which stores no files there.
+// Opens a log and a replica in a private Firefox window, where file storage is unavailable.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";

@@ -18,7 +18,7 @@ export class Scratch {
   path = mkdtempSync(join(tmpdir(), "proglog-"));
 
   async remove() {
-    // A browser's processes may still write files for a moment after it has ended. This must not fail a test.
+    // Retry, and only warn on failure: a browser's child processes may still write files just after it exits.
     const how = { recursive: true, force: true, maxRetries: 20, retryDelay: 100 };
     await rm(this.path, how).catch((error) => console.warn(`${this.path} stays: ${error}`));
   }
@@ -100,7 +100,7 @@ export class Server {
 
 /**
  * @param {string} directory
- * @param {string} config the name of a file there
+ * @param {string} config the name of a configuration file in `directory`
  */
 export function spawnNats(directory, config) {
   const installed = fileURLToPath(new URL("../../target/nats/bin/nats-server", import.meta.url));
@@ -132,7 +132,7 @@ export async function startNats(directory) {
  */
 export function nativeStore(directory, records) {
   const lines = records.map(({ value, key, timestampMs }, offset) =>
-    // The lines have no time of arrival, so each record's timestamp becomes its time of arrival.
+    // The lines have no `appended_ms`, so the import uses each record's timestamp as its append time.
     JSON.stringify({
       offset,
       timestamp_ms: timestampMs || undefined,

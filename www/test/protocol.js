@@ -1,4 +1,4 @@
-// Runs the suite of the protocol Durable Streams.
+// Runs the Durable Streams conformance suite.
 
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { spawn } from "node:child_process";
@@ -16,7 +16,7 @@ const SUITE = fileURLToPath(new URL("./conformance", import.meta.url));
 /** @typedef {{ fullName: string, status: string, failureMessages: string[] }} Result */
 
 /**
- * Fails unless a server passes the whole suite. It must allow the origin `https://example.com`.
+ * Fails unless a server passes the whole suite. The server must allow the origin `https://example.com`.
  *
  * @param {import("node:test").TestContext} t
  * @param {string} origin the server's URL, without a slash at the end
@@ -41,7 +41,7 @@ export async function passSuite(t, origin, scratch) {
 }
 
 /**
- * Fails unless three servers pass the suite behind the manual's load balancer, which gives each request to the next one.
+ * Fails unless three servers pass the suite behind the manual's round-robin load balancer.
  *
  * @param {import("node:test").TestContext} t
  * @param {string[]} engine the options for the servers' engine

@@ -1,4 +1,4 @@
-// The manual's options for identity providers, and tokens and keys that change under a client.
+// Tests the manual's options for identity providers, and what clients see when tokens expire or keys change.
 
 import { deepEqual, equal, fail, match, ok } from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -25,7 +25,7 @@ const scratch = new Scratch();
 after(() => scratch.remove());
 let servers = 0;
 
-/** Returns the options in a provider's row of the manual. Of the URL of its keys, returns only the path. @param {string} name */
+/** Returns the key URL's path and the server options from a provider's row in the manual. @param {string} name */
 function documented(name) {
   const row = MANUAL.split("\n").find((it) => it.startsWith(`| ${name} |`)) ?? fail(name);
   const [keys = "", issuer = "", audience = "", ...teams] = row.split("`").filter((_, n) => n % 2 === 1);
@@ -49,7 +49,7 @@ async function start(t, args) {
 }
 
 /**
- * Runs an attempt with an expiry that is near. Repeats it if it fails: on a busy machine, a token may expire unused.
+ * Calls `attempt` with a near expiry time. Retries with a longer one, since a token may expire unused under load.
  *
  * @param {(exp: number, untilExpired: () => Promise<void>) => Promise<void>} attempt
  */

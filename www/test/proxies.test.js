@@ -97,7 +97,7 @@ function tokenOf(file, name) {
 }
 
 /**
- * Waits until requests wait for the server's first stream.
+ * Waits until the server's first stream has a live reader.
  *
  * @param {{ url: string }} server
  */
@@ -106,7 +106,7 @@ async function untilWaiting({ url }) {
 }
 
 /**
- * Checks that a message reaches two equal readers of each live route through a proxy.
+ * Checks that a message passes through a proxy to every live route. Each route has two readers with identical requests.
  *
  * @param {Context} t
  * @param {(server: { url: string }) => Promise<string>} startFront starts the proxy, and returns the server's URL through it
@@ -125,7 +125,7 @@ async function reachesLiveReaders(t, startFront, hasTokens = false) {
     const body = path === "follow" ? { list: [{ stream: "ann/a", offset: "now" }] } : undefined;
     const ask = () => send(body ? "POST" : "GET", url + path, body, headers);
     if (!events.includes(path)) {
-      // A long poll must succeed at once. Repeat only `wait_ms` requests, which may time out on a busy machine.
+      // A long poll must succeed on the first try. Retry only `wait_ms` requests, which may time out under load.
       let text = "";
       do text = await (await ask()).text();
       while (!text && !polls.includes(path));
@@ -217,7 +217,7 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
         equal(read.headers.get("content-encoding"), "gzip");
         deepEqual(await read.json(), ["first", "second", long]);
         const again = await fetch(`${stream}?offset=-1`, { headers: { "if-none-match": read.headers.get("etag") ?? "" } });
-        // A cache that has not stored the answer may fetch and send all of it.
+        // Accept 200 from a caching proxy: on a cache miss it may fetch and send the full response.
         ok(again.status === 304 || (config.includes("proxy_cache") && again.ok), `${again.status}`);
         if (config === BARE[kind]) return;
 

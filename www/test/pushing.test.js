@@ -9,14 +9,14 @@ import { Pushing } from "../src/pushing.js";
 import { seeded } from "./order.js";
 
 /** @typedef {import("../src/pushing.js").Request} Request */
-/** @typedef {{ value: number, sequence: number }} Sent the values of a run increase */
+/** @typedef {{ value: number, sequence: number }} Sent a record; `value` increases with each append */
 
 const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 1000);
 /** The number of steps with faults in a run. After them, the state machine has to catch up. */
 const TROUBLED_STEPS = 400;
 
-/** The calls of `OpenLog` that the machine makes. The frames of a record are its JSON, padded with spaces. */
+/** Models the methods of `OpenLog` that the state machine calls. A record's frame is its JSON, padded with spaces. */
 class Device {
   /** @type {{ value: number, bytes: number, endsBatch: boolean }[]} */
   records = [];
@@ -88,12 +88,12 @@ class Device {
   }
 }
 
-/** A stream, as `POST /v1/producers/{id}/{name}` changes it. */
+/** Models a stream on the server, and its route `POST /v1/producers/{id}/{name}`. */
 class Stream {
   /** @type {(Sent & { source: number | undefined })[]} */
   records = [];
   upload = { name: "", text: "" };
-  /** The uploads of the other joined servers, in the order of their turns. */
+  /** The partial upload that each of the other servers holds. Requests go to the servers round-robin. */
   #others;
   #bodyBytesMax;
 
@@ -135,7 +135,7 @@ class Stream {
   }
 }
 
-/** Returns how often the machine reported a loss. @param {number} seed */
+/** Runs one simulation. Returns how many losses the state machine reported. @param {number} seed */
 function run(seed) {
   const below = seeded(seed);
   const [retain, cuts, restores] = [below(3) === 0, below(2) === 0, below(3) > 0];

@@ -20,7 +20,7 @@ import { scratch, server, start, sync, tokenFor, until } from "./replicas.js";
 /** @typedef {import("../src/replica.js").Options} Options */
 
 /**
- * Makes a stream again from an export, which drops the sources of its records.
+ * Recreates a stream from an export. The new stream does not know which producer sent each record.
  *
  * @param {string} stream
  */
@@ -43,7 +43,7 @@ async function summarize(stream) {
 }
 
 /**
- * Lets a replica push its pending records, but it gets no answer and no later notice.
+ * Delivers a replica's push only after it has disconnected, so that it does not learn that its records were stored.
  *
  * @param {import("node:test").TestContext} t
  * @param {Replica} replica
@@ -65,8 +65,8 @@ async function pushUnanswered(t, replica) {
 }
 
 /**
- * Connects a replica to a stream whose summary includes its record "mine". Checks that the record is reported, and
- * never shown or sent.
+ * Connects a replica whose record "mine" is already in the stream's summary. Checks that the replica reports the record
+ * as possibly lost, and neither shows it as pending nor sends it.
  *
  * @param {Awaited<ReturnType<typeof open>>} replica
  * @param {string[]} shown
@@ -81,10 +81,10 @@ async function assertUncertain(replica, shown, reported = ["mine"]) {
 }
 
 /**
- * Returns a function that makes a change without the open connections being notified.
+ * Returns a function that runs `change`, and silences the `/follow` connections that are open at that time.
  *
  * @param {import("node:test").TestContext} t
- * @param {(url: string, init: RequestInit) => Promise<void>} before is called before each other request
+ * @param {(url: string, init: RequestInit) => Promise<void>} before runs before each request except `/follow`
  */
 function unnoticed(t, before) {
   let changes = 0;
@@ -459,7 +459,7 @@ test("a record is not sent again if its offset is redacted, unless the history i
     await replica.appendBatch(["one", "secret", "last"].map((value) => ({ value })));
     await replica.settled();
     await disconnect(replica);
-    // The new stream knows nothing of the device.
+    // Recreate the stream, so that it has no producer state for the device.
     await ask("DELETE", `stream/${name}`);
     await ask("PUT", `stream/${name}`, [first ?? "one", "secret"]);
     if (first) await ask("DELETE", `records/${name}?offset=1`);

@@ -29,7 +29,7 @@ after(async () => {
 afterEach(() => site.closePages());
 
 /**
- * Opens a replica in a page. The page's global `replicas` then has it, `shown` its values, and `workers` the workers.
+ * Opens a replica in a page. Updates the page's globals `replicas[stream]`, `shown[stream]` (its values) and `workers`.
  *
  * @param {Page} page
  * @param {string} stream
@@ -53,7 +53,7 @@ function open(page, stream, options, host = server) {
 /** Evaluates an expression in a page. @param {Page} page @param {string} expression @returns {Promise<any>} */
 const run = (page, expression) => page.evaluate(`(async () => ${expression})()`);
 
-/** Waits until something gives the expected value. @param {() => Promise<unknown>} get @param {unknown} expected */
+/** Waits until `get()` equals `expected`. @param {() => Promise<unknown>} get @param {unknown} expected */
 async function becomes(get, expected) {
   for (const end = Date.now() + 120_000; Date.now() < end && JSON.stringify(await get()) !== JSON.stringify(expected); ) await sleep(20);
   assert.deepEqual(await get(), expected);
@@ -61,7 +61,10 @@ async function becomes(get, expected) {
 
 const messages = async (/** @type {string} */ stream) => (await fetch(`${server.url}v1/stream/${stream}?offset=-1`)).json();
 
-/** Returns how many files of the site have a text. @param {Page} page @param {string} text */
+/**
+ * Counts the origin's files that contain `text`, plus 1 if localStorage mentions proglog.
+ * @param {Page} page @param {string} text
+ */
 function filesWith(page, text) {
   return page.evaluate(async (text) => {
     /** @returns {Promise<number>} */
@@ -71,7 +74,7 @@ function filesWith(page, text) {
       for await (const child of entry.values()) sum += await count(child);
       return sum;
     };
-    // The browser closes a worker's files a moment after its end, and may refuse to read them until then.
+    // Retry: a worker's files may stay unreadable for a moment after it ends, until the browser closes them.
     for (; ; await new Promise((resolve) => setTimeout(resolve, 20))) {
       const sum = await count(await navigator.storage.getDirectory()).catch(() => undefined);
       if (sum !== undefined) return sum + Number(JSON.stringify({ ...localStorage }).includes("proglog"));
@@ -93,7 +96,7 @@ test("tabs share one copy, and the leader syncs the replicas of another tab, and
   await run(second, "Promise.all(Object.values(replicas).map((replica) => (replica.connect(), replica.settled())))");
   assert.deepEqual([await messages("own"), await run(second, "[shown.own, workers.length]")], [["theirs", "mine rebased"], [["theirs", "mine rebased"], 1]]);
   await becomes(() => run(first, "[shown.shared, replicas.shared.status.state]"), [["offline"], "live"]);
-  // Two tabs follow two streams, and the server has one reader for each.
+  // Two tabs follow two streams, and the server has one reader per stream.
   const readers = async () => (await (await fetch(`${server.url}v1/streams`)).json()).streams.map((/** @type {any} */ { waiting }) => waiting);
   await becomes(readers, [1, 1]);
 });
@@ -129,7 +132,7 @@ test("what a tab appends while it is closed arrives once, and its closed replica
   for (const page of [stays, closes]) await open(page, "closing", { user: "e" });
   await open(closes, "alone", { user: "e" });
   await run(stays, "void (globalThis.device = await Device.open({ user: 'e' }))");
-  // Stop the tab's worker and messages at the worst moment. The other tab is notified twice of the saved appends.
+  // Mute the tab and fire `pagehide` just before it appends. The other tab is notified twice of the saved appends.
   await run(closes, `(
     BroadcastChannel.prototype.postMessage = () => {},
     dispatchEvent(new PageTransitionEvent("pagehide")),

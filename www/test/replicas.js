@@ -17,7 +17,7 @@ const tokens = join(scratch.path, "tokens");
 export const admin = execFileSync(PROGRAM, ["token", tokens, "admin", "--admin", "*"], { encoding: "utf8" }).trim();
 /** @type {Server} */
 export let server;
-/** They are closed after each test. @type {{ close: () => Promise<void> }[]} */
+/** Objects to close after each test. @type {{ close: () => Promise<void> }[]} */
 export const opened = [];
 
 export const start = async (listen = "127.0.0.1:0", /** @type {string[]} */ ...more) => {
@@ -50,7 +50,7 @@ export const messages = (/** @type {string} */ stream) => ask("GET", `stream/${s
 export const tokenFor = async (/** @type {object} */ rights) => (await ask("POST", "tokens", rights)).token;
 
 /**
- * Opens a replica, and keeps `shown` equal to its values. A pending one has a question mark.
+ * Opens a replica with an extra property, `shown`, that tracks its values. Pending values end in "?".
  *
  * @param {string} stream
  * @param {string} device
@@ -71,7 +71,7 @@ export async function until(holds) {
   for (const end = Date.now() + Number(process.env["PROGLOG_CONVERGED_WITHIN_MS"] ?? 120_000); !(await holds()); await sleep(5)) assert.ok(Date.now() < end, `${holds}`);
 }
 
-/** Disconnects a replica, and waits until its hub has heard of it. @param {Replica} replica */
+/** Disconnects a replica, and waits until its state is "offline". @param {Replica} replica */
 export async function disconnect(replica) {
   replica.disconnect();
   await until(() => replica.status.state === "offline");
@@ -94,7 +94,7 @@ export async function createAgain(stream, values) {
   await ask("PUT", `stream/${stream}`, values);
 }
 
-/** Connects a replica until it has settled. @param {Replica} replica */
+/** Connects a replica, waits until it has settled, and disconnects it. @param {Replica} replica */
 export async function sync(replica) {
   replica.connect();
   await replica.settled();
@@ -107,7 +107,7 @@ export function hasRecords(url, { body }) {
 }
 
 /**
- * Intercepts requests with `answer`, which returns a response, or undefined to reach the server. Returns a function that stops this.
+ * Mocks `fetch` with `answer`, which returns a response, or undefined to reach the server. Returns an undo function.
  *
  * @param {import("node:test").TestContext} t
  * @param {(url: string, init: RequestInit, real: () => Promise<Response>) => Response | undefined | Promise<Response | undefined>} answer
@@ -120,13 +120,16 @@ export function intercept(t, answer) {
   return () => mock.restore();
 }
 
-/** Returns the files of a device that have a text. @param {string} device @param {string} text */
+/** Returns a device's files that contain `text`. @param {string} device @param {string} text */
 export function filesWith(device, text) {
   const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
   return files.map((entry) => join(entry.parentPath, entry.name)).filter((file) => readFileSync(file).includes(text));
 }
 
-/** Flips a bit of a text wherever a device's files have it. @param {string} device @param {string} text @param {RegExp} where */
+/**
+ * Corrupts a device's files whose paths match `where`, by upper-casing the first `text` in each.
+ * @param {string} device @param {string} text @param {RegExp} where
+ */
 export function damage(device, text, where) {
   const files = filesWith(device, text).filter((file) => where.test(file));
   assert.ok(files.length > 0);

@@ -1,4 +1,4 @@
-// The seeded search of the replica (see search/run.js), and the bugs that it has to find when they are planted.
+// Runs the seeded search, a randomized fault test of the replica (search/run.js). Checks that it finds planted bugs.
 
 import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
@@ -14,10 +14,10 @@ import { makeTokens } from "./search/world.js";
 const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
-/** `make test-long` searches for all planted bugs, and `make test` for the first ones. */
+/** How many of `BUGS` to plant. `make test-long` plants all of them. */
 const PLANTED = Number(process.env["PROGLOG_PLANTED"] ?? 2);
 const WWW = fileURLToPath(new URL("..", import.meta.url));
-/** In memory if possible, where a sync costs nothing. */
+/** A temporary directory, on tmpfs if possible so that disk syncs cost nothing. */
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
 const tokens = makeTokens(join(scratch, "tokens"));
 

@@ -11,7 +11,7 @@ import { IN_CHROMIUM, Site, until } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
-/** How long the browser has no network at least, in seconds. */
+/** The minimum time for which the browser stays offline. */
 const OFFLINE_SECONDS = Number(process.env["PROGLOG_OFFLINE_SECONDS"] ?? 2);
 
 const scratch = new Scratch();
@@ -111,7 +111,7 @@ test("without a network for a while, and with a server that is killed, all is th
   };
   const [page, other] = [await site.newPage(), await site.newPage()];
   await ship(page, "offline", server.url, { batchBytes: 2000, segmentBytesMax: 20_000 });
-  // The first tab is the one that sends.
+  // Wait before the other tab starts, so that the first tab becomes the sender.
   await allShipped(page);
   await ship(other, "offline", server.url, { batchBytes: 2000, segmentBytesMax: 20_000 });
   const append = (/** @type {Page} */ page, /** @type {string} */ id) =>
@@ -126,7 +126,7 @@ test("without a network for a while, and with a server that is killed, all is th
         }
       })();
     }, id);
-  /** Waits until a number in the first page has grown by so much. */
+  /** Waits until the first page's counter `what` has increased by `by`. */
   const grown = (/** @type {"shipped" | "appended" | "errors"} */ what, /** @type {number} */ by) =>
     page.evaluate(async ([what, by]) => {
       const shown = /** @type {any} */ (globalThis);
@@ -138,7 +138,7 @@ test("without a network for a while, and with a server that is killed, all is th
     }, /** @type {const} */ ([what, by]));
   await append(page, "first");
   await append(other, "other");
-  // Kill the server while the network works, too. It may then have stored records without answering.
+  // First kill the server while the browser is online, so that it may store records without acknowledging them.
   for (let n = 0; n < 2; n++) {
     await grown("shipped", 100);
     await restart();
@@ -267,8 +267,7 @@ test("a copy is another source, and a server that has more than there is gets wh
     const shown = /** @type {any} */ (globalThis);
     const { log, abort } = shown;
     abort.abort();
-    // Simulate a browser that has lost records which it reported as durable: delete the log, but keep the files with
-    // its sources.
+    // Simulate a browser that lost durable records: delete the log, but keep its `sources-*` files (its producer ids).
     await log.close();
     const root = await (await navigator.storage.getDirectory()).getDirectoryHandle("proglog");
     const directory = await root.getDirectoryHandle("log-original");

@@ -17,7 +17,7 @@ const CHROMIUM = process.env["CHROMIUM"] ?? "/usr/bin/chromium";
 const FIREFOX = process.env["FIREFOX"] ?? "/usr/bin/firefox-esr";
 /** Set by all.js, which runs some tests in Firefox, too. */
 export const IS_FIREFOX = process.env["BROWSER"] === "firefox";
-/** An option for tests that control the browser in ways for which only Chromium has a protocol. */
+/** Test options that skip a test in Firefox. For tests that need the Chrome DevTools Protocol. */
 export const IN_CHROMIUM = { skip: IS_FIREFOX };
 const ARGS = [
   ...(process.getuid?.() === 0 ? ["--no-sandbox"] : []),
@@ -43,7 +43,7 @@ export class Site {
   static async start(extraPrefsFirefox = {}) {
     const server = await serve();
     if (IS_FIREFOX) {
-      // Playwright needs a Firefox of its own. Puppeteer's browser has all functions of Playwright's that are used here.
+      // Use Puppeteer, because Playwright needs a patched Firefox. Their APIs match for the calls made here.
       const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", executablePath: FIREFOX, extraPrefsFirefox, timeout: 120_000 }));
       browser.contexts = () => [browser];
       return new Site(server, browser, browser);
@@ -53,11 +53,10 @@ export class Site {
   }
 
   /**
-   * Starts a site whose pages can be hidden, as in a user's browser. In the browser of {@link Site.start}, every page
-   * looks as if it were in front.
+   * Starts a site whose pages can be hidden, as in a user's browser. With {@link Site.start}, all pages stay visible.
    *
    * @param {string} profile the directory for the browser's profile
-   * @param {import("node:http").Server} [server] by default a new one, whose pages see no data of others
+   * @param {import("node:http").Server} [server] by default a new one, and so a new origin with empty storage
    */
   static async startPlain(profile, server) {
     server ??= await serve();
@@ -94,7 +93,7 @@ export class Site {
     this.#server.close();
   }
 
-  /** Kills a browser that {@link Site.startPlain} started, with all its processes. The server stays. */
+  /** Kills a browser that {@link Site.startPlain} started, with all its processes. Returns the running web server. */
   async kill() {
     const browser = /** @type {import("node:child_process").ChildProcess} */ (this.#process);
     const exited = once(browser, "exit");
@@ -141,7 +140,7 @@ export class Site {
 
   /** @returns {Promise<import("playwright-core").Page>} */
   #newPage(context = this.#context) {
-    // In a window of its own, so that Firefox does not hide the other pages. Playwright's browser shows them all.
+    // In Firefox, open a new window, because a new tab would hide the other pages. Playwright keeps all pages visible.
     const options = /** @type {any} */ ({ type: "window" });
     return IS_FIREFOX ? /** @type {any} */ (context).newPage(options) : context.newPage();
   }
@@ -156,9 +155,8 @@ export class Site {
     return this.#context.newCDPSession(page);
   }
 
-  /** Closes all pages. */
   async closePages() {
-    // Firefox ends with its last page.
+    // Keep one page in Firefox, which exits when its last page closes.
     const pages = (await this.#context.pages()).slice(IS_FIREFOX ? 1 : 0);
     await Promise.all(pages.map((page) => page.close()));
   }
@@ -179,7 +177,7 @@ export function valuesIn(page) {
 }
 
 /**
- * Waits until a function holds in a page. Playwright and Puppeteer take its argument in different places.
+ * Waits until `holds(argument)` is truthy in a page. Playwright and Puppeteer order the parameters differently.
  *
  * @param {import("playwright-core").Page} page
  * @param {(argument: number) => unknown} holds
@@ -224,7 +222,7 @@ export function originOf(server) {
 }
 
 /**
- * Waits until a browser accepts remote control, and returns the port for it.
+ * Waits until Chromium has opened its remote debugging port, and returns the port.
  *
  * @param {string} profile
  */

@@ -1,4 +1,4 @@
-// The server's streams pass the suite of their protocol, Durable Streams, with every engine.
+// Runs the Durable Streams conformance suite with every engine.
 
 import { join } from "node:path";
 import { describe, test } from "node:test";
@@ -7,15 +7,15 @@ import { startPostgres } from "./postgres.js";
 import { Scratch, Server, startNats } from "./program.js";
 import { passSuite, passSuiteBalanced } from "./protocol.js";
 
-// The suite's tests run in turn, as its makers run them: two use the same name, and some allow a request half a second.
-// They wait most of the time, so the engines are tested side by side.
+// Within a suite, tests run sequentially, as they do upstream: two share a name, and some have 500 ms request timeouts.
+// The tests are mostly idle, so the engines' suites run in parallel.
 describe("Durable Streams", { concurrency: true }, () => {
   for (const engine of ["wasm", "native", "nats"]) {
     test(`streams follow their protocol with the ${engine} engine`, (t) => runSuite(t, engine));
   }
 });
 
-// This runs after the others, so that its five programs do not take their processor time.
+// This test starts five programs. It runs last, so that it does not starve the suites above of CPU.
 test("three servers on PostgreSQL follow the protocol behind HAProxy", async (t) => {
   const postgres = await startPostgres();
   await passSuiteBalanced(t, ["--engine", "postgres", ...postgres.args], new Scratch()).finally(() => t.after(postgres.stop));

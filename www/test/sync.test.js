@@ -55,7 +55,7 @@ class Syncing {
     this.ended.catch(() => {});
   }
 
-  /** Appends each value by itself, and waits until the server has all records. @param {string[]} values */
+  /** Appends the values one by one, and waits until the server has all records. @param {string[]} values */
   async send(...values) {
     for (const value of values) await this.#log.append(value);
     await this.until(() => !this.progress?.error && this.progress?.shippedOffset === this.#log.nextOffset);
@@ -164,7 +164,7 @@ test("a stream that is cut or created again is noticed, also while there is noth
   assert.equal(await valuesAt(url), "abc");
   await syncing.stop();
 
-  // Hold back the next check until the stream has been recreated.
+  // Delay the request with which `syncTo` checks for lost records, until the stream has been recreated.
   const { fetch } = globalThis;
   const created = once(process, "created");
   context.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ request) => {
@@ -207,7 +207,7 @@ test("a batch that is too large for a request is appended whole, also through a 
     const text = await answer.text();
     const before = forwardedBytes;
     forwardedBytes += body.length;
-    // Lose one answer in the middle.
+    // Drop one response partway through the upload.
     if (before < 1e6 && forwardedBytes >= 1e6) request.socket.destroy();
     else response.writeHead(answer.status).end(text);
   });
@@ -310,7 +310,7 @@ test("a source belongs to its user, whose token may change, and needs the right 
         const info = await fetch(recordsUrl(url).replace("/records", "/info"), { headers: bearer(backend) });
         assert.equal((await info.json()).next_offset, records);
       }
-      // A batch is accepted up to the tenant's share of the memory for bodies, which is 2.7 MB here.
+      // The batch size is limited by the tenant's share of the memory for request bodies, 2.7 MB here.
       const headers = await headersOf("al");
       await log.append("x".repeat(2_600_000));
       await (await new Syncing(log, url, { headers }).send()).stop();

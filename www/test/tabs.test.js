@@ -20,7 +20,7 @@ after(() => site?.stop());
 afterEach(() => site.closePages());
 
 /**
- * Opens a log in a page. The page's global `log` is then the log, and `worker` its worker.
+ * Opens a log in a page, and sets the page's globals `log` and `worker`.
  *
  * @param {Page} page
  * @param {string} name
@@ -136,7 +136,7 @@ test("five tabs append while the leader's is closed again and again: each record
     await page.evaluate(() => void Object.assign(globalThis, { setInterval: () => 0 }));
     await open(page, name);
     pages[n] = page;
-    // This page may continue the work of a closed one. So ask the log for the last record of the closed page.
+    // This page may replace a closed one with the same producer id, so continue from that producer's last sequence.
     await page.evaluate((n) => {
       const shown = /** @type {any} */ (globalThis);
       shown.acknowledged = 0;
@@ -171,7 +171,7 @@ test("five tabs append while the leader's is closed again and again: each record
     assert.ok(leader >= 0);
     const closedMs = Date.now();
     await pages[leader]?.close();
-    // The closed leader may have answered the first twenty.
+    // Wait for 40 appends, because the old leader may have acknowledged the 20 that were in flight.
     await acknowledged(pages.filter((_, n) => n !== leader), 40);
     takeoversMs.push(Date.now() - closedMs);
     await start(leader);
@@ -202,7 +202,7 @@ test("where the leader's worker ends, what was sent is appended once", async () 
       shown.isDone = false;
       shown.done = (async () => {
         for (let n = 0; !shown.isDone; n++) {
-          // Send 100 appends at a time. A log does not remember that many batches of a producer.
+          // Keep 100 appends in flight, more than the log remembers per producer to detect retries.
           const appends = Array.from({ length: 100 }, (_, k) => shown.log.append(`${id} ${n * 100 + k}`));
           shown.offsets.push(...(await Promise.all(appends)));
         }
@@ -212,7 +212,7 @@ test("where the leader's worker ends, what was sent is appended once", async () 
   await append(third, "third");
   const own = [];
   for (let n = 0; n < endings; n++) {
-    // Each leader acknowledges appends of both tabs before it ends, at a different moment each time.
+    // Wait until this leader has acknowledged appends of both tabs. Then kill it, after a delay that grows each round.
     for (const page of [second, third]) {
       const appended = await page.evaluate(() => /** @type {any} */ (globalThis).offsets.length);
       await until(page, (appended) => /** @type {any} */ (globalThis).offsets.length > appended + 100, appended);

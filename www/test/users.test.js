@@ -42,7 +42,7 @@ test("a user's page gets each piece once, across a reload, a token's expiry and 
   t.after(() => server.kill().then(() => scratch.remove()));
   const address = new URL(server.url).host;
 
-  // The test decides when the next word is ready, by a line on standard input.
+  // Patch the backend to wait for a line on standard input before each word, so that the test sets the pace.
   const code = edited(BACKEND, {
     "127.0.0.1:8080": address,
     'listen(3000, "127.0.0.1")': 'listen(0, "127.0.0.1", function () { console.log(this.address().port); })',
@@ -85,7 +85,7 @@ test("a user's page gets each piece once, across a reload, a token's expiry and 
   await alice.reload();
   await seesAll();
 
-  // The page asks for a new token only when its events have ended, and the old one no longer works then.
+  // The page requests a new token only after its event stream has ended. By then the old token has expired.
   const url = (await alice.waitForRequest(/live=sse/)).url();
   await alice.waitForRequest(/\/token$/);
   release(2);
@@ -101,7 +101,7 @@ test("a user's page gets each piece once, across a reload, a token's expiry and 
   release(WORDS.length - count);
   await seesAll();
 
-  // These requests have the headers that a page sends on plain HTTP, unless its host is localhost.
+  // Send `Origin` without `Sec-Fetch-Site`, as a browser does over plain HTTP to a host other than localhost.
   const stream = "/logs/v1/stream/user/alice/answers";
   const change = async (/** @type {string} */ method, /** @type {string} */ path, more = {}, body = "") => {
     const headers = { authorization: `Bearer ${admin}`, origin: nginx.origin, "content-type": "application/json", ...more };
@@ -120,7 +120,7 @@ test("a user's page gets each piece once, across a reload, a token's expiry and 
       const status = async (/** @type {string} */ user) =>
         (await fetch(`/logs/v1/stream/user/${user}/answers?access_token=${token}`)).status;
       const found = [await status("bob"), await status("alice")];
-      // On a busy machine the token may expire before it is used.
+      // Retry on 401, because on a busy machine the token may expire before it is used.
       if (!found.includes(401)) return found;
     }
   });

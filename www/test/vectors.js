@@ -5,7 +5,7 @@ import { end, entries, header, padding } from "../src/tar.js";
 /** @typedef {any} Json */
 
 /**
- * Runs a vector. Returns where the results of its steps, or the log's files at the end, differ from the expected ones.
+ * Runs a vector. Returns a message for each step result or final log file that differs from the expected one.
  *
  * @param {typeof import("../src/index.js")} proglog
  * @param {string} name the name of the log, which is deleted afterwards

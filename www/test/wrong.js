@@ -89,7 +89,7 @@ export async function wrongCalls({ Log, ProglogError }, name) {
   const failures = [];
   for (const [what, call] of calls) {
     let timer;
-    // A call that is wrongly accepted may never end.
+    // Use a timeout, because a call that is wrongly accepted may never return.
     const late = new Promise((resolve) => (timer = setTimeout(resolve, 120_000, "no end")));
     const given = await Promise.race([late, (async () => call())()]).catch((error) => error);
     clearTimeout(timer);

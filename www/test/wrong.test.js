@@ -34,7 +34,7 @@ test("in a browser", async () => {
         const { kind } = await proglog.Log.open(name).catch((error) => error);
         if (kind !== "InvalidArgument") failures.push(`a name like ${name.slice(0, 5)}: ${kind}`);
       }
-      // WebKitGTK lacks some of these, depending on its settings.
+      // Simulate WebKitGTK, which lacks some of these file APIs, depending on its settings.
       const missing = [
         "delete globalThis.FileSystemFileHandle",
         "delete FileSystemFileHandle.prototype.createSyncAccessHandle",

@@ -1,4 +1,4 @@
-// The suite of the protocol Durable Streams. ../protocol.js runs it.
+// The Durable Streams conformance suite. ../protocol.js runs it.
 
 import { runConformanceTests } from "@durable-streams/server-conformance-tests";
 

@@ -1,4 +1,4 @@
-// The backend of the seeded search. It hangs and fails, always refuses some records, and changes its mind about others.
+// The `--check` backend of the seeded search. It hangs, fails, and refuses some records always and others at random.
 
 import assert from "node:assert/strict";
 
@@ -10,7 +10,7 @@ export class Checks {
   #accepted = new Set();
   /** The reason of each record that a replica has ever reported as refused by the backend. @type {Map<string, string>} */
   #reported = new Map();
-  /** Gets the function that ends a hang. @type {(resume: () => void) => void} */
+  /** Called when a check hangs, with the function that resumes it. @type {(resume: () => void) => void} */
   #onHang = () => {};
   isTroubled = true;
 
@@ -47,7 +47,7 @@ export class Checks {
     for (const { value, reason } of refused) if (value && reason.message.startsWith("unwanted")) this.#reported.set(value.name, reason.message);
   }
 
-  /** @param {string[]} stored @param {boolean} hasOneHistory whether the server still has all its refusals */
+  /** @param {string[]} stored @param {boolean} hasOneHistory false if the server may have lost data */
   check(stored, hasOneHistory) {
     assert.deepEqual(stored.filter((name) => !this.#accepted.has(name)), [], "a record is stored without a verdict");
     for (const [name, reason] of hasOneHistory ? this.#reported : []) {

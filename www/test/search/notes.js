@@ -1,5 +1,5 @@
-// The notes of the seeded search: twenty more streams that tabs open, append to and close. Whatever was saved must reach the
-// server once, without being opened again.
+// In the seeded search, "notes" are twenty extra streams that tabs open, append to and close. Each saved record must
+// reach the server exactly once, even if its note is never reopened.
 
 import assert from "node:assert/strict";
 
@@ -63,7 +63,7 @@ export class Notes {
     this.#opened.delete(page);
   }
 
-  /** Restores the server, and notes which values it loses. @param {number} backup */
+  /** Restores the server from a backup, and records the lost values and streams. @param {number} backup */
   async restore(backup) {
     const [before, absent] = [await this.#arrived(), await this.#absent()];
     await this.#host.restart("restore", backup);
@@ -73,8 +73,8 @@ export class Notes {
   }
 
   /**
-   * Recreates lost notes that lack `revive`, as their owner would have to if the server cannot rule out a deletion. This happens when the
-   * server is killed before it records which stream was deleted.
+   * Recreates lost notes as their owner would. Without `revive`, a replica does so only if the server can rule out that
+   * the note was deleted. The server cannot if it was killed before it recorded which stream a deletion removed.
    */
   async createDoubtful() {
     for (const stream of await this.#absent()) {
@@ -100,7 +100,7 @@ export class Notes {
    * lost.
    *
    * @param {Set<Page>} pages
-   * @param {<T>(result: Promise<T>) => Promise<T>} awaited lets the world run until there is a result
+   * @param {<T>(result: Promise<T>) => Promise<T>} awaited runs the simulation until `result` settles
    */
   async checkLost(pages, awaited) {
     const reports = new Map();
@@ -152,7 +152,7 @@ export class Notes {
   }
 }
 
-/** No note is ever deleted, so a lost one must come back whatever this option is. @param {string} stream */
+/** Picks a note's `revive` option. No note is deleted, so any value must restore a lost note. @param {string} stream */
 function reviveOf(stream) {
   return [undefined, true, false][NOTES.indexOf(stream) % 3];
 }

@@ -1,5 +1,5 @@
-// One run of the seeded search: five devices write to a stream and to notes while everything goes wrong, and must then agree
-// with the server. A seed fixes the choices. The real server's timing can still change their order.
+// One run of the seeded search: five devices write to a stream and to notes (see notes.js) under injected faults, and
+// must then agree with the server. The seed fixes the random choices, but the real server's timing can reorder events.
 
 import assert from "node:assert/strict";
 import { readFileSync, readdirSync } from "node:fs";
@@ -13,7 +13,10 @@ import { Liveness } from "./liveness.js";
 import { Notes } from "./notes.js";
 import { Clock, Device, Host, Network } from "./world.js";
 
-/** @typedef {{ name: string, on: number, padding?: string, refusal?: "always" | "sometimes" | undefined }} Value `on` is the confirmed end that its tab had seen */
+/**
+ * @typedef {{ name: string, on: number, padding?: string, refusal?: "always" | "sometimes" | undefined }} Value
+ *   `on` is the tab's `Page.next` at the append
+ */
 /** @typedef {import("../../src/replica/base.js").ReplicaBase<Value>} Replica */
 /** @typedef {{ device: number, page: Page, batch: string[], ids?: string[] }} Written an appended batch; `ids` is set once it is acknowledged */
 
@@ -30,7 +33,7 @@ import { Clock, Device, Host, Network } from "./world.js";
  * @property {() => void} kill
  * @property {(stored: () => void) => void} close
  * @property {string[]} [watched] what `watch` has rendered
- * @property {string[]} [confirmed] with those in the summary
+ * @property {string[]} [confirmed] the names of the confirmed records, including summarized ones
  * @property {string[]} pending
  * @property {number} next
  */
@@ -61,13 +64,13 @@ export class Run {
   #pages = new Set();
   /** @type {Map<string, Written>} */
   #written = new Map();
-  /** Removed on purpose: by a redaction, a compaction or a rebase, or with a summary. @type {Set<string>} */
+  /** Values removed on purpose: by a redaction, a compaction or a rebase, or with a summary. @type {Set<string>} */
   #removed = new Set();
-  /** Lost by the server, at least for a while. @type {Set<string>} */
+  /** Values that the server lost, at least temporarily. @type {Set<string>} */
   #lost = new Set();
   /** The values that subscribers are allowed to lack, at least temporarily. @type {Set<string>} */
   #excused = new Set();
-  /** The offsets of the redacted records, until the server may have lost their redaction. @type {Map<string, number>} */
+  /** Offsets of redacted records, except those whose redaction may have been undone. @type {Map<string, number>} */
   #redacted = new Map();
   /** The redacted records of each backup. @type {string[][]} */
   #backedUp = [];
@@ -76,14 +79,14 @@ export class Run {
   #wasFull = new Set();
   /** @type {unknown[]} */
   #failures = [];
-  /** What has happened, for the report of a failure. @type {string[]} */
+  /** The event trace to print if the run fails. @type {string[]} */
   story = [];
-  /** Without notes a run is faster, and has more steps for the one stream. */
+  /** Whether tabs also edit notes. If not, a run is faster and spends more steps on the main stream. */
   hasNotes = true;
 
   /**
    * @param {import("./world.js").Package} modules
-   * @param {string} directory an empty one
+   * @param {string} directory an empty directory
    * @param {import("./world.js").Tokens} tokens
    * @param {number} seed
    * @param {import("../postgres.js").Postgres} [postgres] an empty database, which takes the place of the server's files
@@ -252,7 +255,7 @@ export class Run {
   /** @param {Page} page */
   async #closeWhileAppending(page) {
     const written = [this.#append(page)];
-    // The first append is on its way, and the second one waits for it.
+    // Let the first append be sent, so that the second is queued behind it.
     await tick();
     written.push(this.#append(page));
     this.#pages.delete(page);
@@ -278,7 +281,7 @@ export class Run {
     const acknowledge = (/** @type {string[]} */ ids) => {
       written.ids = ids;
       const missing = batch.filter((name) => !this.#excused.has(name) && !page.pending.includes(name) && !page.confirmed?.includes(name));
-      // With a full disk, a new leader may fail to open the replica for the subscriber, which then tries again.
+      // Exempt devices whose disk was full: a new leader may have failed to reopen the replica, so the subscriber lags.
       if (missing.length > 0 && !this.#wasFull.has(device)) this.#failures.push(new Error(`${missing} is acknowledged before device ${device} shows it`));
     };
     replica?.appendBatch(records).then(acknowledge, () => {});
@@ -298,7 +301,7 @@ export class Run {
   #redact(remove) {
     return this.#change(this.#removed, async () => {
       const { records } = await this.#contents();
-      // Recent records may not have been pulled yet.
+      // Favour the last two records, which devices may not have pulled yet.
       const record = this.#pick(this.#below(2) ? records : records.slice(-2));
       if (!record) return;
       assert.equal((await remove(`offset=${record.offset}`)).status, 200);
@@ -307,7 +310,7 @@ export class Run {
     });
   }
 
-  /** @param {(query: string) => Promise<unknown>} remove @param {number} last the offset that stays */
+  /** @param {(query: string) => Promise<unknown>} remove @param {number} last the last offset to keep */
   #cut(remove, last) {
     for (const [name, offset] of this.#redacted) if (offset > last) this.#redacted.delete(name);
     return remove(`after=${last}`);
@@ -329,7 +332,7 @@ export class Run {
   }
 
   /**
-   * Changes the stream, and notes which values it no longer has.
+   * Runs `change`, and adds to `gone` the values that disappeared from the stream.
    *
    * @param {Set<string>} gone
    * @param {(next: number) => Promise<unknown>} change
@@ -348,7 +351,7 @@ export class Run {
     this.story.push(`  gone: ${missing}; summary ${before.summary?.offset} -> ${after.summary?.offset}; end ${before.next} -> ${after.next}`);
   }
 
-  /** Returns what the server has. */
+  /** Returns the main stream's records and summary on the server. */
   async #contents() {
     const read = async (/** @type {string} */ path) => {
       const { status, body } = await this.#host.ask(path);
@@ -420,7 +423,7 @@ export class Run {
     }
   }
 
-  /** Says which saved records are still unsent, or wrongly counted. */
+  /** Returns a failure message if a saved record is still unsent, or a device's pending count is wrong. */
   async #unsent() {
     const value = await this.#notes.unsent(this.#pages);
     if (value) return `${value} is saved, but not sent`;

@@ -79,7 +79,7 @@ export class Host {
   #agent = new Agent({ keepAlive: true });
   /** @type {Backend | undefined} */
   #backend;
-  /** If the stream "s" has authors and checks, the token of each device's user for it. @type {string[]} */
+  /** Each device's user token for the stream "s". Empty unless "s" has authors and checks. @type {string[]} */
   users = [];
   backups = 0;
   tokens;
@@ -102,10 +102,10 @@ export class Host {
   }
 
   /**
-   * Kills the oldest server, and starts another. On PostgreSQL, the second one keeps its caches through a restore.
+   * Replaces the oldest server. On PostgreSQL the other server keeps running, so a restore leaves its caches stale.
    *
    * @param {"back up" | "restore"} [between]
-   * @param {number} [number] of the backup; by default a new one
+   * @param {number} [number] which backup to write or restore; by default a new one
    */
   async restart(between, number = this.backups) {
     await this.#kill();
@@ -134,7 +134,7 @@ export class Host {
   }
 
   /**
-   * Resolves when the answer begins.
+   * Sends a request, and resolves when the response headers arrive.
    *
    * @param {string} path below `/v1/`
    * @param {{ method?: string | undefined, headers?: any, body?: any }} [init]
@@ -166,12 +166,12 @@ function replace(directory, original) {
 
 /** @param {import("../postgres.js").Postgres} postgres @param {string} file @returns {Promise<unknown>} */
 function restoreDump(postgres, file) {
-  // The running server may lock the tables in another order.
+  // Retry on deadlock: the running server may lock the tables in a different order than pg_restore.
   const retry = (/** @type {Error} */ error) => (/deadlock/.test(error.message) ? restoreDump(postgres, file) : Promise.reject(error));
   return postgres.run("pg_restore", "--clean", "--single-transaction", file).catch(retry);
 }
 
-/** The body of a response, which gets its pieces one by one. */
+/** A fake response body that streams the chunks passed to `add`. */
 class Body {
   /** @type {(Uint8Array | Error | undefined)[]} */
   #pieces = [];
@@ -194,7 +194,7 @@ class Body {
   }
 }
 
-/** Replaces `fetch`. A URL's path begins with the number of its device, and no request goes anywhere but to the host. */
+/** Replaces `fetch`, and sends every request to the `Host`. A URL's first path segment is the device's number. */
 export class Network {
   #host;
   #below;
@@ -236,7 +236,7 @@ export class Network {
     return isBusy;
   }
 
-  /** Ends the live reads of a device. @param {Device} device @param {string} [event] the last one; by default they break */
+  /** Ends a device's live reads with `event`, or else resets them. @param {Device} device @param {string} [event] */
   interrupt(device, event) {
     for (const follow of this.#follows) {
       if (follow.device !== device) continue;
@@ -255,7 +255,7 @@ export class Network {
   }
 
   /**
-   * Returns the server's answer, or undefined if its check hangs. That check goes on much later.
+   * Returns the server's answer, or undefined if the backend's check hangs. A hung check is resumed many rounds later.
    *
    * @template {object} T
    * @param {Promise<T>} answer
@@ -263,7 +263,7 @@ export class Network {
   async #unlessHanging(answer) {
     const resume = await Promise.race([answer.then(() => undefined), this.#checks.nextHang()]);
     if (!resume) return answer;
-    // The server may be killed meanwhile.
+    // Ignore errors, because the server may be killed before the check resumes.
     this.#travelling.push({ isLate: true, go: () => (resume(), this.#unlessHanging(answer).catch(() => {})) });
     return undefined;
   }
@@ -299,7 +299,7 @@ export class Network {
         const request = { method, headers: { ...headers, authorization: `Bearer ${secret}` }, body };
         if (this.#happens(40)) return fail();
         if (path === "follow") return signal.aborted || answer(200, {}, await this.#follow(device, { ...request, body: JSON.parse(body, withSecrets) }, signal));
-        // The request arrives long after its sender has given up, or a second time.
+        // Sometimes deliver a push late: either after its sender has seen it fail, or as a duplicate.
         const isLate = path.startsWith("producers") && this.#happens(8);
         if (isLate) this.#travelling.push({ isLate, go: () => this.#unlessHanging(this.#host.ask(path, request)) });
         if (isLate && this.#happens(2)) return fail();
@@ -341,7 +341,7 @@ export class Network {
   }
 }
 
-/** The calls of the file system that change something. */
+/** The WASI calls that modify or sync files. Faults are injected into these. */
 const CHANGES = ["fd_pwrite", "fd_write", "fd_sync", "fd_datasync", "fd_filestat_set_size", "path_rename", "path_unlink_file"];
 const EIO = 29;
 const ENOSPC = 51;
@@ -397,7 +397,7 @@ export class Device {
     });
   }
 
-  /** Returns the error of the next change of a file, if it has one. */
+  /** Counts one file change. Returns the errno to inject, or undefined if the change should succeed. */
   errno() {
     const { fault } = this;
     if (this.isDying) return EIO;
@@ -416,7 +416,10 @@ export class Device {
       this.#perform("leave", [], tab.post).catch(() => {});
       tab.kill();
     };
-    /** Does what src/kept.js does. The leader may get the tab's own message and those of other tabs at once. @param {() => void} stored */
+    /**
+     * Saves unanswered appends as src/kept.js does. Adds duplicates, because several tabs may send them at once.
+     * @param {() => void} stored
+     */
     const close = (stored) => {
       const own = tab.unsent.filter(({ call }) => call === "append" && this.#below(2)).flatMap(({ args }) => args[0]);
       this.#kept.add({ appends: [...own, ...tab.unanswered, ...(this.#below(2) ? tab.unanswered : [])], stored });
@@ -489,7 +492,7 @@ export class Device {
   }
 }
 
-/** Does what `Tab` of src/tabs.js does: it sends a new leader the calls that have no answer. */
+/** Models `Tab` of src/tabs.js, which resends unanswered calls to a new leader. */
 class Tab {
   /** @type {import("../../src/queue.js").Listener | undefined} */
   listener;
