@@ -1,6 +1,6 @@
-// The page's addresses, such as `#/streams/shop/orders?record=7`. They hold all that a reload or a link must restore.
+// Parses and builds addresses such as `#/streams/shop/orders?record=7`. They hold the state that a reload restores.
 
-/** @typedef {{ view: string, name: string, query: URLSearchParams }} Address `name` is a stream's, or empty */
+/** @typedef {{ view: string, name: string, query: URLSearchParams }} Address `name` is a stream name, or empty */
 
 /** @returns {Address} */
 export function currentAddress() {
@@ -24,7 +24,7 @@ export function amendAddress(parameters) {
   history.replaceState(null, "", hrefOf(view, name, { ...Object.fromEntries(query), ...parameters }));
 }
 
-/** Returns a stream's name as it is in a path. @param {string} name */
+/** Percent-encodes a stream name, except for its slashes. @param {string} name */
 export function escaped(name) {
   return name.split("/").map(encodeURIComponent).join("/");
 }

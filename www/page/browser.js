@@ -11,7 +11,6 @@ const NAME = "page";
 /** This limit is small, so that the page soon has more than one segment to show. */
 const SEGMENT_BYTES_MAX = 64 << 10;
 
-/** The log that this page keeps in the browser. */
 export class BrowserLog {
   /** @type {Log | undefined} */
   #log;
@@ -39,7 +38,7 @@ export class BrowserLog {
     return this.#open.role === "leader";
   }
 
-  /** "leader" if this tab has the files open, "follower" if another tab has; undefined while the log is not open. */
+  /** "leader" if the files are open in this tab, "follower" if in another. Undefined while the log is closed. */
   get role() {
     return this.#log?.role;
   }
@@ -77,7 +76,7 @@ export class BrowserLog {
   }
 
   /**
-   * Appends each record by itself, all at the same time, so that they share flushes.
+   * Appends the records concurrently, one append each, so that they share flushes.
    *
    * @param {NewRecord[]} records
    * @param {Durability} [durability]
@@ -128,7 +127,7 @@ export class BrowserLog {
     return this.#open.readFile(name, position, bytes);
   }
 
-  /** Returns what was scanned when a worker last opened the files. */
+  /** Returns the report of the latest recovery scan. */
   async recoveryReport() {
     return this.#open.recoveryReport();
   }

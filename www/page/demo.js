@@ -11,7 +11,7 @@ import { hex, reason } from "./text.js";
 
 /** @typedef {{ stream: string, offline: string[] }} Started the demo's stream, and the devices whose network is off */
 
-/** The stream expires when it was not used for this long. */
+/** The stream expires after this long without use. */
 const TTL_SECONDS = 86_400;
 const NO_RIGHTS =
   "This token may not create, append to and read a stream for the demo. Log in with one that may, such as that of: " +
@@ -20,7 +20,7 @@ const NO_FILES =
   "The devices keep their copies in the browser’s file system (OPFS), which this window does not offer. " +
   "Open the page over HTTPS or on localhost, in a window that is not private, in a current Chrome, Firefox or Safari.";
 
-/** All tabs show the same demo. @type {Stored<Started>} */
+/** Stored in localStorage, so that all tabs show the same demo. @type {Stored<Started>} */
 const stored = new Stored("localStorage", "demo");
 /** Settles when the latest step is done. Steps run one at a time, even across leaving and reopening the view. */
 let steps = Promise.resolve();
@@ -84,7 +84,7 @@ class Demo {
     this.#run({ stream, offline: [] });
   }
 
-  /** Shows the demo as it is stored: after a reload, or when another tab has changed it. */
+  /** Restores the demo from localStorage, after a reload or a change by another tab. */
   async #resume() {
     const started = stored.get();
     if (!started || started.stream !== this.#started?.stream) {
@@ -127,7 +127,7 @@ class Demo {
   async #close() {
     this.#started = undefined;
     this.#following?.abort();
-    // A replica that another tab has removed may fail to close.
+    // Ignore errors: closing may fail if another tab has removed the replica.
     await Promise.allSettled(this.#devices.map((it) => it.close()));
   }
 
@@ -152,7 +152,7 @@ class Demo {
   }
 }
 
-/** Creates the demo's stream. It compacts itself, unless the server's engine cannot do that. @param {string} stream */
+/** Creates the demo's stream, with compaction by key if the engine supports it. @param {string} stream */
 async function create(stream) {
   const headers = { "content-type": "application/json", "stream-ttl": `${TTL_SECONDS}` };
   try {
@@ -163,7 +163,7 @@ async function create(stream) {
   }
 }
 
-/** Returns a name for a stream that the token may create, append to and read, if there is one. */
+/** Returns a random stream name that the token may create, append to and read, or undefined if it allows none. */
 function newName() {
   const last = `demo/${hex(crypto.getRandomValues(new Uint8Array(4)))}`;
   const rights = /** @type {const} */ (["create", "append", "read"]);

@@ -1,5 +1,5 @@
-// One device of the demo: a shopping list on a replica of its own. An item's text is its key, and its value says whether
-// it is done.
+// One device of the demo: a shopping list with its own replica. A record's key is an item's text, and its value says
+// whether the item is done.
 
 import { Replica } from "../src/replica.js";
 import { control, copyOf, element, find, onSubmit, setText } from "./dom.js";
@@ -20,7 +20,7 @@ export class Device {
   #switch = control(this.root, "network");
   /** @type {Replica | undefined} */
   #replica;
-  /** Ends the listeners of the replica. @type {(() => void)[]} */
+  /** Functions that unsubscribe from the replica. @type {(() => void)[]} */
   #stops = [];
   /** @type {Items} */
   #items = new Map();
@@ -62,7 +62,7 @@ export class Device {
     await this.#replica?.appendBatch([...FIRST_ITEMS].map(([key, { done }]) => ({ key, value: { done } })));
   }
 
-  /** Sets the switch for the network, and lets the user edit. @param {boolean} isOnline */
+  /** Connects or disconnects the replica, and enables editing. @param {boolean} isOnline */
   run(isOnline) {
     if (!this.#replica) return;
     this.#switch.checked = isOnline;
@@ -153,7 +153,7 @@ export class Device {
 
 /**
  * @param {Items} items
- * @param {{ key?: string | undefined, value?: any, isPending: boolean }} entry any client may have appended it
+ * @param {{ key?: string | undefined, value?: any, isPending: boolean }} entry may have any value
  * @returns {Items}
  */
 function reduce(items, { key, value, isPending }) {

@@ -1,4 +1,4 @@
-// The middle of the demo: the latest records of its stream, as the server has them.
+// The demo's middle panel, which lists the stream's latest records on the server.
 
 import { decodeFrames } from "../frame.js";
 import { hrefOf } from "./address.js";

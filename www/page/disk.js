@@ -93,7 +93,7 @@ let shows = 0;
  * Selects a record of this browser's log, and shows it in the list, the picture and the dump.
  *
  * @param {bigint} offset
- * @param {boolean} [isNear] whether to take the nearest record if the log does not have this offset
+ * @param {boolean} [isNear] whether to select the nearest record if `offset` is out of range
  */
 async function choose(offset, isNear = false) {
   // The log has no offsets while it is being deleted.
@@ -114,7 +114,7 @@ async function choose(offset, isNear = false) {
 /**
  * Shows the bytes of a record that is on the server.
  *
- * @param {string} log the title of its log
+ * @param {string} log the title of the record's log
  * @param {LogRecord} record
  */
 function chooseOfServer(log, record) {
@@ -156,7 +156,7 @@ async function showBytes(offset) {
   }
 }
 
-/** Gives this browser's log some records at the first visit, so that the view has bytes to show. */
+/** Appends example records on the first visit, so that the view has bytes to show. */
 async function appendExamples() {
   /** @type {Stored<boolean>} */
   const visited = new Stored("localStorage", "disk visited");
@@ -170,7 +170,7 @@ async function openBrowserLog() {
   for (let isOpen = false; !isOpen; ) {
     try {
       await browserLog.open();
-      // The view works without examples, for instance if the storage is full.
+      // Ignore errors, such as full storage: the view works without examples.
       await appendExamples().catch(() => {});
       browser.follow();
       isOpen = true;

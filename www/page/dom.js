@@ -1,4 +1,4 @@
-// Functions that create and find elements of the page, and wait for it.
+// Functions that create, find and update DOM elements, and that wait for visibility or a delay.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -38,8 +38,6 @@ export function find(root, selector) {
 }
 
 /**
- * Returns the control with this name.
- *
  * @param {ParentNode} root
  * @param {string} name
  */
@@ -54,7 +52,7 @@ export function copyOf(template) {
 }
 
 /**
- * Calls a function instead of sending a form.
+ * Calls `submit` when the form is submitted, and prevents the browser's own submission.
  *
  * @param {HTMLElement} form
  * @param {() => unknown} submit
@@ -71,7 +69,6 @@ export function setText(of, text) {
   if (of.textContent !== text) of.textContent = text;
 }
 
-/** Waits until the page is visible. */
 export async function visible() {
   while (document.hidden) {
     await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));

@@ -1,5 +1,4 @@
-// Shows a record's frame: its bytes and those of its index entry in rows, and a table of fields that highlights their
-// bytes.
+// Shows a hex dump of a record's frame and index entry. Pointing at a field in the table highlights its bytes.
 
 import { readVarints } from "../frame.js";
 import { element, find } from "./dom.js";
@@ -27,7 +26,6 @@ const ENTRY_PARTS = [
 
 const narrow = matchMedia("(max-width: 44rem)");
 
-/** The part of the page that shows one frame. */
 export class Dump {
   #about;
   #frame;
@@ -249,7 +247,7 @@ function holds(record, { field, content, end }) {
   }
 }
 
-/** @param {Uint8Array} bytes varints, each a number of milliseconds */
+/** @param {Uint8Array} bytes varints, each a time in milliseconds since 1970 */
 function timesOf(bytes) {
   return readVarints(bytes).map((ms) => timeOf(Number(ms))).join(", ");
 }

@@ -8,14 +8,14 @@ import { ServerError, request } from "./server.js";
  * @property {bigint} lowest
  * @property {bigint} next
  * @property {boolean} isClosed
- * @property {string} version changes if records that were read may no longer be at their offsets
+ * @property {string} version changes when records that were already read may have been removed or replaced
  */
 
-/** Pause before the next request. The server ends a response at once if the stream is closed or missing. */
+/** Delay before reconnecting. Avoids a busy loop: responses for a closed or missing stream end at once. */
 const AGAIN_MS = 2000;
 
 /**
- * Reports a stream's bounds as they change, until the signal is aborted. Goes on after an error.
+ * Calls `onBounds` whenever a stream's bounds change, until the signal is aborted. Reconnects after an error.
  *
  * @param {string} name
  * @param {AbortSignal} signal
@@ -45,7 +45,7 @@ export async function follow(name, signal, onBounds, onError) {
   }
 }
 
-/** Yields the JSON of server-sent events. Of those that arrive together, yields only the last. @param {Response} response */
+/** Yields the parsed JSON of the last server-sent event in each received chunk. @param {Response} response */
 async function* latestEvents({ body }) {
   const reader = /** @type {NonNullable<typeof body>} */ (body).pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -69,7 +69,7 @@ function boundsOf({ streamNextOffset, lowestOffset, revision, streamClosed = fal
   return { lowest: lowest < next ? lowest : next, next, isClosed: streamClosed, version: `${high / LIFE_FACTOR} ${revision}` };
 }
 
-/** Returns an offset in the form of `Stream-Next-Offset`, for any life. @param {bigint} offset */
+/** Formats an offset like `Stream-Next-Offset`, with life 0, which matches any life. @param {bigint} offset */
 export function cursorOf(offset) {
   return [offset / GROUP, offset % GROUP].map((group) => `${group}`.padStart(16, "0")).join("_");
 }

@@ -13,7 +13,7 @@ const KEPT = 500;
 const DRAWN = 200;
 const MEASURED = 200;
 const VALUE_BYTES = 100;
-/** How long a redraw is delayed, so that many appends share it. Drawing slows appends down. */
+/** Delay before a redraw. Drawing slows appends down, so one redraw covers many appends. */
 const DRAWN_MS = 250;
 const DEFAULT_RANGE_MS = /** @type {const} */ ([0.1, 10]);
 

@@ -1,4 +1,4 @@
-// Asks the server what the page may do, and the user for a token if it needs one.
+// Fetches the page's permissions from the server, and asks the user for a token if the server requires one.
 
 import { control, copyOf, element, find, onSubmit, pause } from "./dom.js";
 import { ServerError, request, requestJson } from "./server.js";
@@ -14,7 +14,7 @@ export class Login {
   #parent;
   #onChange;
   #holder = find(document, ".holder");
-  /** The status line of the form, while that is shown. @type {Status | undefined} */
+  /** The login form's status line. Undefined while no form is shown. @type {Status | undefined} */
   #status;
   /** Ends the latest attempt to log in. @type {AbortController | undefined} */
   #entering;
@@ -30,11 +30,11 @@ export class Login {
     find(this.#holder, "button").addEventListener("click", () => this.#ask(""));
   }
 
-  /** Logs in with the session's token. Without one, a server that needs it makes the browser show its own login. */
+  /** Logs in with the session's token. If a required token is missing, the browser shows its HTTP login prompt. */
   async enter() {
     this.#entering?.abort();
     const { signal } = (this.#entering = new AbortController());
-    // Show the form behind the browser's login prompt: a request without credentials gets a 401 without prompting.
+    // To show the form behind the browser's prompt, send a request without credentials. Its 401 opens the form.
     const probe = () => request("v1/token", { credentials: "omit", signal }).catch(() => {});
     if (session.token === undefined) setTimeout(probe, UNASKED_MS);
     while (!signal.aborted) {
@@ -43,7 +43,7 @@ export class Login {
       } catch (error) {
         const status = error instanceof ServerError ? error.status : 0;
         if (status === 401 || signal.aborted) return;
-        // A server without streams has no such route, and no tokens.
+        // A server without streams has no `/v1/token` and checks no tokens, so allow everything.
         if (status === 404) return this.#accept({ admin: ["*"] });
         if (this.#status) this.#status.say(reason(error), true);
         else this.#parent.replaceChildren(element("p", { class: "problem", role: "alert" }, reason(error)));
@@ -86,7 +86,7 @@ export class Login {
       if (/^[!-~]+$/.test(token)) enter(token);
       else status.say("A token has only ASCII characters and no spaces; paste it again", true);
     });
-    // A user who types here does not want the browser's login, which may still be open.
+    // When the user types a token, abort the request that may be keeping the browser's login prompt open.
     input.addEventListener("input", () => this.#entering?.abort());
     control(root, "browser").addEventListener("click", () => enter(undefined));
     this.#parent.replaceChildren(root);

@@ -1,4 +1,4 @@
-// The page. Logs in, and shows the view that its address names.
+// The page's entry point. Logs in, and shows the view selected by the URL fragment.
 
 import { currentAddress } from "./address.js";
 import { element, find } from "./dom.js";
@@ -9,7 +9,7 @@ import { nameText, reason } from "./text.js";
 /** @typedef {(address: import("./address.js").Address) => void} ShowAddress */
 
 /**
- * Adds a view to an element, and returns a function that shows an address in it. Aborting the signal stops the view.
+ * Adds a view to `parent`, and returns a function that navigates within the view. Aborting `signal` stops the view.
  *
  * @typedef {(parent: HTMLElement, signal: AbortSignal) => ShowAddress} OpenView
  */

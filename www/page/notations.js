@@ -1,4 +1,4 @@
-// Writes a value as JSON, text or hex, piece by piece, so that a page can show the beginning of a large one at once.
+// Formats a value as JSON, text or hex. Yields pieces, so that the start of a large value can be shown at once.
 
 import { hex, textOf } from "./text.js";
 

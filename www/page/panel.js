@@ -6,7 +6,7 @@ import { RecordList } from "./records.js";
 import { OFFSET_MAX, count, counted, duration, fromHex, offsetOf, reason, size } from "./text.js";
 
 /**
- * A log as a panel uses it: texts to show, and functions to call.
+ * The labels and operations that a panel needs for its log.
  *
  * @typedef {object} Subject
  * @property {string} title
@@ -33,15 +33,14 @@ const FIRST_VALUE = "hello world";
 const SHOWN_AT_FIRST = 100n;
 const LISTED_BYTES = 64 << 10;
 const SCANNED_BYTES = 1 << 20;
-/** A shell command with more characters is not shown: it would be of no use. */
+/** Longer shell commands are not shown. */
 const COMMAND_CHARACTERS_MAX = 160;
 const RETRY_MS = 1000;
-/** Pause between two updates of the list, so that many records share one. Drawing slows appends down. */
+/** Pause between list updates. Drawing slows appends down, so one update covers many records. */
 const DRAWN_MS = 100;
 /** How often the panel checks which tab has the files open. */
 const WHERE_MS = 500;
 
-/** The part of the page that shows one log. */
 export class Panel {
   #subject;
   #section;
@@ -53,7 +52,7 @@ export class Panel {
   #last = Promise.resolve();
   /** The message that says why the log cannot be followed. @type {string | undefined} */
   #why;
-  /** Counts the calls of `follow`. A newer call ends the loop of the one before. */
+  /** Incremented by `follow` and `stop`. The loop in `#follow` exits when this number changes. */
   #following = 0;
 
   /**
@@ -85,7 +84,6 @@ export class Panel {
     void this.#follow(++this.#following);
   }
 
-  /** Stops following the log. */
   stop() {
     this.#following++;
   }
@@ -113,7 +111,7 @@ export class Panel {
     this.#why = why;
   }
 
-  /** Shows which tab has the files open. No event tells when another tab takes over. */
+  /** Shows which tab has the files open. Called on a timer, because a change of leader fires no event. */
   #showWhere() {
     const shown = find(this.#section, ".state");
     const where = this.#subject.whereOpen?.();
@@ -184,7 +182,7 @@ export class Panel {
     const records = await this.#subject.readBatch(offset, LISTED_BYTES);
     const [record] = records;
     if (!record) throw new RangeError(`There is no record ${offset} yet; the log ends before it`);
-    // Stop following the log, so that new records do not push these away.
+    // Stop following the log, so that new records do not displace the requested ones.
     this.#input("follow").checked = false;
     this.#list.show(records);
     this.#choose(record);
@@ -300,7 +298,7 @@ export class Panel {
 
   /**
    * @param {string} name
-   * @returns {HTMLInputElement} or a button, or a group of radio buttons
+   * @returns {HTMLInputElement} may actually be a button or a group of radio buttons
    */
   #input(name) {
     const input = this.#append.elements.namedItem(name) ?? this.#read.elements.namedItem(name);

@@ -37,7 +37,7 @@ export class Picture {
   #chosen;
   /** @type {Frame[]} */
   #frames = [];
-  /** Counts the calls of `#draw`. An older call does not draw over a newer one. */
+  /** Counts the calls of `#draw`, so that a call can detect a newer one and discard its own result. */
   #drawing = 0;
 
   /**
@@ -110,8 +110,8 @@ export class Picture {
   }
 
   /**
-   * Returns the frames around a record, with their positions. The positions come from the index or, if it does not have
-   * the entry yet, from the log.
+   * Returns the frames around the record `chosen`. Reads their positions from the index, or calls `locate` for records
+   * that are not indexed yet.
    *
    * @param {SegmentSummary} segment
    * @param {bigint} chosen

@@ -10,8 +10,8 @@ import { count, duration, reason, size, span } from "./text.js";
 /**
  * @typedef {object} Plot
  * @property {string} title
- * @property {(now: (name: string) => number, grown: (name: string) => number, seconds: number) => number} value gets the
- *   metrics, and their growth in the seconds since the sample before. Returns NaN if there is no value
+ * @property {(now: (name: string) => number, grown: (name: string) => number, seconds: number) => number} value
+ *   computes a point, or NaN. `now` returns a metric, and `grown` its increase in the `seconds` since the last sample
  * @property {(value: number) => string} format
  * @property {string} none the text shown if no sample has a value
  */

@@ -7,7 +7,7 @@ import { count, counted, duration, reason, size } from "./text.js";
 
 /** @typedef {import("./browser.js").BrowserLog} BrowserLog */
 
-/** How long records are appended before the worker is killed: a random time between these two. */
+/** The worker is killed after appending for a random time in this range. */
 const SENT_MS_MIN = 100;
 const SENT_MS_MAX = 400;
 const SENT_AT_ONCE = 8;
@@ -66,7 +66,7 @@ export class PowerCutDemo {
       }
     };
     const sending = Promise.all(Array.from({ length: SENT_AT_ONCE }, send));
-    // Do not wait if an append fails: the error is shown at once.
+    // Race the delay against the appends, so that a failed append is reported at once.
     const ms = SENT_MS_MIN + Math.random() * (SENT_MS_MAX - SENT_MS_MIN);
     await Promise.race([sending, pause(ms)]);
     isSending = false;
@@ -74,8 +74,8 @@ export class PowerCutDemo {
     log.kill();
     const acknowledgedBefore = acknowledged.size;
     onState("ended");
-    // The answer comes once another worker has opened the files. Appends without an answer are sent again, or fail
-    // because it is not known whether they were done.
+    // `recoveryReport` resolves once a new worker has opened the files. Unanswered appends are then retried, or fail
+    // because their outcome is unknown.
     const [report] = await Promise.all([log.recoveryReport(), sending]);
     const openMs = performance.now() - killed;
     onState("open");

@@ -1,5 +1,4 @@
-// Moves through a stream of any length. The list holds the records of one range of offsets, which grows at the end that
-// the user scrolls to, and shrinks at the other.
+// An infinitely scrolling list of a stream's records. It holds one range of offsets, which moves as the user scrolls.
 
 import { amendAddress } from "./address.js";
 import { control, find, onSubmit, pause, setText } from "./dom.js";
@@ -15,7 +14,7 @@ import { nameText, offsetOf, reason } from "./text.js";
 const ROWS_MAX = 3 * STEP_RECORDS;
 const VISIBLE_ROWS = 12;
 const RETRY_MS = 1000;
-/** Pause between two updates of a list that follows the end, so that many records share one. */
+/** Pause between list updates while following the stream's end, so that one update covers many records. */
 const DRAWN_MS = 100;
 
 export class RecordBrowser {
@@ -35,13 +34,13 @@ export class RecordBrowser {
   /** The list has all matches from `#from` (inclusive) to `#to` (exclusive). */
   #from = 0n;
   #to = 0n;
-  /** Where the list was last told to begin. Undefined for the end. @type {bigint | undefined} */
+  /** The offset last passed to `#begin`. Undefined means the stream's end. @type {bigint | undefined} */
   #start;
   /** Ends the loop that fills the list. @type {AbortController | undefined} */
   #filling;
   /** Wakes the loop in `#fill`. */
   #wake = () => {};
-  /** The scroll position at the last move to the end. */
+  /** The list's `scrollTop` after the last automatic scroll to the end. */
   #endTop = 0;
 
   /**
@@ -113,7 +112,7 @@ export class RecordBrowser {
     });
   }
 
-  /** @param {string} place an offset, a time, or how long ago */
+  /** @param {string} place an offset, a time, or a duration before now */
   async #jump(place) {
     // Also accept times in the page's display format, by converting them to ISO 8601.
     const since = encodeURIComponent(place.replace(" UTC", "Z").replace(/^(\d+-\d+-\d+) /, "$1T"));
@@ -203,7 +202,7 @@ export class RecordBrowser {
   async #addEarlier(search, signal) {
     const { found, reached } = await search.backward(this.#from, /** @type {Bounds} */ (this.#bounds).lowest);
     signal.throwIfAborted();
-    // Some of these records were removed during the request, so the loop reads again.
+    // Discard the result if some of its records were removed during the request. `#fill` then reads again.
     if (reached < (this.#bounds?.lowest ?? 0n)) return;
     const isFull = this.#list.length + found.length > ROWS_MAX;
     this.#list.addBefore(found);

@@ -12,9 +12,9 @@ import { hex, nameText, reason, size, textOf, timeOf } from "./text.js";
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("./follow.js").Bounds} Bounds */
 
-/** How many characters of a value are added at a time. */
+/** How many characters of a value are shown at first, and added by each click on the button `more`. */
 const SHOWN_CHARACTERS = 100_000;
-/** How many bytes are shown of a key or a header. */
+/** Keys and headers are truncated to this many bytes for display. */
 const FACT_BYTES_MAX = 10_000;
 
 export class RecordDetail {

@@ -6,7 +6,7 @@ import { ServerError, pathOf, request } from "./server.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("./records.js").Excerpt} Excerpt */
-/** @typedef {{ key: string, text: string }} Filter the whole key, and a part of the value; an empty one matches all */
+/** @typedef {{ key: string, text: string }} Filter an exact key and a substring of the value; "" matches all */
 /** @typedef {{ found: Excerpt[], reached: bigint }} Step the matches, and the offset that the search has reached */
 
 /** Maximum number of matches per step. */
@@ -22,7 +22,7 @@ export class RecordSearch {
   #signal;
   #key;
   #text;
-  /** How many offsets the next step backward covers. The server reads only forward. */
+  /** How many offsets `backward` covers per step. The server reads only forward, so each step reads a whole range. */
   #span = STEP_RECORDS / 4;
   /** The average number of bytes per offset in the latest answer. */
   #density = 0;
@@ -44,7 +44,7 @@ export class RecordSearch {
   }
 
   /**
-   * Takes a step from an offset toward a higher one.
+   * Searches one step forward from `from` toward `end` (exclusive).
    *
    * @param {bigint} from
    * @param {bigint} end
@@ -78,7 +78,7 @@ export class RecordSearch {
   }
 
   /**
-   * Makes one request, for about this many offsets.
+   * Makes one request, sized to cover about `offsets` records, and returns the matches below `end`.
    *
    * @param {bigint} from
    * @param {bigint} end
@@ -91,12 +91,12 @@ export class RecordSearch {
       const { frames, next } = await readFrames(this.#name, from, bytesMax, this.#signal);
       if (next <= from) throw new RangeError(`the stream no longer has the offset ${from}`);
       this.#density = frames.length / Number(next - from);
-      // Most answers have no match, and need not be decoded.
+      // Search the raw bytes first, to avoid decoding the many responses without a match.
       const all = this.isFiltered ? bytewise.decode(frames) : "";
       const records = all.includes(this.#key) && all.includes(this.#text) ? decodeFrames(frames) : [];
       return { matches: records.filter((it) => it.offset < end && this.#matches(it)), next: next < end ? next : end, bytes: frames.length };
     } catch (error) {
-      // The server says where to go on after a damaged record.
+      // For a damaged record, the server answers 500 with the offset at which to resume.
       const after = error instanceof ServerError && error.status === 500 && error.headers?.get("next-offset");
       if (!after) throw error;
       const damaged = { offset: BigInt(after) - 1n, timestampMs: undefined, key: undefined, value: undefined, frame: { length: 0 } };
@@ -136,7 +136,7 @@ async function readFrames(name, from, bytesMax, signal) {
   return { frames: new Uint8Array(await response.arrayBuffer()), next: BigInt(response.headers.get("next-offset") ?? from) };
 }
 
-/** Copies what a list shows of a record, so that the list does not keep whole answers in memory. @param {Excerpt} record */
+/** Copies the displayed parts of a record, so that the response buffer can be freed. @param {Excerpt} record */
 function excerptOf({ offset, timestampMs, key, value, frame: { length } }) {
   return { offset, timestampMs, key: key?.slice(0, EXCERPT_BYTES + 1), value: value?.slice(0, EXCERPT_BYTES + 1), frame: { length } };
 }

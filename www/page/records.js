@@ -14,11 +14,11 @@ import { count, hex, size, textOf } from "./text.js";
  * @property {{ length: number }} frame
  */
 
-/** How many bytes are shown of a text. */
+/** Text is truncated to this many bytes for display. */
 export const EXCERPT_BYTES = 200;
-/** How many bytes are shown of a value that is not text. */
+/** Binary data is truncated to this many bytes for display. */
 const HEX_BYTES_MAX = 16;
-/** From this size on the number of bytes is rounded, because the column is narrow. */
+/** Sizes of at least this many bytes are rounded to fit the column. */
 const COUNTED_BYTES_MAX = 100_000;
 
 /** @template {Excerpt} R */
@@ -35,7 +35,7 @@ export class RecordList {
   /** Called with the record that the user chose. @type {(record: R) => void} */
   onChoose = () => {};
   /**
-   * Called with the next offset when the arrow keys lead past the first or the last row.
+   * Called with the adjacent offset when an arrow key moves past the first or last row.
    *
    * @type {(offset: bigint) => void}
    */
@@ -112,7 +112,7 @@ export class RecordList {
   }
 
   /**
-   * Changes the rows, and scrolls so that one of them does not move.
+   * Runs `change`, then scrolls so that `row` stays at the same place on screen.
    *
    * @param {Element | null} row
    * @param {() => void} change

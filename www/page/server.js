@@ -8,15 +8,15 @@ import { session } from "./session.js";
 
 /** Relative to the page, because a proxy may mount the server under a path prefix. */
 export const SERVER_URL = new URL(".", location.href).href;
-/** How long the server may wait for a new record before it answers. This can delay its shutdown by as much. */
+/** The long-poll timeout. A waiting request can delay the server's shutdown by this long. */
 const WAIT_MS = 2000;
 
-/** An error of the server. `status` is the HTTP status, or 0 if there was no answer; the message is for people. */
+/** A failed request. `status` is the HTTP status, or 0 if there was no response. */
 export class ServerError extends Error {
   /**
    * @param {number} status
    * @param {string} message
-   * @param {Headers} [headers] those of the answer
+   * @param {Headers} [headers] the response headers
    */
   constructor(status, message, headers) {
     super(message);
@@ -27,7 +27,7 @@ export class ServerError extends Error {
 }
 
 /**
- * Sends a request with the session's token, and returns its answer if that is a success.
+ * Sends a request with the session's token, and returns the response. Throws unless the status is 2xx.
  *
  * @param {string} path
  * @param {RequestInit & { headers?: Record<string, string> }} [options]
@@ -96,8 +96,8 @@ export class Server {
   }
 
   /**
-   * Reads consecutive records from an offset on: about `bytesMax` bytes, but at least one record. Returns none at the
-   * end of the log; with `waits`, only after it has waited a while for a new one.
+   * Reads about `bytesMax` bytes of records starting at `from`, but at least one record. Returns an empty array at the
+   * end of the log. With `waits`, first waits up to `WAIT_MS` for a new record.
    *
    * @param {bigint} from
    * @param {number} bytesMax
@@ -140,8 +140,8 @@ export function appendBody(value, key) {
 }
 
 /**
- * Converts offsets in JSON to bigints. Uses their text if the browser provides it, because numbers above 2^53 are
- * rounded.
+ * A `JSON.parse` reviver that converts offsets to bigints. Uses the source text if the browser provides it, because
+ * parsed numbers above 2^53 are rounded.
  *
  * @param {string} name
  * @param {any} value

@@ -1,4 +1,4 @@
-// The token that was pasted into this tab, and what the page's requests may do.
+// Holds the token that was pasted into this tab, and the page's permissions.
 
 import { Stored } from "./stored.js";
 
@@ -15,9 +15,9 @@ const stored = new Stored("sessionStorage", "token");
 
 class Session {
   #token = stored.get();
-  /** Undefined until the server has accepted the page's requests. @type {Grant | undefined} */
+  /** The page's permissions. Undefined until login succeeds. @type {Grant | undefined} */
   grant;
-  /** Called when the server refuses the token, with its reason if the token was pasted. @type {(why: string) => void} */
+  /** Called on a 401. `why` is the server's reason, or empty without a pasted token. @type {(why: string) => void} */
   onRefused = () => {};
 
   /** The pasted token. Undefined with the browser's HTTP login, or without a login. */
@@ -35,16 +35,16 @@ class Session {
     return this.#token === undefined ? {} : { authorization: `Bearer ${this.#token}` };
   }
 
-  /** Returns the names and patterns of the logs to which the token has a right. @param {Right} right */
+  /** Returns the log names and patterns for which the token has `right`. @param {Right} right */
   patterns(right) {
     return [...(this.grant?.[right] ?? []), ...(this.grant?.admin ?? [])];
   }
 
   /**
-   * Returns whether to offer an action. The server checks the right again.
+   * Returns whether the token has `right` on a log. Only controls what the page offers; the server enforces rights.
    *
    * @param {Right} right
-   * @param {string} name a stream's, or `/` for the log at `/`
+   * @param {string} name a stream name, or `/` for the log at `/`
    */
   allows(right, name) {
     const covers = (/** @type {string} */ it) => it === name || it === "*" || (name !== "/" && it.endsWith("*") && name.startsWith(it.slice(0, -1)));

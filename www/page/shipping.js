@@ -15,7 +15,7 @@ export class Shipping {
   /** Set while the log is being shipped. @type {AbortController | undefined} */
   #shipping;
   #began = 0;
-  /** How long it took until the server had all records for the first time. @type {number | undefined} */
+  /** Time from the start of shipping until the server first caught up. @type {number | undefined} */
   #caughtUpMs;
 
   /**
@@ -35,7 +35,6 @@ export class Shipping {
     find(section, "[name=download]").addEventListener("click", () => this.#download());
   }
 
-  /** Stops shipping. */
   stop() {
     this.#shipping?.abort();
   }
@@ -70,10 +69,10 @@ export class Shipping {
 
   /**
    * @param {Progress} progress
-   * @param {bigint} first the first offset that the server did not have before
+   * @param {bigint} first the offset at which this run of shipping started
    */
   async #tell({ shippedOffset, error }, first) {
-    // Get the current offsets, because records may have been appended since.
+    // Get the current offsets, because records may have been appended since the progress report.
     const { lowestOffset, nextOffset } = await this.#log.offsets();
     const all = nextOffset - lowestOffset;
     if (shippedOffset >= nextOffset) this.#caughtUpMs ??= performance.now() - this.#began;
@@ -96,7 +95,7 @@ export class Shipping {
       link.href = url;
       link.download = `${this.#log.name}.tar`;
       link.click();
-      // Release the archive later: by then the download has started.
+      // Revoke the URL after a delay, to give the download time to start.
       setTimeout(() => URL.revokeObjectURL(url), 60_000);
       this.#say(`${this.#log.name}.tar, ${size(archive.size)}. Unpack it into a directory and open that with \`proglog serve --dir\`.`);
     } catch (error) {

@@ -1,5 +1,5 @@
-// Tells the user what an action did. Failures of regular updates go to a line of the class `problem` instead, so that
-// neither replaces the other.
+// Shows the result of a user action. Polling errors go to a separate `.problem` element, so that they do not overwrite
+// the result.
 
 import { reason } from "./text.js";
 
@@ -20,7 +20,7 @@ export class Status {
     this.#line.textContent = message;
   }
 
-  /** Runs an action, and says what it returns or why it failed. @param {() => Promise<string>} action */
+  /** Runs an action, and shows the message that it returns or its error. @param {() => Promise<string>} action */
   async tell(action) {
     try {
       this.say(await action());

@@ -1,4 +1,4 @@
-// Shows how much storage the browser gives this page, asks it to keep the log, and deletes the log.
+// Shows the browser's storage quota, with buttons to request persistent storage and to delete the log.
 
 import { describeIn, find } from "./dom.js";
 import { reason, size } from "./text.js";
@@ -15,8 +15,8 @@ export class Storage {
   /**
    * @param {HTMLElement} section
    * @param {BrowserLog} log
-   * @param {{ onDelete: () => void, onReopened: () => void }} hooks called before the log is deleted, and once it is
-   *   open again, even if the deletion failed
+   * @param {{ onDelete: () => void, onReopened: () => void }} hooks `onDelete` runs before the deletion. `onReopened`
+   *   runs once the log is open again, even if the deletion failed
    */
   constructor(section, log, { onDelete, onReopened }) {
     this.#section = section;

@@ -15,7 +15,7 @@ import { count, expiry, nameText, offsetOf, reason, size, span, timeOf } from ".
 /** @typedef {import("./follow.js").Bounds} Bounds */
 /** @typedef {{ reader: string, offset: bigint, told_ms: number, lag: number }} Reader */
 
-/** Pause between two updates of the size and the readers. */
+/** Polling interval for the stream's size and readers. */
 const DESCRIBED_MS = 2000;
 /** The maximum number of readers shown. Those with the greatest lag are chosen. */
 const READERS_MAX = 50;
@@ -34,7 +34,7 @@ export class Stream {
   #bytes;
   /** @type {{ offset: bigint, bytes: number } | null} */
   #summary = null;
-  /** Ends the updates of the size and the readers. @type {AbortController | undefined} */
+  /** Aborts the polling loop in `#describe`. @type {AbortController | undefined} */
   #described;
 
   /**
@@ -107,7 +107,7 @@ export class Stream {
     setText(find(this.root, ".problem"), isGone ? "There is no such stream. It may have been deleted, or have expired." : reason(error));
   }
 
-  /** Gets the settings and the summary, and regularly the size and the readers. Ends the updates of earlier calls. */
+  /** Fetches the settings and summary once, and polls the size and readers. Stops any earlier polling loop. */
   async #describe() {
     this.#described?.abort();
     const { signal } = (this.#described = new AbortController());

@@ -7,7 +7,7 @@ import { session } from "./session.js";
 import { Status } from "./status.js";
 import { nameText, offsetOf, reason } from "./text.js";
 
-/** @typedef {(message: string, name: string) => void} OnDone gets what was done, and the stream to show now */
+/** @typedef {(message: string, name: string) => void} OnDone gets a success message and the stream to select */
 
 /**
  * @param {AbortSignal} signal closes the dialog
@@ -113,7 +113,7 @@ function confirmation(verb, object, consequence) {
  *
  * @param {HTMLElement} root
  * @param {AbortSignal} signal
- * @param {(fields: Record<string, string>) => Promise<() => void>} action returns what to do once the dialog is closed
+ * @param {(fields: Record<string, string>) => Promise<() => void>} action returns a callback to run after closing
  */
 function ask(root, signal, action) {
   const dialog = /** @type {HTMLDialogElement} */ (root);

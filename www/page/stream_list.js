@@ -12,7 +12,7 @@ import { counted, nameText, reason } from "./text.js";
 /** @typedef {{ streams: import("./stream_rows.js").Listed[], groups?: string[], next?: string, damaged?: number }} Page */
 
 const PAGE_ROWS = 25;
-/** Pause between two updates. */
+/** Polling interval for the list. */
 const LISTED_MS = 3000;
 /** The search begins this long after the last keystroke. */
 const TYPED_MS = 120;
@@ -22,14 +22,14 @@ export class StreamList {
   #body;
   #signal;
   #status;
-  /** The page that is wanted: the streams with this prefix whose names sort after `after`. */
+  /** The requested page: the streams whose names start with `prefix` and sort after `after`. */
   #place = { prefix: "", after: "" };
   /** The `after` of each earlier page. @type {string[]} */
   #earlier = [];
-  /** The `after` of the next page, once it is known that there is one. @type {string | undefined} */
+  /** The `after` of the next page. Undefined while loading, and on the last page. @type {string | undefined} */
   #next;
   #chosen = "";
-  /** Ends the updates that are running. @type {AbortController | undefined} */
+  /** Aborts the polling loop in `#update`. @type {AbortController | undefined} */
   #updates;
 
   /**
@@ -93,7 +93,7 @@ export class StreamList {
   }
 
   /**
-   * Says what the user did to a stream, updates the list, and chooses a stream or none.
+   * Shows `message` in the status line, refreshes the list, and selects the stream `name` (none if `name` is empty).
    *
    * @param {string} message
    * @param {string} name
@@ -114,7 +114,7 @@ export class StreamList {
     void this.#update();
   }
 
-  /** Updates the list at once and then regularly. Ends the updates of earlier calls. */
+  /** Refreshes the list now and every `LISTED_MS`. Stops any earlier polling loop. */
   async #update() {
     this.#updates?.abort();
     const { signal } = (this.#updates = new AbortController());
@@ -158,7 +158,7 @@ export class StreamList {
 }
 
 /**
- * Returns all streams with a prefix if they fit on one page. Otherwise returns a page on which each group takes one row.
+ * Fetches one page of streams. If the matches need several pages, groups their names up to the next slash.
  *
  * @param {{ prefix: string, after: string }} place
  * @param {AbortSignal} signal
@@ -170,7 +170,7 @@ async function readPage(place, signal) {
   return list({ details: "true", ...(!fits && { delimiter: "/" }) });
 }
 
-/** Returns links to the whole list, and to each group in a prefix. @param {string} prefix */
+/** Returns breadcrumb links: to the whole list, and to each path segment of `prefix`. @param {string} prefix */
 function linksUpFrom(prefix) {
   const parts = prefix ? ["", ...(prefix.match(/[^/]*\//g) ?? [])] : [];
   return parts.map((part, at) => element("a", { href: hrefOf("streams", "", { prefix: parts.slice(0, at + 1).join("") }) }, nameText(part) || "All streams"));

@@ -18,14 +18,14 @@ import { count, expiry, fromNow, nameText, size, timeOf } from "./text.js";
  * @property {string} [expires_at]
  */
 
-/** @typedef {{ name: string, parent: string, stream?: Listed }} Row a stream or a group, and the group that it is in */
+/** @typedef {{ name: string, parent: string, stream?: Listed }} Row a stream or group in the group `parent` */
 
 /**
  * Shows groups and streams in the order of their names. A stream that is in a group gets that group as its heading.
  *
  * @param {HTMLTableSectionElement} body
- * @param {string} prefix with which all names begin
- * @param {string[]} groups those whose streams are not listed
+ * @param {string} prefix the common prefix of all names
+ * @param {string[]} groups the collapsed groups, whose streams are not listed
  * @param {Listed[]} streams
  */
 export function drawRows(body, prefix, groups, streams) {

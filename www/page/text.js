@@ -1,6 +1,6 @@
 // Converts bytes, numbers and errors to text for people, and hex digits to bytes.
 
-/** How many characters `describe` shows of a text. */
+/** `describe` truncates text to this many characters. */
 const CHARACTERS_MAX = 100_000;
 
 /**
@@ -26,7 +26,6 @@ export function fromHex(text) {
   return Uint8Array.from(digits.match(/../g) ?? [], (pair) => parseInt(pair, 16));
 }
 
-/** The largest number of 64 bits. */
 export const OFFSET_MAX = 2n ** 64n - 1n;
 
 /** Parses an offset. Returns undefined if the text is not a valid offset. @param {string} text */
@@ -35,11 +34,10 @@ export function offsetOf(text) {
 }
 
 /**
- * Returns the bytes as text, or undefined if they are not text: UTF-8 without control characters other than line ends
- * and tabs.
+ * Decodes UTF-8. Returns undefined if it is invalid, or has control characters other than line ends and tabs.
  *
  * @param {Uint8Array} bytes
- * @param {boolean} [isCut] whether they may end in the middle of a character
+ * @param {boolean} [isCut] whether `bytes` may end in the middle of a character
  * @returns {string | undefined}
  */
 export function textOf(bytes, isCut = false) {
@@ -58,7 +56,7 @@ export function nameText(name) {
 }
 
 /**
- * Describes bytes in a few words: how many there are, and the text if they are text.
+ * Returns the size and the content of `bytes`, formatted for display.
  *
  * @param {Uint8Array} bytes
  * @returns {{ size: string, content: string }}
@@ -130,13 +128,13 @@ export function fromNow(ms) {
   const seconds = (ms - Date.now()) / 1000;
   const [unit, noun] = SPANS.find(([unit]) => Math.abs(seconds) >= unit) ?? [1, "second"];
   const distance = counted(Math.round(Math.abs(seconds) / unit), noun);
-  // The server's clock may be a little ahead of the browser's.
+  // Treat a few seconds either way as "now", because the server's clock may be ahead of the browser's.
   if (Math.abs(seconds) < 5) return "now";
   return seconds < 0 ? `${distance} ago` : `in ${distance}`;
 }
 
 /**
- * Says when a stream expires.
+ * Formats a stream's expiry: its idle timeout, its fixed expiry time, or "never".
  *
  * @param {number | undefined} ttlSeconds
  * @param {string | undefined} time

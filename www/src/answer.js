@@ -19,11 +19,11 @@ const NUMBER_MAX = 2n ** 63n - 1n;
 /** The HTTP statuses of temporary refusals: request timeout, too early, too many requests. */
 const LATER = [408, 425, 429];
 
-/** A temporary failure, after which it makes sense to try again. */
+/** A temporary failure. The request can be retried. */
 export class Passing extends Error {
-  /** How long the server asks to wait. */
+  /** The delay that the server requested with `Retry-After`. */
   waitMs = 0;
-  /** Whether the caller's headers are the cause, so that another caller may succeed. */
+  /** Whether this tab's `headers` option caused the failure, so that another tab may succeed. */
   isOfCaller = false;
 }
 
@@ -55,7 +55,7 @@ export function isLoss({ status, text }) {
 }
 
 /**
- * Returns whether the server refuses some of the request's records for good, but would take others.
+ * Returns whether the server permanently rejects some of the request's records, as opposed to all appends.
  *
  * @param {Answer} answer
  */
@@ -64,7 +64,7 @@ export function refusesRecords({ status, text, waitMs }) {
 }
 
 /**
- * Returns the last record that the server has of the request's source, if it has any.
+ * Parses the source's last record from an answer. Returns undefined if the server has no record of that source.
  *
  * @param {Answer} answer
  * @returns {Last | undefined}
@@ -79,7 +79,7 @@ export function lastIn(answer) {
 }
 
 /**
- * Returns a number in the JSON of an answer. Reads its digits, because a number above 2^53 would be rounded.
+ * Returns the JSON field `key` as a bigint. Avoids `JSON.parse`, which rounds numbers above 2^53.
  *
  * @param {Answer} answer
  * @param {string} key

@@ -1,4 +1,4 @@
-// Finds records that were already appended, when a tab sends them again.
+// Deduplicates a tab's retried appends by finding their records in the log.
 
 import { decodeFrames, encodeBatch } from "../frame.js";
 
@@ -21,12 +21,12 @@ import { decodeFrames, encodeBatch } from "../frame.js";
 /** How many offsets and bytes are read at a time, from the end of the log backwards. */
 const OFFSETS = 512n;
 const READ_BYTES = 256 << 10;
-/** How far back the search goes from the producer's last record. Older records are not sent again. */
+/** How many offsets to search back from the producer's last record. Retries are never older than that. */
 const OFFSETS_MAX = 100_000n;
 
 /**
- * Finds the offset of a record by its producer and sequence. The log itself remembers only the last few batches of a
- * producer. But when a leader ends, the log may already have a thousand appends that the leader did not answer.
+ * Finds a record's offset by its producer and sequence. This needs a scan: the log remembers only a producer's last few
+ * batches, but a leader that dies may leave a thousand appends stored and unanswered.
  */
 export class Appended {
   #readBatch;

@@ -34,17 +34,17 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  *   more, the log is read several times
  * @property {number} [tombstonesKeptMs] how long a record that deletes its key is kept, in milliseconds; a day by
  *   default
- * @property {number} [nowMs] the current time, in milliseconds since 1970; by default that of the clock
+ * @property {number} [nowMs] the current time, in milliseconds since 1970; `Date.now()` by default
  */
 
 /**
  * How much of a log is kept. There is no limit by default.
  *
  * @typedef {object} Retention
- * @property {number} [bytesMax] total size of the stores
+ * @property {number} [bytesMax] the maximum total size of the store files
  * @property {number} [ageMaxMs] how long records are kept, in milliseconds. Whole segments are removed, so a record may
  *   be kept up to a quarter longer
- * @property {number} [nowMs] the current time, in milliseconds since 1970; by default that of the clock
+ * @property {number} [nowMs] the current time, in milliseconds since 1970; `Date.now()` by default
  */
 
 /** @typedef {{ lowestOffset: bigint, nextOffset: bigint, durableOffset: bigint }} Offsets */
@@ -59,16 +59,16 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {string} name the log's name
  * @property {Role} role
  * @property {Offsets} offsets as of the last answer; a new object whenever they have changed
- * @property {bigint[]} ends the log's next offset after each time the log became shorter
+ * @property {bigint[]} ends one entry per truncation: the log's next offset after it
  * @property {boolean} isShared whether appends may have to be sent again, and therefore need a producer
  * @property {AbortSignal} connection aborted when another tab has to take over the tasks that this tab does for all
  *   tabs, such as shipping
- * @property {(call: string, args: any[], sinceMs?: number) => Promise<any>} call `sinceMs` is when the call began to wait
- *   for earlier ones, by `performance.now()`
+ * @property {(call: string, args: any[], sinceMs?: number) => Promise<any>} call `sinceMs` is the `performance.now()`
+ *   at which the call was queued
  * @property {Set<import("./appended.js").AppendCall>} [unanswered] the appends that have no answer yet
  * @property {() => void} [keep] called after each change of `unanswered`, to save them if the page is closing
- * @property {(offsets: Offsets, signal?: AbortSignal) => Promise<void>} changed waits until the offsets differ from
- *   these
+ * @property {(offsets: Offsets, signal?: AbortSignal) => Promise<void>} changed waits until the log's offsets differ
+ *   from `offsets`
  * @property {(lock: string, signal: AbortSignal, run: () => Promise<void>) => Promise<void>} alone runs a task while no
  *   other tab runs it
  * @property {(name: string, signal: AbortSignal, heard: (message: any) => void) => (message: object) => void} channel
@@ -76,7 +76,6 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {() => void} end
  */
 
-/** The names of the {@link AppendOptions} and the {@link RecordOptions}. */
 const APPEND_OPTIONS = ["durability", "expectedNextOffset"];
 const RECORD_OPTIONS = ["key", "headers", "timestampMs", "appendedMs", "producer", ...APPEND_OPTIONS];
 /** The allowed fields of a record in a batch. Includes those returned by reads, so that such a record can be appended again. */
@@ -84,7 +83,7 @@ const RECORD_FIELDS = [
   ...["value", "key", "headers", "timestampMs", "appendedMs", "producer"],
   ...["offset", "batchRemaining", "isGap", "checksum", "frame", "parts"],
 ];
-/** Size of the producer id that a tab gives to its appends once they may have to be sent twice. */
+/** Size of the random producer id that a tab uses to deduplicate its retried appends. */
 const PRODUCER_BYTES = 8;
 /** A batch's buffer is reused only if its size is between these limits. */
 const SPARE_BYTES_MIN = 4 << 10;
@@ -95,8 +94,8 @@ const SCANNED_BYTES = 256 << 10;
 const READ_BYTES_MAX = 2 ** 31 - 1;
 
 /**
- * An open log. Calls take effect in the order in which they are made, whether or not they are awaited. `Log` in index.js
- * and in node.js extends this class.
+ * An open log. Calls take effect in the order in which they are made, whether or not they are awaited. `Log` in
+ * index.js and in node.js extends this class.
  */
 export class LogBase {
   #calls;
@@ -139,17 +138,17 @@ export class LogBase {
     return this.#persisted;
   }
 
-  /** The log's lowest offset, as of the last answer. */
+  /** The log's lowest offset. Cached, so it may lag behind changes by other tabs. */
   get lowestOffset() {
     return this.#calls.offsets.lowestOffset;
   }
 
-  /** The offset of the next record, as of the last answer. */
+  /** The offset of the next record. Cached, so it may lag behind changes by other tabs. */
   get nextOffset() {
     return this.#calls.offsets.nextOffset;
   }
 
-  /** All records below this offset are durable, as of the last answer. */
+  /** All records below this offset are durable. Cached, so it may lag behind changes by other tabs. */
   get durableOffset() {
     return this.#calls.offsets.durableOffset;
   }
@@ -213,8 +212,8 @@ export class LogBase {
   }
 
   /**
-   * Reads consecutive records from an offset on: about `bytesMax` bytes, but at least one record. Returns none at the
-   * end of the log.
+   * Reads about `bytesMax` bytes of consecutive records starting at `from`, but at least one record. Returns an empty
+   * array at the end of the log.
    *
    * @param {bigint} from
    * @param {number} [bytesMax]
@@ -273,7 +272,7 @@ export class LogBase {
     while (!signal?.aborted) {
       const { offsets, records } = await this.#queue.read(async (call) => {
         if (seen === undefined) {
-          // Ask for the current end of the log: the known offsets are only as new as the last answer.
+          // Refresh the cached offsets, to get the current end of the log.
           if (from === "end") await call("look");
           next = from === "end" ? this.nextOffset : (from ?? this.lowestOffset);
         }

@@ -1,4 +1,4 @@
-// Checks the arguments of the public methods before anything is done. Browsers and Node.js refuse the same arguments.
+// Validates the arguments of the public methods, in both browsers and Node.js.
 
 import { isBytes, toBytes } from "../frame.js";
 import { ProglogError } from "./error.js";
@@ -21,8 +21,6 @@ export function checkOffset(offset) {
 }
 
 /**
- * Refuses invalid size limits, and an invalid first offset.
- *
  * @param {{ segmentBytesMax?: number, indexBytesMax?: number, recordBytesMax?: number, initialOffset?: bigint }} limits
  */
 export function checkLimits({ segmentBytesMax, indexBytesMax, recordBytesMax, initialOffset = 0n }) {
@@ -35,7 +33,7 @@ export function checkLimits({ segmentBytesMax, indexBytesMax, recordBytesMax, in
 }
 
 /**
- * Returns the module's number for a durability. Refuses an unknown durability.
+ * Returns the wasm module's numeric code for a durability. Throws if the durability is unknown.
  *
  * @param {unknown} durability
  */
@@ -46,8 +44,6 @@ export function checkDurability(durability) {
 }
 
 /**
- * Refuses a name that is not a string, or is empty.
- *
  * @param {unknown} name
  * @param {string} what the kind of name, for the message
  */
@@ -60,7 +56,7 @@ export function checkName(name, what) {
  * Refuses unknown options, so that a misspelt option is not silently ignored.
  *
  * @param {unknown} options
- * @param {string} what the call that has the options, for the message
+ * @param {string} what the name of the call, for the error message
  * @param {readonly string[]} names the known options
  */
 export function checkOptions(options, what, names) {
@@ -129,7 +125,7 @@ export function invalid(message) {
 }
 
 /**
- * Describes a value for a message. Not every value can be converted to a string.
+ * Formats a value for an error message. Gives only the type of objects and symbols, whose conversion can throw.
  *
  * @param {unknown} value
  */

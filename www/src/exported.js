@@ -6,7 +6,11 @@ import { check, openHandle, unpack, withBytes } from "./exports.js";
 
 /** @typedef {import("./exports.js").Exports} Exports */
 /** @typedef {Exclude<keyof Exports, "memory">} Name */
-/** @template {Name} N @typedef {Parameters<Exports[N]> extends [number, ...infer Rest] ? Rest : never} Arguments those after the handle */
+/**
+ * @template {Name} N
+ * @typedef {Parameters<Exports[N]> extends [number, ...infer Rest] ? Rest : never} Arguments the parameters of an
+ *   export, without the leading handle
+ */
 
 const DAY_MS = 24 * 60 * 60 * 1000;
 
@@ -27,8 +31,6 @@ export class ExportedLog {
   #failure;
 
   /**
-   * Opens a log.
-   *
    * @param {Exports} exports
    * @param {string} name the log's name in the module
    * @param {import("./node.js").Options} options
@@ -50,12 +52,12 @@ export class ExportedLog {
     return this.#given(request, (pointer, length) => this.#number("append_batch", pointer, length, promise, expected));
   }
 
-  /** Appends the frames of another log as they are, durably. @param {Uint8Array} frames */
+  /** Durably appends frames from another log, byte for byte. @param {Uint8Array} frames */
   appendFrames(frames) {
     this.#given(frames, (pointer, length) => this.#number("append_frames", pointer, length));
   }
 
-  /** Removes the records in these gaps. @param {number[][]} gaps for each, its first and last offset and its cause */
+  /** Replaces ranges of records with gaps. @param {number[][]} gaps each is `[first offset, last offset, cause]` */
   applyGaps(gaps) {
     const numbers = new Uint8Array(BigUint64Array.from(gaps.flat(), BigInt).buffer);
     this.#given(numbers, (pointer, length) => this.#number("apply_gaps", pointer, length));
@@ -63,7 +65,7 @@ export class ExportedLog {
 
   /**
    * @param {bigint} next
-   * @param {number} cause of the gap
+   * @param {number} cause the cause to record in the gap frame
    */
   skipTo(next, cause) {
     this.#number("skip_to", next, cause);
@@ -163,7 +165,7 @@ export class ExportedLog {
     try {
       this.close();
     } catch {
-      // It is closed already, or the module has failed.
+      // The log is already closed, or the module has trapped.
     }
   }
 
@@ -204,8 +206,8 @@ export class ExportedLog {
   }
 
   /**
-   * Runs a call of the module. Puts the directory's real path into error messages. Once the module has failed, refuses
-   * all calls.
+   * Runs a call into the wasm module, and puts the directory's real path into error messages. After a trap, all calls
+   * throw.
    *
    * @template T
    * @param {() => T} call
@@ -228,7 +230,7 @@ export class ExportedLog {
 }
 
 /**
- * Converts a number for the module, which itself refuses negative ones.
+ * Converts a safe integer to a bigint. Leaves it to the wasm module to reject negative values.
  *
  * @param {number} number
  */

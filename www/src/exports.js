@@ -43,10 +43,9 @@ import { ProglogError } from "./error.js";
  * @property {() => bigint} last_conflict
  */
 
-/** The version of the exports that this file calls. */
 const ABI_VERSION = 3;
 
-/** The kinds of errors in the order of their statuses, which are -1, -2 and so on. */
+/** The error kinds for the status codes -1, -2 and so on. */
 const KINDS = /** @type {const} */ ([
   "InvalidArgument",
   "OffsetOutOfRange",
@@ -111,7 +110,7 @@ export function withBytes(exports, bytes, call) {
 }
 
 /**
- * Returns the result of a call. If it is a status, throws an error with a `kind` and the two numbers of a conflict.
+ * Returns `result` unless it is negative. Otherwise throws the module's last error, with its `kind` and `conflict`.
  *
  * @template {number | bigint} T
  * @param {Exports} exports
@@ -128,7 +127,7 @@ export function check(exports, result) {
 }
 
 /**
- * Copies the bytes that a function returned.
+ * Copies bytes out of the module's memory. `packed` is `length << 32 | pointer`.
  *
  * @param {Exports} exports
  * @param {bigint} packed

@@ -1,6 +1,6 @@
-// Opens and deletes a log's files in the origin private file system (OPFS). Browsers do this asynchronously, so it has
-// to happen before the wasm module opens the log. The module decides the contents: three files hold copies of its
-// manifest, and one data file holds all the log's files.
+// Opens and deletes a log's files in the origin private file system (OPFS). Opening is asynchronous and the wasm module
+// is not, so the files are opened in advance. The module packs the log's stores and indexes into one data file, and
+// keeps copies of its manifest in three more files.
 
 import { ProglogError } from "./error.js";
 import { openFile } from "./open_file.js";
@@ -15,7 +15,7 @@ const COPIES = ["manifest-0", "manifest-1", "manifest-2"];
 
 /** The files of a log. No other tab or worker can open them at the same time. */
 export class Files {
-  /** The browser's directory that has the files. */
+  /** The OPFS directory that contains the files. */
   handle;
   directory;
 
@@ -25,7 +25,7 @@ export class Files {
    * @param {Promise<typeof import("./module.js").Directory>} DirectoryClass the module's class; the module may still be
    *   loading
    * @param {string} name
-   * @param {FileSystemDirectoryHandle} [parent] the parent directory of a replica's log, which has no source files
+   * @param {FileSystemDirectoryHandle} [parent] only for a replica's log, which needs no `SOURCE_FILES`
    * @throws {ProglogError} "Locked" if another tab or worker has them open
    */
   static async open(DirectoryClass, name, parent) {
@@ -35,7 +35,7 @@ export class Files {
     const open = (/** @type {string} */ file, create = false) => openFileOf(handle, name, file, create);
     const found = numbersIn(handle);
     found.catch(() => {});
-    // Create all files together with the log, because Chromium makes their names durable only after a while.
+    // Create these files before they are needed, because Chromium takes a while to make new file names durable.
     const created = Promise.all((parent ? [] : SOURCE_FILES).map((file) => handle.getFileHandle(file, { create: true })));
     created.catch(() => {});
     const opened = await openCopies(handle, name);
@@ -70,13 +70,12 @@ export class Files {
     this.directory = directory;
   }
 
-  /** Says how much space is free, for a message. */
+  /** Describes the free space, for an error message. */
   async room() {
     const { quota = 0, usage = 0 } = await navigator.storage.estimate();
     return `the browser reports ${Math.max(quota - usage, 0)} bytes free of the ${quota} that this site may use (it may round them)`;
   }
 
-  /** Closes all files. */
   async close() {
     this.directory.close();
     this.directory.free();
@@ -95,8 +94,6 @@ export async function logDirectory(name) {
 }
 
 /**
- * Returns the numbers of all files whose name is a number.
- *
  * @param {FileSystemDirectoryHandle} directory
  */
 async function numbersIn(directory) {
@@ -134,8 +131,8 @@ export async function deleteFiles(name) {
   try {
     const root = await rootDirectory(false);
     const handle = await root.getDirectoryHandle(directoryName(name));
-    // Opening these files proves that no one has the log open. Without this check, the browser could delete a log in
-    // use whose files are closed at this moment.
+    // Open the manifest copies to check that the log is not in use. The browser's own check would miss a log in use
+    // whose files are closed for a moment.
     const copies = await openCopies(handle, name);
     copies.forEach((copy) => copy.close());
     await root.removeEntry(directoryName(name), { recursive: true });
@@ -170,7 +167,7 @@ async function openFileOf(handle, name, file, create) {
     return await openFile(await handle.getFileHandle(file, { create }));
   } catch (error) {
     const reason = error instanceof DOMException ? error.name : "";
-    // WebKitGTK has the function, but it always fails.
+    // WebKitGTK defines `createSyncAccessHandle`, but every call fails.
     if (reason === "NotSupportedError") throw unsupported();
     if (reason !== "NoModificationAllowedError") throw typed(error);
     const message = `the log "${name}" is open in another tab or worker; close it there, or use it from there`;
@@ -192,7 +189,7 @@ function unsupported() {
 }
 
 /**
- * Returns undefined if the browser refuses to store files, as Firefox does in private windows.
+ * Rethrows a quota error. Ignores other errors, which mean that storage is denied, as in Firefox's private windows.
  *
  * @param {unknown} error
  */

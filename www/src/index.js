@@ -22,9 +22,8 @@ export { ProglogError };
 /** @typedef {import("./base.js").ShipOptions} ShipOptions */
 /** @typedef {import("./base.js").Progress} Progress */
 
-/** The names of the {@link Options}. */
 const OPTIONS = [...LOG_OPTIONS, "persist", "workerUrl", "worker"];
-/** The longest name of a log, encoded for a URL. With its prefix it has to be a valid file name. */
+/** Maximum length of a URL-encoded log name, which becomes part of a directory name. */
 const NAME_BYTES_MAX = 200;
 
 /**
@@ -39,7 +38,7 @@ const NAME_BYTES_MAX = 200;
  * @property {string | URL} [wasmUrl] the URL of `proglog/proglog.wasm`, if it is not beside the package's JavaScript
  * @property {string | URL} [workerUrl] the URL of a JavaScript module with `proglog/worker`, if it is not beside the
  *   package's JavaScript
- * @property {() => Worker} [worker] creates the worker, if a URL is not enough
+ * @property {() => Worker} [worker] creates the worker; overrides `workerUrl`
  */
 
 /**
@@ -48,7 +47,7 @@ const NAME_BYTES_MAX = 200;
 export class Log extends LogBase {
   /**
    * Opens the log with this name, and creates it if it does not exist. Recovers the log after an unclean stop. Any
-   * number of tabs and workers can have it open. One of them has the files open, and the options given there apply to
+   * number of tabs and workers can have it open. One of them, the leader, has the files open, and its options apply to
    * all.
    *
    * @param {string} name

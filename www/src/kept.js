@@ -11,8 +11,8 @@ import { within } from "./waiting.js";
 /** Appends are saved only if their total size is within this limit, because localStorage is small and slow. */
 const BYTES_MAX = 32 << 10;
 /**
- * The kinds of localStorage keys. Version 0.2.0 writes "kept". Later versions write "left" to hide their appends from 0.2.0, which would
- * retry them concurrently and store duplicates.
+ * The kinds of localStorage keys. Version 0.2.0 writes "kept". Later versions write "left" to hide their appends from
+ * 0.2.0, which would retry them concurrently and store duplicates.
  */
 const KINDS = /** @type {const} */ (["left", "kept"]);
 
@@ -20,7 +20,7 @@ const KINDS = /** @type {const} */ (["left", "kept"]);
  * Saves these appends, replacing any that the tab saved before.
  *
  * @param {string} name of the log
- * @param {string} id of the tab's lock
+ * @param {string} id the tab's id, which also names its lock
  * @param {AppendCall[]} appends
  */
 export function keep(name, id, appends) {
@@ -69,7 +69,7 @@ export async function appendKept(tab) {
   // The signal aborts when this tab freezes. A frozen tab that held or awaited the lock would block other tabs.
   const signal = tab.connection;
   for (const key of keptKeys(tab.name)) {
-    // The page holds its lock until it is gone. After that, the lock lets one tab at a time append.
+    // Wait for the closing page's lock, which is released when that page is gone. It also serializes the retries.
     const lock = scope(tab.name, "tab", key.split(":").at(-1));
     await navigator.locks.request(lock, { signal }, () => within({ signals: [signal] }, () => append(key))).catch(() => {});
   }

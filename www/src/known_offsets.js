@@ -3,9 +3,9 @@
 /** @typedef {import("./base.js").Offsets} Offsets */
 
 export class KnownOffsets {
-  /** As of the last answer. @type {Offsets} */
+  /** The offsets that the log last reported. @type {Offsets} */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
-  /** One entry per time that the log became shorter: its new next offset. @type {bigint[]} */
+  /** One entry per truncation: the log's next offset after it. @type {bigint[]} */
   ends = [];
   /** One callback per waiting caller. Passing an error rejects the wait. @type {Set<(error?: Error) => void>} */
   watchers = new Set();

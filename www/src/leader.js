@@ -15,8 +15,8 @@ import { scope } from "./scope.js";
  */
 
 /**
- * The message with which a tab introduces itself: its id, whether it wants to be told of every change of the offsets,
- * whether the user sees it, and whether its worker waits for the lock.
+ * The message with which a tab introduces itself. `hello` is its id. `isWatching` subscribes it to offset changes.
+ * `canLead` means that its worker is waiting for the log's lock.
  *
  * @typedef {{ hello: string, isWatching: boolean, isVisible: boolean, canLead: boolean }} Hello
  */
@@ -40,8 +40,9 @@ import { scope } from "./scope.js";
  * @property {(calls: any[]) => Promise<{ offset?: bigint, error?: SentError }[]>} append
  * @property {() => Promise<void>} reopen
  * @property {() => Promise<void>} close
- * @property {(call: string, args: any[], post: Post) => any} [perform] if present, handles the other calls, and gets
- *   "leave" when a tab is gone. If it returns a function, the leader runs that function without blocking later calls
+ * @property {(call: string, args: any[], post: Post) => any} [perform] if present, handles all calls but "append", and
+ *   gets "leave" when a tab is gone. If it returns a function, the leader runs that function without blocking later
+ *   calls
  */
 
 /** Largest number of appends that share a write and a flush. */
@@ -82,7 +83,7 @@ export class Leader {
    * @param {string} id
    * @param {string} name
    * @param {Post} postToPage
-   * @param {boolean} isVisible whether the user sees this worker's page
+   * @param {boolean} isVisible whether this worker's page is visible
    */
   constructor(id, name, postToPage, isVisible) {
     this.#isVisible = isVisible;
@@ -93,13 +94,11 @@ export class Leader {
     this.#channel.addEventListener("message", ({ data }) => {
       if (data.hello) this.#welcome(data);
     });
-    // Tell the other tabs that there is a leader, because it may take a while until the log is open.
+    // Announce this leader now, so that other tabs restart their timeouts while the log is opening.
     this.#channel.postMessage({ leader: id });
   }
 
   /**
-   * Starts to perform calls.
-   *
    * @param {Led} log
    */
   start(log) {
@@ -111,7 +110,6 @@ export class Leader {
     void this.#answerAll();
   }
 
-  /** Stops leading. */
   end() {
     this.#isClosed = true;
     this.#ended.abort();
@@ -156,7 +154,7 @@ export class Leader {
   }
 
   /**
-   * Answers a tab that says hello: a new tab, or one that checks whether the leader is still there.
+   * Answers a `Hello`, which a tab sends to join or to check that the leader is alive.
    *
    * @param {Hello} said
    */
@@ -306,8 +304,7 @@ export class Leader {
   }
 
   /**
-   * Sends changed offsets to the page and to the tabs that watch them. Leaves out callers whose answers already had the
-   * offsets.
+   * Sends the new offsets to this worker's page and to all watching tabs. Skips `answered`, who already have them.
    *
    * @param {Post[]} answered
    */

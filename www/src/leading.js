@@ -1,5 +1,5 @@
-// Every worker waits for the lock of its log or its replicas, opens them with the wasm module, and is then
-// the leader for all tabs; see tabs.js.
+// A worker's main loop: waits for the lock of a log (or of a user's replicas), opens the files, and then serves all
+// tabs as their leader; see tabs.js.
 
 import init from "../dist/proglog.js";
 import { ProglogError, sendError } from "./error.js";
@@ -37,7 +37,7 @@ function load(wasmUrl) {
 const id = newId();
 /** @type {Leader | undefined} */
 let leader;
-/** Whether the user sees the page of this worker. */
+/** Whether this worker's page is visible. */
 let isVisible = true;
 /** An empty database, opened only to detect when the browser deletes this site's data. */
 const WATCHED = "proglog";
@@ -78,14 +78,14 @@ async function lead(call) {
 }
 
 /**
- * Ends the log when the browser deletes this site's data. Writes to the open files would still succeed, but be lost. Only IndexedDB has an
- * event for this.
+ * Closes the log when the browser deletes this site's data, because later writes would succeed but be lost. Watches an
+ * IndexedDB database, because no other API reports the deletion.
  *
  * @param {string} name
  */
 function watchSiteData(name) {
   const end = () => {
-    // The page's locks are gone, too, so it cannot open a log any more.
+    // Advise a reload: the page has lost its locks too, so it cannot reopen the log.
     const message = `the browser has deleted the data of this site, and the log "${name}" with it; reload the page to begin a new one`;
     self.postMessage({ failed: sendError(new ProglogError("Closed", message)) });
     self.close();
@@ -115,7 +115,7 @@ async function open(call) {
   await led;
 }
 
-/** Begins to answer the page. @param {Subject} given */
+/** Starts handling the page's messages. @param {Subject} given */
 export function serve(given) {
   subject = given;
   self.addEventListener("message", answer);

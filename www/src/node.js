@@ -153,11 +153,11 @@ class OwnCalls extends KnownOffsets {
     this.#log = log;
     this.#wasi = wasi;
     this.offsets = log.offsets;
-    // Each `syncTo` adds a listener. Without this, Node.js would warn of a leak from the eleventh on.
+    // Lift the listener limit: each `syncTo` adds a listener, and Node.js warns of a leak above ten.
     try {
       setMaxListeners(0, this.#connection.signal);
     } catch {
-      // A test environment such as happy-dom has replaced AbortController, which then gives no warning.
+      // Test environments such as happy-dom replace AbortController. Their signals have no listener limit to lift.
     }
   }
 
@@ -183,7 +183,7 @@ class OwnCalls extends KnownOffsets {
   async #do(call, args) {
     if (this.#ended) throw this.#ended;
     const isClose = call === "close";
-    // The offsets cannot be read once the log is closed.
+    // Cache the offsets first, because they cannot be read once the log is closed.
     if (isClose) this.#read();
     try {
       return await /** @type {any} */ (this.#log)[call](...args);
@@ -206,8 +206,8 @@ class OwnCalls extends KnownOffsets {
   }
 
   /**
-   * Runs a task after the earlier tasks with the same lock. It is enough to wait within this process, because no other
-   * one has the log open.
+   * Runs a task after earlier tasks with the same `lock`. An in-process lock is enough, because no other process has
+   * the log open.
    *
    * @param {string} lock
    * @param {AbortSignal} signal

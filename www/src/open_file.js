@@ -1,8 +1,8 @@
 // Opens a file in the origin private file system for reading and writing.
 
 /**
- * How long to wait for a file that is open elsewhere. When a page is closed or a worker ends, the browser closes its files
- * only a moment later, and on a busy machine seconds later.
+ * How long to wait for a file that is open elsewhere. When a page is closed or a worker ends, the browser closes its
+ * files only a moment later, and on a busy machine seconds later.
  */
 const LOCKED_MS_MAX = 10_000;
 const LOCKED_AGAIN_MS = 20;

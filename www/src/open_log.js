@@ -25,7 +25,7 @@ import * as tar from "./tar.js";
  * @property {() => Promise<void>} close
  */
 
-/** The module's numbers for these durabilities. */
+/** The wasm module's durability codes. */
 const SYNCED = 1;
 const BUFFERED = 3;
 
@@ -35,7 +35,6 @@ const EXPORTED_BYTES = 4 << 20;
 /** Limit for a batch that is sent to a server, because it has to fit into memory. */
 const SHIPPED_BYTES_MAX = 1 << 30;
 
-/** An open log and its files. */
 export class OpenLog {
   #files;
   #open;
@@ -45,7 +44,7 @@ export class OpenLog {
   #synced;
 
   /**
-   * Opens the log in these files. The log then owns them; if this fails, they are closed.
+   * Opens the log in `files`, and takes ownership of them. Closes them if opening fails.
    *
    * @param {OpenCall} call
    * @param {LogFiles} files
@@ -88,7 +87,6 @@ export class OpenLog {
     this.#synced = durability === "synced";
   }
 
-  /** The log's current offsets. */
   get offsets() {
     const { lowestOffset, nextOffset, durableOffset } = this.#log;
     return { lowestOffset, nextOffset, durableOffset };
@@ -115,7 +113,7 @@ export class OpenLog {
         // Without a producer, only the content tells whether an earlier leader appended the records.
         const isUnknown = sentAt !== undefined && !producer;
         const from = searched.get(sender) ?? sentAt ?? 0n;
-        // If the log ends before `from`, it has lost unsynced records, including these.
+        // Skip the search if the log ends at or before `from`: the records were never stored, or lost before a sync.
         const found = isUnknown && from < this.#log.nextOffset ? appended.findBatch(entries, from) : undefined;
         const offset = found?.offset ?? this.#log.appendEntries(entries, promise, expected);
         if (found && isSynced(call)) this.#log.sync();
@@ -307,7 +305,7 @@ export class OpenLog {
   }
 
   /**
-   * Starts a new source for the records to come. This is needed when the server has records that the log has lost.
+   * Starts a new source for future records. Needed when the server has records that this log has lost.
    */
   renewSource() {
     return this.#sources.renew(this.#log);
@@ -327,15 +325,15 @@ export class OpenLog {
   }
 
   /**
-   * Removes the segments before the one that has this record of a source.
+   * Removes the segments before the one that contains `offset`, if that offset still belongs to the source `id`.
    *
    * @param {bigint} offset
-   * @param {Uint8Array} [id] missing in the calls of earlier versions of the package
+   * @param {Uint8Array} [id] omitted by tabs that run an earlier package version
    */
   async removeSegmentsBelow(offset, id) {
     const sources = await this.#sources.list();
     const n = id ? sources.findIndex((source) => `${source.id}` === `${id}`) : sources.length - 1;
-    // After a truncation the offset may have another record, which was not sent yet.
+    // Check the source, because after a truncation the offset may belong to a new record that was not sent yet.
     if (n < 0 || offset < this.#log.lowestOffset || offset >= (sources[n + 1]?.from ?? this.#log.nextOffset)) return;
     const [base = 0n] = await this.locate(offset);
     if (base > this.#log.lowestOffset) await this.truncateBefore(base);
@@ -349,7 +347,7 @@ export class OpenLog {
     if (!this.#sources.isUsed) return this.#remove(call);
     await this.sync();
     await this.#sources.cutting(this.#log.nextOffset);
-    // If this fails, `Sources.settle` finds out what was removed when the log is opened again.
+    // If the removal fails, the next open calls `Sources.settle`, which detects whether records were removed.
     const result = await this.#remove(call);
     await this.#sources.settle(this.#log);
     return result;
@@ -405,8 +403,7 @@ function tryErase(files) {
 }
 
 /**
- * Returns the name of the last store. Compares the bases as bigints, because they may be too large for a number.
- * Ignores files that are not a log's.
+ * Returns the name of the store file with the highest base offset. Uses bigints, because offsets may exceed 2^53.
  *
  * @param {string[]} names
  */
@@ -419,8 +416,8 @@ function lastStore(names) {
 }
 
 /**
- * Returns the result of a failed append. If the append was sent before, and an earlier leader had already performed it,
- * the result is the record's offset.
+ * Returns the original offset if an append failed only because an earlier leader had already stored it. Otherwise
+ * returns an error.
  *
  * @param {Appended} appended
  * @param {AppendCall} call
@@ -447,7 +444,7 @@ async function importTar(files, name, archive) {
   if (directory.names().length > 0) {
     throw new ProglogError("InvalidArgument", `a log "${name}" already exists; import under another name, or delete it first`);
   }
-  // This checks the whole archive before anything is written.
+  // `filesOf` validates the whole archive before anything is written.
   for (const [name, contents] of await tar.filesOf(archive)) {
     let at = 0;
     do {

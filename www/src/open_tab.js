@@ -34,7 +34,7 @@ async function shown() {
   await new Promise((resolve) => document.addEventListener("prerenderingchange", resolve, { once: true }));
 }
 
-/** How long to wait for the answer to the option `persist`. Firefox asks the user, who may take any time. */
+/** Timeout for `navigator.storage.persist()`. Firefox prompts the user, who may never answer. */
 const PERSISTED_WITHIN_MS = 200;
 
 /** @param {boolean} persist whether to ask the browser to keep the data */

@@ -1,9 +1,9 @@
 // Decides what to send to a server, so that it gets each record of a log exactly once and in order. This is a state
 // machine without I/O: `run` yields steps, and is resumed with each step's result or error. ship.js performs them.
 //
-// The server knows a record by its source (see sources.js) and its sequence, which is its offset here. It skips the
-// sequences that it has, so any request may be repeated. The log keeps a receipt for the last acknowledged record of
-// each source. Every request names the newest receipt, and a server that has lost that record refuses the request.
+// The server identifies a record by its source (see sources.js) and its sequence, which is its local offset. The server
+// skips sequences that it already has, so any request may be retried. The log stores a receipt for each source's last
+// acknowledged record. Requests carry the newest receipt, and the server rejects them if it has lost that record.
 
 import { Passing, checkStatus, isLoss, lastIn, refusesRecords, senseless } from "./answer.js";
 import { ProglogError } from "./error.js";
@@ -19,10 +19,10 @@ import { Sending, retryMs } from "./sending.js";
 
 /**
  * - `call` calls the log.
- * - `offsets` gives the log's offsets as of its last answer.
- * - `request` gives an {@link Answer}, or fails with {@link Passing}.
- * - `idle` waits until the log's offsets differ from these, but at most `ms`. Gives whether the time ran out.
- * - `pause` waits `waitMs`, and up to `ms` unless the network comes back.
+ * - `offsets` returns the log's cached offsets.
+ * - `request` returns an {@link Answer}, or throws {@link Passing}.
+ * - `idle` waits up to `ms` for the log's offsets to differ from `offsets`. Returns whether it timed out.
+ * - `pause` waits `waitMs`, then up to `ms` more. The second wait ends early if the network comes back.
  * - `report` reports the progress.
  *
  * @typedef {{ do: "call", call: string, args: any[] } | { do: "offsets" } | { do: "request", request: Request }
@@ -48,7 +48,7 @@ export class Pushing {
   /** Whether the newest source was just created, so that the server cannot have records of it. */
   #isRenewed = false;
   #shipped = 0n;
-  /** In the order in which their sources began. @type {Receipt[]} */
+  /** The receipts, oldest source first. @type {Receipt[]} */
   #receipts = [];
   /** The server's last record by source id, cached for one round. @type {Map<string, Last | undefined>} */
   #lasts = new Map();
@@ -128,7 +128,7 @@ export class Pushing {
    *
    * @param {Source[]} sources
    * @returns {Steps<void>}
-   * @throws {ProglogError} "Gap", once, if the log no longer has some of them either
+   * @throws {ProglogError} "Gap" if some of the lost records are gone from this log too. Each loss is thrown only once
    */
   *#checkReceipts(sources) {
     const receipts = [...this.#receipts];
@@ -184,7 +184,7 @@ export class Pushing {
       const { frames, batches, first = this.#shipped, last, next, isLast } = shipment;
       if (isLast) return next;
       if (last === undefined && next > this.#shipped) {
-        // The next records were removed.
+        // Skip a range of removed records.
         this.#shipped = next;
         continue;
       }
@@ -239,7 +239,7 @@ export class Pushing {
   }
 
   /**
-   * Returns the last record that the server has of a source. Asks once in a round.
+   * Returns a source's last record on the server. Caches the answer for the current round.
    *
    * @param {Uint8Array} id
    * @returns {Steps<Last | undefined>}
@@ -250,7 +250,7 @@ export class Pushing {
   }
 
   /**
-   * Notes that the server has the records of a source up to `last`.
+   * Stores a receipt for the records of the source `id` up to `last`.
    *
    * @param {Uint8Array} id
    * @param {bigint} first the first offset that was sent; ignored if the source already has a receipt
@@ -296,7 +296,7 @@ function* optional(name, ...args) {
 }
 
 /**
- * Returns the offset below which the receipts say that the server has all records.
+ * Returns the offset below which all records are on the server, according to the receipts.
  *
  * @param {Receipt[]} receipts
  * @param {Source[]} sources

@@ -9,7 +9,7 @@ import { receiveError } from "./error.js";
 /** @typedef {import("./appended.js").AppendCall} AppendCall */
 
 /**
- * Does the work of a call in its turn. `call` asks the log.
+ * A queued operation. It runs in its turn, and uses `call` to call the log.
  *
  * @template T
  * @typedef {(call: (call: string, ...args: any[]) => Promise<any>) => Promise<T>} Task
@@ -22,7 +22,7 @@ import { receiveError } from "./error.js";
  * Receives the leader's messages that are not answers to calls.
  *
  * @typedef {object} Listener
- * @property {(news: any) => void} hear gets a message of the leader that answers no call
+ * @property {(news: any) => void} hear receives a notification from the leader
  * @property {() => void} rejoin called when there is a new leader, before unanswered calls are resent
  * @property {(reason: import("./error.js").ProglogError) => void} end
  */
@@ -55,7 +55,7 @@ export class Queue {
   }
 
   /**
-   * Runs a task that changes nothing.
+   * Queues a read-only task, which may run concurrently with adjacent reads.
    *
    * @template T
    * @param {Task<T>} task
@@ -66,7 +66,7 @@ export class Queue {
   }
 
   /**
-   * Runs a task by itself.
+   * Queues a task that runs alone, after all earlier calls.
    *
    * @template T
    * @param {Task<T>} task
@@ -91,7 +91,7 @@ export class Queue {
     return new Promise((resolve, reject) => row.push({ work, resolve, reject }));
   }
 
-  /** Never rejects. @param {Turn} turn */
+  /** Runs a turn's calls, and settles their promises. Never rejects. @param {Turn} turn */
   async #run(turn) {
     if (this.#joinable === turn) this.#joinable = undefined;
     const { kind, row, sinceMs } = turn;

@@ -8,16 +8,16 @@ import { within } from "./waiting.js";
 /** @typedef {import("./answer.js").Answer} Answer */
 /** @typedef {NonNullable<import("./ship.js").ShipOptions["headers"]>} OwnHeaders */
 
-/** Time limit for the function that gives the headers. */
+/** Timeout for the application's `headers` or `token` callback. */
 const HEADERS_MS_MAX = 30_000;
 const REQUEST_MS_MAX = 60_000;
 /** Time limit for asking the log at `/` for a source's last record. The server may have to read its whole log. */
 const SEARCH_MS_MAX = 300_000;
 /** Read limit for a response body. Valid responses are much shorter. */
 const ANSWER_BYTES_MAX = 64 << 10;
-/** From this size on, a body is sent as a blob. Chromium passes that to its network process faster than an array. */
+/** Bodies of at least this size are sent as Blobs, which Chromium passes to its network process faster than arrays. */
 const BLOB_BYTES_MIN = 64 << 10;
-/** Splits the path of a stream's URL into that of the server and the stream's name. */
+/** Splits a stream's URL path into the server's path prefix and the stream's name. */
 export const STREAM_PATH = /^(.*?\/)v1\/stream\/(.+)$/;
 
 /** A stream on a server, or the server's log at `/`. */
@@ -40,7 +40,7 @@ export class Remote {
     } catch {
       throw invalid(`${typeof url === "string" ? `"${url}"` : "the server"} is not a valid URL; give the URL of a \`proglog serve\``);
     }
-    // Refuse other URLs now, because no request to them could ever succeed.
+    // Reject unusable URLs now, because their requests would fail on every retry.
     const { protocol, username, password } = this.url;
     if (!/^https?:$/.test(protocol)) throw invalid(`"${url}" is not an http or https URL; give the URL of a \`proglog serve\``);
     if (username || password) throw invalid("the server's URL must not contain a user name or password; give it without them");
@@ -73,9 +73,9 @@ export class Remote {
   }
 
   /**
-   * Makes a request to another route of a stream's server.
+   * Sends a request to a `/v1/` route on this stream's server.
    *
-   * @param {string} route what follows `/v1/`
+   * @param {string} route the path and query after `/v1/`
    * @param {{ method?: string, body?: any, headers?: Record<string, string> }} request
    * @param {number | undefined} ms time limit for the answer to begin, and for each piece of it
    * @param {AbortSignal} ended
@@ -172,7 +172,7 @@ async function startOf(response) {
 }
 
 /**
- * Returns the time in a header `Retry-After`, which is a number of seconds or a date, but at most an hour.
+ * Converts a `Retry-After` header (seconds or a date) to a delay in milliseconds, capped at an hour.
  *
  * @param {string | null} retryAfter
  */

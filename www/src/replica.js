@@ -1,5 +1,5 @@
-// The entry `proglog/replica` for browsers: a device's copy of a stream, which works offline and syncs both ways. Its
-// types are also those for Node.js.
+// The entry `proglog/replica` for browsers: a device's copy of a stream, which works offline and syncs both ways. The
+// Node.js entry uses the same type declarations.
 
 import { ProglogError } from "./error.js";
 import { openTab } from "./open_tab.js";
@@ -61,7 +61,7 @@ export class Replica extends ReplicaBase {
   }
 }
 
-/** All replicas of a user, open or closed. While it is open, the pending records of all of them are sent. */
+/** All of a user's replicas. While a `Device` is open, even closed replicas send their pending records. */
 export class Device extends DeviceBase {
   /**
    * Opens the device. Resolves once all pending records are counted, which needs no network.

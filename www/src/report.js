@@ -9,8 +9,9 @@ import { camelCase } from "./error.js";
  * @property {bigint} base its first offset, which names its files
  * @property {bigint} next the offset after its last record
  * @property {number} storeBytes
- * @property {number} records number of sound records
- * @property {number} uncheckedRecords number of these without a checksum, which only the Go program of the book writes
+ * @property {number} records number of intact records
+ * @property {number} uncheckedRecords number of intact records without a checksum. Only the original Go proglog writes
+ *   such records
  * @property {"sound" | "unfinished" | "missing" | "disagrees"} index the state of the index file. It can always be
  *   rebuilt from the store, so a bad index loses no records
  * @property {TornTail | null} tornTail an unfinished end of the store, left by an unclean stop. None of its records was
@@ -62,9 +63,9 @@ import { camelCase } from "./error.js";
  * @property {{ base: bigint, reason: string }[]} leftAlone
  */
 
-/** The members that are offsets. They may be too large for a number. */
+/** The JSON fields that hold offsets, which may exceed 2^53. */
 const OFFSETS = ["base", "next", "segment", "first", "last"];
-/** Matches such a member in JSON. Cannot match within a string, because quotes are escaped there. */
+/** Matches an offset field in JSON. Cannot match within a string, because quotes are escaped there. */
 const OFFSET = new RegExp(`([{,]"(?:${OFFSETS.join("|")})":)(\\d+)`, "g");
 
 /**

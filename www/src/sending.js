@@ -7,7 +7,7 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
 /** @typedef {import("./answer.js").Answer} Answer */
 
 /**
- * Sends frames of a source. Without a body, asks for the source's last record.
+ * A request that sends a source's frames. Without `body`, it asks for the source's last record.
  *
  * @typedef {object} Request
  * @property {Uint8Array} id
@@ -29,9 +29,9 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
 export const REQUEST_BYTES = 512 << 10;
 /** The minimum request size after a 413. The server accepts no smaller part. */
 const REQUEST_BYTES_MIN = 1 << 10;
-/** Maximum attempts per part. With several servers, it takes retries to reach the one with the earlier parts. */
+/** Maximum attempts per part. Behind a load balancer, it may take retries to reach the server with the other parts. */
 const PART_ATTEMPTS_MAX = 32;
-/** Requests that get no answer shrink to this size. */
+/** The request size is halved after each unanswered request, but not below this size. */
 const UNANSWERED_BYTES_MIN = 16 << 10;
 const RETRY_MS_MIN = 250;
 const RETRY_MS_MAX = 30_000;
@@ -68,8 +68,8 @@ export class Sending {
   /**
    * @param {Request} request without its body
    * @param {Batches} batches
-   * @returns {Requests<Answer | undefined>} undefined if fewer bytes have to be tried. An answer that refuses records is
-   *   about a single batch
+   * @returns {Requests<Answer | undefined>} undefined if the caller must retry with the reduced `bytesMax`. A refusal
+   *   of records is returned only once it is narrowed down to a single batch
    */
   *send(request, { frames, batches, last }) {
     const answer = yield* this.#transmit(request, frames, last);
@@ -97,7 +97,7 @@ export class Sending {
       // An older server rejects a part as truncated frames, so send everything in one request.
       if (position === 0 && answer.status === 400) return yield* this.#post({ ...request, body: frames });
       if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
-      // After a failure, the server may have later parts already.
+      // Continue from the server's position, because it may already have later parts from a failed attempt.
       const received = Number(numberIn(answer, "received"));
       if (received > position && received < bytes) [position, attempts] = [received, 0];
       else if (attempts === PART_ATTEMPTS_MAX || !/"joined"\s*:\s*true/.test(answer.text)) throw new Passing("the server has dropped the first parts of a large batch");

@@ -100,7 +100,7 @@ class Shipping {
     const lock = scope(tab.name, "ship", this.#remote.url.href);
     return new Promise((resolve, reject) => {
       let isSending = false;
-      /** What this tab has reported as the sender. @type {object | undefined} */
+      /** The last progress message that this tab broadcast while sending. @type {object | undefined} */
       let shared;
       const post = tab.channel(lock, ended, ({ progress }) => {
         if (!progress) return void (shared && post(shared));

@@ -9,7 +9,7 @@ import { decodeFrame, LENGTH_BYTES } from "../frame.js";
  * @property {bigint} next the offset after these batches
  * @property {bigint | undefined} [first] the offset of the first record
  * @property {bigint | undefined} last the offset of the last record, if there is one
- * @property {boolean} isLast whether the source is complete and was sent to its end
+ * @property {boolean} isLast whether the source is fully sent and a newer source follows it
  */
 
 /**
@@ -20,7 +20,7 @@ import { decodeFrame, LENGTH_BYTES } from "../frame.js";
  * @param {bigint} from the offset of the first frame
  * @param {bigint} end the source's end: frames from this offset on are ignored
  * @param {number} bytesMax
- * @returns {Omit<Shipment, "isLast"> & { reached: bigint }} with `reached`, the offset after all of the frames
+ * @returns {Omit<Shipment, "isLast"> & { reached: bigint }} `reached` is the offset after the last frame examined
  */
 export function wholeBatches(frames, from, end, bytesMax) {
   let whole = { bytes: 0, batches: 0, next: from, last: /** @type {bigint | undefined} */ (undefined) };
@@ -41,7 +41,7 @@ export function wholeBatches(frames, from, end, bytesMax) {
     reached = offset + 1n;
     if (!isGap) {
       if (offset > batchLast) {
-        // The previous batch is complete: its missing records were removed.
+        // A new batch begins, so the previous one is complete, even if its last records were removed.
         if (last !== undefined) whole = { bytes: at, batches, next: offset, last };
         batches += 1;
         batchLast = offset + BigInt(batchRemaining);

@@ -1,19 +1,19 @@
-// Identifies a log to the servers that it is shipped to. A server knows each record by its offset and by the id of its
-// source. If a truncation lets the log use offsets again, a new source begins there. The sources, and the receipts for what
-// servers have acknowledged, are kept in two files beside the log's own, which are written in turn. An export leaves
-// these files out, because a copy is another log.
+// Identifies a log to the servers that it is shipped to. A server identifies a record by its offset and a random
+// *source* id. A truncation lets the log reuse offsets, so it starts a new source. The sources, and the receipts for
+// acknowledged records, are written alternately to two files in the log's directory. An export omits these files,
+// because a copy of the log needs its own sources.
 
 import { digest, toHex } from "./digest.js";
 
 /**
- * The id of the records from an offset on, up to the next source.
+ * The records from offset `from` up to the next source are shipped under `id`.
  *
  * @typedef {{ from: bigint, id: Uint8Array }} Source
  */
 
 /**
- * Says that a server has acknowledged the records of a source from the offset `first` to the offset `sequence`.
- * `offset` is that of the last one on the server.
+ * A server's acknowledgement of a source's records, from local offset `first` to local offset `sequence`. `offset` is
+ * the last record's offset on the server.
  *
  * @typedef {{ id: Uint8Array, first: bigint, sequence: bigint, offset: bigint }} Receipt
  */
@@ -22,7 +22,7 @@ import { digest, toHex } from "./digest.js";
  * @typedef {object} State
  * @property {number} generation
  * @property {Source[]} sources
- * @property {bigint | undefined} cutBelow set during a truncation: the log's next offset before it
+ * @property {bigint | undefined} cutBelow set only during a truncation: the log's previous next offset
  */
 
 /** @typedef {State & { receipts: (Receipt & { target: string })[] }} Stored */
@@ -40,7 +40,7 @@ const ID_BYTES = 16;
 const DIGEST_DIGITS = 64;
 /** Largest number of sources. If a log is truncated more often, some of its records are sent again. */
 const SOURCES_MAX = 1000;
-/** Largest number of receipts for one target, and in all. Without its receipt, a loss on the server is not reported. */
+/** Maximum receipts per target, and in total. Once a receipt is evicted, a loss of its records goes unreported. */
 const TARGET_RECEIPTS_MAX = 16;
 const RECEIPTS_MAX = 256;
 
@@ -49,7 +49,7 @@ export class Sources {
   #files;
   /** @type {State | undefined} */
   #state;
-  /** The receipts, oldest first, each with the server's log that it is from. @type {(Receipt & { target: string })[]} */
+  /** The receipts, oldest first. `target` is the URL of the server's log. @type {(Receipt & { target: string })[]} */
   #receipts;
 
   /** Reads the sources of a log. @param {SourceFiles} files */
@@ -105,7 +105,7 @@ export class Sources {
   }
 
   /**
-   * Replaces the receipts from a server's log. If they cannot be written, they are kept in memory all the same.
+   * Replaces the receipts for `target`. The change takes effect in memory even if the write fails.
    *
    * @param {string} target
    * @param {Receipt[]} receipts
@@ -126,8 +126,8 @@ export class Sources {
   }
 
   /**
-   * Completes the change that `cutting` began: after the truncation, or when the log is opened after a stop in the
-   * middle of it. Starts a new source if records were removed.
+   * Clears the mark that `cutting` stored, and starts a new source if records were removed. Called after a truncation,
+   * and on open in case a crash interrupted one.
    *
    * @param {{ lowestOffset: bigint, nextOffset: bigint }} log
    */

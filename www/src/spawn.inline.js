@@ -3,7 +3,7 @@
 import text from "proglog:worker";
 
 /**
- * The URL of the text. It is never revoked, because another worker may be started at any time.
+ * The blob URL of the worker script. It is never revoked, because another worker may be started at any time.
  *
  * @type {string | undefined}
  */

@@ -26,7 +26,7 @@ import { hold, newId, scope } from "./scope.js";
  * @property {string} call
  * @property {any[]} args
  * @property {string | undefined} sentTo the leader that may have performed the call
- * @property {bigint} nextOffset the log's next offset, as far as it was known before the call was sent
+ * @property {bigint} nextOffset the log's last known next offset when the call was first sent
  * @property {number} sinceMs
  * @property {(result: any) => void} resolve
  * @property {(error: Error) => void} reject
@@ -38,8 +38,8 @@ const UNAVAILABLE_MS = 10_000;
 const STARTED_MS_MAX = 120_000;
 const ASKED_AGAIN_MS = 500;
 /**
- * How many times the leader must have been asked before a call fails. The time alone is not enough, because this page
- * itself may have been suspended.
+ * Minimum number of unanswered pings before a call fails. Elapsed time alone is not enough, because this page itself
+ * may have been suspended.
  */
 const ASKED_MIN = 5;
 /** The log fails if its worker ends `WORKERS_MAX` times within `WORKERS_MAX_MS`. */
@@ -90,7 +90,7 @@ export class Tab extends KnownOffsets {
   #leavingId = "";
   #wasOpen = false;
   #sender = newId();
-  /** The last buffer that the worker handed back. Its length is 0 while the worker has it again. */
+  /** The reusable buffer for large batches. Its length is 0 while it is transferred to the worker. */
   #handed = new ArrayBuffer(0);
 
   /** The appends that have no answer yet. @type {Set<import("./appended.js").AppendCall>} */
@@ -166,7 +166,7 @@ export class Tab extends KnownOffsets {
   /**
    * @param {string} call
    * @param {any[]} args
-   * @param {number} [sinceMs] when the call began to wait for earlier ones
+   * @param {number} [sinceMs] the `performance.now()` at which the call was queued
    * @returns {Promise<any>}
    */
   call(call, args, sinceMs = performance.now()) {
@@ -184,7 +184,7 @@ export class Tab extends KnownOffsets {
   }
 
   /**
-   * Waits until the log's offsets differ from these, or the signal is aborted.
+   * Waits until the log's offsets differ from `offsets`, or the signal is aborted.
    *
    * @param {Offsets} offsets
    * @param {AbortSignal} [signal]
@@ -234,7 +234,7 @@ export class Tab extends KnownOffsets {
     keep(this.name, this.#leavingId, Array.from(this.unanswered, (append) => ({ sentAt: nextOffset, ...append })));
   }
 
-  /** Leaves the log. @param {ProglogError} [reason] the error of all later calls */
+  /** Disconnects from the log permanently. @param {ProglogError} [reason] rejects all waiting and later calls */
   end(reason = new ProglogError("Closed", "the log is closed; open it again")) {
     if (this.#ended) return;
     this.#ended = reason;
@@ -287,10 +287,10 @@ export class Tab extends KnownOffsets {
     );
   }
 
-  /** Tells this tab's worker and the leader whether the user sees this page. */
+  /** Reports this page's visibility to its worker and to the leader. */
   #show() {
-    // If a worker opened the log, it cannot know whether the user sees its page. Treat the page as visible, so that the
-    // log's worker never gives up the lock.
+    // If `Log.open` was called in a worker, there is no `document`. Report "visible" then, so that this tab never
+    // yields the lock.
     const isVisible = typeof document === "undefined" || document.visibilityState === "visible";
     this.#worker?.postMessage({ call: "show", args: [isVisible] });
     // Sync buffered records now, because the browser may freeze or discard a hidden page at any time.
@@ -304,8 +304,7 @@ export class Tab extends KnownOffsets {
     this.#startWorker(connection.signal);
     const { name } = this.#opening;
     const id = this.#id;
-    // Take this lock before the leader hears of this tab. The leader also waits for it, and gets it when the tab is
-    // gone.
+    // Take the tab's lock before contacting the leader, which waits on the same lock to detect that the tab is gone.
     const release = await hold(scope(name, "tab", id));
     if (connection.signal.aborted) return release();
     connection.signal.addEventListener("abort", release);
@@ -367,7 +366,7 @@ export class Tab extends KnownOffsets {
    */
   #told(said, signal) {
     if (said.started) {
-      // The browser grants this lock when the worker has ended. There is no event for that.
+      // No event reports a worker's end, so wait for the lock that the worker holds while it lives.
       const ended = navigator.locks.request(scope(this.#opening.name, "worker", said.started), { signal }, () => {
         if (!signal.aborted) this.#workerEnded(signal);
       });
@@ -400,7 +399,7 @@ export class Tab extends KnownOffsets {
   }
 
   /**
-   * Replaces this tab's worker after it ended by itself. Leaves the log if that happens too often.
+   * Replaces this tab's worker after it died. Ends the connection with an error if workers die too often.
    *
    * @param {AbortSignal} signal
    */
@@ -551,7 +550,7 @@ export class Tab extends KnownOffsets {
     this.#asked = 0;
   }
 
-  /** Says hello to the leader, which answers. */
+  /** Pings the leader with this tab's id and state. */
   #hello() {
     if (this.#isOwn) return;
     const isVisible = typeof document !== "undefined" && document.visibilityState === "visible";
@@ -589,7 +588,7 @@ export class Tab extends KnownOffsets {
   /**
    * Returns whether the leader has been silent for too long.
    *
-   * @param {number} [sinceMs] counts only the time from then on
+   * @param {number} [sinceMs] silence before this time does not count
    */
   #isSilent(sinceMs = 0) {
     // Allow more time if there is no leader and this tab's worker is still loading, perhaps over a slow network.

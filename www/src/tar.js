@@ -68,9 +68,8 @@ export async function filesOf(archive) {
 }
 
 /**
- * Yields the files in an archive, without copying their contents. Leaves out directories, and removes them from the
- * names of the files. Also leaves out links and other special files, but throws if one has the name of a log's file,
- * because the log would lack that file.
+ * Yields the regular files in an archive by base name, without copying their contents. Skips other entries. Throws if a
+ * store or index is a link, a sparse file or another special file, because the imported log would lack that file.
  *
  * @param {Blob} archive
  * @returns {AsyncGenerator<{ name: string, contents: Blob }>}

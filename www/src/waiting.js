@@ -4,8 +4,8 @@
 // fires, and not all browsers have them.
 
 /**
- * Runs a task with a signal that is aborted when one of `signals` is, when `ms` have passed, or when the task is over.
- * Does not wait for the task after that, but fails with the signal's reason.
+ * Runs `task` until one of `signals` aborts or `ms` have passed. In either case, rejects at once with the abort reason.
+ * The signal passed to `task` is aborted then, and also when the task finishes.
  *
  * @template T
  * @param {{ signals: (AbortSignal | undefined)[], ms?: number | undefined, keepsAlive?: boolean }} limits with `keepsAlive: false`,
@@ -58,8 +58,8 @@ export async function isLate(wait) {
  * @param {Generator<Step, void, any>} steps
  * @param {(step: Step) => Promise<unknown>} perform
  * @param {AbortSignal} ended
- * @param {<T>(resume: () => T) => T | Promise<T>} [prepare] decides when the machine is resumed. If it fails instead, the machine
- *   gets that error
+ * @param {<T>(resume: () => T) => T | Promise<T>} [prepare] wraps each call of `resume`, and may delay it. If it fails
+ *   before calling `resume`, its error is thrown into the state machine
  */
 export async function drive(steps, perform, ended, prepare = (resume) => resume()) {
   /** Resumes the machine, and begins its next step synchronously. @param {PromiseSettledResult<unknown>} outcome */
@@ -92,7 +92,7 @@ export class Slots {
   }
 
   /**
-   * Runs a task when it is its turn, unless the signal is aborted by then.
+   * Waits for a free slot, then runs `task`. Throws instead if the signal is aborted by then.
    *
    * @template T
    * @param {AbortSignal} signal

@@ -1,5 +1,5 @@
-// The entry `proglog/react/hooks`: hooks that open a replica or the device, and close it with their component. They are apart
-// from `proglog/react`, which works without React.
+// The entry `proglog/react/hooks`: hooks that open a replica or the device, and close it on unmount. This is a separate
+// entry because it imports React, which `proglog/react` does not.
 
 import { Device, Replica } from "proglog/replica";
 import { useEffect, useMemo, useState, useSyncExternalStore } from "react";
@@ -17,7 +17,8 @@ const COUNTING = { pending: 0, refused: 0, error: undefined };
  * @template [T=any]
  * @param {string | URL} url
  * @param {import("proglog/replica").Options<T>} [options]
- * @returns {{ replica: Replica<T> | undefined, status: import("proglog/replica").Status }} `status` has the error if it cannot be opened
+ * @returns {{ replica: Replica<T> | undefined, status: import("proglog/replica").Status }} if opening fails,
+ *   `status.error` says why
  */
 export function useReplica(url, options = {}) {
   const [replica, status] = useOpened((options) => Replica.open(url, options), `${url}`, options, OPENING);
@@ -57,7 +58,7 @@ export function useWatch(replica, reduce, initial, options) {
  * @param {(options: Options) => Promise<Opened>} open
  * @param {string} url
  * @param {Options} options
- * @param {Status} first the status until it is open
+ * @param {Status} first the status to return while opening
  * @returns {[Opened | undefined, Status]}
  */
 function useOpened(open, url, options, first) {

@@ -1,7 +1,7 @@
 // Shares the awareness of a Yjs document through a stream that keeps its records only for minutes.
 //
-// States are posted directly, so none waits in an outbox. They arrive through a replica, which shares its connection
-// with all others. A record is one byte, ARRIVED or CHANGED, followed by an awareness update.
+// States are sent by plain POST, so that they cannot go stale in an outbox. They are received through a replica, to
+// share the other replicas' connection. A record is one byte, ARRIVED or CHANGED, followed by an awareness update.
 
 import { Replica } from "proglog/replica";
 import { applyAwarenessUpdate, encodeAwarenessUpdate, removeAwarenessStates } from "y-protocols/awareness";
@@ -18,7 +18,7 @@ const RETENTION = { retainBytes: 64 << 10, retainSeconds: 60 };
 const PAUSE_MS = 50;
 const POST_MS_MAX = 10_000;
 
-/** Returns whether a replica gets the records of others, even if its own are stuck. @param {Replica["status"]} status */
+/** Returns whether a replica is receiving records, even if sending is stuck. @param {Replica["status"]} status */
 export function follows({ state, isStuck }) {
   return state === "live" || Boolean(isStuck);
 }
@@ -69,7 +69,7 @@ export class Presence {
     const replica = await Replica.open(this.#url, { ...access, type: TYPE, create: RETENTION });
     let last = -1n;
     replica.subscribe(({ confirmed }) => {
-      // Records from before this connection describe people who may have left.
+      // Skip records from before this connection, because their senders may have left.
       if (this.#isLive) for (const { offset = 0n, value } of confirmed) if (offset > last) this.#receive(value);
       last = confirmed.at(-1)?.offset ?? last;
     });
@@ -154,7 +154,7 @@ export class Presence {
         this.#bearer = undefined;
       }
     } catch {
-      // There is no network, or no token. The document's replica reports both.
+      // Ignore network and token errors. The document's replica reports both.
     }
   }
 }

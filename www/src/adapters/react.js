@@ -1,11 +1,11 @@
-// The entry `proglog/react`: a replica as a store for React's `useSyncExternalStore`. It imports nothing of React.
+// The entry `proglog/react`: a replica as a store for React's `useSyncExternalStore`. It does not import React.
 
 /** @typedef {import("proglog/replica").Replica} Replica */
 /** @typedef {import("proglog/replica").Entry} Entry */
 
 /**
  * @template State
- * @typedef {object} Snapshot the same object until a member changes
+ * @typedef {object} Snapshot keeps its identity until a property changes
  * @property {State} state
  * @property {Replica["status"]} status has the error if the replica could not be opened
  * @property {boolean} isLoaded whether `state` includes the locally stored records

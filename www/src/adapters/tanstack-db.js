@@ -1,7 +1,8 @@
 // The entry `proglog/tanstack-db`: a TanStack DB collection whose rows are the latest records of a replica's keys.
 //
-// The collection's synced state is the confirmed records with the pending ones on top. So a mutation is persisted once
-// it is durable on the device, and no optimistic state has to outlast a reload or hold up the changes of others.
+// The collection's synced state includes pending records, applied after the confirmed ones. A mutation thus counts as
+// persisted once it is durable on the device. TanStack DB can then drop its optimistic state, which would not survive a
+// reload and would delay other writers' changes.
 
 import { ProglogError } from "../error.js";
 
@@ -18,7 +19,7 @@ import { ProglogError } from "../error.js";
  * @template {object} Row
  * @typedef {object} Source
  * @property {Replica | Promise<Replica>} replica a replica of a JSON stream, ideally one that compacts itself by key
- * @property {(json: any) => Row} [parse] turns a record's value into a row, for example its texts into dates
+ * @property {(json: any) => Row} [parse] converts a record's value to a row, for example to parse date strings
  * @property {(error: ProglogError, entry: Entry) => void} [onError] gets each record that is left out because it is not a valid row. By
  *   default the error goes to the console
  */
@@ -107,7 +108,7 @@ class Rows {
   #getKey;
   #parse;
   #onError;
-  /** The ids of the records that were reported. @type {Set<string>} */
+  /** The ids of the invalid records already passed to `onError`. @type {Set<string>} */
   #reported = new Set();
   /** @type {Map<string, Entry>} */
   #confirmed = new Map();
@@ -170,8 +171,8 @@ class Rows {
   }
 
   /**
-   * Returns a record's row, or undefined for a tombstone or an invalid row. Any writer can append an invalid row, so it is reported without
-   * stopping the collection.
+   * Returns a record's row, or undefined for a tombstone or an invalid row. Any writer can append an invalid row, so it
+   * is reported without stopping the collection.
    *
    * @param {Entry} entry
    */

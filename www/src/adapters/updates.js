@@ -5,11 +5,11 @@ import * as Y from "yjs";
 
 /** A merged update stays below this size unless one of its parts is larger. */
 const MERGED_BYTES_MAX = 256 << 10;
-/** How many updates are merged in one call. The time of a call grows with the square of this number. */
+/** Maximum updates per call of `Y.mergeUpdates`, whose running time is quadratic in their number. */
 const MERGED_AT_ONCE = 16;
 
 /**
- * Merges updates into as few as fit the size limit, in the same order.
+ * Merges consecutive updates, up to `MERGED_BYTES_MAX` per result. Preserves their order.
  *
  * @param {Uint8Array[]} updates
  * @returns {Uint8Array[]}
@@ -31,7 +31,7 @@ export function merge(updates) {
   return groups.length === updates.length ? updates : merge(groups.map((group) => Y.mergeUpdates(group)));
 }
 
-/** Marks a transaction of {@link apply} that also has edits of the app. */
+/** A `meta` key, set if the app made its own edits inside a transaction of {@link apply}. */
 export const HAS_EDITS = Symbol();
 
 /**
@@ -41,7 +41,7 @@ export const HAS_EDITS = Symbol();
  * @param {{ bytes: Uint8Array } | undefined} summary
  * @param {{ value?: any }[]} entries
  * @param {unknown} [origin]
- * @returns {unknown[]} an error for each one that was skipped
+ * @returns {unknown[]} an error for each skipped update
  */
 export function apply(doc, summary, entries, origin) {
   /** @type {unknown[]} */
@@ -87,14 +87,14 @@ export function missing(doc, summary, entries) {
   const stored = new Y.Doc();
   apply(stored, summary, entries);
   if (Y.equalSnapshots(Y.snapshot(doc), Y.snapshot(stored))) return undefined;
-  // The document itself may still hold deleted content, for its undo stack or its snapshots. A copy drops it.
+  // Encode from a copy, to drop deleted content that `doc` may retain for its undo stack or snapshots.
   const copy = new Y.Doc();
   Y.applyUpdate(copy, Y.encodeStateAsUpdate(doc));
   return Y.encodeStateAsUpdate(copy, Y.encodeStateVector(stored));
 }
 
 /**
- * Returns an update that deletes everything that this one inserts.
+ * Returns an update that deletes everything that `update` inserts.
  *
  * @param {Uint8Array | undefined} update
  * @returns {Uint8Array | undefined} undefined if the bytes are not a valid update
@@ -106,7 +106,7 @@ export function erasure(update) {
   } catch {
     return undefined;
   }
-  // No structs, then a delete set with one range for each item. All numbers are in LEB128.
+  // Encode the update by hand: zero structs, then a delete set with one range per item. All numbers are LEB128.
   const numbers = [0, structs.length, ...structs.flatMap(({ id, length }) => [id.client, 1, id.clock, length])];
   const bytes = [];
   for (let number of numbers) {

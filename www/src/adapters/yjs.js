@@ -1,7 +1,7 @@
 // The entry `proglog/yjs`: keeps a Y.Doc on the device and in a stream. Each record is an update.
 //
-// A Y.Doc cannot forget an update, and later ones depend on it. So an open document appends again any updates that the stream loses.
-// Content inserted by a redacted record is deleted first, so only its positions are sent again.
+// A Y.Doc cannot forget an update, and later updates depend on it. So if the stream loses updates, the provider appends
+// them again. For a redacted update, it first deletes the inserted content, so that only the positions are resent.
 
 import { Replica } from "proglog/replica";
 import { Awareness } from "y-protocols/awareness";
@@ -80,7 +80,10 @@ export class ProglogProvider extends Connector {
   #stored = { summary: undefined, confirmed: [], pending: [] };
   /** Whether the document had content at construction, or got some from another provider during loading. */
   #hasOtherContent;
-  /** Whether the app made edits inside one of this provider's transactions. They wait for the next append, to avoid a loop of appends. */
+  /**
+   * Whether the app made edits inside one of this provider's transactions. Those edits are sent with the next append,
+   * because appending them at once could loop.
+   */
   #hasStrayEdits = false;
   /** Whether the stream may lack something that the document has. */
   #mayLack = false;
@@ -90,7 +93,7 @@ export class ProglogProvider extends Connector {
   #waiting = [];
   /** The updates of the appends that have no answer yet. @type {Set<Uint8Array[]>} */
   #unanswered = new Set();
-  /** Resolves when no update waits, or an append has failed. @type {Promise<void> | undefined} */
+  /** Resolves when `#waiting` is empty, or an append has failed. @type {Promise<void> | undefined} */
   #appending;
 
   #hasSummaries;
@@ -205,7 +208,12 @@ export class ProglogProvider extends Connector {
     return replica;
   }
 
-  /** Runs a step that calls the app's listeners. Their errors must not end the loading, or no edit would be saved. @param {() => void} step */
+  /**
+   * Runs `step`, which calls the app's listeners. Emits their errors instead of throwing, because no edit would be
+   * saved after a failed load.
+   *
+   * @param {() => void} step
+   */
   #notify(step) {
     try {
       step();
@@ -235,8 +243,8 @@ export class ProglogProvider extends Connector {
   #fail = (/** @type {unknown} */ error) => this.emit("error", [error]);
 
   /**
-   * Avoids listening to the updates that this provider applies. With an update listener attached, Yjs encodes everything that a transaction
-   * adds, even a whole summary.
+   * Detaches the `update` listener during this provider's own transactions. With a listener attached, Yjs would encode
+   * everything that the transaction adds, even a whole summary.
    *
    * @param {Y.Transaction} transaction
    */
@@ -317,7 +325,7 @@ export class ProglogProvider extends Connector {
   }
 
   /**
-   * Returns whether a reset only replaces already applied records with their summary, which then need not be read.
+   * Returns whether a reset's summary covers only records that the document already has, so it need not be applied.
    *
    * @param {Change} change
    */
@@ -351,9 +359,9 @@ export class ProglogProvider extends Connector {
   }
 
   /**
-   * Appends what the stream has lost, and plans a summary if one is due. Both need the whole stream.
+   * Appends updates that the stream has lost, and schedules a summary if one is due. Does nothing until caught up.
    *
-   * @param {boolean} isAuthor whether this provider has made the summary due
+   * @param {boolean} isAuthor whether this provider wrote the record that reached `#dueBytes`
    */
   #maintain(isAuthor) {
     if (this.#replica?.status.state !== "live") return;

@@ -32,7 +32,7 @@ const NOT_COPIED = /^(sources-\d|proglog\.lock)$/;
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
 const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten)?|prepared)|sources-\d|proglog\.lock)$/;
-/** The file that marks a copy until it is complete. */
+/** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 
 /** The directory of an open log. */
@@ -121,7 +121,7 @@ export class DiskFiles {
     },
   };
 
-  /** Says how much space is free, for a message. */
+  /** Describes the free space, for an error message. */
   async room() {
     const { bavail, bsize } = statfsSync(this.#directory);
     return `the disk has ${bavail * bsize} bytes free`;
@@ -143,7 +143,7 @@ export class DiskFiles {
     if (this.#target === undefined) return;
     for (const name of this.#names()) this.#in(name, "r", fsyncSync);
     syncDirectory(this.#directory);
-    // This replaces the target if it is an empty directory.
+    // The rename also succeeds if the target exists and is an empty directory.
     renameSync(this.#directory, this.#target);
     this.#directory = this.#target;
     this.#target = undefined;
@@ -177,7 +177,8 @@ export function checkDirectory(directory) {
 }
 
 /**
- * Refuses a directory that may lack records, as core/src/storage/fs does: an unfinished copy, or a stream beside a journal.
+ * Throws if the directory may lack records: it is an unfinished copy, or a stream whose newest records may be in a
+ * server's journal. core/src/storage/fs makes the same checks.
  *
  * @param {string} directory
  */
@@ -194,7 +195,7 @@ function checkComplete(directory) {
   }
 }
 
-/** Returns whether a running server may have the lock of its journal. @param {string} journal */
+/** Returns whether a running server may be holding the journal's lock. @param {string} journal */
 function isHeld(journal) {
   try {
     // Skip the check on Windows, where locking would leave a file in the journal's directory.

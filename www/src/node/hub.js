@@ -26,7 +26,7 @@ export async function homeOf({ directory, user = "", wasmUrl }) {
 }
 
 /**
- * Returns the storage of a hub, whose logs share an instance of the module, and a function that closes their files.
+ * Returns a hub's `storage`, and `end`, which closes all its files. The hub's logs share one wasm instance.
  *
  * @param {string} path
  * @param {string | URL} [wasmUrl]

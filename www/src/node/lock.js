@@ -1,7 +1,6 @@
-// Locks a log's directory, so that it has only one writer. This is the same lock that the native program takes, and the
-// kernel releases it however the process ends. Node.js has no call for it. So the open directory is given to another
-// program, which locks it with `flock`. Such a lock belongs to the open file, not to the process, so it stays when that
-// program ends.
+// Locks a log's directory against other writers with `flock`, as the native program does. The kernel releases the lock
+// even after a crash. Node.js has no `flock`, so a child process locks an inherited descriptor of the directory. The
+// lock belongs to the open file, not to the process, so it outlives the child.
 
 import { spawnSync } from "node:child_process";
 import { closeSync, constants, openSync } from "node:fs";

@@ -10,7 +10,7 @@ import { ProglogError } from "../error.js";
  * Starts an instance of the module, and returns its exports.
  *
  * @param {import("./wasi.js").Wasi} wasi
- * @param {string | URL | undefined} url of the module, if it is not the package's
+ * @param {string | URL | undefined} url the module's location; undefined for the module in this package
  */
 export async function instantiate(wasi, url) {
   const instance = await WebAssembly.instantiate(await compiled(url), wasi.imports);

@@ -1,7 +1,6 @@
-// The functions of WASI (wasip1) that the module imports, over node:fs. The module, here also called the guest, gets
-// the files of one directory by their plain names. A call that creates, renames or removes a file also syncs the
-// directory, because a guest cannot do that itself. `proglog serve` does the same. Node's own node:wasi does not, and
-// it warns that it may change at any time.
+// Implements the WASI (wasip1) imports of the wasm module (the guest) with node:fs. The guest can access one directory.
+// Creating, renaming or removing a file also syncs the directory, as in `proglog serve`, because the guest cannot do
+// that itself. node:wasi is unsuitable: it does not sync directories, and its API is unstable.
 
 import {
   closeSync,
@@ -21,7 +20,7 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 
-/** The directory's name for the guest. It is unusual, so that the real path can replace it in messages. */
+/** The directory's path as the guest sees it. Distinctive, so that it can be found and replaced in error messages. */
 export const GUEST_PATH = "/directory-of-this-log";
 
 const STDERR = 2;
@@ -116,7 +115,7 @@ export class Wasi {
     return this.#lastWords.trim();
   }
 
-  /** @param {WebAssembly.Memory} memory the instance's */
+  /** @param {WebAssembly.Memory} memory the guest's memory */
   start(memory) {
     this.#memory = memory;
   }
@@ -129,7 +128,6 @@ export class Wasi {
     this.#files.clear();
   }
 
-  /** The imports of the module. */
   get imports() {
     /** @type {Record<string, (...args: any[]) => number>} */
     const functions = {
@@ -257,7 +255,7 @@ export class Wasi {
   }
 
   /**
-   * Reads or writes at the file's current position, and advances it. Only copying a file uses this.
+   * Reads or writes at the file's current position, and advances it. The guest needs this only to copy a file.
    *
    * @param {Transfer} transfer
    * @param {number} fd
@@ -450,8 +448,7 @@ export class Wasi {
 }
 
 /**
- * Lists a directory. Leaves out names that are not UTF-8, because Node.js changes them, and no file has the changed
- * name.
+ * Lists a directory. Skips names that are not UTF-8: Node.js decodes them lossily, so they could not be opened.
  *
  * @param {string} directory
  */
@@ -514,8 +511,6 @@ function typeOf(kind) {
 }
 
 /**
- * Converts a position or a length to a number for Node.js.
- *
  * @param {bigint} wide
  */
 function number(wide) {

@@ -28,11 +28,12 @@ import { Watch } from "./watch.js";
  */
 
 /**
- * What a subscriber gets.
+ * The argument of a `subscribe` listener.
  *
  * @template [T=any]
  * @typedef {object} Change
- * @property {boolean} reset true at first and after a removal: `confirmed` then has all records after the summary
+ * @property {boolean} reset true on the first call and after a removal. `confirmed` then has all records after the
+ *   summary
  * @property {Summary | undefined} summary only with `reset`
  * @property {[bigint, bigint][]} redacted only with `reset`: the first and last offsets of the stream's redacted records
  * @property {Entry<T>[]} confirmed the new records, in the server's order
@@ -41,7 +42,7 @@ import { Watch } from "./watch.js";
  */
 
 /**
- * Settles when this page's removals finish. `open` waits for them, or they would close the new replica or device.
+ * Settles when this page's `remove` calls finish. `open` waits for it, so that they cannot close what it opens.
  *
  * @type {unknown}
  */
@@ -94,7 +95,7 @@ export class ReplicaBase {
     resolve(this.#open(url, homeOf, online));
   }
 
-  /** The same object until the status changes. */
+  /** The current status. The object keeps its identity until the status changes. */
   get status() {
     return this.#status.value;
   }
@@ -113,7 +114,7 @@ export class ReplicaBase {
   }
 
   /**
-   * Appends all records or none, here and on the server, and returns their ids.
+   * Appends records atomically, both on this device and on the server, and returns their ids.
    *
    * @param {NewEntry<T>[]} records
    * @returns {Promise<string[]>}
@@ -148,7 +149,7 @@ export class ReplicaBase {
   }
 
   /**
-   * Calls a listener with all records, soon, and then with each change. Returns a function that stops it.
+   * Calls `listener` asynchronously with all records, and then with each change. Returns an unsubscribe function.
    *
    * @param {(change: Change<T>) => void} listener
    * @returns {() => void}
@@ -158,11 +159,17 @@ export class ReplicaBase {
     return this.#subscribe((change) => listener({ ...change, added: [...change.added], pending: [...change.pending] }));
   }
 
-  /** @param {(change: Change<T>, appended: number | undefined) => void} listener also gets the number of this page's last stored record, after a reset */
+  /**
+   * @param {(change: Change<T>, appended: number | undefined) => void} listener on a reset, `appended` is the number in
+   *   the id of this page's last stored record
+   */
   #subscribe(listener) {
     const [client, codec] = [this.#client, this.#codec];
     const wish = { id: client.newId(), view: { next: 0, sent: 0 } };
-    /** Pending entries and their sequences. The first `doubted` entries predate a loss, and stay until a reset. */
+    /**
+     * Pending entries and their sequences. `pending` starts with `doubted` entries that the server may have lost. Those
+     * have no item in `sequences`, and stay until the next reset.
+     */
     let [pending, sequences, doubted] = /** @type {[Entry[], number[], number]} */ ([[], [], 0]);
     const hear = (/** @type {any} */ { changes }) => {
       const { view, floor, reset, added: frames } = changes ?? { view: wish.view, added: NO_BYTES, reset: { doubted: NO_BYTES, redacted: [] } };
@@ -206,8 +213,8 @@ export class ReplicaBase {
    *   for which it throws is skipped
    * @param {S} initial
    * @param {(state: S) => void} render
-   * @param {{ fromSummary?: (bytes: import("../../frame.js").Bytes) => S, copy?: (state: S) => S }} [options] `copy` makes a state
-   *   that `reduce` may change, which is faster for large ones
+   * @param {{ fromSummary?: (bytes: import("../../frame.js").Bytes) => S, copy?: (state: S) => S }} [options] `copy`
+   *   clones a state so that `reduce` may mutate it, which is faster for large states
    * @returns {() => void}
    */
   watch(reduce, initial, render, options = {}) {
@@ -226,7 +233,7 @@ export class ReplicaBase {
   }
 
   /**
-   * Calls a listener whenever the status changes. Returns a function that stops it.
+   * Calls `listener` whenever the status changes. Returns an unsubscribe function.
    *
    * @param {(status: Status) => void} listener
    * @returns {() => void}
@@ -248,13 +255,13 @@ export class ReplicaBase {
   }
 
   /**
-   * Stores the state of all confirmed records on the server. New devices begin there, and the server may remove the
-   * records, unless `history` is "keep". Returns false if another device's summary or a removal came first.
+   * Uploads a summary of all confirmed records, built by `make`. New devices start from the summary, and the server may
+   * remove the records unless `history` is "keep". Returns false if another summary or a removal came first.
    *
    * @param {(contents: { summary: Summary | undefined, confirmed: Entry<T>[] }) => Uint8Array | string | Promise<Uint8Array | string>} make
    * @param {{ history?: "keep" | undefined }} [options]
    * @returns {Promise<boolean>}
-   * @throws {ProglogError} "Unavailable" without a network, "Refused" without the right
+   * @throws {ProglogError} "Unavailable" without a network, "Refused" if the token lacks permission
    */
   async summarize(make, options = {}) {
     this.#check(make);
@@ -300,7 +307,7 @@ export class ReplicaBase {
     this.#attach(this.#wish);
   }
 
-  /** Syncs again. If an attempt has failed, makes the next one at once. */
+  /** Resumes syncing. After a failed attempt, retries at once. */
   connect() {
     this.#check();
     Object.assign(this.#wish, { isOnline: true, isHeld: false });
@@ -358,8 +365,8 @@ export class ReplicaBase {
    * Registers this replica or a subscriber with the hub, or updates its settings.
    *
    * @param {import("./session.js").Wish} wish
-   * @param {"network" | "leader"} [cause] with "leader", this call goes ahead of the others, so that a subscriber gets a record before its
-   *   append returns
+   * @param {"network" | "leader"} [cause] "leader" bypasses the queue, so that a subscriber is reattached in time to
+   *   get a record before its `append` resolves
    */
   #attach(wish, cause) {
     const client = this.#client;
@@ -369,7 +376,7 @@ export class ReplicaBase {
     };
     (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });
-      // The leader does not answer, or cannot open the files.
+      // The leader does not answer or cannot open the files. Report the error, and retry.
       this.#show({ pending: this.#reported.pending, state: "offline", error });
       if (!this.#ended) /** @type {any} */ (setTimeout(() => this.#attach(wish), 1000)).unref?.();
     });
@@ -381,7 +388,7 @@ export class ReplicaBase {
     // "offline" without an error only means that the hub has not yet received the request to connect.
     if (status?.state === "offline" && !status.error && this.#wish.isOnline) status.state = "catching-up";
     if (status) return this.#show({ ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) });
-    // Notify the subscribers before closing.
+    // Wait one round trip before closing, so that the subscribers hear of the removal first.
     if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed))).catch(() => {});
     return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId("r")));
   }

@@ -13,7 +13,7 @@ export async function tokenOf(token) {
 }
 
 /**
- * Returns the reply to a call.
+ * Runs the application callback `name`, and returns its result in the form that the hub expects.
  *
  * @param {{ name: string, args: any[], sources: string[] }} call
  * @param {Options} options

@@ -1,7 +1,8 @@
 // The list of a device's replicas, stored in its own log. Each record is a JSON entry, and the last entry for a name wins.
 //
 // An entry's count of pending records is valid only while its *stamp* (size and modification time) matches the outbox's
-// files. The stamp is cleared before each append. Earlier package versions invalidate it only by changing the files.
+// files. The stamp is cleared before each append. Earlier package versions do not clear it, but their writes make it
+// mismatch.
 
 import { encodeBatch } from "../../frame.js";
 import { sendError } from "../error.js";
@@ -15,31 +16,30 @@ import { textOf } from "./records.js";
  * @typedef {object} Settings
  * @property {Record<string, string> | undefined} [create] the headers that create the stream
  * @property {boolean | undefined} [revive]
- * @property {boolean} [resends] whether the application decides what happens after a loss
- * @property {boolean} [isHeld] whether the application has disconnected it
+ * @property {boolean} [resends] whether the application set the option `resend`
+ * @property {boolean} [isHeld] whether the application has disconnected the replica
  */
 
 /** @typedef {Settings & { url?: string | undefined, pending?: number, refused?: number, stamp?: string }} Entry */
 
 /** Changes that are not urgent are collected for this long, then written together. */
 const SAVED_AFTER_MS = 500;
-/** The log is rewritten once it exceeds two records per entry by this many records. */
+/** The log is rewritten once it has more than `2 * entries.size + DEAD_RECORDS_MAX` records. */
 const DEAD_RECORDS_MAX = 100;
 
 export class Catalogue {
   /** Ends in ".outbox" so that earlier package versions also remove this log on logout. */
   name = "catalogue.outbox";
-  /** Complete after `load`. @type {Map<string, Entry>} */
+  /** The entries by replica name. Incomplete until `load` has finished. @type {Map<string, Entry>} */
   entries = new Map();
   #files;
   #storage;
   /** @type {OwnLog | undefined} */
   #log;
-  /** The JSON that the log has for each name, once it is read. @type {Map<string, string> | undefined} */
+  /** The stored JSON of each entry. Undefined until the log is read. @type {Map<string, string> | undefined} */
   #stored;
   /** @type {Set<string>} */
   #changed = new Set();
-  /** How many records the log has. */
   #records = 0;
   #mustRewrite = false;
   /** @type {any} */
@@ -60,7 +60,7 @@ export class Catalogue {
   }
 
   /**
-   * Changes an entry, and stores it soon.
+   * Updates an entry in memory, and schedules a save.
    *
    * @param {string} name
    * @param {Entry} fields

@@ -19,7 +19,7 @@ export class Client {
   #writer = `r${toBase64(crypto.getRandomValues(new Uint8Array(9))).replace(/[+/]/g, "_")}`;
   #records = 0;
   #isExclusive;
-  /** By the name of the replica. @type {Map<string, Queue>} */
+  /** The call queues, by replica name. @type {Map<string, Queue>} */
   #queues = new Map();
   /** Drains that are not counted in `#users`. @type {Set<import("./drain.js").Drain>} */
   #drains = new Set();
@@ -73,7 +73,8 @@ export class Client {
   /**
    * Returns an id that no other record, replica or subscriber has.
    *
-   * @param {string} [series] the hub must get the records of a series in the order of their ids, or it drops some as duplicates
+   * @param {string} [series] names a separate series of ids. Within a series, the hub drops out-of-order records as
+   *   duplicates
    */
   newId(series = "") {
     return `${this.#writer}${series}.${this.#records++}`;

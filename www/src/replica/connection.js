@@ -1,4 +1,5 @@
-// A request to `/v1/follow`. It restarts when the set of streams changes, and each stream resumes after its last notice.
+// One streaming request to `/v1/follow`, whose events are called *notices*. The request restarts when the set of
+// streams changes, and each stream resumes after its last notice.
 
 import { Passing } from "../answer.js";
 import { fromBase64 } from "../base64.js";
@@ -22,7 +23,7 @@ import { checked, failure } from "./syncing.js";
  * @property {(notice: Notice) => void} hear
  * @property {(error: unknown) => void} fail
  * @property {string | undefined} [cursor] points after its last notice; undefined before `begin`
- * @property {boolean} [isLarge] whether it has too much to read for the live connection
+ * @property {boolean} [isLarge] whether the stream's backlog is too large for the shared live connection
  * @property {boolean} [isPaused] whether its replica has too many notices to handle
  */
 
@@ -40,9 +41,9 @@ export class Connection {
   #request = new AbortController();
   /** The followers that get the request's notices, by their streams. @type {Map<string, Follower>} */
   #followers = new Map();
-  /** The time since which the request has included a stream that is no longer followed. */
+  /** When the request first included a stream that is no longer followed, or Infinity. */
   #unwantedMs = Infinity;
-  /** The unfinished line, and when its last bytes came. */
+  /** The partly received line, and when bytes last arrived. */
   #rest = "";
   #heardMs = 0;
   /** Followers for the restart that is waiting for `#rest` to complete. @type {Follower[] | undefined} */
@@ -57,7 +58,7 @@ export class Connection {
   }
 
   /**
-   * Makes the request again if it lacks one of these followers. Returns whether it did.
+   * Restarts the request if its streams differ from `followers`, or schedules that. Returns whether it restarted now.
    *
    * @param {Follower[]} followers
    * @param {number} unwantedMsMax how long streams that are no longer followed may stay in the request
@@ -77,7 +78,7 @@ export class Connection {
     return true;
   }
 
-  /** Gives a follower no more notices. @param {Follower} follower */
+  /** Stops delivering notices to a follower. @param {Follower} follower */
   ignore(follower) {
     this.#next &&= this.#next.filter((other) => other !== follower);
     if (this.#followers.get(follower.stream) !== follower) return;
@@ -125,7 +126,7 @@ export class Connection {
   }
 
   /**
-   * Handles a piece of the answer. Returns whether it has completed a notice.
+   * Parses a chunk of the response, and delivers its complete notices. Returns whether there were any.
    *
    * @param {string} text
    * @param {Token} token of the request
@@ -153,7 +154,8 @@ export class Connection {
     const follower = this.#followers.get(notice.stream);
     if (!follower) return;
     const isLast = notice.status || notice.streamClosed;
-    // The server retries a delayed stream, which still counts against its limits, so keep track of that stream.
+    // Leave a delayed stream in `#followers`, so that `ignore` marks the request for a restart. Until then, the server
+    // keeps retrying that stream and counts it against its limits.
     if (isLast && !DELAYING.includes(notice.status)) this.#followers.delete(notice.stream);
     if (isLast) this.#link.delete(follower);
     follower.cursor = notice.streamNextOffset ?? follower.cursor;
@@ -178,7 +180,11 @@ export class Connection {
     this.#link.plan(0);
   }
 
-  /** Reconnects after a pause, possibly to a different version of the server. @param {unknown} error none if the answer has ended */
+  /**
+   * Schedules a reconnect. An error resets `link.isOld`, because the server may have been upgraded.
+   *
+   * @param {unknown} error undefined if the response ended normally
+   */
   #fail(error) {
     const [followers, hasNext] = [[...this.#followers.values()], this.#next];
     this.end();

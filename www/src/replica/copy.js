@@ -1,5 +1,5 @@
-// A device's copy of a stream: the confirmed log, the outbox, and the rules for changing them. All methods are synchronous, and none uses
-// the network or a clock. After any error, `load` recovers as it would from a crash.
+// A device's copy of a stream: the confirmed log, the outbox, and the rules for changing them. All methods are
+// synchronous, and none uses the network or a clock. After any error, `load` recovers as it would from a crash.
 //
 // A record is *pending* from its append until the confirmed log contains it or has advanced past its offset. See
 // loss.js for what happens when the server's history diverges.
@@ -19,9 +19,9 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
 /** @typedef {import("./loss.js").Last} Last */
 
 /**
- * Describes which of this device's records precede the server's first record. Pending records up to `sequence`
- * certainly precede it. Copies whose original sequence is at most `original` may precede it. `last` is this device's
- * last sequence on the server.
+ * Describes which of this device's records lie in the stream's summarized or removed prefix. Pending records up to
+ * `sequence` certainly do. Copies whose original sequence is at most `original` may. `last` is this device's last
+ * sequence on the server.
  *
  * @typedef {Last & { original: number, last: number }} Passed
  */
@@ -33,16 +33,16 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @property {number[]} id this device's source id
  * @property {string | undefined} [source] the server's name for this source
  * @property {string[]} sources all source names that this device has had
- * @property {number} floor the outbox's records from this offset on were pending when `scanned` was the confirmed end
- * @property {number} scanned
+ * @property {number} floor the outbox offset at which the pending records begin, as of `scanned`
+ * @property {number} scanned the confirmed log was searched for this device's records up to this offset
  * @property {number} trimmed below this offset the outbox needs only its pending records
  * @property {number} guarded pending records below this offset are copies, whose originals may still reach the server
- * @property {number | undefined} [basis] with `rebase`: the confirmed end that the pending records are based on
+ * @property {number | undefined} [basis] with `rebase`: the confirmed log's end that the pending records assume
  * @property {boolean} [isBasisCut]
- * @property {Record<string, number>} writers for each page, the number of its last record
+ * @property {Record<string, number>} writers for each page, the number in the id of its last stored record
  * @property {string | undefined} [life] the cursor's life (stream generation); valid from offset `lifeFrom` on
  * @property {number} lifeFrom
- * @property {string | undefined} [revision] the server's removals up to this one are applied
+ * @property {string | undefined} [revision] the latest server revision whose removals were applied
  * @property {string | null} [type] the stream's content type, if it is known
  * @property {number} lowest the confirmed log has no records below this offset
  * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
@@ -90,12 +90,12 @@ export class Copy {
   state = /** @type {any} */ (undefined);
   /** @type {Recovery} */
   recovery = /** @type {any} */ (undefined);
-  /** In order. @type {Stored[]} */
+  /** The pending records, in sequence order. @type {Stored[]} */
   pending = [];
 
   /**
-   * Opens the logs and completes any work that a crash interrupted. Truncates the confirmed log at a damaged record, since the rest can be
-   * downloaded again.
+   * Opens the logs and completes any work that a crash interrupted. Truncates the confirmed log at a damaged record,
+   * since the rest can be downloaded again.
    *
    * @param {Place[]} places of the confirmed log and the outbox
    * @param {any} [failure] the error that caused this reload
@@ -143,12 +143,12 @@ export class Copy {
     [this.#confirmed, this.#outbox].forEach((log, n) => log.resume(/** @type {Place} */ (places[n])));
   }
 
-  /** The end of the confirmed log. */
+  /** The confirmed log's next offset. */
   get next() {
     return this.#confirmed.next;
   }
 
-  /** The cursor at the end of the confirmed log. An unknown life is given as 0. */
+  /** The cursor at the end of the confirmed log. Its life (stream generation) is 0 if unknown. */
   get cursor() {
     return cursorOf(this.next, this.next >= this.state.lifeFrom ? this.state.life : undefined);
   }
@@ -257,11 +257,11 @@ export class Copy {
   // Frames and removals from the server.
 
   /**
-   * Appends the whole batches of the server's frames, and returns the rest.
+   * Appends the complete batches in `frames` to the confirmed log, and returns the remaining frames.
    *
    * @param {Bytes} frames
    * @param {string} cursor points after these frames
-   * @param {boolean} isAtEnd whether no more of the last batch can follow
+   * @param {boolean} isAtEnd whether `frames` reach the stream's end, so that the last batch counts as complete
    */
   store(frames, cursor, isAtEnd) {
     const [state, from, { life, offset }] = [this.state, this.next, partsOf(cursor)];
@@ -278,7 +278,7 @@ export class Copy {
     return frames.subarray(end);
   }
 
-  /** Trims the outbox or saves the state, if either is due. Can wait until the subscribers have their records. */
+  /** Trims the outbox or saves the state, if either is due. Not urgent, so call it after notifying subscribers. */
   tidy() {
     const bytesMax = this.#kept.reduce((sum, { bytes }) => sum + bytes.length, DEAD_BYTES_MAX);
     if (this.#outbox.deadBytes > bytesMax * (this.pending.length > 0 ? 64 : 1)) this.#trim();
@@ -306,7 +306,8 @@ export class Copy {
     const { state } = this;
     if (!this.recovery.hasStream) return;
     const lastLife = state.life ?? state.lastLife;
-    // Record a deletion as life 0, which never counts as lost, even if a restored server forgets the deletion.
+    // After a deliberate deletion, store life 0. The stream then never counts as lost, even if the server is restored
+    // from a backup that predates the deletion.
     state.lastLife = numberOf(lastLife ?? "0") <= deletedLife ? "0" : lastLife;
     this.diverge(0);
     this.#confirmed.cut(0);
@@ -337,7 +338,7 @@ export class Copy {
   }
 
   /**
-   * Removes what the server has removed, and takes its summary. Returns whether records have to be downloaded again.
+   * Applies the server's removals and stores its summary. Returns whether records have to be downloaded again.
    *
    * @param {Removals} removals
    * @param {Passed} [passed]
@@ -409,9 +410,9 @@ export class Copy {
   }
 
   /**
-   * Returns the next whole batches: about `bytesMax` bytes, but at least one if there is any.
+   * Returns the pending batches to push next: up to `bytesMax` bytes, but at least one batch if any is left.
    *
-   * @param {number} from a sequence
+   * @param {number} from the first sequence to send
    * @param {number} bytesMax
    */
   shipment(from, bytesMax) {
@@ -437,7 +438,7 @@ export class Copy {
   }
 
   /**
-   * Sets the first pending records aside.
+   * Sets the oldest `count` pending records aside as refused.
    *
    * @param {number} count
    * @param {string} message
@@ -447,7 +448,7 @@ export class Copy {
     this.#save();
   }
 
-  /** Returns the doubted records that the server has lost, and not removed. @param {Last} last */
+  /** Returns the doubted records that the server lost, as opposed to removed on purpose. @param {Last} last */
   lost(last) {
     const held = new Set(this.recovery.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
     return this.recovery.lost(last, held, this.next, this.state.redacted ?? []);
@@ -476,8 +477,8 @@ export class Copy {
   }
 
   /**
-   * For `rebase`: returns the frames confirmed since the pending records' basis, unless this device wrote them all. If some were removed,
-   * the result is partial, and starts after the summary if there is one.
+   * For `rebase`: returns the frames confirmed since `state.basis`, or undefined if this device wrote them all. If some
+   * were removed, sets `isPartial` and returns only the frames after the removed or summarized ones.
    */
   conflict() {
     const { state } = this;
@@ -502,7 +503,7 @@ export class Copy {
     this.#replace(drafts.map((draft) => ({ ...draft, remaining: 1, ...before.get(draft.id) })), this.pending);
   }
 
-  /** The bytes that the state refers to. @returns {Kept[]} */
+  /** The binary parts of the state: the summary and the set-aside records. @returns {Kept[]} */
   get #kept() {
     const { summary, aside } = this.state;
     return summary ? [summary, ...aside] : aside;
@@ -553,7 +554,7 @@ export class Copy {
   /**
    * Sets the pending records aside, up to the last uncertain one.
    *
-   * @param {number} original copies with an original sequence up to this are uncertain
+   * @param {number} original a copy is uncertain if its original sequence is at most this value
    */
   #setCopiesAside(original) {
     const count = this.pending.map((record) => Number(record.original) <= original).lastIndexOf(true) + 1;
@@ -573,7 +574,7 @@ export class Copy {
     if (sequence !== undefined) Object.assign(this.state, { receipt: { sequence, offset: last.offset }, erased: sequence });
   }
 
-  /** Finds this device's records among new confirmed ones. @param {Iterable<Stored>} records */
+  /** Removes newly confirmed records from `pending` and `state.aside`. @param {Iterable<Stored>} records */
   #recognize(records) {
     const { state, pending } = this;
     /** @type {Map<string, Stored>} */
@@ -600,7 +601,7 @@ export class Copy {
     const aside = state.aside.filter(({ id }) => !seen.has(id));
     let isUsual = aside.length === state.aside.length;
     if (!isUsual) Object.assign(state, { aside, epoch: state.epoch + 1 });
-    // Detect another device with the same source, which means that this device was restored from its backup.
+    // Detect records of this source that this device never sent, a sign that it was restored from a backup.
     const isTwin = own.filter(({ sequence }) => sequence >= state.floor).length > expected.length;
     if (isTwin || arrived.length > expected.length) {
       const rest = pending.filter(({ id }) => !seen.has(id));
@@ -618,7 +619,7 @@ export class Copy {
   /**
    * Switches to a new source, because the server has sequences of the current source that this device never sent.
    *
-   * @param {Stored[]} pending the records to send with it
+   * @param {Stored[]} pending the records to send under the new source
    */
   #renew(pending) {
     Object.assign(this.state, newSource());
@@ -632,7 +633,7 @@ export class Copy {
     Object.assign(this.state, { receipt: NONE, erased: -1, epoch: this.state.epoch + 1 });
   }
 
-  /** Replaces all pending records by copies of these. @param {Stored[]} records */
+  /** Replaces all pending records by copies of `records`. @param {Stored[]} records */
   #copy(records) {
     this.#replace(records.map((record) => ({ ...record, original: originalOf(record) })), records);
   }
@@ -656,7 +657,7 @@ export class Copy {
 
   /**
    * @param {number} offset the new end of the confirmed log
-   * @param {Stored[]} own the device's records from there on
+   * @param {Stored[]} own this device's confirmed records at or after `offset`
    */
   #cut(offset, own) {
     const { state } = this;
@@ -693,9 +694,9 @@ export class Copy {
   }
 
   /**
-   * Saves the state with all its bytes, and removes what is not needed from both logs.
+   * Saves the state, rewrites the summary and set-aside records with it, and purges obsolete records from both logs.
    *
-   * @param {number[][]} [gaps] of the confirmed log
+   * @param {number[][]} [gaps] ranges to remove from the confirmed log
    */
   #trim(gaps) {
     for (const one of this.state.aside) if (one.reason && one.isUncertain && this.state.redacted?.length) one.bytes = NO_BYTES;

@@ -14,7 +14,7 @@ import { Status } from "./status.js";
 /**
  * @typedef {Pick<import("./options.js").Options, "user" | "directory" | "memory" | "persist" | "wasmUrl" | "workerUrl" | "worker">
  *   & { token?: string | ((url: string) => string | undefined | Promise<string | undefined>) | undefined }} DeviceOptions
- *   a function `token` gets the URL of a stream, and serves every replica that has no token of its own
+ *   `token` is used by every replica without its own token. If it is a function, it gets the stream's URL
  */
 
 /**
@@ -27,11 +27,11 @@ import { Status } from "./status.js";
 
 /**
  * @typedef {object} DeviceReplica
- * @property {string | undefined} url unknown for a replica of version 0.2.0, until it is opened again
+ * @property {string | undefined} url undefined for a replica last opened by version 0.2.0
  * @property {number} pending
  * @property {number} refused
  * @property {boolean} isOpen whether a tab has it open
- * @property {boolean} isConnected false if it was left disconnected; its records then wait for the application
+ * @property {boolean} isConnected false if it was left disconnected; nothing is sent until the application connects it
  * @property {ProglogError | undefined} error why its records cannot be sent
  */
 
@@ -39,13 +39,13 @@ import { Status } from "./status.js";
 const DRAINS_MAX = 4;
 const SLOW_MS = 1000;
 
-/** All replicas of a user. While it is open, the pending records of the closed ones are sent too. */
+/** All of a user's replicas. While a device is open, even closed replicas send their pending records. */
 export class DeviceBase {
   /** @type {Client} */
   #client = /** @type {any} */ (undefined);
   #wish = { id: "", callbacks: /** @type {string[]} */ ([]) };
   #status = new Status(/** @type {DeviceStatus} */ ({ pending: 0, refused: 0, error: undefined }));
-  /** By name. @type {Map<string, import("./overview.js").Listed>} */
+  /** The replicas, by name. @type {Map<string, import("./overview.js").Listed>} */
   #replicas = new Map();
   /** @type {Map<string, Drain>} */
   #drains = new Map();
@@ -74,13 +74,13 @@ export class DeviceBase {
     resolve(this.#open(options, homeOf));
   }
 
-  /** The same object until the status changes. */
+  /** The current status. The object keeps its identity until the status changes. */
   get status() {
     return this.#status.value;
   }
 
   /**
-   * Calls a listener whenever the status changes. Returns a function that stops it.
+   * Calls `listener` whenever the status changes. Returns an unsubscribe function.
    *
    * @param {(status: DeviceStatus) => void} listener
    * @returns {() => void}
@@ -105,7 +105,7 @@ export class DeviceBase {
   }
 
   /**
-   * Resolves when no replica has a pending record, and all were counted.
+   * Resolves when every replica has been checked and none has a pending record.
    *
    * @returns {Promise<void>}
    * @throws {ProglogError} "Closed" if it is closed first
@@ -221,7 +221,7 @@ export class DeviceBase {
 
   /**
    * @param {ProglogError} reason
-   * @param {ProglogError} [error] for the status
+   * @param {ProglogError} [error] the final value of `status.error`
    */
   #end(reason, error) {
     if (this.#ended) return;

@@ -1,5 +1,5 @@
-// A drain keeps a closed replica connected until the server has its pending records. Closing a replica starts a drain, and a device starts
-// one for each replica that needs it.
+// A drain keeps a closed replica connected until the server has its pending records. Closing a replica starts a drain,
+// and a device starts one for each replica that needs it.
 
 import { receiveError } from "../error.js";
 import { tokenOf } from "./callbacks.js";
@@ -21,11 +21,11 @@ export class Drain {
   #finish = () => {};
   /** Resolves when the drain ends, reports an error, or stops making progress. */
   stalled = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#stall = resolve));
-  /** Resolves when it has ended. */
+  /** Resolves when the drain has detached from the hub. */
   ended = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#finish = resolve));
   /** Resolves when the drain is attached to the hub. */
   begun;
-  /** Gets each error. The drain goes on. @type {(error: ProglogError) => void} */
+  /** Called for each error. Errors do not end the drain. @type {(error: ProglogError) => void} */
   onError = () => {};
 
   /**

@@ -10,7 +10,7 @@ import { NO_BYTES, RESERVED, recordsIn, textOf, valuesOf } from "./records.js";
  *
  * @template [T=any]
  * @typedef {object} Entry
- * @property {string} id the same on all devices, and from pending to confirmed
+ * @property {string} id the same on all devices, and unchanged when the record is confirmed
  * @property {T | undefined} value undefined if the record deletes its key
  * @property {string | undefined} key
  * @property {import("../../frame.js").Header[]} headers
@@ -18,7 +18,7 @@ import { NO_BYTES, RESERVED, recordsIn, textOf, valuesOf } from "./records.js";
  * @property {bigint | undefined} offset in the stream; undefined while it is pending
  * @property {boolean} isPending
  * @property {boolean} isMine whether this device has appended it
- * @property {string} [user] its author, in a stream of `proglog serve --authors`. Pending records and a backend's have none
+ * @property {string} [user] the author, with `proglog serve --authors`. Unset if pending or appended by a backend
  */
 
 /**
@@ -39,7 +39,7 @@ const FIELDS = ["value", "key", "headers", "id", "timestampMs", "offset", "isPen
 /** Encodes and decodes values according to the stream's content type. */
 export class Codec {
   #kind;
-  /** Names the first confirmed record that was left out because its JSON is invalid. @type {ProglogError | undefined} */
+  /** The error for the first confirmed record skipped as invalid JSON. @type {ProglogError | undefined} */
   error;
 
   /** @param {string} type */
@@ -67,10 +67,10 @@ export class Codec {
   }
 
   /**
-   * Decodes frames. Leaves out gaps, and records that have no valid value of the type.
+   * Decodes frames. Skips gaps, and records whose value is invalid for the content type.
    *
    * @param {import("./records.js").Bytes} frames
-   * @param {string[]} [sources] the server's names for this device; without them the records are pending
+   * @param {string[]} [sources] the server's names for this device; omit to decode the records as pending
    * @param {Entry[]} [entries] the list to add to
    * @param {number[]} [offsets] gets the offset of each entry
    */

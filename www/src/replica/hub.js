@@ -1,7 +1,7 @@
-// All replicas of a user: a session for each that is in use, a link for each server, and the catalogue. In a browser it
-// lives in the worker of the leader tab, and performs the calls of all tabs. In Node.js it lives beside its callers.
+// The hub owns a user's replicas: one session per replica in use, one link per server, and the catalogue. In a browser
+// it runs in the leader tab's worker, and serves all tabs. In Node.js it runs in the caller's thread.
 //
-// Only appends and removals make later calls wait. A tab keeps the order of its calls to one replica itself.
+// Only appends and removals block later calls. Each tab is responsible for ordering its own calls to a replica.
 
 import { ProglogError, sendError } from "../error.js";
 import { Catalogue } from "./catalogue.js";
@@ -30,7 +30,7 @@ export class Hub {
   /** Set while files are removed. @type {Promise<unknown> | undefined} */
   #removal;
   #isClosed = false;
-  /** Placeholders: the leader sends offsets to the tabs for a hub, just as for a log. */
+  /** Dummy values. `Leader` expects `offsets`, but a hub has none. */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
 
   /**
@@ -48,8 +48,8 @@ export class Hub {
   /**
    * @param {string} call
    * @param {any[]} args
-   * @param {Post} post identifies the tab, and sends it news
-   * @returns {Promise<any>} the result, or a function that waits for it
+   * @param {Post} post sends messages to the calling tab, and also identifies that tab
+   * @returns {Promise<any>} the result, or an async function that returns it without blocking later calls
    */
   async perform(call, args, post) {
     const [target, first, second] = args;
@@ -176,7 +176,7 @@ export class Hub {
   }
 
   /**
-   * Runs a task with a replica's session, which ends when nothing else uses it.
+   * Runs `task` with a replica's session. Creates the session if needed, and closes it afterwards if it is unused.
    *
    * @template T
    * @param {{ name: string, url: string | undefined }} target
@@ -263,7 +263,7 @@ export class Hub {
     }
     await Promise.all([...sessions.map((session) => session.close(removed)), ...this.#closing.values()]);
     if (!prefix) await catalogue.clear(removed);
-    // The outbox goes last, because it marks the replica as present.
+    // Sort so that the outbox is removed last: a replica counts as present while its outbox exists.
     for (const name of (await this.#storage.names()).sort()) {
       if (name.startsWith(prefix) && [CONFIRMED, OUTBOX].some((log) => name.endsWith(log))) await this.#storage.remove(name);
     }
@@ -277,7 +277,12 @@ export class Hub {
   }
 }
 
-/** @param {(Wish & { isUndecided?: boolean })[]} wishes of a replica in all tabs @returns {import("./catalogue.js").Settings} */
+/**
+ * Merges the settings that all tabs gave for one replica.
+ *
+ * @param {(Wish & { isUndecided?: boolean })[]} wishes
+ * @returns {import("./catalogue.js").Settings}
+ */
 function settingsOf(wishes) {
   if (wishes.length === 0) return {};
   const { create, revive } = wishes.find(({ create }) => create) ?? {};
@@ -286,7 +291,7 @@ function settingsOf(wishes) {
   return { create, revive, resends, ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 
-/** Wraps a result so that it does not block later calls. @param {Promise<unknown>} result */
+/** Wraps a promise in a function, so that awaiting it does not block later calls. @param {Promise<unknown>} result */
 function later(result) {
   result.catch(() => {});
   return () => result;

@@ -10,7 +10,7 @@ import { Source } from "./tokens.js";
 
 /** @typedef {import("./connection.js").Follower} Follower */
 
-/** From this size on, a transfer is large. */
+/** Transfers above this size need a slot in `downloads` or `uploads`. */
 export const LARGE_BYTES = 64 << 10;
 const LARGE_AT_ONCE = 2;
 /** The server's limits for one request. */
@@ -35,7 +35,7 @@ export class Link {
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
   #dueMs = Infinity;
-  /** The earliest time for the next reconnect. The server rereads every stream, so reconnects are 1 ms per stream apart. */
+  /** The earliest time of the next reconnect. Each reconnect delays the next by 1 ms per stream that it rereads. */
   #calmMs = 0;
 
   /**

@@ -20,7 +20,7 @@ import { LOST, NO_BYTES, SKIPPED, encode, recordsIn, skim, textOf } from "./reco
 /** Segments are small because a removal rewrites a whole segment. Limiting the record size is left to the server. */
 const OPTIONS = /** @type {const} */ ({ durability: "buffered", segmentBytesMax: 4 << 20, recordBytesMax: 1 << 30 });
 const READ_BYTES = 1 << 20;
-/** A gap of this many offsets ends a segment. */
+/** Skipping this many offsets makes the log start a new segment. */
 const WIDE_GAP = 5000;
 
 /** Wraps a wasm log, with offsets as numbers instead of bigints. */
@@ -184,8 +184,8 @@ export class OwnLog extends Base {
 }
 
 /**
- * The log of the device's own records, whose offsets are their sequences. It also holds JSON snapshots of the replica's state (the last one
- * wins) and the bytes that they refer to. Only the device's own records have an id.
+ * The log of the device's own records, whose offsets are their sequences. It also holds JSON snapshots of the replica's
+ * state (the last one wins) and the bytes that they refer to. Only the device's own records have an id.
  */
 export class Outbox extends OwnLog {
   /** How many bytes are no longer needed. */
@@ -213,7 +213,7 @@ export class Outbox extends OwnLog {
    * Appends a state, without a sync.
    *
    * @param {object} state
-   * @param {Kept[]} kept those without `at` are appended first
+   * @param {Kept[]} kept the state's binary parts. Any that are not stored yet (no `at`) are appended first
    */
   save(state, kept) {
     for (const one of kept) one.at ??= this.append(encodeBatch([{ value: one.bytes }]));

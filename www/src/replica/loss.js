@@ -16,8 +16,8 @@ import { NO_BYTES } from "./records.js";
 /** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
 
 /**
- * A record that is set aside. A doubted record has no `reason` yet, and a report without a record has no bytes. `mayBeBack` is set on a
- * lost record if the server's history has changed again since the loss.
+ * A record that is set aside. A doubted record has no `reason` yet, and a report without a record has no bytes.
+ * `mayBeBack` is set on a lost record if the server's history has changed again since the loss.
  *
  * @typedef {import("./logs.js").Kept & { id: string, offset?: number, sequence?: number, original?: number, isUncertain?: boolean,
  *   mayBeBack?: boolean, reason?: import("../error.js").SentError }} Aside
@@ -27,14 +27,15 @@ import { NO_BYTES } from "./records.js";
  * The loss recovery part of a replica's state. The phase is stored as two flags, for backward compatibility.
  *
  * @typedef {object} LossState
- * @property {boolean} [isMissing] undefined in the phase "unseen"
+ * @property {boolean} [isMissing] whether the stream is gone from the server; undefined in the phase "unseen"
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
- * @property {boolean} [hasLost] whether the server has ever lost any
+ * @property {boolean} [hasLost] whether the server has ever lost records of this device
  * @property {string | undefined} [lastLife] the stream's latest life (generation) that this device has seen
  * @property {Last} receipt the last record that stopped being pending
  * @property {number} erased the highest sequence of a record that is no longer pending, and whose bytes are gone
- * @property {{ first: number, base: number, baseMin?: number }} [copies] the latest copies begin at sequence `first`. A
- *   server whose last sequence is from `baseMin` (default: `base`) to `base` has none of their originals
+ * @property {{ first: number, base: number, baseMin?: number }} [copies] the latest copies begin at sequence `first`.
+ *   The server has none of their originals if its last sequence is between `baseMin` and `base`, inclusive. `baseMin`
+ *   defaults to `base`
  * @property {Aside[]} aside
  */
 
@@ -67,7 +68,7 @@ export class Recovery {
     return Boolean(this.#state.isInDoubt);
   }
 
-  /** The device's records of an earlier history, in order. */
+  /** This device's records that were cut from the confirmed log and may be lost, in sequence order. */
   get doubted() {
     return this.#state.aside.filter(({ reason }) => !reason).sort((a, b) => Number(a.sequence) - Number(b.sequence));
   }
@@ -77,7 +78,7 @@ export class Recovery {
     return this.#state.aside.filter(({ reason, bytes }) => reason?.kind === "Gap" && bytes.length > 0);
   }
 
-  // The transitions.
+  // Phase transitions; see the diagram at the top.
 
   /** Called when the stream exists and the device has applied its removals. */
   see() {
@@ -117,7 +118,7 @@ export class Recovery {
   }
 
   /**
-   * Ends the doubt once the confirmed log is up to date and `last` is known. Reports lost records that are not resent.
+   * Leaves the phase "doubting", and reports lost records that are not resent. The confirmed log must be up to date.
    *
    * @param {Last} last
    * @param {Aside[]} lost
@@ -140,12 +141,12 @@ export class Recovery {
   // Queries about which records the server may have.
 
   /**
-   * Returns the doubted records that the server lost, as opposed to removed on purpose. Marks the uncertain records, and erases the bytes
-   * of any that may have been redacted.
+   * Returns the doubted records that the server lost, as opposed to removed on purpose. Marks the uncertain records,
+   * and erases the bytes of any that may have been redacted.
    *
    * @param {Last} last
    * @param {Set<number>} held the offsets of the confirmed records
-   * @param {number} next the confirmed end
+   * @param {number} next the confirmed log's next offset
    * @param {number[][]} redacted
    */
   lost(last, held, next, redacted) {
@@ -157,14 +158,14 @@ export class Recovery {
       if (redacted.some(([first = 0, end = 0]) => first <= offset && offset <= end)) one.bytes = NO_BYTES;
     }
     return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
-      // Before the first loss, a sequence on the server implies all earlier ones. After a loss, check the offset too.
+      // A server that never lost records has all sequences up to its last. A loss leaves holes, so check the offset.
       const isPrefix = !this.#state.hasLost && sequence >= 0;
       return sequence > last.sequence || (!isPrefix && (offset >= next || held.has(offset)));
     });
   }
 
   /**
-   * Returns the reported records that may have come back, and been redacted before this device could pull them.
+   * Returns the `reported` records that may have reappeared on the server and been redacted before they were pulled.
    *
    * @param {boolean} hasNewRedaction whether the server has redacted a record that the device has not seen
    */
@@ -214,7 +215,7 @@ export class Recovery {
   }
 
   /**
-   * Reports a problem for which no record can be shown.
+   * Adds an error without a record to `state.aside`, replacing any entry with the same `id`.
    *
    * @param {string} id
    * @param {import("../error.js").Kind} kind

@@ -31,11 +31,11 @@ export class MemoryDirectory {
   }
 }
 
-/** A file, and its own access handle. */
+/** Acts as both a file handle and its sync access handle. */
 class MemoryFile {
   #bytes = new Uint8Array();
   size = 0;
-  /** Counts the writes. */
+  /** A write counter that stands in for the modification time. */
   lastModified = 0;
 
   async getFile() {

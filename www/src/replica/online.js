@@ -33,7 +33,7 @@ export class Online {
   #pushes = new AbortController();
   /** @type {Follower | undefined} */
   #follower;
-  /** Ends the wait for the next follower. */
+  /** Aborts a `#follow` call that is still waiting for its delay or token. */
   #joining = new AbortController();
   #tokenFailures = 0;
   /** @type {Set<() => void>} */
@@ -80,10 +80,10 @@ export class Online {
     this.#waiting.clear();
   }
 
-  /** Notes that the logs were opened again, or could not be. @param {boolean} isOpen */
+  /** Resets syncing after an attempt to reopen the logs. @param {boolean} isOpen whether the attempt succeeded */
   reload(isOpen) {
     this.syncing.reload();
-    // Without a follower, the next attempt is scheduled already.
+    // Without a follower, a `#follow` call is already in progress.
     if (isOpen && this.#follower) void this.#follow(0);
   }
 
@@ -280,7 +280,7 @@ class Deadline {
 }
 
 /**
- * Waits up to this time. Fails if the signal is aborted first.
+ * Waits for a random 50 to 100% of `ms`. Rejects if the signal is aborted first.
  *
  * @param {number} ms
  * @param {AbortSignal} signal

@@ -6,7 +6,7 @@ import { sendError } from "../error.js";
 /** @typedef {import("./logs.js").Place} Place */
 
 /**
- * Where the logs are.
+ * The storage of a hub's logs: OPFS, memory, or a directory on disk.
  *
  * @typedef {object} Storage
  * @property {(name: string) => Promise<Place>} open creates the files if they are missing
@@ -32,7 +32,10 @@ import { sendError } from "../error.js";
 export const [APPEND, CALL, SYNC, IDLE] = [0, 1, 2, 3];
 /** How many owners may be opening their files at once, indexed by the rank of the waiting task. */
 const OPENING_MAX = [4, 3, 2, 1];
-/** Delays idle work at startup, because a new leader learns of all open replicas before it gets their urgent appends. */
+/**
+ * Delay for idle work at startup. Tabs reattach all replicas to a new leader before they resend appends, and loading
+ * those replicas would hold the appends up.
+ */
 const IDLE_AFTER_MS = 200;
 const OPEN_MAX = 8;
 /** An owner's files are closed after this idle time, except for the `KEPT` most recently used owners. */
@@ -46,7 +49,11 @@ export class OpenFiles {
   #open = new Map();
   /** @type {Map<Owner, { rank: number, tasks: Task[] }>} */
   #waiting = new Map();
-  /** By name, because a closed replica's files may still be opening when it is opened again. @type {Map<string, Promise<void>>} */
+  /**
+   * The opens in progress. Keyed by name, because a reopened replica is a new owner of the same files.
+   *
+   * @type {Map<string, Promise<void>>}
+   */
   #opening = new Map();
   /** @type {any} */
   #timer;
@@ -82,7 +89,7 @@ export class OpenFiles {
     const waiting = this.#waiting.get(owner) ?? { rank, tasks: [] };
     waiting.rank = Math.min(waiting.rank, rank);
     this.#waiting.set(owner, waiting);
-    // Deferred, because opening other files now could close the caller's.
+    // Defer `#openNext`, because it could evict files that the caller is still using.
     queueMicrotask(() => this.#openNext());
     return new Promise((resolve, reject) => waiting.tasks.push({ task, resolve, reject }));
   }
@@ -166,7 +173,7 @@ export class OpenFiles {
 }
 
 /**
- * Opens the files of a log that can be rebuilt. If its list of files is damaged, replaces the log with an empty one.
+ * Opens the files of a log that can be rebuilt. If its manifest is damaged, replaces the log with an empty one.
  *
  * @param {Storage} storage
  * @param {string} name

@@ -10,22 +10,23 @@ import { digest } from "../digest.js";
 /**
  * @template [T=any]
  * @typedef {object} Options
- * @property {string | (() => string | undefined | Promise<string | undefined>) | undefined} [token] a function is called again when
- *   the server refuses its token
- * @property {string} [user] each user has a copy and a connection of her own; "" by default
+ * @property {string | (() => string | undefined | Promise<string | undefined>) | undefined} [token] a token, or a
+ *   function that returns one. The function is called again when the server rejects the token
+ * @property {string} [user] each user gets separate replicas and a separate connection; "" by default
  * @property {string} [type] the stream's content type. Values are JSON by default, strings with "text/…", else `Uint8Array`s
  * @property {boolean | { compact?: boolean | "key", retainBytes?: number, retainSeconds?: number, ttlSeconds?: number }} [create]
  *   creates the stream if this device has never seen it, or if the server has lost it
  * @property {boolean} [revive] whether `create` also creates a stream that was deleted on purpose. By default it does if the stream
  *   has `ttlSeconds`, or if this device has never seen it
- * @property {boolean} [online] false opens it disconnected
+ * @property {boolean} [online] false opens the replica disconnected
  * @property {(pending: Entry<T>[], confirmed: Entry<T>[], missed: Missed | undefined) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase]
  *   resolves conflicts when other writers appended first. Gets their records as `confirmed`, and returns replacements
  *   for `pending`. If any of their records were removed, `pending` is set aside unless the function declares `missed`
  * @property {boolean | ((lost: Entry<T>[]) => Entry<T>[] | Promise<Entry<T>[]>)} [resend] which of this device's records are
  *   sent again if the server has lost them; none by default
  * @property {string} [directory] Node.js only, and required there: where the replicas are stored
- * @property {boolean} [memory] browsers only, like the following: if the browser stores no files, keeps the replica in this tab's memory
+ * @property {boolean} [memory] falls back to this tab's memory if the browser cannot store files. This option and the
+ *   following ones are for browsers only
  * @property {boolean} [persist] see the options of a log
  * @property {string | URL} [wasmUrl]
  * @property {string | URL} [workerUrl] the URL of a module with `proglog/replica/worker`
@@ -45,7 +46,7 @@ import { digest } from "../digest.js";
  * Identifies a hub, and says how to connect to it.
  *
  * @typedef {object} Home
- * @property {string} key tells hubs apart
+ * @property {string} key unique per hub
  * @property {() => Promise<Connection>} connect
  * @property {boolean} [isExclusive] whether an open hub locks out other processes and keeps this process alive
  * @property {boolean} [isInMemory]
@@ -66,7 +67,7 @@ export async function targetOf(given) {
   let url = "";
   try {
     const { origin, pathname, username } = new URL(given, globalThis.location?.href);
-    // Normalize the URL, so that each stream has only one.
+    // Normalize the percent-encoding, so that all spellings of a stream's URL map to one replica.
     if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
   } catch {
     // `url` stays empty, and is rejected below.

@@ -1,5 +1,5 @@
-// Encodes and decodes a replica's records. This is several times as fast as `decodeFrames` in frame.js, which describes every field and
-// uses bigints. Offsets are numbers here: a stream never gets to 2^53.
+// Encodes and decodes a replica's records. This is several times as fast as `decodeFrames` in frame.js, which describes
+// every field and uses bigints. Offsets are numbers here: a stream never gets to 2^53.
 
 import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
 
@@ -17,11 +17,11 @@ import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
  * @typedef {object} Stored
  * @property {Bytes} frame
  * @property {number} offset for a gap, its last offset
- * @property {number} gap how many offsets it has if it is a gap, otherwise 0
+ * @property {number} gap the number of offsets in the gap, or 0 for a record
  * @property {number} cause of the gap
  * @property {Bytes} value
  * @property {string | undefined} key
- * @property {import("../../frame.js").Header[]} headers those of the application
+ * @property {import("../../frame.js").Header[]} headers the application's headers, without the reserved ones
  * @property {number | undefined} timestampMs
  * @property {number} remaining how many records of its batch follow
  * @property {string} id empty unless a replica wrote it
@@ -89,7 +89,7 @@ export function recordsIn(frames) {
         number(frames);
         if (at < next) record.timestampMs = number(frames);
       } else if (field === 7) {
-        // A name and a value, each with a tag and a length unless it is empty.
+        // Field 7 is a header: a name and a value, each with a tag and a length. An empty name or value is omitted.
         const name = at < next && frames[at] === 10 ? text((number(frames), number(frames)) + at) : "";
         if (at < next) number(frames), number(frames);
         if (name === ID_HEADER) record.id = text(next);
@@ -187,7 +187,7 @@ export function partsOf(cursor) {
   return { life, offset: Number(offset) };
 }
 
-/** Returns the number of a cursor's life. The last four digits belong to the offset. @param {string} life */
+/** Parses the generation from `life`, dropping the last four digits (part of the offset). @param {string} life */
 export function numberOf(life) {
   return Number(life.slice(0, -4));
 }

@@ -1,5 +1,5 @@
-// A replica that a tab has open, or that is still sending: performs the steps of syncing.js, and keeps the tabs up to date.
-// Its state is always in memory, but its files are open only while they are needed.
+// A replica that a tab has open, or that is still sending: performs the steps of syncing.js, and keeps the tabs up to
+// date. Its state is always in memory, but its files are open only while they are needed.
 
 import { Passing } from "../answer.js";
 import { ProglogError, sendError } from "../error.js";
@@ -27,8 +27,8 @@ import { valuesOf } from "./records.js";
  */
 
 /**
- * A wish that is attached to the hub. `told` identifies the last update sent to the tab. `isUndecided` marks a tab of version 0.2.0 that is
- * opening a replica, and has not yet said whether to connect.
+ * A wish that is attached to the hub. `told` identifies the last update sent to the tab. `isUndecided` marks a tab of
+ * version 0.2.0 that is opening a replica, and has not yet said whether to connect.
  *
  * @typedef {Wish & { post: Post, told?: string, isUndecided?: boolean }} Handle
  */
@@ -39,7 +39,7 @@ import { valuesOf } from "./records.js";
  * @typedef {object} Surroundings
  * @property {import("./open_files.js").OpenFiles} files
  * @property {(url: string) => import("./link.js").Link} linkOf
- * @property {Map<string, Handle>} devices their tokens serve a replica that has none
+ * @property {Map<string, Handle>} devices the open devices, which supply tokens to replicas without their own
  * @property {(session: Session) => void} changed is called after each change of the status or the handles
  */
 
@@ -52,18 +52,18 @@ const RELOADED_MS = 1000;
 
 export class Session {
   name;
-  /** Unknown for a replica of an earlier version, until the application opens it. */
+  /** The stream's URL. Undefined for a replica stored by an earlier package version, until the application opens it. */
   url;
   copy = new Copy();
   /** @type {Map<string, Handle>} */
   handles = new Map();
-  /** The calls of the application's functions that have no reply yet. @type {Map<string, { post: Post, settle: (reply: any) => void }>} */
+  /** Running application callbacks, by call id. @type {Map<string, { post: Post, settle: (reply: any) => void }>} */
   calls = new Map();
-  /** How many calls of tabs are running. */
+  /** The number of hub calls that are using this session. */
   users = 0;
   /** Whether missing files may be created. False when a tab reattaches, because the replica may have been removed since. */
   mayCreate = false;
-  /** Whether the logs were read once. */
+  /** Whether the logs have been loaded at least once. */
   isLoaded = false;
   #hub;
   /** Set while the files are open. @type {import("./logs.js").Place[] | undefined} */
@@ -91,12 +91,11 @@ export class Session {
     return this.isLoaded && !this.#failure;
   }
 
-  /** Whether syncing has an error. */
   get isFailing() {
     return this.#online?.syncing.error !== undefined;
   }
 
-  /** Why the logs cannot be used, or syncing fails. */
+  /** The current storage error, or else the current sync error. */
   get error() {
     return this.#failure ? sendError(this.#failure) : this.#online?.syncing.error;
   }
@@ -109,7 +108,7 @@ export class Session {
   /**
    * Starts or stops syncing as the tabs request, and sends them any updates.
    *
-   * @param {boolean} [isNew] whether the network or a token may have changed, so that a new attempt is worth it
+   * @param {boolean} [isNew] restarts syncing, because the network or a token may have changed
    */
   update(isNew = false) {
     const handles = [...this.handles.values()];
@@ -124,7 +123,7 @@ export class Session {
   }
 
   /**
-   * Returns a function for each tab that has this callback.
+   * Returns one function per tab that provides the callback `name`. Each function runs that tab's callback.
    *
    * @param {string} name
    * @returns {((args?: unknown[]) => Promise<any>)[]}
@@ -170,7 +169,7 @@ export class Session {
   }
 
   /**
-   * Runs a task on the copy, and tells the tabs.
+   * Runs a task on `copy` with the files open, then sends the changes to the tabs. Reloads the logs if the task throws.
    *
    * @template T
    * @param {number} rank
@@ -233,7 +232,7 @@ export class Session {
   }
 
   /**
-   * Stores a summary on the server. Returns false if the stream has changed in a way that forbids it.
+   * Stores a summary on the server. Returns false if another summary or a removal came first.
    *
    * @param {string} query
    * @param {Uint8Array} body

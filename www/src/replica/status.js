@@ -2,7 +2,7 @@
 
 /** @template {{ error: Error | undefined }} S */
 export class Status {
-  /** The same object until it changes. */
+  /** The current status. The object keeps its identity until the status changes. */
   value;
   /** @type {Set<(status: S) => void>} */
   #listeners = new Set();
@@ -14,7 +14,7 @@ export class Status {
 
   /**
    * @param {S} status
-   * @param {boolean} [isLast] whether to call the listeners even if it is the same
+   * @param {boolean} [isLast] whether to call the listeners even if the status is unchanged
    */
   set(status, isLast = false) {
     if (!isLast && textOf(status) === textOf(this.value)) return;
@@ -22,7 +22,7 @@ export class Status {
     for (const listener of [...this.#listeners]) attempt(() => listener(status));
   }
 
-  /** Returns a function that stops the listener. @param {(status: S) => void} listener */
+  /** Adds a listener, and returns a function that removes it. @param {(status: S) => void} listener */
   listen(listener) {
     const own = (/** @type {S} */ status) => listener(status);
     this.#listeners.add(own);

@@ -26,10 +26,10 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
  */
 
 /**
- * - `request` pushes, and gives an {@link Answer}. `fetch` asks a route about the stream, and also gives `bytes`.
- * - `call` calls a function of the application, and gives its result, or undefined if no tab has one.
+ * - `request` pushes, and returns an {@link Answer}. `fetch` calls another route, and adds the body as `bytes`.
+ * - `call` runs an application callback, and returns its result, or undefined if no tab provides the callback.
  * - `open` must precede any use of the logs, and lasts until `rest` or `recover`. `rest` waits for a change or notice.
- * - `wait` waits like `rest`, but at most `ms`. Gives whether the time ran out. `pause` waits `ms`.
+ * - `wait` is like `rest` with a timeout of `ms`, and returns whether it timed out. `pause` waits up to `ms`.
  * - `follow` reconnects to the stream within `ms`.
  * - `report` tells the tabs what has changed. `recover` first opens the logs again, if they caused the error.
  *
@@ -49,7 +49,7 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
  * @typedef {Generator<Step, T, any>} Steps
  */
 
-/** The size of a push. */
+/** The size limit for a push. A single batch may exceed it. */
 const BATCH_BYTES = 4 << 20;
 /** While more frames are coming, they are collected for this long and stored with one sync. */
 const GATHERED_MS = 100;
@@ -83,7 +83,7 @@ export class Syncing {
   #isLive = false;
   /** Whether the pull has a backlog or is rate-limited. Pushes may then run before the pull has caught up. */
   #isDelayed = false;
-  /** The last sequence that this session has pushed. Higher ones may be from before a restore of the device. */
+  /** The last sequence pushed in this session. A higher one on the server may predate a restore of this device. */
   #shipped = -1;
   #pullFailures = 0;
   #pushFailures = 0;
@@ -115,12 +115,12 @@ export class Syncing {
     return !this.#isLive && this.#mayPush && !this.#pushError && this.#last?.sequence !== this.#copy.pending.at(-1)?.offset;
   }
 
-  /** How many notices wait. */
+  /** The number of unhandled notices. */
   get queued() {
     return this.#feed?.notices.length ?? 0;
   }
 
-  /** Whether nothing is left to push. The pull may show this before the push has its answer. */
+  /** Whether nothing is left to push. Can be true before a push is answered, if its records were already pulled. */
   get #isPushed() {
     return this.#copy.pending.length === 0 && !this.#isDoubting;
   }
@@ -137,7 +137,7 @@ export class Syncing {
     return this.#isLive || (this.#isDelayed && isPlain && state.sources.length <= 1);
   }
 
-  /** Begins a connection. Returns where it reads from, and its queue of notices. */
+  /** Starts a feed for a new connection. Returns the cursor to read from, and the feed's queue of notices. */
   connect() {
     const { next, cursor, state } = this.#copy;
     /** @type {Notice[]} */
@@ -151,7 +151,7 @@ export class Syncing {
   }
 
   /**
-   * Queues a notice, unless its connection was given up. Returns whether it did.
+   * Queues a notice. Returns false, and drops the notice, if it is from an abandoned connection.
    *
    * @param {Notice[]} notices as `connect` returned them
    * @param {Notice} notice
@@ -252,13 +252,13 @@ export class Syncing {
     return upToDate && isEmpty && offset === next && life === state.life && revision === state.revision && lowestOffset <= state.lowest;
   }
 
-  /** Throws if a loss or a redaction must wait for the application to open the replica and see the old records. */
+  /** Throws if the replica is closed and uses `resend`: the application must open it to handle a loss or redaction. */
   #checkAttended() {
     if (this.#wishes().isAwaited) throw refusal("the server has lost or redacted records; open the replica, so that it can deal with that");
   }
 
   /**
-   * Handles a notice with frames. Returns false if the connection has to be made again.
+   * Handles a notice with frames. Returns false if the replica must reconnect.
    *
    * @param {Feed} feed
    * @param {Notice} notice
@@ -322,7 +322,7 @@ export class Syncing {
   }
 
   /**
-   * Creates a stream that the server does not have, unless it was deleted on purpose or may have been.
+   * Handles a missing stream: clears the confirmed log, then creates the stream if `create` and `revive` allow it.
    *
    * @param {Notice} notice
    * @returns {Steps<boolean>}
@@ -370,8 +370,8 @@ export class Syncing {
   }
 
   /**
-   * Compares a notice's records with the confirmed log. Returns the offset after the last matching record, or undefined if more notices are
-   * needed.
+   * Compares a notice's records with the confirmed log. Returns the offset after the last matching record, or undefined
+   * if more notices are needed.
    *
    * @param {{ cursor: string, common: number }} comparison
    * @param {Notice} notice
@@ -394,7 +394,7 @@ export class Syncing {
   }
 
   /**
-   * Fetches and applies the server's removals and its summary. Returns false if the connection has to be made again.
+   * Fetches and applies the server's removals and summary. Returns false if the replica must reconnect.
    *
    * @param {string} revision the revision at which the confirmed log was found to match the server
    * @returns {Steps<boolean>}
@@ -407,7 +407,7 @@ export class Syncing {
     let removals, redacted;
     for (let from = 0; from !== undefined; from = removals.more ?? undefined) {
       removals = yield* this.#removals(from);
-      // The stream may have been cut since the notice.
+      // Reconnect if the revision has changed, because the stream may have been cut since the notice.
       if (removals.revision !== revision) return false;
       gaps = gaps.concat(removals.gaps);
       redacted ??= removals.redacted;
@@ -442,7 +442,7 @@ export class Syncing {
   }
 
   /**
-   * Returns whether the server is still at this revision. The answer to a push does not include the revision.
+   * Returns whether the server is still at `revision`. Needs its own request, because push answers omit the revision.
    *
    * @param {string | undefined} revision
    * @returns {Steps<boolean>}
@@ -452,7 +452,8 @@ export class Syncing {
   }
 
   /**
-   * Finds out which of this device's records lie below an offset on the server. A summary has them, so they must not be shown.
+   * Determines which of this device's records lie below `start` on the server. They were summarized or removed, so they
+   * must no longer be shown as pending.
    *
    * @param {number} start
    * @returns {Steps<import("./copy.js").Passed>}
@@ -495,7 +496,7 @@ export class Syncing {
     } else if (answer.status === 507 && shipment.batches > 1) {
       this.#pushBytes = shipment.frames.length >> 1;
     } else if (FOR_GOOD.includes(kind)) {
-      // Only the first pending records can be set aside.
+      // Wait until earlier records are confirmed, because `refuse` sets aside only the oldest pending records.
       if (copy.pending[0] !== shipment.records[0]) return yield* this.#waitForPull(next);
       copy.refuse(shipment.records.length, errorIn(answer).reason ?? failure(answer).message);
       // Keep pushes small, or each further refusal would need a search through the whole outbox.
@@ -513,7 +514,8 @@ export class Syncing {
   }
 
   /**
-   * Asks for this device's last record on the server without waiting for the pull. Leaves anything unexpected to the pull.
+   * Asks for this device's last record on the server before the pull has caught up. If the answer is unexpected,
+   * suspends pushing until the pull catches up.
    *
    * @returns {Steps}
    */
@@ -605,9 +607,9 @@ export class Syncing {
   }
 
   /**
-   * Returns the last record that the server has of this device.
+   * Asks the server for this device's last record.
    *
-   * @param {boolean} [mayGuess] whether to fall back on local knowledge if the device may no longer append
+   * @param {boolean} [mayGuess] whether to return the stored receipt if the server answers 403
    * @returns {Steps<Last>}
    */
   *#ask(mayGuess = false) {
@@ -646,7 +648,7 @@ export class Syncing {
 }
 
 /**
- * Returns an answer if it is a success.
+ * Returns `answer`, or throws if its status is not 2xx.
  *
  * @template {Answer} A
  * @param {A} answer

@@ -1,9 +1,10 @@
-// Chooses the token of a replica's requests. The replicas of a server share one, until the server refuses it for a stream.
+// Selects the token for a replica's requests. All replicas of a server share one token. If the server rejects it for a
+// stream, that stream's replica switches to its own token.
 
 import { Passing } from "../answer.js";
 import { within } from "../waiting.js";
 
-/** @typedef {() => Promise<string | undefined>} Giver calls a function of the application */
+/** @typedef {() => Promise<string | undefined>} Giver runs an application's `token` callback */
 /** @typedef {{ text: string | undefined, source: Source, asker: Signer, hasWorked: boolean, delays: number }} Token */
 
 /** If a `token` callback takes longer than this, the next replica that needs a token calls its own callback. */
@@ -11,7 +12,7 @@ const PATIENCE_MS = 500;
 /** The maximum token size that the server accepts. */
 const TOKEN_BYTES_MAX = 32 << 10;
 
-/** Keeps a token until it is refused. */
+/** Caches a token until the server rejects it. */
 export class Source {
   /** @type {Token | undefined} */
   token;
@@ -56,7 +57,7 @@ export class Signer {
       const givers = own.length > 0 ? own : this.#borrowed();
       try {
         const text = await givers[this.#turn % givers.length]?.();
-        // An invalid token would fail the requests of all replicas, and `Headers` would leak it in its error message.
+        // Reject an invalid token here: it would fail all replicas' requests, and leak in the error from `Headers`.
         if (text && (text.length > TOKEN_BYTES_MAX || /[^\t -~\x80-\xff]/.test(text.trim()))) throw new Error("HTTP does not allow its result; check the token for line breaks, and its length");
         return { text: text?.trim(), source, asker: this, hasWorked: false, delays: 0 };
       } catch (error) {
@@ -77,7 +78,7 @@ export class Signer {
     if (status !== 401) token.hasWorked = true;
     if (status !== 401 && status !== 403) return false;
     const [isShared, hasOwn] = [source !== this.#own, this.#givers().length > 0];
-    // A shared token that lacks a right may still serve the other replicas.
+    // Discard the token, unless it is shared and got a 403: it may still work for the other streams.
     if (source.token === token && (status === 401 || !isShared || !token.text)) source.token = undefined;
     this.#turn++;
     if (status === 401 && hasWorked) return true;

@@ -1,5 +1,5 @@
-// Computes the state that `watch` renders: the confirmed entries, then the pending ones, then this replica's appends that
-// are not durable yet.
+// Computes the state that `watch` renders: the confirmed entries, then the pending ones, then this replica's appends
+// that are not durable yet.
 
 import { isBytes } from "../../frame.js";
 import { invalid } from "../check.js";
@@ -25,7 +25,7 @@ export class Watch {
   #shown;
   /** How many entries are pending; undefined before the first change. @type {number | undefined} */
   #count;
-  /** The appends that the subscription has not brought yet, by id and in order. @type {Map<string, Entry>} */
+  /** Appended entries that the subscription has not delivered yet, by id and in order. @type {Map<string, Entry>} */
   #unsaved = new Map();
   /** The unsaved entries that are not yet in `#shown`. Undefined if `#shown` must be recomputed. @type {Entry[] | undefined} */
   #unshown = [];
@@ -47,7 +47,7 @@ export class Watch {
   }
 
   /**
-   * Takes a change of the stored entries.
+   * Applies a change from the subscription, and renders the new state.
    *
    * @param {import("./base.js").Change} change
    * @param {(id: string) => boolean} isStored whether an unanswered append is stored, and so may be in the summary
@@ -107,10 +107,10 @@ export class Watch {
   }
 
   /**
-   * Applies unconfirmed entries on top of a state. They will be reduced again later, so a mutating reducer gets copies: it might store an
-   * entry's value in its state and then modify it.
+   * Applies unconfirmed entries on top of a state. They will be reduced again later, so a mutating reducer gets copies:
+   * it might store an entry's value in its state and then modify it.
    *
-   * @param {S} below stays as it is
+   * @param {S} below the starting state, which is not modified
    * @param {Entry[]} entries
    */
   #onTop(below, entries) {

@@ -1,4 +1,4 @@
-// The backend's side: writes, finds and stops answers. Any instance can serve any request, because the answers are on the server.
+// The backend's side: writes, finds and stops answers. The server stores them, so any instance can serve any request.
 
 import { createUIMessageStream } from "ai";
 
@@ -9,7 +9,7 @@ import { Remote } from "../../remote.js";
 import { varied, within } from "../../waiting.js";
 import { isTemporary, pause, timingOf } from "./timing.js";
 
-/** @typedef {{ user: string, chat: string }} Chat a user whom the backend has authenticated, and the id of one of her chats */
+/** @typedef {{ user: string, chat: string }} Chat the ids of an authenticated user and one of that user's chats */
 /** @typedef {ReadableStream<import("ai").UIMessageChunk>} Chunks */
 /** @typedef {(abortSignal: AbortSignal) => Chunks | PromiseLike<Chunks>} Generate */
 
@@ -26,14 +26,14 @@ export class Answers {
   #token;
   #ttlSeconds;
   #timeoutSeconds;
-  /** By chat: stops this instance's answer, even if the server is down. @type {Map<string, AbortController>} */
+  /** Running answers by chat, so `stop` can abort one if the server is down. @type {Map<string, AbortController>} */
   #running = new Map();
 
   /**
    * @param {object} options
-   * @param {string} options.url the server
+   * @param {string} options.url the server's URL
    * @param {string | undefined} options.token needs `create`, `append` and `read` on `answers/*`
-   * @param {string} [options.publicUrl] the server as browsers reach it, if that differs; may be a path
+   * @param {string} [options.publicUrl] the server's URL or path for browsers; `url` by default
    * @param {number} [options.ttlSeconds] how long an answer stays after its last use; 3,600 by default
    * @param {number} [options.timeoutSeconds] how long readers wait for a backend that has died; 30 by default
    */
@@ -61,7 +61,7 @@ export class Answers {
    *   waitUntil?: (written: Promise<void>) => void,
    * }} options `onEnd` gets the messages to store, also after a stop or an error. `waitUntil` keeps a serverless function running
    * @param {Generate} generate asks the model
-   * @throws {ProglogError} "Refused" or "Unavailable"; the model is not asked then
+   * @throws {ProglogError} "Refused" or "Unavailable", before `generate` is called
    */
   async write(options, generate) {
     checkOptions(options, "write", ["user", "chat", "messages", "onEnd", "waitUntil"]);
@@ -113,7 +113,7 @@ export class Answers {
   }
 
   /**
-   * Appends all chunks, and closes the stream. The model does not wait for the server: its chunks queue up. Never fails.
+   * Appends all chunks, and closes the stream. Queues chunks so that the server cannot slow the model. Never rejects.
    *
    * @param {string} answer
    * @param {Chunks} chunks
@@ -188,7 +188,7 @@ export class Answers {
    * Makes a request, and repeats it after temporary failures for `retryingMs`.
    *
    * @param {string} method
-   * @param {string} route what follows `/v1/`
+   * @param {string} route the path after `/v1/`
    * @param {{ body?: string, headers?: Record<string, string>, allowed?: number[] }} request `allowed` statuses do not count as errors
    */
   async #request(method, route, { body, headers, allowed = [] }, retryingMs = timingOf(this.#timeoutSeconds).timeoutMs) {
@@ -210,7 +210,7 @@ export class Answers {
 }
 
 /**
- * Passes the model's chunks on, as one message. Ends at a stop, even if the model or a tool ignores the signal.
+ * Forwards the model's chunks as one message. Returns when `stopped` aborts, even if the model or a tool ignores it.
  *
  * @param {Generate} generate
  * @param {import("ai").UIMessageStreamWriterWithOutcome<any>} writer
@@ -238,7 +238,7 @@ async function relay(generate, writer, stopped) {
   }
 }
 
-/** Returns the name of a chat's stream. It is a hash, so that no id with `..` or `*` reaches another chat. @param {Chat} chat */
+/** Returns a chat's stream name. Hashes the ids, so `..` or `*` in one cannot reach another chat. @param {Chat} chat */
 async function listOf({ user, chat }) {
   checkName(user, "user's id");
   checkName(chat, "chat's id");

@@ -1,8 +1,8 @@
-// Makes the chunks with which a reader catches up.
+// Builds the chunks that are replayed to a reader who resumes an answer.
 
 import { getToolName, isToolUIPart } from "ai";
 
-/** Joins consecutive pieces of a text, because the SDK copies the whole message for each chunk. @param {any[]} chunks */
+/** Merges consecutive text deltas, because the SDK copies the whole message for each chunk. @param {any[]} chunks */
 export function joinDeltas(chunks) {
   /** @type {any[]} */
   const joined = [];
@@ -15,7 +15,8 @@ export function joinDeltas(chunks) {
 }
 
 /**
- * Turns a message back into chunks. The SDK begins a resumed message empty, and would lose the parts that an answer continues.
+ * Turns a message back into chunks. On resume the SDK starts from an empty message, so an answer that continues a
+ * message must replay that message's earlier parts.
  *
  * @param {import("ai").UIMessage} message
  * @returns {Generator<any>}

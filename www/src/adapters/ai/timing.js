@@ -2,7 +2,7 @@
 
 import { within } from "../../waiting.js";
 
-/** Derives all limits from one, so that both sides agree. @param {number} timeoutSeconds */
+/** Derives all limits from `timeoutSeconds`, so that writer and readers agree. @param {number} timeoutSeconds */
 export function timingOf(timeoutSeconds) {
   const timeoutMs = timeoutSeconds * 1000;
   // Stay below the 15 s between the server's keep-alive comments, or an idle connection would never time out.

@@ -24,7 +24,8 @@ export class ProglogChatTransport {
   /** For each chat, resolves when the backend has responded to its latest question. @type {Map<string, Promise<unknown>>} */
   #sending = new Map();
   /**
-   * For each chat, resolves when its latest stop is done. A new question waits for it, or the stop could end the new answer.
+   * For each chat, resolves when its latest `stop` call is done. `sendMessages` waits for it, so that a late stop
+   * request cannot abort the new answer.
    *
    * @type {Map<string, Promise<unknown>>}
    */
@@ -38,7 +39,7 @@ export class ProglogChatTransport {
   /** @param {Parameters<import("ai").ChatTransport<Message>["sendMessages"]>[0]} request */
   async sendMessages(request) {
     const { chatId, abortSignal } = request;
-    // The question is sent even if its component unmounts.
+    // Omit the abort signal, so that the question is sent even if its component unmounts.
     const send = () => new Backend(this.#options).sendMessages({ ...request, abortSignal: undefined });
     const sent = Promise.resolve(this.#stopping.get(chatId)).then(send).then(grantIn);
     this.#sending.set(chatId, sent.catch(() => {}));
@@ -58,8 +59,8 @@ export class ProglogChatTransport {
   }
 
   /**
-   * Stops a chat's answer for all its readers, and aborts the model's request. The `stop` of `useChat` only ends this page's
-   * reading, because the SDK also calls it when a component unmounts.
+   * Stops a chat's answer for all its readers, and aborts the model's request. The `stop` of `useChat` only ends this
+   * page's reading, because the SDK also calls it when a component unmounts.
    *
    * @param {string} chatId
    */
@@ -132,8 +133,8 @@ async function grantIn(body) {
 }
 
 /**
- * Delivers each message of an answer once, across reconnects and token renewals. Throws when no more can arrive; ignore that error after
- * the answer's last message.
+ * Delivers each message of an answer once, across reconnects and token renewals. Throws when no more messages can
+ * arrive, even after a complete answer. The caller must ignore the error in that case.
  *
  * @param {Grant} grant
  * @param {(signal: AbortSignal) => Promise<Grant | null>} renew
@@ -181,7 +182,8 @@ async function follow({ url, token, timeoutSeconds }, renew, deliver, ended) {
 }
 
 /**
- * Passes on the events of one request to `/v1/follow`, or its refusal as an event. Fails when the request ends or `hear` fails.
+ * Calls `hear` with each event of one `/v1/follow` request. An HTTP error also becomes an event. Throws when the
+ * response ends or `hear` throws.
  *
  * @param {Remote} remote
  * @param {Record<string, string>} streams
