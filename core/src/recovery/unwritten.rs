@@ -49,7 +49,7 @@ impl<F: BackendFile> Scan<'_, F> {
                 return Ok(true);
             }
         }
-        // If the bytes are the expected record apart from its length, all of them were written.
+        // If the frame parses as the expected record once its length field is corrected, no sector is unwritten.
         if record {
             return Ok(false);
         }

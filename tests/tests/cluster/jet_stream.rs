@@ -331,7 +331,7 @@ fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
         old = nodes.api("MSG.GET", "files.shop", &json!({"last_by_subj": file}));
         old["message"].is_object()
     });
-    // Stop node 2 and elect node 1. The observer, on node 0 with the server, can then answer before the leader does.
+    // Stop node 2 and elect node 1. The `Observer` below shares node 0 with the server, so it can reply first.
     nodes.make_leader("shop", 0);
     nodes.make_leader("files.shop", 0);
     nodes.0[2].stop();

@@ -87,7 +87,8 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if the gaps overlap or do not ascend; otherwise those of [`Log::redact`].
+    /// [`Error::InvalidArgument`] if the gaps overlap or do not ascend, or if a cut by another thread cancels a
+    /// rewrite; otherwise those of [`Log::redact`].
     ///
     /// # Example
     ///
@@ -126,11 +127,14 @@ impl<B: Backend> Log<B> {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    let Some(rewritten) = finish(shared.rewrite(&entry, &[], &mut goes))? else {
-                        // Retry: a truncation cancelled the rewrite, but the records may have survived.
-                        continue;
-                    };
-                    removed += rewritten.records;
+                    let rewritten = finish(shared.rewrite(&entry, &[], &mut goes))?;
+                    // Do not retry after a cut: the gaps' offsets may now belong to new records.
+                    if rewritten.is_none() && offset >= self.lowest_offset() {
+                        let message =
+                            "the log was cut meanwhile; check the gaps, and apply them again";
+                        return Err(Error::InvalidArgument(message.to_owned()));
+                    }
+                    removed += rewritten.map_or(0, |it| it.records);
                     entry.next.unwrap_or(end)
                 }
             };

@@ -43,8 +43,8 @@ pub(crate) struct Redact {
     /// Print the summary as JSON
     ///
     /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, `copies_in` lists those
-    /// streams. `summary_withdrawn` and `history_gone` are true if a stream has lost its summary, and the records that
-    /// this had replaced.
+    /// streams. `summary_withdrawn` is true if a stream has lost its summary. `history_gone` is true if the summarized
+    /// records are gone too.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]

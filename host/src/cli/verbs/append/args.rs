@@ -30,8 +30,8 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// pauses, all lines read so far are appended. For a stream of JSON, the space around a value and a byte-order mark are
 /// removed, and blank lines are skipped unless they delete a --key.
 ///
-/// While a pipe or a terminal is open, the command outlives restarts of its server, and appends each line once. For
-/// that the records get a producer, pipe-…. With --durability buffered, the command fails instead.
+/// While a pipe or a terminal is open, the command outlives restarts of its server, and appends each line once. Its
+/// records therefore get a producer, pipe-…. With --durability buffered, the command fails instead.
 ///
 /// With --follow the command keeps running, and appends new lines of the files as they are written. It appends each
 /// line exactly once, even across kills and retention, because the log stores the position in each file with a
