@@ -25,7 +25,7 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
  * @typedef {Generator<{ do: "request", request: Request }, T, any>} Requests
  */
 
-/** The default of `batchBytes`, and the size of the parts of a larger batch. */
+/** The default for `batchBytes`, and the initial size limit of a request unless `batchBytes` is higher. */
 export const REQUEST_BYTES = 512 << 10;
 /** The minimum request size after a 413. The server accepts no smaller part. */
 const REQUEST_BYTES_MIN = 1 << 10;

@@ -459,7 +459,7 @@ impl Family {
             .parts
             .iter()
             .filter(|it| (!is_of_scheme || it.is_temporary()) && !is_named_like(it));
-        // Only an older file can be the original. An equally old one counts too, unless `part` is named like `last`.
+        // The original is at least as old as `part`, and strictly older if `part` and `last` share a naming scheme.
         let is_older = |it: &&Part| {
             part.is_created_since(it.created_ns + u64::from(is_of_scheme))
                 && (part.modified_ns >= it.created_ns || it.has_copied_time())

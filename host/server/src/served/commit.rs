@@ -70,8 +70,8 @@ pub(crate) struct Commit<'a> {
     pub(super) shares_sync: bool,
     /// Whether the commit is shared with other logs, as in the journal. If so, requests must not block on the engine.
     pub(super) is_grouped: bool,
-    /// The durability that the commit must reach before answering, paired with the engine's generation at the time that
-    /// durability was first requested.
+    /// The durability that the commit must reach before answering, and the engine's generation at the first call of
+    /// `owe`. The commit fails if the generation has changed since.
     owed: Option<(Durability, u64)>,
     has_appended: bool,
     /// The backend's verdict on the running request, if the backend checked it.

@@ -141,7 +141,7 @@ impl Streams {
                 redacted => drop(redacted?),
             }
         }
-        // Always report remaining copies on joined servers: their storage keeps old values in its own log and backups.
+        // A joined server always reports that copies may remain, because its storage keeps old values for a while.
         are_left |=
             self.is_joined() || !self.delete_removed_relatives(family) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, record.as_ref()));

@@ -80,7 +80,7 @@ pub(crate) struct Append {
     /// containers. Give it from the first run on: under a new name, all files are appended again.
     #[arg(long, value_name = "NAME")]
     pub(super) origin: Option<String>,
-    /// With --follow and --resume, give each record this header, with its file's path
+    /// With --follow and --resume, store the source file's path in this header of each record
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), requires = "following")]
     pub(super) path_header: Option<String>,
     /// Decompress gzip, zstd and xz, and convert UTF-16 to UTF-8
