@@ -9,6 +9,7 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
+use proglog_engine::wire::check_json;
 use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
 
 pub(super) use self::args::Import;
@@ -52,7 +53,7 @@ impl Import {
             sequences: HashMap::new(),
             decoder: Decoder::new(self.format, self.sizes.record_bytes_max),
             log: None,
-
+            is_json: None,
             is_new: false,
             expected: None,
             read_to: Offset(0),
@@ -301,6 +302,7 @@ impl Importer<'_> {
             self.append_batch(Cut::No)?;
         }
         self.end_gap()?;
+        self.check_value(&record.fields.value)?;
         let is_last = record.batch_remaining == 0;
         self.batch_bytes += record.bytes();
         self.batch.push(record);
@@ -314,6 +316,19 @@ impl Importer<'_> {
         }
         if is_last {
             self.append_batch(Cut::No)?;
+        }
+        Ok(())
+    }
+
+    /// Refuses invalid JSON for a JSON stream, as its server would.
+    fn check_value(&mut self, value: &[u8]) -> Result<(), Failure> {
+        if self.is_json.is_none() {
+            self.is_json = Some(self.import.engine.takes_only_json(&self.import.dir)?);
+        }
+        if self.is_json == Some(true)
+            && let Err(why) = check_json(value)
+        {
+            return Err(self.bad(&format!("the stream takes only JSON values: {why}")));
         }
         Ok(())
     }

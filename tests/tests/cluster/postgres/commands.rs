@@ -20,6 +20,7 @@ use crate::{
 
 on_each_store!(plain:
     append_refuses_a_closed_stream_but_not_its_fork,
+    import_refuses_invalid_json_for_a_json_stream,
     import_carries_senders_summary_and_refusals,
     a_closed_stream_and_its_copy_refuse_new_records,
 );
@@ -61,6 +62,32 @@ fn append_refuses_a_closed_stream_but_not_its_fork(store: &dyn Store) {
             let words = format!("import shop/streams/s new {flag} --engine {engine}");
             let said = printed(store.proglog(&words).current_dir(&directory), 4);
             assert!(said.contains("is closed"), "{words}: {said}");
+        }
+    }
+}
+
+fn import_refuses_invalid_json_for_a_json_stream(store: &dyn Store) {
+    let directory = tempfile::tempdir().unwrap();
+    for (server, engine) in [
+        (Served::start(store, "--dir shop"), store.engine()),
+        (
+            Served::in_directory(&directory.path().join("shop")),
+            "native",
+        ),
+    ] {
+        server.ask(
+            "PUT /v1/stream/s",
+            &[("content-type", "application/json")],
+            "1",
+        );
+        drop(server);
+        // The values are `{{{` and `2`.
+        for (value, code, text) in [("e3t7", 4, "only JSON"), ("Mg==", 0, "1 record")] {
+            let record = json!({"offset": 1, "value": value});
+            fs::write(directory.path().join("new"), record.to_string()).unwrap();
+            let words = format!("import shop/streams/s new --append --engine {engine}");
+            let said = printed(store.proglog(&words).current_dir(&directory), code);
+            assert!(said.contains(text), "{words}: {said}");
         }
     }
 }

@@ -20,6 +20,8 @@ pub(super) struct Importer<'a> {
     /// The target log. An existing log is opened when the first offset of the input is known. A new log is created just
     /// before something is written to it.
     pub(super) log: Option<Box<dyn Engine>>,
+    /// Whether the log is a JSON stream. `None` before the first new record.
+    pub(super) is_json: Option<bool>,
     /// Whether this import has created the log.
     pub(super) is_new: bool,
     /// The offset after the last item of the input. `None` before the first item.
