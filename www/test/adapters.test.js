@@ -439,7 +439,7 @@ test("the manual's examples run, and the published types accept what is right an
     useSyncExternalStore(store.subscribe, store.getSnapshot).state.toFixed();
     // @ts-expect-error there is no such event
     provider.on("nothing", () => {});
-    // @ts-expect-error `text` is required
+    // @ts-expect-error text is required
     plain.insert({ id: 1 });
     // @ts-expect-error the state is a number
     store.getSnapshot().state.length;`);

@@ -279,7 +279,7 @@ await log.read(5);
 await Log.open("orders", { durability: "fsync" });
 // @ts-expect-error there is no such kind
 new ProglogError("Nothing", "");
-// @ts-expect-error `record` may be undefined
+// @ts-expect-error record may be undefined
 record.value;
 // @ts-expect-error
 removed.toFixed(damaged);
@@ -307,7 +307,7 @@ const log: Log = await Log.open("./orders", options);
 const first: bigint | undefined = (await log.read(await log.append(new Uint8Array(3))))?.offset;
 await log.close();
 console.log(first, ProglogError.name);
-// @ts-expect-error `persist` exists only in browsers
+// @ts-expect-error persist exists only in browsers
 await Log.open("./orders", { persist: true });
 `,
   );
