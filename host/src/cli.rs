@@ -1,8 +1,10 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
 //! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `options`; `output`;
-//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`, `offsets`; `stderr`, `text`, `url`, `variables`.
+//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`, `offsets`; `stderr`, `text`, `url`, `variables`;
+//! `cluster`.
 
+mod cluster;
 mod exchange;
 mod failure;
 mod input;
@@ -28,7 +30,7 @@ use clap::{
 };
 
 use self::{
-    open::cluster::Cluster,
+    cluster::Cluster,
     usage::{ERRORS, EXAMPLE, EXIT_CODES},
     verbs::Verb,
 };

@@ -21,7 +21,7 @@ use crate::{
     erasure::STEP_BLOCKS,
     home::PostgresHome,
     lookup::Place,
-    value::{Row, array},
+    value::{Row, array, milliseconds},
 };
 
 /// The maximum number of streams that [`Catalog::take_due`] returns.
@@ -187,8 +187,4 @@ impl PostgresHome {
 
 fn id_of(entry: &Entry) -> Option<u64> {
     entry.log.map(|it| it.identity)
-}
-
-pub(crate) fn milliseconds(time: Duration) -> i64 {
-    time.as_millis().try_into().unwrap_or(i64::MAX)
 }

@@ -2,7 +2,11 @@
 
 use proglog_engine::{Result, catalog::Keys, home::CONFIG_FILE};
 
-use crate::{catalog::milliseconds, home::PostgresHome, lookup::Head};
+use crate::{
+    lookup::{Head, Place},
+    pool::Pool,
+    value::milliseconds,
+};
 
 pub(crate) enum Condition {
     /// The name still belongs to the log with this id, which is being built.
@@ -18,7 +22,8 @@ pub(crate) fn version(head: &Head) -> u64 {
 
 /// Replaces or removes a file. Returns whether the condition was met.
 pub(crate) fn write(
-    home: &PostgresHome,
+    pool: &Pool,
+    place: &Place,
     file: &str,
     content: Option<&[u8]>,
     condition: Condition,
@@ -30,14 +35,14 @@ pub(crate) fn write(
         Condition::Version(version) => (None, Some(version)),
     };
     let keys = content
-        .filter(|_| file == CONFIG_FILE && home.is_stream())
+        .filter(|_| file == CONFIG_FILE && place.is_stream())
         .map(Keys::of);
     let keys = keys.as_ref();
-    let written = home.database.pool.commit(
+    let written = pool.commit(
         SQL,
         &[
-            &&*home.place.server,
-            &&*home.place.name,
+            &&*place.server,
+            &&*place.name,
             &id,
             &version,
             &file,
@@ -49,7 +54,6 @@ pub(crate) fn write(
             &keys.map(|it| it.life),
             &keys.map(|it| it.expires),
         ],
-    );
-    home.announce(true);
-    Ok(!written?.is_empty())
+    )?;
+    Ok(!written.is_empty())
 }

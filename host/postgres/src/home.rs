@@ -120,7 +120,7 @@ impl PostgresHome {
     }
 
     pub(crate) fn is_stream(&self) -> bool {
-        !self.place.name.is_empty()
+        self.place.is_stream()
     }
 
     pub(crate) fn missing(&self) -> Error {
@@ -245,7 +245,11 @@ impl PostgresHome {
         content: Option<&[u8]>,
         version: Option<u64>,
     ) -> Result<()> {
-        let write = |condition| files::write(self, file, content, condition);
+        let write = |condition| {
+            let written = files::write(&self.database.pool, &self.place, file, content, condition);
+            self.announce(true);
+            written
+        };
         match (version, self.role) {
             (Some(version), _) => write(Condition::Version(version))?
                 .then_some(())

@@ -25,6 +25,10 @@ pub(crate) struct Place {
 }
 
 impl Place {
+    pub(crate) fn is_stream(&self) -> bool {
+        !self.name.is_empty()
+    }
+
     pub(crate) fn path(&self) -> String {
         match &*self.name {
             "" => self.server.to_string(),

@@ -1,5 +1,7 @@
 //! Converts parameters and columns. Each parameter states its type, so a statement needs no preparation.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use proglog::Offset;
 use proglog_engine::{Error, ErrorKind, Result};
@@ -103,4 +105,8 @@ impl Row {
             Error::new(ErrorKind::Io, message)
         })
     }
+}
+
+pub(crate) fn milliseconds(time: Duration) -> i64 {
+    time.as_millis().try_into().unwrap_or(i64::MAX)
 }

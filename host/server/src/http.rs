@@ -30,6 +30,7 @@ mod poll;
 mod positions;
 mod query;
 mod readers;
+mod record_formats;
 mod records;
 mod routes;
 mod serve;

@@ -96,7 +96,7 @@ pub(crate) struct Room {
 }
 
 /// A request that was not admitted.
-pub(crate) struct Refusal {
+pub(crate) struct NotAdmitted {
     pub(crate) error: ServerError,
     /// How long to hold back the answer.
     pub(crate) delay: Duration,
@@ -179,7 +179,7 @@ impl Tenant {
     }
 
     /// Admits a request if both the tenant and its maker are within their limits.
-    pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, Refusal> {
+    pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, NotAdmitted> {
         let is_new = self.connect();
         // Check the user's limits first, so that refused requests are not charged to the maker.
         let mut admission = self.admit_alone(room, is_new)?;
@@ -196,8 +196,8 @@ impl Tenant {
         self: Arc<Self>,
         room: Room,
         is_new: Option<bool>,
-    ) -> Result<Admission, Refusal> {
-        let refusal = |error, closes| Refusal {
+    ) -> Result<Admission, NotAdmitted> {
+        let refusal = |error, closes| NotAdmitted {
             error,
             delay: self.refusals.queue(REFUSAL_DELAY_MAX),
             closes,

@@ -28,8 +28,9 @@ use proglog_host::{
 };
 
 use crate::cli::{
+    cluster::Cluster,
     failure::{Done, Failure},
-    open::{cluster::Cluster, engine::EngineArgs, guarded::GuardedStream},
+    open::{engine::EngineArgs, guarded::GuardedStream},
     output::{findings::verify_advice, note, progress::Progress},
     text::count,
     url::url_in,

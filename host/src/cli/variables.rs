@@ -5,7 +5,7 @@ use std::env;
 use clap::Command;
 use strsim::damerau_levenshtein as distance;
 
-use crate::cli::open::cluster::Cluster;
+use crate::cli::cluster::Cluster;
 
 const PREFIX: &str = "PROGLOG_";
 

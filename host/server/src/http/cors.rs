@@ -11,7 +11,7 @@ use axum::{
 
 use super::{
     Server,
-    durable::{HEADERS, SentIn},
+    durable::{HEADERS, SKIPPED, SentIn},
     headers::add_vary,
     records,
 };
@@ -31,9 +31,8 @@ static ALLOWED: LazyLock<String> = LazyLock::new(|| {
 static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| {
     let standard = "age,content-encoding,retry-after,www-authenticate,etag,location";
     let others = format!(
-        "{standard},{},{},{}",
+        "{standard},{},{SKIPPED},{}",
         records::NEXT_OFFSET,
-        records::SKIPPED,
         records::LOG_ID
     );
     // Leak the string: a static header value is cloned without reference counting.

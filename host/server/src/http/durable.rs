@@ -30,11 +30,11 @@ pub(super) use self::{
     read::read,
     request::{cursor_text, parse_cursor},
 };
-use super::{call::Call, conditions, forwarded, headers::set, joined, records::add_skipped};
+use super::{call::Call, conditions, forwarded, headers::set, joined};
 use crate::{
     Outcome, ServerError,
     access::{LogName, Right},
-    served::{Bounds, Cursor, Need},
+    served::{Bounds, Chunk, Cursor, Need},
     streams::{OwnerKey, Stream, is_reserved, media_type},
     tenant,
 };
@@ -79,6 +79,8 @@ headers! {
     LAST_EVENT_ID     "last-event-id"            Request;
 }
 
+/// How many offsets were removed before a named reader read them.
+pub(super) const SKIPPED: HeaderName = HeaderName::from_static("stream-skipped");
 const NOSNIFF: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 const TRUE: HeaderValue = HeaderValue::from_static("true");
@@ -220,6 +222,10 @@ pub(super) fn add_next(headers: &mut HeaderMap, next: Cursor, is_closed: bool) {
     if is_closed {
         headers.insert(CLOSED, TRUE);
     }
+}
+
+pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
+    headers.extend((chunk.skipped > 0).then(|| (SKIPPED, chunk.skipped.into())));
 }
 
 /// Adds the headers that the protocol defines for an error.

@@ -40,7 +40,7 @@ use super::{
     book::one_record,
     call::{Call, append_memory},
     health::health_of,
-    records,
+    record_formats::Records,
 };
 use crate::{
     Outcome, ServerError,
@@ -104,7 +104,7 @@ impl Client {
     /// until they are dropped.
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
         let Server { root, stopping, .. } = &*self.server;
-        let (chunk, frames) = root.read(read, stopping, records::Records::Frames).await?;
+        let (chunk, frames) = root.read(read, stopping, Records::Frames).await?;
         Ok((Frames::new(frames), Start::At(chunk.next)))
     }
 

@@ -6,17 +6,18 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
+use proglog::{AppendOptions, Compaction, GapCause, Offset};
 use proglog_engine::wire::{check_json, without_bom};
 use serde::Serialize;
 
 use super::{
-    BYTES, LINES, RecordJson,
+    BYTES, LINES,
     call::{Call, append_memory, check_record_count},
     compress,
-    durable::{add_next, parse_cursor},
+    durable::{add_next, add_skipped, parse_cursor},
     json, poll,
     query::Query,
+    record_formats::Records,
 };
 use crate::{
     Copies, Engine, Outcome, ServerError,
@@ -24,16 +25,14 @@ use crate::{
     blocking,
     home::until_won,
     posted::PostedRecord,
-    served::{Bounds, Change, Chunk, Format, Posted, Read, Scope, ServedLog, Start, Stored},
+    served::{Change, Posted, Read, Scope, ServedLog, Start},
     state::is_reserved,
-    streams::{Remnants, adopt_effects, removed_effects, without_state},
+    streams::{Remnants, adopt_effects, removed_effects},
     tenant,
 };
 
 /// The offset at which the next read begins.
 pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("next-offset");
-/// How many offsets were removed before a named reader read them.
-pub(super) const SKIPPED: HeaderName = HeaderName::from_static("stream-skipped");
 /// Distinguishes a stream from earlier and later streams with the same name.
 pub(super) const LOG_ID: HeaderName = HeaderName::from_static("log-id");
 /// The longest time that a read waits for new records. It is shorter than the grace period at shutdown.
@@ -124,56 +123,6 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
         true => (headers, body).into_response(),
         false => compress::answer(&call.head.headers, headers, body).await,
     })
-}
-
-pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
-    headers.extend((chunk.skipped > 0).then(|| (SKIPPED, chunk.skipped.into())));
-}
-
-/// The formats of whole records.
-#[derive(Clone, Copy)]
-pub(super) enum Records {
-    Frames,
-    /// A line of JSON for each record.
-    Lines,
-}
-
-impl Format for Records {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Frames => "frames",
-            Self::Lines => "lines of records",
-        }
-    }
-
-    fn add_record(
-        self,
-        record: &Record<&[u8]>,
-        bounds: &Bounds,
-        body: &mut Vec<u8>,
-    ) -> Outcome<()> {
-        let plain = match record.offset() < bounds.inherited_below {
-            true => without_state(&record.to_record())?,
-            false => None,
-        };
-        match self {
-            Self::Frames => {
-                body.extend_from_slice(plain.as_ref().map_or(record.frame(), Record::frame));
-            }
-            Self::Lines => {
-                let record = RecordJson::from(&plain.unwrap_or_else(|| record.to_record()));
-                serde_json::to_writer(&mut *body, &record).map_err(|_| ServerError::Bug)?;
-                body.push(b'\n');
-            }
-        }
-        Ok(())
-    }
-
-    fn add_gap(self, gap: Gap, body: &mut Vec<u8>) {
-        if let Self::Frames = self {
-            Stored.add_gap(gap, body);
-        }
-    }
 }
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {

@@ -17,7 +17,7 @@ const TIMESTAMP_STEP: Duration = Duration::from_millis(50);
 
 /// The part of `state.json` that lists a server's redactions.
 #[derive(Deserialize)]
-struct Listed {
+struct StoredRedactions {
     redacted: Redacted,
 }
 
@@ -41,7 +41,7 @@ impl Pair {
         };
         let (lowest, end) = (target.lowest_offset()?, target.next_offset()?);
         let state = files.iter().find(|it| it.0 == checkpoint::FILE);
-        let listed = state.and_then(|it| serde_json::from_slice::<Listed>(&it.1).ok());
+        let listed = state.and_then(|it| serde_json::from_slice::<StoredRedactions>(&it.1).ok());
         let mut ranges = listed.map(|it| Vec::from(it.redacted)).unwrap_or_default();
         // Also search new or resized sealed segments: in a directory, every redaction produces one.
         let mut sealed = self.source.segments()?;

@@ -32,7 +32,7 @@ const GROUPS_MIN: usize = 2;
 const GROUPS_MAX: usize = 4;
 
 #[derive(Default)]
-struct Group {
+struct CommitGroup {
     queue: Queue<(Arc<ServedLog>, Job)>,
     /// Set while the logs of a failed commit wait for the storage. Other logs avoid the group meanwhile.
     is_stalled: AtomicBool,
@@ -40,13 +40,13 @@ struct Group {
 
 /// A log's membership in a commit group.
 pub(crate) struct Seat {
-    group: Arc<Group>,
+    group: Arc<CommitGroup>,
     /// How many of the log's jobs the group has not yet answered or passed on.
     jobs: AtomicUsize,
 }
 
 /// A server's commit groups.
-pub(crate) struct Groups(Vec<Arc<Group>>);
+pub(crate) struct Groups(Vec<Arc<CommitGroup>>);
 
 impl Groups {
     pub(crate) fn new() -> Self {
@@ -67,7 +67,7 @@ impl Groups {
 impl ServedLog {
     /// Queues a job of a joined log. It goes to the queue that has the log's earlier jobs, so that they stay in order.
     pub(super) fn submit_joined(self: &Arc<Self>, job: Job) {
-        let suits = |group: &Group| {
+        let suits = |group: &CommitGroup| {
             !group.is_stalled.load(SeqCst)
                 && self.queue.is_idle()
                 && is_small(&job)
@@ -128,7 +128,7 @@ impl Writer {
     }
 }
 
-impl Worker for Group {
+impl Worker for CommitGroup {
     type Job = (Arc<ServedLog>, Job);
 
     fn queue(&self) -> &Queue<Self::Job> {

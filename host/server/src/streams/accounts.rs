@@ -12,9 +12,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use proglog_engine::catalog::Totals;
+use tokio::{sync::Mutex as AsyncMutex, time::Instant};
 
-use super::{Config, OwnerKey, joined::CopiedTotals};
+use super::{Config, OwnerKey};
 use crate::{
     Outcome, Quota, Quotas, lock,
     quota::{exceeded, noun, raise},
@@ -44,6 +45,16 @@ pub(super) struct Account {
     pub(super) reviewed: Mutex<Option<Instant>>,
     /// The totals copied from the storage. Set only on a joined server, whose `slots` cover just the cached streams.
     pub(super) copy: Option<Box<Mutex<CopiedTotals>>>,
+}
+
+#[derive(Default)]
+pub(super) struct CopiedTotals {
+    pub(super) totals: Totals,
+    /// When the totals were last requested from the storage.
+    pub(super) asked: Option<std::time::Instant>,
+    /// The size of this server's appends since then.
+    pub(super) appended_bytes: u64,
+    pub(super) creating: Arc<AsyncMutex<()>>,
 }
 
 /// The streams of an account, including those that are being created.

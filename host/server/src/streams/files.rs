@@ -1,7 +1,8 @@
 //! The table of metadata files that a server keeps beside its logs. Used for copying, `verify` and `repair`.
 //!
 //! It omits the files that are never copied. The server recreates `gaps.json` and the spare space, and
-//! `signing-key.json` is left out so that a backup cannot sign tokens.
+//! `signing-key.json` is left out so that a backup cannot sign tokens. Only joined servers use `forks.json` and
+//! `removed.json`. The first to start on a copy rebuilds them, from the forks' configurations and the server's clock.
 
 use std::collections::BTreeMap;
 

@@ -25,7 +25,6 @@ pub(crate) use self::cache::Pin;
 pub(super) use self::{
     cache::Cache,
     forks::{add_fork, finished_forks},
-    totals::CopiedTotals,
 };
 use super::{
     Config, Stream, Streams, accounts::Usage, clock::ServerClock, config_file::ConfigFile, home_of,

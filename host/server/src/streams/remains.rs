@@ -26,7 +26,7 @@ use crate::{
     lock, random,
 };
 
-/// A value of [`Remnant::source`]: the stream may be related to any other.
+/// A value of [`RemovedStream::source`]: the stream may be related to any other.
 const UNKNOWN: u64 = u64::MAX;
 /// A round of deletions ends after this many have failed.
 const FAILURES_MAX: usize = 100;
@@ -35,8 +35,8 @@ const DELETED_PER_SYNC: usize = 1024;
 pub(super) struct Remains {
     server: Home,
     /// The removed streams, oldest first, until their files are gone. The flag is set while a thread deletes them.
-    kept: Mutex<BTreeMap<Remnant, bool>>,
-    /// Discarded homes not named like a [`Remnant`]: from unfinished creations, from earlier releases, or on NATS.
+    kept: Mutex<BTreeMap<RemovedStream, bool>>,
+    /// Discarded homes not named like a [`RemovedStream`]: from unfinished creations or earlier releases, or on NATS.
     leftovers: Mutex<BTreeMap<String, Home>>,
     /// Held while a leftover is renamed.
     renaming: Mutex<()>,
@@ -47,7 +47,7 @@ pub(super) struct Remains {
 
 /// The directory of one removed stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Remnant {
+struct RemovedStream {
     removed_ms: u64,
     id: u64,
     /// The stream's last life number. A new stream with the same name must not reuse it.
@@ -74,9 +74,9 @@ impl Remains {
 
     /// Registers a discarded home, and returns the last life of its stream.
     pub(super) fn adopt(&self, home: &Home) -> u64 {
-        if let Some(remnant) = Remnant::in_home(home) {
-            lock(&self.kept).insert(remnant, false);
-            return remnant.life;
+        if let Some(removed) = RemovedStream::in_home(home) {
+            lock(&self.kept).insert(removed, false);
+            return removed.life;
         }
         lock(&self.leftovers).insert(home.to_string(), home.clone());
         let config = Config::read(home).ok().flatten();
@@ -91,13 +91,13 @@ impl Remains {
             return Ok(());
         };
         self.server.backend.check_in_charge()?;
-        let remnant = Remnant::of(config, now_ms);
+        let removed = RemovedStream::of(config, now_ms);
         let renamed = disk.exists(path).and_then(|exists| {
             if exists {
                 // The rename may happen despite an error.
-                let renamed = disk.rename(path, &path.with_file_name(remnant.name()));
+                let renamed = disk.rename(path, &path.with_file_name(removed.name()));
                 if renamed.is_ok() || disk.identity(path).is_none() {
-                    lock(&self.kept).insert(remnant, false);
+                    lock(&self.kept).insert(removed, false);
                 }
                 renamed?;
             }
@@ -128,7 +128,8 @@ impl Remains {
         self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
     }
 
-    /// Gives leftover directories [`Remnant`] names, and deletes leftovers on NATS. Stops when `go_on` returns `false`.
+    /// Gives leftover directories [`RemovedStream`] names, and deletes leftovers on NATS.
+    /// Stops when `go_on` returns `false`.
     pub(super) fn sort_leftovers(
         &self,
         claims: &Arc<Claims>,
@@ -162,9 +163,9 @@ impl Remains {
         is_due: impl Fn(u64) -> bool,
         prepare: impl Fn(),
     ) -> Result<()> {
-        let first = Remnant {
+        let first = RemovedStream {
             removed_ms: from_ms,
-            ..Remnant::default()
+            ..RemovedStream::default()
         };
         let (mut from, mut errors) = (Included(first), Vec::new());
         while errors.len() < FAILURES_MAX {
@@ -179,25 +180,25 @@ impl Remains {
             prepare();
             // Sync the renames first, or a power cut could bring back a partly deleted stream.
             self.sync()?;
-            for remnant in batch.into_iter().take_while(|it| is_due(it.removed_ms)) {
-                if self.set_taken(remnant, true) == Some(false) {
-                    errors.extend(self.delete(remnant).err());
-                    self.set_taken(remnant, false);
+            for removed in batch.into_iter().take_while(|it| is_due(it.removed_ms)) {
+                if self.set_taken(removed, true) == Some(false) {
+                    errors.extend(self.delete(removed).err());
+                    self.set_taken(removed, false);
                 }
-                from = Excluded(remnant);
+                from = Excluded(removed);
             }
         }
         errors.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Sets whether a thread is deleting `remnant`. Returns the previous value, or `None` if its files are gone.
-    fn set_taken(&self, remnant: Remnant, is_taken: bool) -> Option<bool> {
-        (lock(&self.kept).get_mut(&remnant)).map(|it| mem::replace(it, is_taken))
+    /// Sets whether a thread is deleting `removed`. Returns the previous value, or `None` if its files are gone.
+    fn set_taken(&self, removed: RemovedStream, is_taken: bool) -> Option<bool> {
+        (lock(&self.kept).get_mut(&removed)).map(|it| mem::replace(it, is_taken))
     }
 
-    fn delete(&self, remnant: Remnant) -> Result<()> {
-        self.server.backend.stream(&remnant.name()).delete()?;
-        lock(&self.kept).remove(&remnant);
+    fn delete(&self, removed: RemovedStream) -> Result<()> {
+        self.server.backend.stream(&removed.name()).delete()?;
+        lock(&self.kept).remove(&removed);
         Ok(())
     }
 
@@ -206,7 +207,7 @@ impl Remains {
     pub(super) fn delete_related(&self, mut ids: HashSet<u64>) -> bool {
         let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
         let related = loop {
-            let is_related = |it: &&Remnant| {
+            let is_related = |it: &&RemovedStream| {
                 it.source == UNKNOWN || ids.contains(&it.id) || ids.contains(&it.source)
             };
             let found = Vec::from_iter(lock(&self.kept).keys().filter(is_related).copied());
@@ -232,7 +233,7 @@ pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
     if let Ok(mut file) = server.parse_json::<ClockFile>(clock::FILE, &content)
         && let Some(trace) = &mut file.trace
     {
-        let removed = homes.iter().filter_map(Remnant::in_home);
+        let removed = homes.iter().filter_map(RemovedStream::in_home);
         removed.for_each(|it| trace.add_unnamed(it.life));
         if trace.is_unstored || copy.backend.read(clock::FILE)? != Some(content) {
             copy.write_json(clock::FILE, &file)?;
@@ -241,7 +242,7 @@ pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
     Ok(())
 }
 
-impl Remnant {
+impl RemovedStream {
     fn of(config: Option<&Config>, removed_ms: u64) -> Self {
         Self {
             removed_ms,
@@ -265,12 +266,12 @@ impl Remnant {
         let name = home.backend.path()?.file_name()?.to_str()?;
         let mut parts = name.strip_prefix(REMOVED)?.split('-');
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
-        let remnant = Self {
+        let removed = Self {
             id: number(16)?,
             removed_ms: number(10)?,
             life: number(10)?,
             source: number(16)?,
         };
-        (remnant.name() == name).then_some(remnant)
+        (removed.name() == name).then_some(removed)
     }
 }

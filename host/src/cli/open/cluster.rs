@@ -7,7 +7,7 @@ use super::{
     nats::{self, NatsArgs},
     postgres::{self, PostgresArgs},
 };
-use crate::cli::{failure::Failure, variables::typed};
+use crate::cli::{cluster::Cluster, failure::Failure, variables::typed};
 
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ClusterArgs {
@@ -17,33 +17,12 @@ pub(crate) struct ClusterArgs {
     postgres: PostgresArgs,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cluster {
-    Nats,
-    Postgres,
-}
-
 impl Cluster {
-    pub(crate) const ALL: [Self; 2] = [Self::Nats, Self::Postgres];
-
-    /// Returns the value of `--engine`, which is also the prefix of this cluster's options.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Nats => "nats",
-            Self::Postgres => "postgres",
-        }
-    }
-
     pub(crate) fn heading(self) -> &'static str {
         match self {
             Self::Nats => nats::HEADING,
             Self::Postgres => postgres::HEADING,
         }
-    }
-
-    pub(crate) fn of_option(option: &str) -> Option<Self> {
-        let (prefix, _) = option.split_once('-')?;
-        Self::ALL.into_iter().find(|it| it.name() == prefix)
     }
 
     pub(crate) fn of_url(log: &str) -> Option<Self> {

@@ -6,8 +6,9 @@ use clap::{Args, ValueEnum};
 use proglog_host::{EngineKind, Home, metadata::Remover};
 
 use crate::cli::{
+    cluster::Cluster,
     failure::Failure,
-    open::cluster::{Cluster, ClusterArgs},
+    open::cluster::ClusterArgs,
     url::{scheme_advice, url_in},
 };
 

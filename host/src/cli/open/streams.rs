@@ -7,8 +7,8 @@ use clap::Arg;
 use proglog_engine::remote::{RemoteStream, StreamList, StreamPage, StreamSettings};
 use proglog_host::metadata::DirectStreams;
 
-use super::{cluster::Cluster, engine::EngineArgs, postgres::split_url, remote_access};
-use crate::cli::failure::Failure;
+use super::{engine::EngineArgs, postgres::split_url, remote_access};
+use crate::cli::{cluster::Cluster, failure::Failure};
 
 /// Fetches a page of streams, given a name prefix, the name to start after, and a limit.
 type Pages<'a> = Box<dyn Fn(&str, &str, u64) -> proglog_host::Result<StreamPage> + 'a>;

@@ -458,7 +458,7 @@ enum Wait {
 }
 
 /// A stream that may have changes to report.
-struct Turn {
+struct ReadyStream {
     index: usize,
     /// Whether the stream had caught up and was waiting for new records.
     is_live: bool,
@@ -466,7 +466,7 @@ struct Turn {
     early: Option<(Chunk, Bytes)>,
 }
 
-type Waiting = Pin<Box<dyn Future<Output = Turn> + Send>>;
+type Waiting = Pin<Box<dyn Future<Output = ReadyStream> + Send>>;
 
 /// Yields the stream's next turn after `wait`. Stops waiting for records if the token expires or is revoked.
 fn turn(index: usize, wait: Wait, caller: Option<Arc<Caller>>) -> Waiting {
@@ -492,7 +492,7 @@ fn turn(index: usize, wait: Wait, caller: Option<Arc<Caller>>) -> Waiting {
                 early = while_valid(caller.as_deref(), change).await.ok().flatten();
             }
         }
-        Turn {
+        ReadyStream {
             index,
             is_live,
             early,
@@ -576,7 +576,7 @@ impl Turns {
         Ok(())
     }
 
-    async fn read(&mut self, turn: Turn) -> Outcome<(Chunk, Bytes)> {
+    async fn read(&mut self, turn: ReadyStream) -> Outcome<(Chunk, Bytes)> {
         if let Some(early) = turn.early {
             return Ok(early);
         }

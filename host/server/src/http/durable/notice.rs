@@ -8,7 +8,7 @@ use proglog::{Gap, Record};
 use super::{cursor_text, formats::Events};
 use crate::{
     Outcome, ServerError,
-    http::records::Records,
+    http::record_formats::Records,
     served::{Bounds, Chunk, Format, Read, Scope, Start},
 };
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use proglog_engine::catalog::Totals;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore};
+use tokio::sync::{OwnedMutexGuard, Semaphore};
 
 use crate::{Outcome, ServerError, Streams, blocking, lock, streams::accounts::Account};
 
@@ -17,16 +17,6 @@ const AGE_SECONDS: (u64, u64) = (1, 30);
 const GROWTH_MAX: u64 = 32;
 /// Within this many streams or forks of an owner's limit, this server runs that owner's creations one at a time.
 const FEW_STREAMS: u64 = 256;
-
-#[derive(Default)]
-pub(in crate::streams) struct CopiedTotals {
-    pub(in crate::streams) totals: Totals,
-    /// When the totals were last requested from the storage.
-    asked: Option<Instant>,
-    /// The size of this server's appends since then.
-    appended_bytes: u64,
-    creating: Arc<AsyncMutex<()>>,
-}
 
 impl Streams {
     /// Refreshes an account's totals, unless they are recent and appending `bytes` stays far below the limit.
