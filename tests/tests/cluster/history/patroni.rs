@@ -17,6 +17,9 @@ use crate::{
     store::Store,
 };
 
+/// A standby that does not follow the primary within this time gets a new copy of its data.
+const FOLLOW_WAIT: Duration = Duration::from_secs(30);
+
 pub(super) struct Patroni {
     members: [Member; 3],
     /// The primary that the current fault has deposed.
@@ -149,8 +152,20 @@ impl Storage for Patroni {
     }
 
     fn wait_until_healthy(&self) {
+        let mut deadline = Some(Instant::now() + FOLLOW_WAIT);
         wait_until("both standbys follow, one of them synchronously", || {
-            let status = self.members[self.leader()].ask("primary");
+            let leader = self.leader();
+            let status = self.members[leader].ask("primary");
+            if deadline.take_if(|it| *it < Instant::now()).is_some() {
+                // An asynchronous standby that was ahead of the new primary cannot follow it.
+                let follows = |node: usize| {
+                    let name = format!("n{node}");
+                    (0..2).any(|it| status["replication"][it]["application_name"] == name)
+                };
+                for node in (0..3).filter(|&it| it != leader && !follows(it)) {
+                    self.members[node].postgres.control("replace");
+                }
+            }
             (0..2).all(|it| status["replication"][it]["state"] == "streaming")
                 && self.members.iter().any(|it| !it.ask("sync").is_null())
         });
