@@ -1,13 +1,17 @@
 //! Tests `Log::redact` and `Log::apply_gaps`. They erase a record from every file, and leave other records unchanged.
 
 use std::{
-    pin::pin,
+    pin::{Pin, pin},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
 use proglog::{
-    Durability, Error, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Clock, Compaction, Durability, Error, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset,
+    Options, Result,
 };
+
+use crate::hooked::{Hooked, Moment};
 
 const SECRET: &[u8] = b"the customer's address";
 
@@ -159,18 +163,104 @@ fn a_cut_during_a_redaction_neither_keeps_the_record_nor_erases_its_successor() 
             log.append(if n == 1 { SECRET } else { b"public" })?;
         }
         let mut redaction = pin!(log.redact_in_steps(Offset(1)));
-        let mut step = || (redaction.as_mut()).poll(&mut Context::from_waker(Waker::noop()));
-        assert!(step().is_pending());
+        assert!(step(redaction.as_mut()).is_pending());
         log.truncate_after(Offset(last))?;
         let successor = log.append("after the cut")?;
-        loop {
-            if let Poll::Ready(result) = step() {
-                result?;
-                break;
-            }
-        }
+        finish(redaction)?;
         assert!(!has(&files, SECRET), "cut after {last}");
         assert_eq!(log.read(successor)?.value(), b"after the cut");
+    }
+    Ok(())
+}
+
+fn step<T>(work: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
+    work.poll(&mut Context::from_waker(Waker::noop()))
+}
+
+fn finish<T>(mut work: Pin<&mut impl Future<Output = T>>) -> T {
+    loop {
+        if let Poll::Ready(result) = step(work.as_mut()) {
+            return result;
+        }
+    }
+}
+
+#[test]
+fn a_redaction_keeps_an_identical_record_appended_after_a_cut() -> Result<()> {
+    for resets in [false, true] {
+        let log = Log::open_on(MemoryBackend::new(), options().clock(Clock::NONE))?;
+        let fill = || (0..3).try_for_each(|_| log.append(SECRET).map(drop));
+        fill()?;
+        let mut redaction = pin!(log.redact_in_steps(Offset(1)));
+        assert!(step(redaction.as_mut()).is_pending());
+        match resets {
+            true => log.reset()?,
+            false => log.truncate_after(Offset(0))?,
+        }
+        fill()?;
+        // A higher cut must not hide the first one.
+        log.truncate_after(Offset(1))?;
+        finish(redaction)?;
+        assert_eq!(log.read(Offset(1))?.value(), SECRET);
+        log.redact(Offset(1))?;
+        assert!(matches!(log.read(Offset(1)), Err(Error::Gap { .. })));
+    }
+    Ok(())
+}
+
+#[test]
+fn gaps_do_not_erase_records_appended_after_a_cut_between_two_segments() -> Result<()> {
+    let moment = Moment::default();
+    let hook = moment.clone();
+    let files = Hooked::new(MemoryBackend::new(), move |operation, name, _| {
+        if (operation, name) == ("read", "1.store") {
+            hook.pass();
+        }
+    });
+    let log = Arc::new(Log::open_on(files, options())?);
+    // Each record has its own segment.
+    for _ in 0..3 {
+        log.append(&[1; 500])?;
+    }
+    // Open the second segment now, so that the hook runs outside the log's locks.
+    log.read(Offset(1))?;
+    let other = Arc::clone(&log);
+    moment.set(0, move || {
+        other.truncate_after(Offset(1)).unwrap();
+        other.append("new").unwrap();
+    });
+    let gaps = Vec::from_iter(Gap::of(Offset(0)..=Offset(2), GapCause::Redacted));
+    let applied = log.apply_gaps(&gaps);
+    assert!(moment.is_over());
+    assert_eq!(log.read(Offset(2))?.value(), b"new");
+    assert!(matches!(applied, Err(Error::InvalidArgument(_))));
+    assert_eq!(log.apply_gaps(&gaps)?, 2);
+    Ok(())
+}
+
+#[test]
+fn a_compaction_keeps_a_record_that_a_cut_makes_its_producers_last() -> Result<()> {
+    for steps in 0.. {
+        let files = MemoryBackend::new();
+        let log = Log::open_on(files.clone(), options())?;
+        let record = || NewRecord::new(&[1; 500]).key("k");
+        log.append(record().producer("p", 0))?;
+        log.append(record())?;
+        log.append(record().producer("p", 1))?;
+        log.append(record())?;
+        // After reopening, the compaction has to search for the producers.
+        log.close()?;
+        let (log, settings) = (Log::open_on(files, options())?, Compaction::new());
+        let mut compaction = pin!(log.compact_in_steps(&settings));
+        if (0..steps).any(|_| step(compaction.as_mut()).is_ready()) || log.read(Offset(0)).is_err()
+        {
+            break;
+        }
+        log.truncate_after(Offset(1))?;
+        log.append(record())?;
+        log.append(record())?;
+        finish(compaction)?;
+        assert!(log.read(Offset(0)).is_ok(), "cut after {steps} steps");
     }
     Ok(())
 }

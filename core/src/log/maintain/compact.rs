@@ -4,7 +4,7 @@ use std::{
     collections::{HashMap, hash_map::RandomState},
     hash::BuildHasher,
     ops::Range,
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -251,11 +251,7 @@ impl<B: Backend> Log<B> {
     pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
         let shared = &self.shared;
         shared.check_writable()?;
-        // Only one thread at a time rewrites segments.
-        let _compacting = shared
-            .compacting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _compacting = shared.begin_rewrites();
         // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
         // producer's earlier records be removed.
         let kept = Kept(shared.last_batches().await?);
@@ -343,6 +339,9 @@ impl<B: Backend> Log<B> {
                 LeftAloneReason::Damaged
             } else if !has_any {
                 continue;
+            } else if self.shared.cut_from()?.is_some() {
+                // The cut may have changed which records are durable, and which are a producer's last.
+                LeftAloneReason::Truncated
             } else {
                 match self.shared.rewrite(&segment.entry, &[], &mut goes).await {
                     Ok(Some(removed)) => {

@@ -1,6 +1,6 @@
 //! Redaction: erases one record, or applies another log's gaps to a copy of that log.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use crate::log::{Log, segment_list::SegmentEntry};
 use crate::{
@@ -48,12 +48,8 @@ impl<B: Backend> Log<B> {
     pub async fn redact_in_steps(&self, offset: Offset) -> Result<bool> {
         let shared = &self.shared;
         shared.check_writable()?;
-        // Only one thread at a time rewrites segments.
-        let _compacting = shared
-            .compacting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let frame = self.read(offset)?.frame().to_vec();
+        let _compacting = shared.begin_rewrites();
+        self.read(offset)?;
         loop {
             let entry = self.sealed_entry_of(offset)?;
             let name = store_name(entry.base);
@@ -64,19 +60,19 @@ impl<B: Backend> Log<B> {
                 .map_err(|e| Error::io("open", name, e))?;
             let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
-            if shared.rewrite(&entry, &[], &mut goes).await?.is_some()
-                || !self.has_frame(offset, &frame)?
+            if self.was_truncated(offset)?
+                || shared.rewrite(&entry, &[], &mut goes).await?.is_some()
+                || self.was_truncated(offset)?
             {
                 return Ok(is_shared);
             }
         }
     }
 
-    fn has_frame(&self, offset: Offset, frame: &[u8]) -> Result<bool> {
-        match self.read(offset) {
-            Err(Error::Gap { .. } | Error::OffsetOutOfRange { .. }) => Ok(false),
-            read => Ok(read?.frame() == frame),
-        }
+    /// Returns whether a truncation at either end has removed the record at `offset` since the redaction began.
+    fn was_truncated(&self, offset: Offset) -> Result<bool, BoxedError> {
+        let cut_from = self.shared.cut_from()?;
+        Ok(cut_from.is_some_and(|from| from <= offset) || offset < self.lowest_offset())
     }
 
     /// Permanently erases the records in `gaps`, like [`Log::redact`], but rewrites each segment only once. Use it to
@@ -108,10 +104,7 @@ impl<B: Backend> Log<B> {
             let message = "the gaps overlap or are out of order; give them lowest first";
             return Err(Error::InvalidArgument(message.to_owned()));
         }
-        let _compacting = shared
-            .compacting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _compacting = shared.begin_rewrites();
         let gap_from = |offset| gaps.get(gaps.partition_point(|gap| gap.last < offset));
         let (mut from, end, mut removed) = (self.lowest_offset(), self.next_offset(), 0);
         while let Some(gap) = gap_from(from) {
@@ -127,8 +120,11 @@ impl<B: Backend> Log<B> {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    let rewritten = finish(shared.rewrite(&entry, &[], &mut goes))?;
-                    // Do not retry after a cut: the gaps' offsets may now belong to new records.
+                    let rewritten = match shared.cut_from()? {
+                        Some(_) => None,
+                        None => finish(shared.rewrite(&entry, &[], &mut goes))?,
+                    };
+                    // Stop after a cut: the gaps' offsets may now belong to new records.
                     if rewritten.is_none() && offset >= self.lowest_offset() {
                         let message =
                             "the log was cut meanwhile; check the gaps, and apply them again";

@@ -1,16 +1,33 @@
 //! Rewrites sealed segments without some of their records.
 
-use std::sync::{Arc, atomic::Ordering::Acquire};
+use std::sync::{Arc, MutexGuard, PoisonError, atomic::Ordering::Acquire};
 
 use crate::log::{Shared, segment_list::SegmentEntry};
 use crate::{
-    Backend, Damage, Error,
+    Backend, Damage, Error, Offset,
     error::BoxedError,
     segment::{RecordFilter, Removed, Rewritten},
     steps::pause,
 };
 
 impl<B: Backend> Shared<B> {
+    /// Takes the `compacting` lock, so that no other thread rewrites segments, and forgets earlier cuts.
+    pub(in crate::log) fn begin_rewrites(&self) -> MutexGuard<'_, ()> {
+        let compacting = self
+            .compacting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        self.writer_anyway().cut_from = None;
+        compacting
+    }
+
+    /// Returns the lowest offset that was cut off since [`Shared::begin_rewrites`]. Waits for a running truncation.
+    ///
+    /// Call this after choosing the entry for [`Shared::rewrite`], which detects only later cuts.
+    pub(super) fn cut_from(&self) -> Result<Option<Offset>, BoxedError> {
+        Ok(self.writer()?.cut_from)
+    }
+
     /// Rewrites a sealed segment, omitting `damage` and the records that `goes` selects, and durably replaces its
     /// files. Returns `None` and changes nothing if a concurrent truncation removed `entry` from the segment list.
     ///

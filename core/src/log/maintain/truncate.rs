@@ -204,7 +204,7 @@ impl<B: Backend> Shared<B> {
         self.segments
             .store(Arc::new(SegmentList::new(&bases, active.reader())));
         self.subscribers.truncated_to(next);
-        writer.replace_after_removal(active);
+        writer.replace_after_removal(active, next);
         drop(closed);
         self.continue_timestamps(writer)
     }
@@ -272,7 +272,7 @@ impl<B: Backend> Shared<B> {
         self.segments
             .store(Arc::new(SegmentList::new(&[], active.reader())));
         self.subscribers.truncated_to(first);
-        writer.replace_after_removal(active);
+        writer.replace_after_removal(active, lowest);
         Ok(())
     }
 }
