@@ -12,6 +12,7 @@ use std::{
 
 use super::{
     Segment, SegmentFiles, Shared,
+    commit::Leading,
     producers::{Admitted, ProducerBatch, Producers},
 };
 use crate::{AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset, error::BoxedError};
@@ -381,8 +382,23 @@ impl<B: Backend> Shared<B> {
         }
     }
 
+    /// Seals the full segments and begins the next one, for a removal. Poisons the log like [`Shared::begin_next`].
+    pub(super) fn seal_and_begin_next(
+        &self,
+        leading: &Leading<'_, B>,
+        writer: &mut Writer<B>,
+    ) -> Result<(), BoxedError> {
+        // Seal first, because recovery looks for a limited number of unsealed segments.
+        self.poison_if_failed(leading.seal_all())?;
+        match self.begin_next(writer) {
+            // The new store may exist without its index, and would shadow later appends to the active segment.
+            Err(e) if e.is_not_yet() => Err(self.poisoned_by(e)),
+            begun => begun,
+        }
+    }
+
     /// Begins the next segment. The old one is sealed later.
-    pub(super) fn roll(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
+    fn roll(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         self.roll_past(writer, None)
     }
 

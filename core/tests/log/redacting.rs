@@ -7,8 +7,8 @@ use std::{
 };
 
 use proglog::{
-    Clock, Compaction, Durability, Error, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset,
-    Options, Result,
+    Clock, Compaction, Durability, Error, Fault, FaultBackend, Gap, GapCause, Log, MemoryBackend,
+    NewRecord, Offset, Options, Result,
 };
 
 use crate::hooked::{Hooked, Moment};
@@ -261,6 +261,32 @@ fn a_compaction_keeps_a_record_that_a_cut_makes_its_producers_last() -> Result<(
         log.append(record())?;
         finish(compaction)?;
         assert!(log.read(Offset(0)).is_ok(), "cut after {steps} steps");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_removal_that_cannot_create_a_segment_does_not_poison_the_log() -> Result<()> {
+    for redacts in [true, false] {
+        let disk = FaultBackend::new();
+        let log = Log::open_on(disk.clone(), options())?;
+        let remove = || match redacts {
+            true => log.redact(Offset(0)).map(drop),
+            false => log.truncate_before(log.next_offset()),
+        };
+        log.append(SECRET)?;
+        disk.fail(disk.operations(), Fault::Full);
+        assert!(matches!(remove(), Err(Error::Io { action: "open", .. })));
+        disk.heal();
+        log.append("later")?;
+        for state in disk.power_cuts(64, 0) {
+            assert_eq!(
+                Log::open_on(state, options())?.scan(..).flatten().count(),
+                2
+            );
+        }
+        remove()?;
+        assert!(log.read(Offset(0)).is_err());
     }
     Ok(())
 }

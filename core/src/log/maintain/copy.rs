@@ -56,7 +56,7 @@ impl<B: Backend> Log<B> {
             self.append_to_one_segment(batch, start, end)?;
             if end <= last {
                 // Seal the segment, because recovery would drop an incomplete batch at the end of the active one.
-                self.seal_with(start)?;
+                self.shared.poison_if_failed(self.seal_with(start))?;
             }
         }
         self.sync()

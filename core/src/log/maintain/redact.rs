@@ -157,13 +157,9 @@ impl<B: Backend> Log<B> {
         let shared = &self.shared;
         let leading = shared.lead();
         let mut writer = shared.writer()?;
-        let sealed = leading.seal_all().and_then(|()| {
-            if offset < writer.active().base() {
-                return Ok(());
-            }
-            shared.roll(&mut writer)?;
-            leading.seal_all()
-        });
-        shared.poison_if_failed(sealed)
+        if offset >= writer.active().base() {
+            shared.seal_and_begin_next(&leading, &mut writer)?;
+        }
+        shared.poison_if_failed(leading.seal_all())
     }
 }

@@ -194,8 +194,7 @@ impl<B: Backend> Shared<B> {
             let list = self.segments.load_full();
             let from = self.retained_from(&list, retention, now_ms)?;
             if from > list.lowest() {
-                let removed = self.remove_segments_before(&leading, &mut writer, from);
-                self.poison_if_failed(removed)?;
+                self.remove_segments_before(&leading, &mut writer, from)?;
             }
         }
         match (retention.age_max, now_ms) {

@@ -21,7 +21,7 @@ impl<B: Backend> Log<B> {
     /// # Errors
     ///
     /// [`Error::OffsetOutOfRange`] when `offset` is above the next offset; [`Error::Io`], which poisons
-    /// the log; [`Error::ReadOnly`], [`Error::Poisoned`].
+    /// the log if it occurs while segments are synced or removed; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
     /// # Example
     ///
@@ -93,8 +93,7 @@ impl<B: Backend> Shared<B> {
         if offset > writer.active().next_offset() {
             return Err(self.segments.load().out_of_range(offset));
         }
-        let truncated = self.remove_segments_before(&leading, &mut writer, offset);
-        self.poison_if_failed(truncated)
+        self.remove_segments_before(&leading, &mut writer, offset)
     }
 
     pub(in crate::log) fn remove_segments_before(
@@ -105,11 +104,17 @@ impl<B: Backend> Shared<B> {
     ) -> Result<(), BoxedError> {
         let next = writer.active().next_offset();
         if offset == next && next > writer.active().base() {
-            // The active segment will be removed too, so begin a new one for appends. Seal all earlier segments first,
-            // because recovery looks for a limited number of unsealed ones.
-            leading.seal_all()?;
-            self.roll(writer)?;
+            // The active segment will be removed too, so begin a new one for appends.
+            self.seal_and_begin_next(leading, writer)?;
         }
+        self.poison_if_failed(self.seal_and_remove_before(leading, offset))
+    }
+
+    fn seal_and_remove_before(
+        &self,
+        leading: &Leading<'_, B>,
+        offset: Offset,
+    ) -> Result<(), BoxedError> {
         leading.seal_all()?;
         sync_directory(&self.backend)?;
         let list = self.segments.load_full();
