@@ -6,7 +6,7 @@
 use std::{
     collections::HashSet,
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -26,9 +26,6 @@ use crate::{
 
 /// The maximum number of streams that [`Catalog::take_due`] returns.
 const TAKEN_MAX: u64 = 500;
-
-/// The cache of [`Catalog::time_since_recovery`]: (epoch, time of the query, age of the epoch at that time).
-pub(crate) type Recovery = Mutex<Option<(u64, Instant, Duration)>>;
 
 impl Catalog for PostgresHome {
     fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>> {

@@ -1,13 +1,16 @@
 //! The handle that all logs in one database share.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
 use proglog_engine::{Error, ErrorKind, Result};
 
 use crate::{
     PostgresOptions,
     address::Address,
-    catalog::Recovery,
     commit::Commits,
     lookup::Lookups,
     notices::Notices,
@@ -15,6 +18,9 @@ use crate::{
     schema,
     value::{Param, Row},
 };
+
+/// The cache of `Catalog::time_since_recovery`: (epoch, time of the query, age of the epoch at that time).
+type Recovery = Mutex<Option<(u64, Instant, Duration)>>;
 
 /// The connections to a PostgreSQL database. Clones share them.
 #[derive(Clone)]

@@ -7,6 +7,7 @@
 //! restore. Every statement checks the epoch, and a change based on an earlier one fails as a lost race.
 
 mod address;
+mod backend;
 mod block;
 mod catalog;
 mod commit;

@@ -49,7 +49,7 @@ pub(crate) use self::{
     append::{Append, Appended},
     chunk::{Chunk, Format, Stored},
     commit::{Commit, Request},
-    group_commit::Groups,
+    group_commit::CommitGroups,
     joined::{Need, Peers, check_edition, edition_of, rewritable},
     journal::{Journal, JournalLimits, Membership, Observer, ReplayedLog, Unreadable},
     open_logs::descriptor_for_connection,

@@ -80,7 +80,7 @@ use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, WriteRules, blocking,
     lock,
     reserve::Reserve,
-    served::{Groups, Journal, JournalLimits, Queue, ServedLog, Unreadable},
+    served::{CommitGroups, Journal, JournalLimits, Queue, ServedLog, Unreadable},
 };
 
 /// How many threads read the streams' configurations at the start.
@@ -198,7 +198,7 @@ impl Streams {
             cache: home.is_joined().then(Arc::default),
             remains: Remains::new(home.clone()),
             settings: Arc::new(Settings {
-                groups: home.is_joined().then(Groups::new),
+                groups: home.is_joined().then(CommitGroups::new),
                 accounts: Accounts::new(home.is_joined()),
                 home,
                 options,

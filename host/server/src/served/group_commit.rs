@@ -46,9 +46,9 @@ pub(crate) struct Seat {
 }
 
 /// A server's commit groups.
-pub(crate) struct Groups(Vec<Arc<CommitGroup>>);
+pub(crate) struct CommitGroups(Vec<Arc<CommitGroup>>);
 
-impl Groups {
+impl CommitGroups {
     pub(crate) fn new() -> Self {
         let processors = thread::available_parallelism().map_or(1, NonZero::get);
         let count = (processors / 2).clamp(GROUPS_MIN, GROUPS_MAX);

@@ -15,7 +15,7 @@ use crate::{
     Engine, Home, Mode, Outcome, Result, ServerError,
     budget::RECORDS_MAX,
     reserve::Reserve,
-    served::{Groups, Journal},
+    served::{CommitGroups, Journal},
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
@@ -46,7 +46,7 @@ pub(super) struct Settings {
     /// `None` on NATS.
     pub(super) journal: Option<Arc<Journal>>,
     /// Set on a joined server.
-    pub(super) groups: Option<Groups>,
+    pub(super) groups: Option<CommitGroups>,
     pub(super) is_closed: AtomicBool,
     /// An estimate of the largest `state.json` that a removal may have to write.
     pub(super) state_bytes_max: AtomicU64,

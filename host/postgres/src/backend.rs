@@ -1,0 +1,270 @@
+//! Implements [`HomeBackend`] and [`JoinedHome`] for a home in PostgreSQL.
+
+use std::sync::Arc;
+
+use proglog::{Frame, Options};
+use proglog_engine::{
+    Engine, Error, ErrorKind, Mode, Result,
+    catalog::Catalog,
+    home::{CONFIG_FILE, HomeBackend, JoinedHome, Wake, Watching},
+    joined::lost_race,
+    lock,
+    outage::OutageReporter,
+    random,
+};
+
+use crate::{
+    files,
+    home::{PostgresHome, Preload, Role},
+    log::{PostgresLog, check_size},
+    lookup::{File, Lookup, SMALL_BYTES},
+};
+
+/// Marks the log at `/` as prepared by [`JoinedHome::join`]. Copying a stream in removes this file, so that the next
+/// server to start prepares again.
+const JOINED_FILE: &str = "joined";
+/// A marker file of the log at `/`, written when a server first starts. Mirroring into the logs is then refused.
+const SERVED_FILE: &str = "served";
+/// PostgreSQL's size limit for a column value.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+impl HomeBackend for PostgresHome {
+    fn open(&self, mode: Mode, options: Options, _: OutageReporter) -> Result<Box<dyn Engine>> {
+        options.validate()?;
+        let first = options.initial_offset;
+        let (head, blocks) = match self.find_log()? {
+            Some((head, _)) if head.is_pending && head.next < first => self.start_log(first)?,
+            Some(found) => found,
+            None if mode == Mode::Write && !self.is_stream() => self.start_log(first)?,
+            None => return Err(self.missing()),
+        };
+        Ok(Box::new(PostgresLog::new(
+            self.clone(),
+            head,
+            blocks,
+            mode,
+            options,
+        )))
+    }
+
+    fn take_over(&self) -> Result<()> {
+        let message = match (self.is_joined(), self.is_stream()) {
+            (true, false) if self.read(SERVED_FILE)?.is_some() => return Ok(()),
+            (true, false) => return self.write(SERVED_FILE, b""),
+            (false, _) => "servers always share their logs in PostgreSQL; use `Home::to_joined`",
+            (_, true) => {
+                "this is the name of a stream; give the name of its server, without /streams/"
+            }
+        };
+        Err(Error::new(ErrorKind::InvalidArgument, message))
+    }
+
+    fn check_in_charge(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn check_may_mirror(&self) -> Result<()> {
+        if self.stream("").read(SERVED_FILE)?.is_none() {
+            return Ok(());
+        }
+        let message = format!(
+            "servers have used {self}, and a copy would undo their changes; mirror to a new name"
+        );
+        Err(Error::new(ErrorKind::Locked, message))
+    }
+
+    fn can_rewrite(&self) -> bool {
+        true
+    }
+
+    fn check_fit(&self, frames: &[Frame]) -> Result<()> {
+        check_size(frames).map(drop)
+    }
+
+    fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
+        let bytes = FILE_BYTES_MAX.min(bytes as u64);
+        let preloaded = match self.role {
+            Role::Pinned(_) => lock(&self.preload)
+                .files
+                .as_ref()
+                .map(|it| start_of(it, file, bytes)),
+            // Preload the log too, because a server opens it right after reading the configuration.
+            Role::Named if file == CONFIG_FILE && self.is_joined() && self.is_stream() => {
+                let Some(found) = self.load()? else {
+                    return Ok(None);
+                };
+                let preload = &mut *lock(&self.preload);
+                preload.log = Some((found.head, found.blocks));
+                Some(start_of(preload.files.insert(found.files), file, bytes))
+            }
+            _ => None,
+        };
+        let small = match preloaded {
+            Some(small) => small,
+            None => start_of(&self.find_file(file, bytes.min(SMALL_BYTES))?, file, bytes),
+        };
+        small.map_or_else(
+            || Ok(self.find_file(file, bytes)?.pop().and_then(|it| it.start)),
+            Ok,
+        )
+    }
+
+    fn write(&self, file: &str, content: &[u8]) -> Result<()> {
+        self.replace(file, Some(content), None)
+    }
+
+    fn remove(&self, file: &str) -> Result<()> {
+        self.replace(file, None, None)
+    }
+
+    fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
+        let mut home = self.with(Role::Named, Preload::default());
+        home.place.name = name.into();
+        Arc::new(home)
+    }
+
+    fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
+        const SQL: &str = "SELECT name FROM proglog.logs WHERE server = $1 AND name > $2 ORDER BY name LIMIT 10000";
+        let (mut homes, mut last) = (Vec::new(), String::new());
+        loop {
+            let rows = self.database.query(SQL, &[&self.place.path(), &last])?;
+            if rows.is_empty() {
+                return Ok(homes);
+            }
+            for row in rows {
+                last = row.get("name")?;
+                homes.push(self.stream(&last));
+            }
+        }
+    }
+
+    fn is_discarded(&self) -> Result<bool> {
+        let found = self
+            .database
+            .lookups
+            .find(&self.place, &Lookup::default())?;
+        Ok(found.is_some_and(|it| it.head.is_pending))
+    }
+
+    fn begin(&self, stream_id: u64) -> Result<Arc<dyn HomeBackend>> {
+        // Outside a server, the new stream is a copy that shares the original's stream id, so pick a random log id.
+        let id = if self.is_joined() {
+            stream_id
+        } else {
+            random()
+        };
+        if !self.is_joined() && self.stream("").read(JOINED_FILE)?.is_some() {
+            self.stream("").remove(JOINED_FILE)?;
+        }
+        let insert = || self.insert(Some(id), Some(stream_id));
+        let head = match insert()? {
+            Some(head) => head,
+            None => self
+                .clear_name()
+                .and_then(|()| insert())?
+                .ok_or_else(lost_race)?,
+        };
+        let log = Some((head, Vec::new()));
+        Ok(Arc::new(self.with(
+            Role::Leased(id),
+            Preload {
+                log,
+                ..Preload::default()
+            },
+        )))
+    }
+
+    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+        self.erase_where(|it| self.owns(it)).map(|_| None)
+    }
+
+    /// Undoes an unfinished creation. Does nothing unless this home owns the pending row.
+    fn delete(&self) -> Result<()> {
+        self.erase_where(|it| it.is_pending && self.owns(it))
+            .map(drop)
+    }
+
+    fn watch(&self, with_streams: bool, wake: Wake) -> Option<Watching> {
+        self.database
+            .notices
+            .watch(&self.place, self.member, with_streams, wake)
+    }
+
+    fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
+        let mut home = self.with(Role::Named, Preload::default());
+        home.member = random().max(1);
+        Some(Arc::new(home))
+    }
+
+    fn joined(&self) -> Option<&dyn JoinedHome> {
+        self.is_joined().then_some(self)
+    }
+}
+
+impl JoinedHome for PostgresHome {
+    fn join(&self, prepare: &dyn Fn() -> Result<()>) -> Result<()> {
+        if self.read(JOINED_FILE)?.is_none() {
+            prepare()?;
+            self.write(JOINED_FILE, b"")?;
+        }
+        Ok(())
+    }
+
+    fn era(&self) -> u64 {
+        self.database.pool.epoch()
+    }
+
+    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend> {
+        let mut own = lock(&self.preload);
+        let log = own.log.take().filter(|it| it.0.stream_id == Some(id));
+        let files = own.files.take().filter(|_| log.is_some());
+        Arc::new(self.with(
+            Role::Pinned(id),
+            Preload {
+                log,
+                files,
+                statements: 0,
+            },
+        ))
+    }
+
+    fn version(&self) -> Result<u64> {
+        match self.own_head() {
+            Err(error) if error.kind() == ErrorKind::NotFound && self.role == Role::Named => Ok(0),
+            head => Ok(files::version(&head?)),
+        }
+    }
+
+    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>> {
+        let now = self.find_file(file, 0)?.pop().map_or(0, |it| it.version);
+        Ok(Some(now).filter(|it| *it != version))
+    }
+
+    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+        self.replace(file, Some(content), Some(version))
+    }
+
+    fn erase_if(&self, version: u64) -> Result<()> {
+        let is_erased = self.erase_where(|it| files::version(it) == version)?;
+        is_erased.then_some(()).ok_or_else(lost_race)
+    }
+
+    /// Does nothing, because each append extends the lease.
+    fn renew(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn catalog(&self) -> &dyn Catalog {
+        self
+    }
+}
+
+/// Returns the fetched prefix of the file `name`, or `Some(None)` if the file does not exist. Returns `None` if more
+/// must be fetched to cover `bytes`.
+fn start_of(files: &[File], name: &str, bytes: u64) -> Option<Option<Vec<u8>>> {
+    let Some(file) = files.iter().find(|it| it.name == name) else {
+        return Some(None);
+    };
+    let read = file.start.as_ref().map_or(0, Vec::len) as u64;
+    (read >= file.bytes.min(bytes)).then(|| file.start.clone())
+}
