@@ -9,7 +9,7 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
-use proglog_engine::wire::check_json;
+use proglog_engine::wire::{CLOSED_HEADER, check_json};
 use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
 
 pub(super) use self::args::Import;
@@ -63,6 +63,7 @@ impl Import {
             gap: None,
             left_out: None,
             is_after_gap: false,
+            closing: None,
             next: Offset(0),
             summary: Summary::default(),
             unsynced_bytes: 0,
@@ -302,7 +303,14 @@ impl Importer<'_> {
             self.append_batch(Cut::No)?;
         }
         self.end_gap()?;
+        self.refuse_after_closing()?;
         self.check_value(&record.fields.value)?;
+        let headers = &record.fields.headers;
+        if headers.iter().any(|it| &*it.name == CLOSED_HEADER)
+            && self.import.engine.is_direct_stream(&self.import.dir)?
+        {
+            self.closing = Some(record.offset);
+        }
         let is_last = record.batch_remaining == 0;
         self.batch_bytes += record.bytes();
         self.batch.push(record);
@@ -318,6 +326,18 @@ impl Importer<'_> {
             self.append_batch(Cut::No)?;
         }
         Ok(())
+    }
+
+    /// Fails if an earlier record of the input closes the stream, because another record would reopen it.
+    fn refuse_after_closing(&self) -> Result<(), Failure> {
+        let Some(closing) = self.closing else {
+            return Ok(());
+        };
+        let message = format!(
+            "the input continues after record {closing}, which closes the stream; to keep all records, import them to \
+             another stream with --renumber"
+        );
+        Err(Error::new(ErrorKind::Refused, message).into())
     }
 
     /// Refuses invalid JSON for a JSON stream, as its server would.
@@ -381,6 +401,7 @@ impl Importer<'_> {
         let Some(gap) = self.gap.take() else {
             return Ok(());
         };
+        self.refuse_after_closing()?;
         self.prepare_write()?;
         let to = gap.last.next();
         if let Some(log) = &self.log {
@@ -436,7 +457,7 @@ impl Importer<'_> {
             || is_kept && engine.is_stream_in_cluster(dir);
         if !(is_adopted && is_stream) && effects.iter().any(|it| it.get("summary").is_some()) {
             note(
-                "the export's summary was left out; to keep it, import to a stream's URL, without --renumber",
+                "the export's summary was left out; to keep it, import to a stream, without --renumber",
             );
         }
         let has_record = |at| (self.log.iter()).any(|log| log.read(Offset(at)).is_ok());
@@ -445,10 +466,14 @@ impl Importer<'_> {
                 && !(is_adopted && it["offset"].as_u64().is_some_and(has_record))
         };
         if !is_kept && effects.iter().any(is_forgotten) {
-            note(
-                "the producers of removed records were left out, so their retries are appended again; to keep them, \
-                 import to a URL, without --renumber",
-            );
+            let which = match is_adopted {
+                true => "the producers of removed records",
+                false => "each Producer-Id and the producers of removed records",
+            };
+            note(&format!(
+                "{which} were left out, so their retries are appended again; to keep them, import to a stream or a \
+                 server's log, without --renumber"
+            ));
         }
         self.check_end()?;
         if self.read_to == Offset(0) {
