@@ -19,11 +19,11 @@ use crate::cli::{
     text::{time, visible_line},
 };
 
-/// Create a stream on a server
+/// Create a stream, through a server or directly in PostgreSQL
 ///
 /// A stream's settings cannot be changed later. If the stream exists with the same settings, the command succeeds and
-/// changes nothing; with other settings, it fails. The token in PROGLOG_TOKEN needs the right to create the stream, and
-/// to read the source of a fork.
+/// changes nothing; with other settings, it fails. For a server, the token in PROGLOG_TOKEN needs the right to create
+/// the stream, and to read the source of a fork.
 #[derive(Debug, Args)]
 #[command(mut_args(with_direct_help))]
 #[command(after_help = "\

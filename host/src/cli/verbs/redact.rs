@@ -4,6 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::Offset;
+use proglog_engine::home::{CONFIG_FILE, STREAMS};
 use proglog_host::{
     Copies, ErrorKind,
     metadata::{Removal, has_summary, remove_records},
@@ -86,6 +87,16 @@ impl Redact {
         self.print(&copies)
     }
 
+    /// Returns whether the log is a stream in a server's directory. The snapshot of a single stream has no forks.
+    fn may_have_forks(&self) -> bool {
+        let is_among_streams = |dir: PathBuf| dir.parent().is_some_and(|it| it.ends_with(STREAMS));
+        // Try both paths, because the stream or its parent may be a symbolic link.
+        let paths = [std::path::absolute(&self.dir), self.dir.canonicalize()];
+        !self.engine.is_remote(&self.dir)
+            && self.dir.join(CONFIG_FILE).exists()
+            && paths.into_iter().flatten().any(is_among_streams)
+    }
+
     fn print(&self, copies: &Copies) -> Done {
         if copies.is_history_gone {
             note(
@@ -94,10 +105,8 @@ impl Redact {
         } else if copies.is_summary_withdrawn {
             note("the stream's summary was withdrawn, because it may contain the record");
         }
-        if !self.engine.is_remote(&self.dir) && self.dir.join("stream.json").exists() {
-            note(
-                "forks of this stream keep the record; redact it in each, or next time give the stream's URL",
-            );
+        if self.may_have_forks() {
+            note("if this stream has forks, they keep the record; redact it in each");
         }
         if !copies.streams.is_empty() {
             let streams = copies.streams.join(", ");

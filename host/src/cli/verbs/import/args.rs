@@ -36,7 +36,8 @@ Examples:
   proglog import ./all other.ndjson --renumber  # after the records of an existing log
   echo '{\"offset\":7,\"value\":\"aGVsbG8=\"}' | proglog import ./from-seven")]
 pub(crate) struct Import {
-    /// Log directory or the URL of a log, created if missing
+    /// Log directory or the URL of a log, created if missing; a stream in PostgreSQL or on NATS
+    /// needs `proglog create` first
     #[arg(value_hint = clap::ValueHint::DirPath)]
     pub(super) dir: PathBuf,
     /// File to import, or - for standard input (the default)
