@@ -4,13 +4,9 @@
 use std::{fs, path::Path};
 
 use proglog::{Clock, Compaction, GapCause, Header, Log, NewRecord, Offset, Options};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::{
-    program::{NewLog, files, json_lines, on_both_engines, proglog, run, stderr},
-    served::Site,
-};
+use crate::program::{NewLog, files, json_lines, on_both_engines, proglog, run, stderr};
 
 on_both_engines!(
     whatever_differs_from_the_log_is_refused,
@@ -531,37 +527,6 @@ fn renumbered_records_move_no_producer_back_and_close_no_stream() {
     assert_eq!(log.all(&[]), b"a\nb\na\nc\nd\n");
     let all = String::from_utf8(log.all(&["--json"])).unwrap();
     assert!(all.contains(":path") && !all.contains(":closed"), "{all}");
-}
-
-#[test]
-fn only_a_plain_log_takes_records_after_a_closing_record() {
-    let mut site = Site::new("native", &[]);
-    site.create("single", &[], "");
-    site.create("batch", &[], "");
-    site.end(Signal::TERM);
-    for (name, remaining) in [("single", 0), ("batch", 1)] {
-        let headers = json!([{"name": ":closed", "value": ""}]);
-        let closing =
-            json!({"offset": 0, "value": "MQ==", "headers": headers, "batch_remaining": remaining});
-        let (file, next) = (
-            site.beside(name),
-            json!({"offset": 1, "value": "Mg==", "batch_records": remaining + 1}),
-        );
-        fs::write(&file, format!("{closing}\n{next}\n")).unwrap();
-        let stream = site.dir.join("streams").join(name);
-        let (code, said) = site.run("import", &[&stream, &file, &"--append"]);
-        assert!(
-            code == 4 && said.contains("record 0, which closes the stream"),
-            "{said}"
-        );
-        let (code, said) = site.run("import", &[&file.with_extension("log"), &file]);
-        assert!(code == 0 && said.contains("(2 records)"), "{said}");
-    }
-    site.start();
-    assert_eq!(site.read("single"), "[1]");
-    assert_eq!(site.append("single", "3"), 409);
-    // A batch is refused as a whole.
-    assert_eq!(site.read("batch"), "[]");
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
-use proglog_engine::home::CONFIG_FILE;
 use proglog_host::{EngineKind, Home, metadata::Remover};
 
 use crate::cli::{
@@ -79,14 +78,6 @@ impl EngineArgs {
     /// Returns the home of a log's metadata. On NATS, a stream's metadata is stored with its server's metadata.
     pub(crate) fn metadata_home(&self, log: &Path) -> Result<Home, Failure> {
         self.find_home(log, true)
-    }
-
-    /// Returns whether `log` names a stream in a directory or in a cluster. Returns `false` for a server's URL.
-    pub(crate) fn is_direct_stream(&self, log: &Path) -> Result<bool, Failure> {
-        match (self.cluster(log), log.to_str()) {
-            (Some(cluster), Some(name)) => Ok(self.clusters.server_of(cluster, name)?.is_some()),
-            _ => Ok(!self.is_remote(log) && log.join(CONFIG_FILE).exists()),
-        }
     }
 
     /// Returns a `Remover` for a log in PostgreSQL, where servers may write concurrently. `None` for other engines.

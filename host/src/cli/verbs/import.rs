@@ -9,7 +9,7 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
-use proglog_engine::wire::{CLOSED_HEADER, check_json};
+use proglog_engine::wire::check_json;
 use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
 
 pub(super) use self::args::Import;
@@ -63,7 +63,6 @@ impl Import {
             gap: None,
             left_out: None,
             is_after_gap: false,
-            closing: None,
             next: Offset(0),
             summary: Summary::default(),
             unsynced_bytes: 0,
@@ -303,14 +302,7 @@ impl Importer<'_> {
             self.append_batch(Cut::No)?;
         }
         self.end_gap()?;
-        self.refuse_after_closing()?;
         self.check_value(&record.fields.value)?;
-        let headers = &record.fields.headers;
-        if headers.iter().any(|it| &*it.name == CLOSED_HEADER)
-            && self.import.engine.is_direct_stream(&self.import.dir)?
-        {
-            self.closing = Some(record.offset);
-        }
         let is_last = record.batch_remaining == 0;
         self.batch_bytes += record.bytes();
         self.batch.push(record);
@@ -326,18 +318,6 @@ impl Importer<'_> {
             self.append_batch(Cut::No)?;
         }
         Ok(())
-    }
-
-    /// Fails if an earlier record of the input closes the stream, because another record would reopen it.
-    fn refuse_after_closing(&self) -> Result<(), Failure> {
-        let Some(closing) = self.closing else {
-            return Ok(());
-        };
-        let message = format!(
-            "the input continues after record {closing}, which closes the stream; to keep all records, import them to \
-             another stream with --renumber"
-        );
-        Err(Error::new(ErrorKind::Refused, message).into())
     }
 
     /// Refuses invalid JSON for a JSON stream, as its server would.
@@ -401,7 +381,6 @@ impl Importer<'_> {
         let Some(gap) = self.gap.take() else {
             return Ok(());
         };
-        self.refuse_after_closing()?;
         self.prepare_write()?;
         let to = gap.last.next();
         if let Some(log) = &self.log {

@@ -43,8 +43,6 @@ pub(super) struct Importer<'a> {
     /// Whether the current batch follows a gap of the exported log. If so, the batch's first records may have been
     /// removed.
     pub(super) is_after_gap: bool,
-    /// The offset of the input's record that closes the stream. Always `None` for a plain log or a server's URL.
-    pub(super) closing: Option<Offset>,
     /// The log's next offset.
     pub(super) next: Offset,
     pub(super) summary: Summary,
