@@ -99,7 +99,7 @@ impl App {
     }
 
     /// Answers a request. `lender` is set only for unencrypted HTTP/1 connections.
-    pub(super) fn answer(
+    pub(crate) fn answer(
         &self,
         #[cfg_attr(not(feature = "tls"), expect(unused_mut))] mut request: Request,
         lender: Option<&Lender>,

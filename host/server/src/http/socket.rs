@@ -41,7 +41,7 @@ struct Wire {
 /// Lets a response body lend the socket to another task. Available only if the body reaches the socket unchanged: on
 /// HTTP/1 without TLS or middleware.
 #[derive(Clone)]
-pub(super) struct Lender(Weak<Mutex<Wire>>);
+pub(crate) struct Lender(Weak<Mutex<Wire>>);
 
 /// Permission to write chunks of the current response, until its [`Lent`] is dropped.
 pub(super) struct Loan {

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use axum::{Router, body::to_bytes, response::Response};
+use axum::{body::to_bytes, response::Response};
 use futures_util::FutureExt;
 use proglog::{Clock, Options};
 use tokio::{
@@ -10,7 +10,6 @@ use tokio::{
     task::{JoinHandle, yield_now},
     time::{sleep, timeout},
 };
-use tower::ServiceExt;
 
 use super::{
     client::{Answer, Call},
@@ -22,7 +21,7 @@ use super::{
 };
 use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams, WriteRules,
-    http::{Guards, HttpOptions, app_with_streams},
+    http::{App, Guards, HttpOptions},
     served::{Journal, JournalLimits, Unreadable},
     tenant::{self, tests::admitted},
 };
@@ -37,7 +36,7 @@ const TURNS: usize = 6;
 /// A running server. Dropping it ends all its tasks, as a kill does.
 pub(super) struct Server {
     runtime: Runtime,
-    router: Router,
+    app: App,
     streams: Arc<Streams>,
     root: Arc<Box<dyn Engine>>,
     /// Whether requests come from two tenants, as on a server with tokens.
@@ -78,11 +77,11 @@ impl Server {
         let streams = streams.with_write_rules(rules);
         let streams = Arc::new(streams.with_removed_kept(Duration::from_millis(KEPT_MS)));
         let http = HttpOptions::for_records(RECORD_BYTES_MAX);
-        let router = app_with_streams(Arc::clone(&root), http, Arc::clone(&streams), guards);
+        let app = App::with_streams(Arc::clone(&root), http, Arc::clone(&streams), guards);
         drop(entered);
         Ok(Self {
             runtime,
-            router,
+            app,
             streams,
             root,
             has_tenants: plan.journal.is_some(),
@@ -130,7 +129,8 @@ impl Server {
         let last = request.uri().path().bytes().last().unwrap();
         let tenant = ["token:a", "user"][usize::from(last % 2)];
         let admission = admitted(tenant, 100).filter(|_| self.has_tenants);
-        let response = tenant::scope(admission, self.router.clone().oneshot(request));
+        let app = self.app.clone();
+        let response = tenant::scope(admission, async move { app.answer(request, None).await });
         self.runtime.spawn(response.map(Result::unwrap))
     }
 
