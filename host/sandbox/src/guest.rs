@@ -253,6 +253,8 @@ impl Guest {
 
     /// Appends a large batch as frames encoded by the host, which saves the guest from copying and checksumming.
     /// Returns `None` if nothing was appended. The caller then falls back to a normal append, which reports any error.
+    ///
+    /// Encoding in the guest instead costs 11 % of the rate in the `batches-64` benchmark of `make bench-server`.
     fn append_verbatim(
         &mut self,
         records: &[NewRecord<'_>],

@@ -3,6 +3,8 @@
 //! The guest runs one call at a time, so a read through it would wait for a running sync and for all other readers.
 //! This reader only follows an index entry to its frame, and continues while frames have valid checksums and
 //! consecutive offsets. The guest handles the rest: gaps, damage, records without a checksum or an index entry, errors.
+//!
+//! Reading through the guest instead costs 29 % of the rate in the `apart` benchmark of `make bench-server`.
 
 use std::{
     ops::Range,

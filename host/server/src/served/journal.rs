@@ -9,6 +9,8 @@
 //!
 //! An entry whose loss would cost more than one append is also written to the part's *twin*: the part with the next
 //! number, which has only such copies. `replay.rs` reads both.
+//!
+//! Without the journal, the wasm engine has 0.18 of its rate in the `1k-streams` benchmark of `make bench-server`.
 
 mod checkpoint;
 mod commit;

@@ -3,6 +3,8 @@
 //!
 //! A round is owned by its readers, so its body is freed once the last reader has sent it. The newest rounds with a
 //! full chunk *linger*: they stay cached briefly for readers that are slightly behind.
+//!
+//! Without rounds, the wasm engine has 0.46 of its rate in the `catch-up` benchmark of `make bench-server`.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -1,4 +1,7 @@
 //! Writes a log's tail to its own files: in the two steps of a checkpoint, or through its engine.
+//!
+//! A checkpoint writes to closed logs natively. Opening each in the sandbox instead costs 20 % of the rate in the
+//! `1k-streams` benchmark of `make bench-server`.
 
 use std::{
     path::{Path, PathBuf},
