@@ -178,13 +178,7 @@ fn each_algorithm_works_with_its_own_keys_only() {
     vectors["keys"][3] = json!({"kty": "oct", "k": "YWFh".repeat(11)});
     vectors["keys"][4] = json!({"kty": "future", "kid": 1});
     fs::write(&file, vectors.to_string()).unwrap();
-    assert!(
-        server
-            .tokens
-            .reload()
-            .unwrap()
-            .ends_with("1 keys are valid")
-    );
+    assert!(server.tokens.reload().unwrap().ends_with("valid keys: 1"));
     assert_eq!(accepted(), ["PS384"]);
     assert_eq!(
         status(&server, &token_of_secret(&[b'a'; 33], None, json!({}))),

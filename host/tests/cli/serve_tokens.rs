@@ -314,7 +314,7 @@ fn a_changed_tokens_file_is_told_once_and_its_valid_lines_count() {
     fs::write(&file, format!("{line}\nadmin")).unwrap();
     let told = reload();
     assert!(
-        told.contains("tokens, line 2: ") && told.ends_with("; 1 tokens are valid"),
+        told.contains("tokens, line 2: ") && told.ends_with("; valid tokens: 1"),
         "{told}"
     );
     assert_eq!(reload(), "");
@@ -327,7 +327,7 @@ fn a_changed_tokens_file_is_told_once_and_its_valid_lines_count() {
     assert!(reload().ends_with("the previous tokens remain valid"));
     assert_eq!(status("read"), StatusCode::OK);
     write(server.directory.path(), &[]);
-    assert!(reload().ends_with("again: 0 tokens are valid"));
+    assert!(reload().ends_with("again; valid tokens: 0"));
     assert_eq!(status("read"), StatusCode::UNAUTHORIZED);
 }
 

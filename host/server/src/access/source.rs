@@ -99,7 +99,7 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
             let parsed = parse(&bytes, &content).map_err(|error| format!("{place}, {error}"))?;
             match (parsed.flaw, parsed.count) {
                 (Some(flaw), 0) => return Err(format!("{place}, {flaw}")),
-                (Some(flaw), count) => tracing::warn!("{place}, {flaw}; {count} {noun} are valid"),
+                (Some(flaw), count) => tracing::warn!("{place}, {flaw}; valid {noun}: {count}"),
                 (None, _) => {}
             }
             (content, last.count) = (parsed.content, parsed.count);
@@ -243,8 +243,8 @@ impl<T: Default + Send + Sync + 'static> Reloaded<T> {
         *self.content.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(content);
         let again = if before.is_some() { " again" } else { "" };
         Some(match flaw {
-            None => format!("read {place}{again}: {count} {noun} are valid"),
-            Some(flaw) => format!("{place}, {flaw}; {count} {noun} are valid"),
+            None => format!("read {place}{again}; valid {noun}: {count}"),
+            Some(flaw) => format!("{place}, {flaw}; valid {noun}: {count}"),
         })
     }
 }

@@ -209,7 +209,10 @@ impl Limit {
                 .to_owned();
         }
         match (self.before, second) {
-            (None, None) => "the last segment always stays, and this log has no other".to_owned(),
+            (None, None) => format!(
+                "--bytes-max keeps the last segment, and this log has no other; --before {} empties it",
+                held.end
+            ),
             (None, Some(_)) => "the log does not exceed --bytes-max".to_owned(),
             (Some(_), None) => format!(
                 "only whole segments are removed, and this log has one; --before {} empties it",
