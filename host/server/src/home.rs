@@ -5,6 +5,7 @@ pub(crate) mod disk;
 mod joined;
 mod json;
 mod mark;
+mod name;
 mod open;
 
 use std::{fmt, sync::Arc};
@@ -17,6 +18,7 @@ pub(crate) use self::{
     directory::{REMOVED, SPARE_INODES, UNFINISHED},
     joined::{Racing, until_won},
     json::{corrected, sealed},
+    name::{NAME_CHARS_MAX, directory_name, encoded_name},
 };
 use crate::{Engine, Mode, Result};
 
@@ -90,9 +92,7 @@ impl Home {
     #[cfg(feature = "postgres")]
     pub fn postgres(database: &proglog_postgres::PostgresDatabase, name: &str) -> Result<Self> {
         let name = match name.trim_matches('/').split_once("/streams/") {
-            Some((server, stream)) => {
-                &format!("{server}/streams/{}", crate::streams::encoded_name(stream))
-            }
+            Some((server, stream)) => &format!("{server}/streams/{}", encoded_name(stream)),
             None => name,
         };
         proglog_postgres::home(database, name).map(Self::of)

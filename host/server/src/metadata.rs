@@ -11,25 +11,25 @@ use proglog::{FsBackend, Offset, Options};
 use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
-#[doc(hidden)]
-pub use crate::streams::joined::{direct::DirectStreams, remover::Remover};
 pub use crate::streams::offline::{Removal, remove_records};
 #[doc(hidden)]
 pub use crate::streams::offline::{
     check_not_closed, exchange_positions, export_effects, import_effects, keep_senders, last_sent,
     stream_home, takes_only_json,
 };
+#[doc(hidden)]
+pub use crate::streams::{direct::DirectStreams, remover::Remover};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,
-    home::{CONFIG_FILE, corrected, disk::failed},
+    home::{CONFIG_FILE, corrected, directory_name, disk::failed},
     journal,
     served::Observer,
     sound::sound_records,
     streams::{
         Config, GAPS_FILE, METADATA_FILES,
         backlog::{Backlog, created_streams, wait_for_files, wait_for_stream},
-        directory_name, summary,
+        summary,
     },
 };
 

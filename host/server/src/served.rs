@@ -11,6 +11,7 @@ mod body;
 mod chunk;
 mod closing;
 mod commit;
+mod edition;
 mod group_commit;
 mod joined;
 mod journal;
@@ -49,19 +50,20 @@ pub(crate) use self::{
     append::{Append, Appended},
     chunk::{Chunk, Format, Stored},
     commit::{Commit, Request},
+    edition::{check_edition, edition_of, rewritable},
     group_commit::CommitGroups,
-    joined::{Need, Peers, check_edition, edition_of, rewritable},
+    joined::{Need, Peers},
     journal::{Journal, JournalLimits, Membership, Observer, ReplayedLog, Unreadable},
     open_logs::descriptor_for_connection,
     policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
     queue::{Queue, Worker, submit},
     read::{Read, Scope, Start},
-    readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
+    readers::{FILE as READERS_FILE, Position, ReaderQuota, Readers},
     redacted::{OffsetRange, Redacted},
-    request::{Messages, Posted},
+    request::{Judged, Messages, Posted},
     resting::Resting,
     tail::Tail,
-    verdict::{Judged, Verdict},
+    verdict::Verdict,
     writer::flush,
 };
 use self::{live::Audience, open_logs::OpenLog, writer::Writer};

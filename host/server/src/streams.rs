@@ -10,6 +10,7 @@ mod conditions;
 mod config;
 mod config_file;
 mod create;
+pub(crate) mod direct;
 mod files;
 mod forks;
 pub(crate) mod gaps;
@@ -23,6 +24,7 @@ mod remains;
 mod remnants;
 mod removal;
 mod removed_effects;
+pub(crate) mod remover;
 mod replay;
 mod review;
 mod revision;
@@ -56,15 +58,12 @@ use self::{
 };
 pub(crate) use self::{
     conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
-    config::{
-        Config, Expiry, OwnerKey, StreamRetention, directory_name, encoded_name, home_of,
-        is_reserved, media_type,
-    },
+    config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,
     gaps::{FILE as GAPS_FILE, Gap},
     joined::Pin,
-    list::{Details, Selection},
+    list::Selection,
     remnants::Remnants,
     removed_effects::{adopt_effects, removed_effects},
     settings::for_full_batches,

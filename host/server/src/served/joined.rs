@@ -14,7 +14,7 @@ use std::{
 
 use proglog_engine::{
     home::Watching,
-    joined::{Edition, JoinedLog, Mark, Rewritable, Tip, lost_race},
+    joined::{Edition, JoinedLog, Mark, Tip, lost_race},
 };
 use tokio::{
     runtime::Handle,
@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    Cursor, ServedLog,
+    Cursor, ServedLog, edition_of,
     group_commit::Seat,
     open_logs::OpenLog,
     writer::{Writer, reopened},
@@ -435,26 +435,6 @@ impl ServedLog {
             _ => Duration::MAX,
         };
         (shared > ago + joined.use_step?).then_some(ago)
-    }
-}
-
-pub(crate) fn rewritable(engine: &dyn Engine) -> Option<&dyn Rewritable> {
-    engine.joined()?.rewritable()
-}
-
-pub(crate) fn edition_of(engine: &dyn Engine) -> Edition {
-    rewritable(engine)
-        .map(Rewritable::edition)
-        .unwrap_or_default()
-}
-
-/// Fails as a lost race unless the stored log still has `edition`. To store data derived from the records, read the
-/// metadata version, call this function, then write conditionally on that version. A rewrite after this check changes
-/// the version, so the write fails.
-pub(crate) fn check_edition(engine: &dyn Engine, edition: Edition) -> Result<()> {
-    match engine.joined().filter(|it| it.rewritable().is_some()) {
-        Some(log) if log.look()?.edition != edition => Err(lost_race()),
-        _ => Ok(()),
     }
 }
 

@@ -14,15 +14,13 @@ use super::{Cursor, ServedLog, rewritable};
 use crate::{
     Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
     access::split_owner,
-    home::until_won,
+    home::{NAME_CHARS_MAX, until_won},
     lock,
     quota::{exceeded, noun, raise},
     sha256,
 };
 
 pub(crate) const FILE: &str = "readers.json";
-/// The longest name of a stream or a reader.
-pub(crate) const NAME_CHARS_MAX: usize = 200;
 
 /// The named readers of a log. A stored position is never beyond the log's durable records, so a crash cannot make a
 /// reader skip records.

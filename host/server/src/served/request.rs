@@ -1,11 +1,29 @@
 //! The requests that a commit carries out.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use proglog::{AppendOptions, Header, NewRecord};
 
-use super::{Append, Appended, Commit, Cursor, Request, append::record_bytes};
-use crate::{Outcome, posted::PostedRecord, state::Effect};
+use super::{Append, Appended, Commit, Cursor, Request, Verdict, append::record_bytes};
+use crate::{Outcome, ServerError, posted::PostedRecord, state::Effect};
+
+/// A request with the backend's verdict on it.
+pub(crate) struct Judged(pub(crate) Arc<dyn Request>, pub(crate) Verdict);
+
+impl Request for Judged {
+    /// A refused request bypasses the journal, because storing the refusal needs the engine.
+    fn journal_bytes(&self) -> Option<u64> {
+        let is_refused = matches!(self.1.objection, Some(ServerError::Refused { .. }));
+        self.0.journal_bytes().filter(|_| !is_refused)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended> {
+        commit.verdict = Some(Box::new(self.1.clone()));
+        let answer = self.0.run(commit);
+        commit.verdict = None;
+        answer
+    }
+}
 
 /// A request to append whole records. If `records` is empty, it only makes all earlier records durable.
 #[derive(Default)]

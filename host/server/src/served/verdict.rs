@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{Appended, Commit, Cursor, Request};
-use crate::{Outcome, ServerError};
+use super::Cursor;
+use crate::ServerError;
 
 #[derive(Clone, Default)]
 pub(crate) struct Verdict {
@@ -27,22 +27,5 @@ impl Verdict {
 
     pub(super) fn note_appended(&mut self, records: usize) {
         (self.accepted, self.end) = (self.accepted.saturating_sub(records), None);
-    }
-}
-
-pub(crate) struct Judged(pub(crate) Arc<dyn Request>, pub(crate) Verdict);
-
-impl Request for Judged {
-    /// A refused request bypasses the journal, because storing the refusal needs the engine.
-    fn journal_bytes(&self) -> Option<u64> {
-        let is_refused = matches!(self.1.objection, Some(ServerError::Refused { .. }));
-        self.0.journal_bytes().filter(|_| !is_refused)
-    }
-
-    fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended> {
-        commit.verdict = Some(Box::new(self.1.clone()));
-        let answer = self.0.run(commit);
-        commit.verdict = None;
-        answer
     }
 }

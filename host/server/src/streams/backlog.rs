@@ -12,8 +12,7 @@ use std::{
 
 use proglog_engine::home::STREAMS;
 
-use super::directory_name;
-use crate::{Error, ErrorKind, Home, Result, served::Observer};
+use crate::{Error, ErrorKind, Home, Result, home::directory_name, served::Observer};
 
 /// How long a reader waits for the checkpoint of a running server.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);

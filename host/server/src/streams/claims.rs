@@ -8,8 +8,7 @@ use std::{
 
 use tokio::{sync::Notify, time::timeout};
 
-use super::directory_name;
-use crate::{Home, Outcome, ServerError, blocking::WAIT_MAX, lock};
+use crate::{Home, Outcome, ServerError, blocking::WAIT_MAX, home::directory_name, lock};
 
 #[derive(Default)]
 pub(super) struct Claims {

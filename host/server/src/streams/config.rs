@@ -9,15 +9,12 @@ use serde::{Deserialize, Serialize};
 use super::clock::ServerClock;
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
-    home::CONFIG_FILE,
+    home::{CONFIG_FILE, NAME_CHARS_MAX, directory_name},
     random,
-    served::{Lives, NAME_CHARS_MAX},
-    sha256,
+    served::Lives,
 };
 
 const VERSION: u32 = 1;
-/// Most file systems allow names of 255 bytes.
-const DIRECTORY_BYTES_MAX: usize = 255;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Config {
@@ -265,41 +262,6 @@ pub(crate) fn media_type(content_type: &str) -> String {
     media_type.trim().to_ascii_lowercase()
 }
 
-/// Returns the name of the directory for a stream. Only lower-case letters, digits and `-_.` are not escaped, so
-/// that names stay different on file systems that ignore case. A hash replaces the end of a name that would be too long.
-/// Returns `None` if the stream's name is empty or too long.
-pub(crate) fn directory_name(name: &str) -> Option<String> {
-    if !(1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
-        return None;
-    }
-    let mut encoded = String::new();
-    for (at, byte) in name.bytes().enumerate() {
-        let is_at_end = at == 0 || at + 1 == name.len();
-        match byte {
-            b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' => encoded.push(byte.into()),
-            b'.' if !is_at_end => encoded.push('.'),
-            _ => encoded.push_str(&format!("%{byte:02x}")),
-        }
-    }
-    if encoded.len() > DIRECTORY_BYTES_MAX {
-        let hash = sha256(name.as_bytes());
-        encoded.truncate(DIRECTORY_BYTES_MAX - hash.len() - 1);
-        encoded = format!("{encoded}~{hash}");
-    }
-    Some(encoded)
-}
-
-/// Returns a stream's [`directory_name`]. `given` is a directory name or a percent-encoded stream name.
-pub(crate) fn encoded_name(given: &str) -> String {
-    let is_hashed = given.len() == DIRECTORY_BYTES_MAX && given.contains('~');
-    let name = percent_encoding::percent_decode_str(given)
-        .decode_utf8()
-        .ok();
-    name.and_then(|it| directory_name(&it))
-        .filter(|_| !is_hashed)
-        .unwrap_or_else(|| given.to_owned())
-}
-
 /// Returns whether the Durable Streams protocol reserves a name.
 pub(crate) fn is_reserved(name: &str) -> bool {
     name.split('/').next() == Some("__ds")
@@ -316,28 +278,7 @@ pub(crate) fn home_of(server: &Home, name: &str) -> Result<Home> {
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME_CHARS_MAX, directory_name, media_type};
-
-    #[test]
-    fn names_of_directories_are_unique_and_harmless() {
-        for (name, expected) in [
-            ("orders", "orders"),
-            ("Orders", "%4frders"),
-            ("a/b", "a%2fb"),
-            ("..", "%2e%2e"),
-            ("v1.2", "v1.2"),
-            ("a%2fb", "a%252fb"),
-            ("\u{e9}", "%c3%a9"),
-        ] {
-            assert_eq!(directory_name(name).as_deref(), Some(expected));
-        }
-        assert_eq!(directory_name(""), None);
-        let long = |last: char| format!("{}{last}", "\u{e9}".repeat(NAME_CHARS_MAX - 1));
-        let names = [long('a'), long('b')].map(|name| directory_name(&name).unwrap());
-        assert_ne!(names[0], names[1]);
-        assert!(names.iter().all(|name| name.len() == 255));
-        assert_eq!(directory_name(&"a".repeat(NAME_CHARS_MAX + 1)), None);
-    }
+    use super::media_type;
 
     #[test]
     fn parameters_and_case_of_a_type_make_no_difference() {

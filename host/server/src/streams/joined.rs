@@ -6,10 +6,8 @@
 
 mod cache;
 mod checks;
-pub(crate) mod direct;
 mod forks;
 pub(super) mod inherited_trace;
-pub(crate) mod remover;
 mod totals;
 
 use std::{

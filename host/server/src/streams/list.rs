@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use proglog::Offset;
 use proglog_engine::catalog::Entry;
 
-use super::{Config, Expiry, Stream, Streams};
+use super::{Config, Expiry, Stream, Streams, stream::Details};
 use crate::{
     Outcome, ServerError,
     access::Caller,
@@ -34,15 +34,6 @@ pub(crate) struct Selection {
 type Page = BTreeMap<String, Option<Arc<Config>>>;
 /// A name, with its configuration if clients can use the stream.
 type Candidate = (String, Option<Arc<Config>>);
-
-/// Stream details that can be read only by opening the log.
-#[derive(Clone)]
-pub(crate) struct Details {
-    pub(crate) bytes: u64,
-    pub(crate) appended_ms: Option<u64>,
-    /// The log's offset range and revision when these details were read.
-    as_of: (Range<Offset>, u64),
-}
 
 impl Streams {
     /// Returns the first selected streams that clients can use, and whether there are more.

@@ -13,7 +13,9 @@ use super::{
     summary,
 };
 use crate::{
-    Engine, EngineKind, ErrorKind, Home, Result, positions,
+    Engine, EngineKind, ErrorKind, Home, Result,
+    home::encoded_name,
+    positions,
     served::{Change, Readers},
     state::{NO_HEADERS, record_sender},
 };
@@ -208,7 +210,7 @@ pub fn takes_only_json(home: &Home) -> Result<bool> {
 
 /// Returns the home of a server's stream. `stream` is its directory name or its percent-encoded name.
 pub fn stream_home(server: &Home, stream: &str) -> Home {
-    Home::of(server.backend.stream(&super::encoded_name(stream)))
+    Home::of(server.backend.stream(&encoded_name(stream)))
 }
 
 /// Loads a log's state. Returns `None` if the log belongs to no server.

@@ -1,6 +1,7 @@
 //! One stream: a served log with a name, a type and an expiry.
 
 use std::{
+    ops::Range,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -8,19 +9,32 @@ use std::{
     time::Duration,
 };
 
+use proglog::Offset;
+
 use super::{
-    Details, Settings,
+    Settings,
     accounts::Usage,
-    config::{Config, directory_name},
+    config::Config,
     config_file::ConfigFile,
     gaps::{self, Gaps},
     policy::{StreamPolicy, use_step},
     settings::ENTRY_BYTES,
 };
 use crate::{
-    Engine, Home, Outcome, lock,
+    Engine, Home, Outcome,
+    home::directory_name,
+    lock,
     served::{Bounds, Peers, Resting, ServedLog},
 };
+
+/// Stream details that can be read only by opening the log.
+#[derive(Clone)]
+pub(crate) struct Details {
+    pub(crate) bytes: u64,
+    pub(crate) appended_ms: Option<u64>,
+    /// The log's offset range and revision when these details were read.
+    pub(super) as_of: (Range<Offset>, u64),
+}
 
 pub(crate) struct Stream {
     /// The configuration as of when the stream was loaded or created. For fields that can change, use `file` instead.

@@ -107,7 +107,7 @@ impl DirectStreams {
 pub(super) fn join_servers(server: &Home) -> Result<Streams> {
     let server = server.to_joined()?;
     server.check_finished()?;
-    super::join(&server)?;
+    super::joined::join(&server)?;
     Ok(Streams::unloaded(
         server,
         Options::new(),
