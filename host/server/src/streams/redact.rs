@@ -106,6 +106,9 @@ impl Streams {
         // Any unreadable stream may be a fork that still has a copy.
         let mut are_left = !lock(&self.damaged).is_empty();
         let (mut dependents, mut holders) = (Vec::new(), Vec::new());
+        // A resumed redaction may have no client to tell about a fork that it skips. It fails, and keeps its intent.
+        let is_resumed = stream.file.get().redacting.is_some();
+        let must_reach = |it| self.is_joined() || is_resumed && self.is_dependent(it, stream);
         for member in &family[1..] {
             match self.copy_in(member, stream, offset, record.as_ref()) {
                 Ok(None) => {}
@@ -113,7 +116,7 @@ impl Streams {
                     dependents.push((member, copy))
                 }
                 Ok(Some(None)) if matches!(may_have_value(member, offset), Ok(false)) => {}
-                Err(error) if self.is_joined() && !joined::is_unreadable(&error) => {
+                Err(error) if must_reach(member) && !joined::is_unreadable(&error) => {
                     return Err(of_another_stream(error));
                 }
                 Ok(Some(_)) | Err(_) => holders.push(member),
