@@ -43,7 +43,7 @@ pub(super) struct Writer<B: Backend> {
     producers: Option<Box<Producers>>,
     /// How many times records were removed from the end of the log.
     removals: u64,
-    /// The lowest offset that was cut off since [`Shared::begin_rewrites`]. New records may reuse offsets from there on.
+    /// The lowest offset that was cut off since [`Shared::begin_rewrites`]. New records may reuse it.
     pub(super) cut_from: Option<Offset>,
 }
 

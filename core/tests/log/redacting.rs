@@ -290,3 +290,26 @@ fn a_removal_that_cannot_create_a_segment_does_not_poison_the_log() -> Result<()
     }
     Ok(())
 }
+
+#[test]
+fn a_reset_at_the_start_of_a_redaction_leaves_one_segment() -> Result<()> {
+    let (moment, files) = (Moment::default(), MemoryBackend::new());
+    let hook = moment.clone();
+    let hooked = Hooked::new(files.clone(), move |operation, name, _| {
+        if (operation, name) == ("read", "0.store") {
+            hook.pass();
+        }
+    });
+    let log = Arc::new(Log::open_on(hooked, options())?);
+    log.append(&[1; 500])?;
+    log.append(&[1; 500])?;
+    log.read(Offset(0))?;
+    let other = Arc::clone(&log);
+    moment.set(0, move || other.reset().unwrap());
+    let redacted = log.redact(Offset(0));
+    assert!(matches!(redacted, Err(Error::OffsetOutOfRange { .. })));
+    log.append("new")?;
+    log.truncate_before(Offset(0))?;
+    assert!(has(&files, b"new"));
+    Ok(())
+}

@@ -71,15 +71,17 @@ impl<B: Backend> Log<B> {
 
     /// Returns whether a truncation at either end has removed the record at `offset` since the redaction began.
     fn was_truncated(&self, offset: Offset) -> Result<bool, BoxedError> {
-        let cut_from = self.shared.cut_from()?;
-        Ok(cut_from.is_some_and(|from| from <= offset) || offset < self.lowest_offset())
+        // Check this first: `cut_from` then waits until the truncation has removed the files.
+        let is_below = offset < self.lowest_offset();
+        Ok(self.shared.cut_from()?.is_some_and(|from| from <= offset) || is_below)
     }
 
     /// Permanently erases the records in `gaps`, like [`Log::redact`], but rewrites each segment only once. Use it to
     /// replicate one log's removals in a copy. Returns the number of removed records.
     ///
     /// Offsets that are outside the log, or in a gap already, stay as they are. After a crash, call this function
-    /// again, because later segments may still have their records.
+    /// again, because later segments may still have their records. It first waits for any other redaction or
+    /// compaction, and the gaps apply to the log as it is then.
     ///
     /// # Errors
     ///
@@ -157,7 +159,8 @@ impl<B: Backend> Log<B> {
         let shared = &self.shared;
         let leading = shared.lead();
         let mut writer = shared.writer()?;
-        if offset >= writer.active().base() {
+        // A cut may have emptied the active segment, whose successor would then get the same base.
+        if (writer.active().base()..writer.active().next_offset()).contains(&offset) {
             shared.seal_and_begin_next(&leading, &mut writer)?;
         }
         shared.poison_if_failed(leading.seal_all())

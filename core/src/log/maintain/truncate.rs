@@ -20,8 +20,8 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// [`Error::OffsetOutOfRange`] when `offset` is above the next offset; [`Error::Io`], which poisons
-    /// the log if it occurs while segments are synced or removed; [`Error::ReadOnly`], [`Error::Poisoned`].
+    /// [`Error::OffsetOutOfRange`] when `offset` is above the next offset; [`Error::Io`], which may poison
+    /// the log; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
     /// # Example
     ///
