@@ -1,4 +1,5 @@
-//! The keys and intervals of a [`Catalog`]. It answers queries over all streams, so a joined server need not load every stream.
+//! The keys and intervals of a [`Catalog`]. It answers queries over all streams, so a joined server need not load
+//! every stream.
 
 use std::time::{Duration, SystemTime};
 

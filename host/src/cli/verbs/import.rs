@@ -447,7 +447,7 @@ impl Importer<'_> {
         if !is_kept && effects.iter().any(is_forgotten) {
             let which = match is_adopted {
                 true => "the producers of removed records",
-                false => "each Producer-Id and the producers of removed records",
+                false => "all Producer-Ids and the producers of removed records",
             };
             note(&format!(
                 "{which} were left out, so their retries are appended again; to keep them, import to a stream or a \
