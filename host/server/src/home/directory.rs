@@ -229,6 +229,8 @@ impl HomeBackend for Directory {
             };
             let created = self.disk.create_directory(path);
             (created.and_then(|()| (0..SPARE_INODES).try_for_each(create)))
+                .and_then(|()| self.disk.sync_directory(path))
+                .and_then(|()| self.sync_name(path))
                 .map_err(|error| failed("create", path, &error))?;
         }
         Ok(())
