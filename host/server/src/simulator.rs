@@ -181,6 +181,7 @@ fn rare_faults_stay_mended() {
         83_064_971, // A redaction leaves a fork's damaged copy, and more damage follows that copy.
         83_067_839, // An index is lost after a failed sync, so later damage looks like a torn write.
         95_001_725, // A redaction that resumes after a crash cannot open a fork.
+        95_033_654, // An owner is charged for effects that a checkpoint has dropped.
         95_067_216, // A power cut takes the spare inodes.
     ];
     let without_journal = [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal);

@@ -63,7 +63,7 @@ pub(super) struct StreamPolicy {
     /// `store_bytes` after the last compaction. The next is due after growing by `compaction_step_bytes`.
     compacted_bytes: u64,
     compaction_step_bytes: u64,
-    /// [`Checkpoint::removed_bytes`] as of the last removal.
+    /// [`Checkpoint::removed_bytes`] as of the last removal or checkpoint.
     removed_bytes: u64,
     bytes_since_retention: u64,
     /// Whether the disk was full when the current commit began.
@@ -255,7 +255,14 @@ impl StreamPolicy {
     }
 
     fn store_checkpoint(&mut self, engine: &dyn Engine) -> Result<()> {
-        self.checkpoint.store(engine, &self.file.home)
+        self.checkpoint.store(engine, &self.file.home)?;
+        // Storing drops overridden effects, so stop charging the owner for them.
+        let removed_bytes = self.checkpoint.removed_bytes();
+        if removed_bytes < self.removed_bytes {
+            self.removed_bytes = removed_bytes;
+            self.set_store_bytes(self.store_bytes);
+        }
+        Ok(())
     }
 
     /// Durably marks a cut (a truncation of the log's end) as pending, so that recovery can finish it after a crash.
