@@ -148,7 +148,7 @@ pub enum Error {
     /// retry of an earlier append. Nothing was appended.
     #[error(
         "sequence {sequence} rejected: the producer's last is {last_sequence} (record {last_offset}); \
-         nothing was appended: continue with a sequence above {last_sequence}"
+         nothing was appended: skip records sent before, and continue with a sequence above {last_sequence}"
     )]
     SequenceConflict {
         /// The first sequence of the rejected records.

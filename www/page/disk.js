@@ -43,7 +43,7 @@ const browser = new Panel(find(root, ".logs"), {
 
 const remote = new Panel(find(root, ".logs"), {
   title: "The server",
-  about: "The core runs in the server and keeps its files on disk. This is its log at /, with what other clients append. For a stream’s bytes, choose a record under Streams.",
+  about: "The server stores records in the same format. This is its log at /, with what other clients append. For a stream’s bytes, choose a record under Streams.",
   append: ({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key)),
   async appendEach(records) {
     const offsets = await Promise.all(
