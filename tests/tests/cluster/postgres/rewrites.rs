@@ -83,12 +83,15 @@ fn a_redaction_reaches_a_fork_and_a_summary_that_come_just_before_its_commit() {
     let [a, b] = &two_servers(&postgres);
     a.ok("PUT /v1/stream/s", r#""secret""#);
     // Stall the server with serialization failures: it keeps retrying, and holds no lock between attempts.
-    postgres.sql(
+    // Spare other logs: a fork that loses its race with the summary's withdrawal deletes its own blocks.
+    let log = postgres.sql("SELECT id FROM proglog.logs WHERE name = 's'");
+    postgres.sql(&format!(
         "CREATE SEQUENCE attempts;
          CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS
          $$ BEGIN PERFORM nextval('attempts'); RAISE serialization_failure; END $$;
-         CREATE TRIGGER delay BEFORE DELETE ON proglog.blocks FOR EACH ROW EXECUTE FUNCTION delay()",
-    );
+         CREATE TRIGGER delay BEFORE DELETE ON proglog.blocks FOR EACH ROW WHEN (OLD.log = {log})
+         EXECUTE FUNCTION delay()",
+    ));
     thread::scope(|scope| {
         scope.spawn(|| a.ok("DELETE /v1/records/s?offset=0", ""));
         wait_until("the redaction is delayed", || {
