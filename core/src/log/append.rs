@@ -43,8 +43,6 @@ pub(super) struct Writer<B: Backend> {
     producers: Option<Box<Producers>>,
     /// How many times records were removed from the end of the log.
     removals: u64,
-    /// The lowest offset that was cut off since [`Shared::begin_rewrites`]. New records may reuse it.
-    pub(super) cut_from: Option<Offset>,
 }
 
 impl<B: Backend> Writer<B> {
@@ -55,7 +53,6 @@ impl<B: Backend> Writer<B> {
             unsynced_since: None,
             producers: None,
             removals: 0,
-            cut_from: None,
         }
     }
 
@@ -98,10 +95,9 @@ impl<B: Backend> Writer<B> {
         }
     }
 
-    /// Replaces the active segment after the records from `from` on were removed. Forgets the producers' last records,
+    /// Replaces the active segment after records were removed from the end. Forgets the producers' last records,
     /// which may be among the removed ones.
-    pub(super) fn replace_after_removal(&mut self, active: Segment<B>, from: Offset) {
-        self.cut_from = Some(self.cut_from.unwrap_or(from).min(from));
+    pub(super) fn replace_after_removal(&mut self, active: Segment<B>) {
         self.replace(active);
         self.forget_producers();
     }

@@ -108,7 +108,7 @@ impl Subscribers {
         lock(&self.looked)
     }
 
-    /// Registers a new subscription, and returns the slot through which it is notified of truncations.
+    /// Registers a subscription or a rewrite, and returns the slot through which it is notified of truncations.
     pub(super) fn subscribe(&self) -> Arc<Truncation> {
         let truncation = Arc::new(Truncation(NONE.into()));
         let mut truncations = lock(&self.truncations);
@@ -144,6 +144,11 @@ impl Truncation {
     #[inline]
     pub(super) fn is_untold(&self) -> bool {
         self.0.load(Acquire) != NONE
+    }
+
+    /// Like [`Truncation::take`], but keeps the offset.
+    pub(super) fn peek(&self) -> Option<Offset> {
+        Some(Offset(self.0.load(Acquire))).filter(|to| to.0 != NONE)
     }
 
     /// Returns the lowest offset to which the log was truncated since the last call.

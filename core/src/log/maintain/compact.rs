@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::NewRecord;
-use crate::log::{Log, segment_list::SegmentEntry};
+use crate::log::{Log, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
     Backend, Error, GapCause, Offset, Options, Record, Result, Sequencer,
     error::BoxedError,
@@ -251,7 +251,9 @@ impl<B: Backend> Log<B> {
     pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
         let shared = &self.shared;
         shared.check_writable()?;
-        let _compacting = shared.begin_rewrites();
+        let (_compacting, cuts) = shared.begin_rewrites();
+        // Ignore cuts during the wait for the lock, because no record has been chosen yet.
+        cuts.take();
         // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
         // producer's earlier records be removed.
         let kept = Kept(shared.last_batches().await?);
@@ -267,7 +269,7 @@ impl<B: Backend> Log<B> {
         let mut marks = Marks::of(sealed);
         self.mark_obsolete(compaction, end, &kept, &mut marks)
             .await?;
-        Ok(self.rewrite_marked(marks).await?)
+        Ok(self.rewrite_marked(marks, &cuts).await?)
     }
 
     /// Marks the records to remove. Reads the log once per partition of the keys; each partition fits into memory.
@@ -319,7 +321,11 @@ impl<B: Backend> Log<B> {
         Ok(())
     }
 
-    async fn rewrite_marked(&self, marks: Marks<B>) -> Result<Compacted, BoxedError> {
+    async fn rewrite_marked(
+        &self,
+        marks: Marks<B>,
+        cuts: &Truncation,
+    ) -> Result<Compacted, BoxedError> {
         let mut compacted = Compacted::default();
         let segments = marks.segments.iter();
         let bases: Vec<Offset> = segments.map(|segment| segment.entry.base).collect();
@@ -339,7 +345,7 @@ impl<B: Backend> Log<B> {
                 LeftAloneReason::Damaged
             } else if !has_any {
                 continue;
-            } else if self.shared.cut_from()?.is_some() {
+            } else if self.shared.cut_from(cuts)?.is_some() {
                 // The cut may have changed which records are durable, and which are a producer's last.
                 LeftAloneReason::Truncated
             } else {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::log::{Log, segment_list::SegmentEntry};
+use crate::log::{Log, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
     Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result, error::BoxedError,
     segment::store_name, steps::finish,
@@ -15,7 +15,7 @@ impl<B: Backend> Log<B> {
     ///
     /// Returns `true` if the record's store file was hard-linked elsewhere, as by a [snapshot](Log::snapshot). That
     /// copy still has the record, so redact it there too. The bytes may also remain on disk until their blocks are
-    /// reused.
+    /// reused. If another thread truncates the record meanwhile, the result says nothing about copies.
     ///
     /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
     ///
@@ -48,7 +48,7 @@ impl<B: Backend> Log<B> {
     pub async fn redact_in_steps(&self, offset: Offset) -> Result<bool> {
         let shared = &self.shared;
         shared.check_writable()?;
-        let _compacting = shared.begin_rewrites();
+        let (_compacting, cuts) = shared.begin_rewrites();
         self.read(offset)?;
         loop {
             let entry = self.sealed_entry_of(offset)?;
@@ -60,9 +60,9 @@ impl<B: Backend> Log<B> {
                 .map_err(|e| Error::io("open", name, e))?;
             let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
-            if self.was_truncated(offset)?
+            if self.was_truncated(offset, &cuts)?
                 || shared.rewrite(&entry, &[], &mut goes).await?.is_some()
-                || self.was_truncated(offset)?
+                || self.was_truncated(offset, &cuts)?
             {
                 return Ok(is_shared);
             }
@@ -70,18 +70,21 @@ impl<B: Backend> Log<B> {
     }
 
     /// Returns whether a truncation at either end has removed the record at `offset` since the redaction began.
-    fn was_truncated(&self, offset: Offset) -> Result<bool, BoxedError> {
+    fn was_truncated(&self, offset: Offset, cuts: &Truncation) -> Result<bool, BoxedError> {
         // Check this first: `cut_from` then waits until the truncation has removed the files.
         let is_below = offset < self.lowest_offset();
-        Ok(self.shared.cut_from()?.is_some_and(|from| from <= offset) || is_below)
+        Ok(self
+            .shared
+            .cut_from(cuts)?
+            .is_some_and(|from| from <= offset)
+            || is_below)
     }
 
     /// Permanently erases the records in `gaps`, like [`Log::redact`], but rewrites each segment only once. Use it to
     /// replicate one log's removals in a copy. Returns the number of removed records.
     ///
     /// Offsets that are outside the log, or in a gap already, stay as they are. After a crash, call this function
-    /// again, because later segments may still have their records. It first waits for any other redaction or
-    /// compaction, and the gaps apply to the log as it is then.
+    /// again, because later segments may still have their records.
     ///
     /// # Errors
     ///
@@ -106,7 +109,7 @@ impl<B: Backend> Log<B> {
             let message = "the gaps overlap or are out of order; give them lowest first";
             return Err(Error::InvalidArgument(message.to_owned()));
         }
-        let _compacting = shared.begin_rewrites();
+        let (_compacting, cuts) = shared.begin_rewrites();
         let gap_from = |offset| gaps.get(gaps.partition_point(|gap| gap.last < offset));
         let (mut from, end, mut removed) = (self.lowest_offset(), self.next_offset(), 0);
         while let Some(gap) = gap_from(from) {
@@ -122,7 +125,7 @@ impl<B: Backend> Log<B> {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    let rewritten = match shared.cut_from()? {
+                    let rewritten = match shared.cut_from(&cuts)? {
                         Some(_) => None,
                         None => finish(shared.rewrite(&entry, &[], &mut goes))?,
                     };
@@ -137,6 +140,8 @@ impl<B: Backend> Log<B> {
                 }
             };
         }
+        // Wait for a running truncation, which hides records before it removes their files.
+        shared.cut_from(&cuts)?;
         Ok(removed)
     }
 
@@ -164,5 +169,38 @@ impl<B: Backend> Log<B> {
             shared.seal_and_begin_next(&leading, &mut writer)?;
         }
         shared.poison_if_failed(leading.seal_all())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{thread, time::Instant};
+
+    use super::*;
+    use crate::{MemoryBackend, Options};
+
+    #[test]
+    fn a_cut_during_the_wait_for_another_rewrite_spares_the_new_record() -> Result<()> {
+        let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+        log.append_batch(["kept", "old"])?;
+        let gaps = Vec::from_iter(Gap::of(Offset(1)..=Offset(1), GapCause::Redacted));
+        thread::scope(|scope| {
+            let other = log.shared.begin_rewrites();
+            let redaction = scope.spawn(|| log.redact(Offset(1)));
+            let applied = scope.spawn(|| log.apply_gaps(&gaps));
+            let began = Instant::now();
+            while log.shared.subscribers.known() < 3 {
+                assert!(began.elapsed().as_secs() < 120, "nothing watches for cuts");
+                thread::yield_now();
+            }
+            log.truncate_after(Offset(0))?;
+            log.append("new")?;
+            drop(other);
+            let applied = applied.join().unwrap();
+            assert!(matches!(applied, Err(Error::InvalidArgument(_))));
+            redaction.join().unwrap()
+        })?;
+        assert_eq!(log.read(Offset(1))?.value(), b"new");
+        Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, MutexGuard, PoisonError, atomic::Ordering::Acquire};
 
-use crate::log::{Shared, segment_list::SegmentEntry};
+use crate::log::{Shared, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
     Backend, Damage, Error, Offset,
     error::BoxedError,
@@ -11,21 +11,20 @@ use crate::{
 };
 
 impl<B: Backend> Shared<B> {
-    /// Takes the `compacting` lock, so that no other thread rewrites segments, and forgets earlier cuts.
-    pub(in crate::log) fn begin_rewrites(&self) -> MutexGuard<'_, ()> {
-        let compacting = self
-            .compacting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        self.writer_anyway().cut_from = None;
-        compacting
+    /// Takes the `compacting` lock, so that no other thread rewrites segments. Also returns a slot that records all cuts
+    /// from now on, including those during the wait for the lock.
+    pub(in crate::log) fn begin_rewrites(&self) -> (MutexGuard<'_, ()>, Arc<Truncation>) {
+        let cuts = self.subscribers.subscribe();
+        let compacting = self.compacting.lock();
+        (compacting.unwrap_or_else(PoisonError::into_inner), cuts)
     }
 
-    /// Returns the lowest offset that was cut off since [`Shared::begin_rewrites`]. Waits for a running truncation.
+    /// Returns the lowest offset to which the log was cut since [`Shared::begin_rewrites`]. Waits for a running truncation.
     ///
     /// Call this after choosing the entry for [`Shared::rewrite`], which detects only later cuts.
-    pub(super) fn cut_from(&self) -> Result<Option<Offset>, BoxedError> {
-        Ok(self.writer()?.cut_from)
+    pub(super) fn cut_from(&self, cuts: &Truncation) -> Result<Option<Offset>, BoxedError> {
+        let _writer = self.writer()?;
+        Ok(cuts.peek())
     }
 
     /// Rewrites a sealed segment, omitting `damage` and the records that `goes` selects, and durably replaces its

@@ -209,7 +209,7 @@ impl<B: Backend> Shared<B> {
         self.segments
             .store(Arc::new(SegmentList::new(&bases, active.reader())));
         self.subscribers.truncated_to(next);
-        writer.replace_after_removal(active, next);
+        writer.replace_after_removal(active);
         drop(closed);
         self.continue_timestamps(writer)
     }
@@ -277,7 +277,7 @@ impl<B: Backend> Shared<B> {
         self.segments
             .store(Arc::new(SegmentList::new(&[], active.reader())));
         self.subscribers.truncated_to(first);
-        writer.replace_after_removal(active, lowest);
+        writer.replace_after_removal(active);
         Ok(())
     }
 }
