@@ -183,6 +183,7 @@ fn rare_faults_stay_mended() {
         95_001_725, // A redaction that resumes after a crash cannot open a fork.
         95_033_654, // An owner is charged for effects that a checkpoint has dropped.
         95_067_216, // A power cut takes the spare inodes.
+        96_018_159, // The disk fills twice before the server can reserve its spare space.
     ];
     let without_journal = [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal);
     for run in without_journal.into_iter().chain(seeds.map(Run::new)) {

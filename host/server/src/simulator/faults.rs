@@ -129,7 +129,9 @@ impl Simulation {
         // Run the server's follow-up work while the fault is still armed.
         self.advance(1);
         if !self.is_failing() {
-            self.disk.volume().heal();
+            let mut volume = self.disk.volume();
+            self.lacks_spare |= volume.is_nearly_full() && !volume.has_spare();
+            volume.heal();
             return Ok(false);
         }
         let failed = answered.iter().filter(|it| it.1.status >= 500);
@@ -262,7 +264,7 @@ impl Simulation {
         self.disk.volume().waited += PAUSE;
         let request = self.request(random, action, name);
         match &*self.send(&[request])? {
-            [answer] if answer.status >= 500 => {
+            [answer] if answer.status >= 500 && !self.lacks_spare => {
                 violation("nothing can be removed from a full disk", answer)
             }
             _ => Ok(()),

@@ -54,6 +54,8 @@ pub(super) struct Simulation {
     /// The value of `number` at the last server start.
     pub(super) started_at: u32,
     pub(super) is_moved: bool,
+    /// Whether the disk was too full to reserve the spare space, and the server has not been tidied since.
+    pub(super) lacks_spare: bool,
     /// Whether the last requests were sent together.
     is_crowded: bool,
     /// Whether a log may have failed, so that it loses unsynced records when it is opened again.
@@ -80,6 +82,7 @@ impl Simulation {
             number: 0,
             started_at: 0,
             is_moved: false,
+            lacks_spare: false,
             is_crowded: false,
             may_lose: false,
             needs_tidy: false,
@@ -95,6 +98,7 @@ impl Simulation {
     pub(super) fn tidy_server(&mut self) {
         self.expect_compactions();
         self.server().tidy();
+        self.lacks_spare &= self.disk.volume().is_nearly_full();
     }
 
     pub(super) fn model(&self) -> &Model {

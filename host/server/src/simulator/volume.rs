@@ -223,6 +223,10 @@ impl Volume {
         self.capacity_bytes.is_some() || self.foreign_inodes > 0
     }
 
+    pub(super) fn has_spare(&self) -> bool {
+        self.files_below(0).iter().any(|(_, name)| name == RESERVE)
+    }
+
     pub(super) fn free_bytes(&self) -> Option<u64> {
         Some(self.capacity_bytes?.saturating_sub(self.used_bytes()))
     }
