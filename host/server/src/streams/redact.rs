@@ -228,6 +228,13 @@ impl Streams {
         let (offset, log) = (intent.offset, stream.log());
         let (now, lowest) =
             log.inspect(|engine, bounds| Ok((intent_at(engine, &bounds, offset)?, bounds.lowest)))?;
+        if self.damaged_count() > 0 {
+            tracing::warn!(
+                "stream {:?}: the resumed redaction of record {offset} cannot reach unreadable streams; if one is a \
+                 fork, repair it and redact the record there",
+                stream.config.name
+            );
+        }
         if now.record.is_some() && now == *intent {
             return (self.redact_in_family(family, offset, |_| false)).map(drop);
         }
