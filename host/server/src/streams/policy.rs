@@ -256,13 +256,17 @@ impl StreamPolicy {
 
     fn store_checkpoint(&mut self, engine: &dyn Engine) -> Result<()> {
         self.checkpoint.store(engine, &self.file.home)?;
-        // Storing drops overridden effects, so stop charging the owner for them.
+        self.refund_dropped_effects();
+        Ok(())
+    }
+
+    /// Stops charging the owner for the overridden effects that storing the checkpoint has dropped.
+    fn refund_dropped_effects(&mut self) {
         let removed_bytes = self.checkpoint.removed_bytes();
         if removed_bytes < self.removed_bytes {
             self.removed_bytes = removed_bytes;
             self.set_store_bytes(self.store_bytes);
         }
-        Ok(())
     }
 
     /// Durably marks a cut (a truncation of the log's end) as pending, so that recovery can finish it after a crash.

@@ -44,6 +44,7 @@ impl StreamPolicy {
         };
         let engine = engine.ok_or(ServerError::Busy)?;
         self.checkpoint.refuse(&refusal, engine, &self.file.home)?;
+        self.refund_dropped_effects();
         Err(refusal.into_error())
     }
 }
