@@ -32,7 +32,8 @@ pub(crate) fn is_simulated() -> bool {
 pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     match is_simulated() {
         true => tokio::spawn(async { work() }),
-        false => spawn_blocking(work),
+        // Box the closure, so that tokio's task code is compiled for each result type, not for each caller.
+        false => spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>),
     }
 }
 
