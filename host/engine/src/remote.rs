@@ -249,8 +249,8 @@ impl Engine for RemoteLog {
     }
 
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {
-        let query = format!("?from={from}&bytes_max={bytes_max}&wait_ms=0");
-        Ok(Frames::new(self.connection.frames(&query, SILENCE_MAX)?.0))
+        let (frames, _) = self.connection.frames(from, bytes_max, 0, SILENCE_MAX)?;
+        Ok(Frames::new(frames))
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {

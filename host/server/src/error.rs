@@ -27,7 +27,7 @@ pub(crate) enum ServerError {
     #[error("the messages at this offset were removed; read from offset=-1")]
     Removed { offsets: Range<Offset> },
     #[error(
-        "this offset is beyond the end of the log, or the log was truncated or recreated; \
+        "this offset is beyond the end of the log, or the log was truncated, restored or recreated; \
          read from the beginning (offset=-1) or the end (offset=now)"
     )]
     UnknownOffset { offsets: Range<Offset> },

@@ -1,5 +1,9 @@
 //! A stream's producer state and closed state survive whatever happens to the records that set them.
 
+use std::time::Duration;
+
+use proglog::{Next, Offset, Options};
+use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use rustix::process::Signal;
 
 use crate::{program::on_both_engines, served::Site};
@@ -183,4 +187,30 @@ fn a_reader_of_whole_records_learns_of_a_cut() {
             .headers()
             .contains_key("stream-next-offset")
     );
+}
+
+#[test]
+fn a_remote_scan_and_subscription_learn_of_a_cut_after_the_stream_has_grown_again() {
+    let site = Site::new("native", &[]);
+    site.create("s", &[], "[0,1]");
+    let access = RemoteAccess::default();
+    let log = RemoteLog::open(&site.url("s"), Mode::Write, Options::new(), &access).unwrap();
+    let (mut scan, mut subscription) = (log.scan(Offset(1)), log.subscribe(Offset(1)));
+    let wait = Duration::from_secs(120);
+    assert_eq!(scan.next().unwrap().unwrap().value(), b"1");
+    assert!(matches!(
+        subscription.next_timeout(wait),
+        Ok(Next::Record(_))
+    ));
+    site.ok("DELETE /v1/records/s?after=0", "");
+    site.append("s", "[2,3]");
+    for error in [
+        scan.next().unwrap().unwrap_err(),
+        subscription.next_timeout(wait).unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::OffsetOutOfRange);
+    }
+    subscription.seek(Offset(2));
+    let next = subscription.next_timeout(wait);
+    assert!(matches!(next, Ok(Next::Record(it)) if it.value() == b"3"));
 }

@@ -3,11 +3,12 @@
 use std::{
     fmt,
     io::{self, BufReader, Read},
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     thread,
     time::Duration,
 };
 
+use proglog::Offset;
 use serde::de::DeserializeOwned;
 use ureq::{
     Agent, Body,
@@ -20,7 +21,7 @@ use super::{
     invalid,
     problem::problem,
 };
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, Result, lock};
 
 /// The timeout for a removal or a compaction, during which the server rewrites segments before it responds.
 pub(super) const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -42,8 +43,17 @@ pub(super) struct Connection {
     /// See [`Address`] for the format of `server` and `name`.
     pub(super) server: String,
     pub(super) name: String,
-    /// If `Some`, holds the `log-id` header of the first read. Later reads fail if their id differs.
-    stream_id: Option<Arc<OnceLock<HeaderValue>>>,
+    /// If `Some`, each read is checked against the earlier ones.
+    seen: Option<Arc<Seen>>,
+}
+
+/// What earlier reads have learned about a stream.
+#[derive(Default)]
+struct Seen {
+    /// The `log-id` header of the first read.
+    id: OnceLock<HeaderValue>,
+    /// Where the last read ended, as a number and as a `stream-next-offset`. Only the latter reveals a cut.
+    end: Mutex<Option<(u64, String)>>,
 }
 
 impl Connection {
@@ -63,14 +73,14 @@ impl Connection {
             })?,
             server: address.server,
             name: address.name,
-            stream_id: None,
+            seen: None,
         })
     }
 
-    /// Returns a connection whose reads fail if the stream is deleted and recreated after the first read.
+    /// Returns a connection whose reads fail if the stream is recreated, or if a cut replaces records already read.
     pub(super) fn to_one_stream(&self) -> Self {
         Self {
-            stream_id: Some(Arc::default()),
+            seen: Some(Arc::default()),
             ..self.clone()
         }
     }
@@ -110,9 +120,45 @@ impl Connection {
     /// release do not send that offset.
     pub(super) fn frames(
         &self,
-        query: &str,
+        from: Offset,
+        bytes_max: usize,
+        wait_ms: u64,
         silence_max: Duration,
     ) -> Result<(Vec<u8>, Option<u64>)> {
+        let read = |start: &str, wait_ms| {
+            let query = format!("?{start}&bytes_max={bytes_max}&wait_ms={wait_ms}");
+            self.read(&query, silence_max)
+        };
+        let by_number = format!("from={from}");
+        let end = self.seen.as_ref().and_then(|it| lock(&it.end).clone());
+        let Some((_, cursor)) = end.filter(|it| it.0 == from.0) else {
+            return read(&by_number, wait_ms);
+        };
+        match read(&format!("offset={cursor}"), wait_ms) {
+            // During a rolling upgrade, an older server does not know `offset`.
+            Err(error) if error.status() == Some(400) => read(&by_number, wait_ms),
+            Err(error)
+                if error.status() == Some(409) && error.kind() == ErrorKind::OffsetOutOfRange =>
+            {
+                // If the stream was recreated or is still shorter, this read fails with a more exact error.
+                read(&by_number, 0)?;
+                let message = format!(
+                    "a cut or restore has replaced records below offset {from} since they were read"
+                );
+                Err(Error::new(ErrorKind::OffsetOutOfRange, message))
+            }
+            frames => frames,
+        }
+    }
+
+    /// Lets the next read begin anywhere, even after a cut.
+    pub(super) fn forget_end(&self) {
+        if let Some(seen) = &self.seen {
+            *lock(&seen.end) = None;
+        }
+    }
+
+    fn read(&self, query: &str, silence_max: Duration) -> Result<(Vec<u8>, Option<u64>)> {
         let mut answer = self.send(Method::GET, "records", query, &[], &[], silence_max)?;
         let next = answer.headers().get("next-offset");
         let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
@@ -120,14 +166,18 @@ impl Connection {
         if next.is_none() && content_type.is_none_or(|it| it != "application/octet-stream") {
             return Err(self.foreign(answer.status()));
         }
-        if let Some((first, id)) = self.stream_id.as_ref().zip(answer.headers().get("log-id"))
-            && first.get_or_init(|| id.clone()) != id
+        if let Some((seen, id)) = self.seen.as_ref().zip(answer.headers().get("log-id"))
+            && seen.id.get_or_init(|| id.clone()) != id
         {
             let message = "the stream was removed or replaced while it was read; read it again";
             return Err(Error::new(ErrorKind::NotFound, message));
         }
         let body = answer.body_mut().with_config().limit(FRAMES_BYTES_MAX);
         let frames = body.read_to_vec().map_err(|it| self.unanswered(&it))?;
+        let cursor = answer.headers().get("stream-next-offset");
+        if let Some(seen) = &self.seen {
+            *lock(&seen.end) = next.zip(cursor.and_then(|it| it.to_str().ok().map(str::to_owned)));
+        }
         Ok((frames, next))
     }
 

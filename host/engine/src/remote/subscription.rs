@@ -1,6 +1,7 @@
 //! Subscribes to a remote log by long polling. Retries after server restarts and lost connections.
 
 use std::{
+    mem,
     sync::{
         Arc, Weak,
         mpsc::{Receiver, RecvTimeoutError, sync_channel},
@@ -36,6 +37,8 @@ pub(super) struct RemoteSubscription {
     /// Receives the result of the pending request, which runs on its own thread. The thread stops retrying once the
     /// `Arc` is dropped.
     pending: Option<(Receiver<Polled>, Arc<()>)>,
+    /// How long the next request waits. The first does not, because a cut is only detected after an answer.
+    wait_ms: u64,
     ended: bool,
 }
 
@@ -46,6 +49,7 @@ impl RemoteSubscription {
             next: from,
             frames: Frames::default(),
             pending: None,
+            wait_ms: 0,
             ended: false,
         }
     }
@@ -67,8 +71,11 @@ impl Subscription for RemoteSubscription {
                 let ((answer, answered), wanted) = (sync_channel(1), Arc::new(()));
                 let (connection, from) = (self.connection.clone(), self.next);
                 let is_wanted = Arc::downgrade(&wanted);
+                let wait_ms = mem::replace(&mut self.wait_ms, WAIT_MS);
                 // Ignore a send error: it means that the subscription no longer needs the result.
-                thread::spawn(move || drop(answer.send(poll(&connection, from, &is_wanted))));
+                thread::spawn(move || {
+                    drop(answer.send(poll(&connection, from, wait_ms, &is_wanted)))
+                });
                 (answered, wanted)
             });
             let left = timeout.saturating_sub(start.elapsed());
@@ -90,15 +97,15 @@ impl Subscription for RemoteSubscription {
     }
 
     fn seek(&mut self, to: Offset) {
+        self.connection.forget_end();
         *self = Self::new(self.connection.clone(), to);
     }
 }
 
-fn poll(connection: &Connection, from: Offset, wanted: &Weak<()>) -> Polled {
-    let query = format!("?from={from}&bytes_max={READ_BYTES}&wait_ms={WAIT_MS}");
+fn poll(connection: &Connection, from: Offset, wait_ms: u64, wanted: &Weak<()>) -> Polled {
     let mut failing_since = None;
     loop {
-        let error = match connection.frames(&query, SILENCE_MAX) {
+        let error = match connection.frames(from, READ_BYTES, wait_ms, SILENCE_MAX) {
             Ok((frames, next)) => return Ok((Frames::new(frames), next.map_or(from, Offset))),
             Err(error) => error,
         };
