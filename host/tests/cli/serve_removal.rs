@@ -298,6 +298,23 @@ fn an_unfinished_redaction_reaches_the_forks_after_a_truncation(engine: &str) {
     }
 }
 
+#[test]
+fn a_resumed_redaction_warns_of_a_damaged_fork() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], r#"[0,"secret",2]"#);
+    site.fork("f", "s");
+    site.append("f", r#""latest""#);
+    stop_with_intent(&mut site, "s", "redacting", 1);
+    site.damage("f", "latest");
+    site.start();
+    assert_eq!(site.read("s"), "[0,2]");
+    let told = site.end(Signal::TERM);
+    assert!(
+        told.contains("may still have the redacted record 1"),
+        "{told}"
+    );
+}
+
 fn a_replaced_directory_stops_reads(engine: &str) {
     replace_and_read(engine, Path::to_owned);
     replace_and_read(engine, |server| server.join("streams"));

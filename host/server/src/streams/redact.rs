@@ -154,6 +154,9 @@ impl Streams {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = stream.file.update(|config| config.redacting = None);
         }
+        for holder in holders.iter().filter(|_| is_resumed) {
+            warn_of_copy(&holder.config.name, offset);
+        }
         let names = holders.iter().map(|it| it.config.name.clone());
         copies.streams = names.filter(|it| visible(it)).collect();
         copies.streams.sort();
@@ -252,7 +255,8 @@ impl Streams {
             });
             match redacted {
                 Err(error) if error.log_kind() != Some(ErrorKind::Corrupt) => return Err(error),
-                _ => {}
+                Err(_) => warn_of_copy(&member.config.name, offset),
+                Ok(_) => {}
             }
         }
         self.delete_removed_relatives(family);
@@ -376,6 +380,13 @@ fn of_another_stream(error: ServerError) -> ServerError {
     tracing::warn!("a redaction is unfinished: {error}");
     let message = "a redaction has failed in this stream or a fork of it; see the server's standard error, and try again";
     Error::new(kind, message).into()
+}
+
+/// Reports a stream that a redaction has skipped, where no client may hear of it.
+fn warn_of_copy(name: &str, offset: Offset) {
+    tracing::warn!(
+        "stream {name:?} may still have the redacted record {offset}; repair any damage, and redact the record there"
+    );
 }
 
 /// Returns `None` if the stream has no record at this offset. Damage is an error, except on a joined server, whose storage

@@ -9,7 +9,8 @@ use proglog::{Offset, Record};
 use proglog_engine::joined::lost_race;
 
 use super::{
-    intent_at, is_summarized, may_have_value, of_another_stream, record_at, withdraw_summary,
+    intent_at, is_summarized, may_have_value, of_another_stream, record_at, warn_of_copy,
+    withdraw_summary,
 };
 use crate::{
     Copies, Engine, ErrorKind, Outcome, Result, ServerError,
@@ -105,7 +106,7 @@ impl Streams {
                 }
                 Ok(())
             });
-            unless_unreadable(redacted)?;
+            unless_unreadable(redacted, &member.config.name, offset)?;
             done.insert(member.config.id);
         }
         Ok(has_found)
@@ -123,7 +124,7 @@ impl Streams {
             links.extend(source.iter().map(|it| (it.from.clone(), it.id)));
             for (name, id) in links.into_iter().filter(|it| ids.insert(it.1)) {
                 let _pin = self.pin(&name);
-                unless_unreadable(self.confirm(&name, Need::end()).and_then(|()| {
+                let loaded = self.confirm(&name, Need::end()).and_then(|()| {
                     if let Some(found) = self.find(&name).filter(|it| it.config.id == id)
                         && (inherits(&found) || source.as_ref().is_some_and(|it| it.id == id))
                     {
@@ -131,7 +132,8 @@ impl Streams {
                         family.push(found);
                     }
                     Ok(())
-                }))?;
+                });
+                unless_unreadable(loaded, &name, offset)?;
             }
             at += 1;
         }
@@ -144,11 +146,13 @@ pub(super) fn is_unreadable(error: &ServerError) -> bool {
     error.log_kind() == Some(ErrorKind::Corrupt) || is_erased(error)
 }
 
-fn unless_unreadable(outcome: Outcome<()>) -> Outcome<()> {
+fn unless_unreadable(outcome: Outcome<()>, name: &str, offset: Offset) -> Outcome<()> {
     match outcome {
-        Err(error) if is_unreadable(&error) => Ok(()),
-        outcome => outcome,
+        Err(error) if is_erased(&error) => {}
+        Err(error) if is_unreadable(&error) => warn_of_copy(name, offset),
+        outcome => outcome?,
     }
+    Ok(())
 }
 
 fn is_erased(error: &ServerError) -> bool {
