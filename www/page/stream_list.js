@@ -24,8 +24,8 @@ export class StreamList {
   #status;
   /** The requested page: the streams whose names start with `prefix` and sort after `after`. */
   #place = { prefix: "", after: "" };
-  /** The `after` of each earlier page. @type {string[]} */
-  #earlier = [];
+  /** Maps the address of each visited page to the `after` of its previous page. @type {Map<string, string>} */
+  #earlier = new Map();
   /** The `after` of the next page. Undefined while loading, and on the last page. @type {string | undefined} */
   #next;
   #chosen = "";
@@ -46,7 +46,6 @@ export class StreamList {
     const prefix = control(root, "prefix");
     const search = () => {
       if (signal.aborted || prefix.value === this.#place.prefix) return;
-      this.#earlier = [];
       this.#turnTo({ prefix: prefix.value, after: "" });
     };
     /** @type {ReturnType<typeof setTimeout> | undefined} */
@@ -56,13 +55,18 @@ export class StreamList {
       timer = setTimeout(search, TYPED_MS);
     });
     onSubmit(find(root, "form"), search);
+    const flipTo = (after = "") => {
+      this.#turnTo({ ...this.#place, after });
+      find(root, "h2").scrollIntoView({ block: "nearest" });
+    };
     control(root, "next").addEventListener("click", () => {
       if (this.#next === undefined) return;
-      this.#earlier.push(this.#place.after);
-      this.#turnTo({ ...this.#place, after: this.#next });
+      const { after } = this.#place;
+      flipTo(this.#next);
+      this.#earlier.set(this.hrefOf(""), after);
     });
     // After a reload the earlier pages are unknown, so "previous" goes to the first page.
-    control(root, "previous").addEventListener("click", () => this.#turnTo({ ...this.#place, after: this.#earlier.pop() ?? "" }));
+    control(root, "previous").addEventListener("click", () => flipTo(this.#earlier.get(this.hrefOf(""))));
     control(root, "create").hidden = session.patterns("create").length === 0;
     control(root, "create").addEventListener("click", () => askToCreate(signal, (message, name) => this.changed(message, name)));
   }
@@ -79,7 +83,6 @@ export class StreamList {
     control(this.#root, "prefix").value = place.prefix;
     // Move the focus, because the focused link is about to be removed.
     if (this.#root.contains(document.activeElement)) this.focus();
-    this.#earlier = [];
     this.#turnTo(place);
   }
 
@@ -109,6 +112,7 @@ export class StreamList {
   #turnTo(place) {
     this.#place = place;
     this.#next = undefined;
+    this.#status.say("");
     amendAddress(place);
     this.#link();
     void this.#update();

@@ -77,7 +77,8 @@ function fill(line, { is_closed, bytes, appended_ms, ttl_seconds, expires_at, ne
   setText(find(line, ".tag"), is_closed ? " closed" : "");
   setText(find(line, ".size"), bytes === undefined ? "–" : size(bytes));
   setText(find(line, ".written"), appended_ms ? fromNow(appended_ms) : "–");
-  setText(find(line, ".expiry"), expiry(ttl_seconds, expires_at && fromNow(Date.parse(expires_at))));
+  // `Date` cannot parse a leap second.
+  setText(find(line, ".expiry"), expiry(ttl_seconds, expires_at && fromNow(Date.parse(expires_at.replace(":60", ":59")))));
   setText(find(line, ".next"), `${next_offset ?? "–"}`);
   setText(find(line, ".waiting"), count(waiting));
   line.title = [appended_ms && `Last write: ${timeOf(appended_ms)}`, expires_at && `Expires: ${expires_at}`].filter(Boolean).join("\n");

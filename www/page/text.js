@@ -49,10 +49,17 @@ export function textOf(bytes, isCut = false) {
   }
 }
 
-/** Returns a name as text, or as hex digits if it has control characters. @param {string} name */
+/** Matches white space that a page would collapse, and characters that reorder text. */
+const UNSEEN = /[\n\r\t\p{Bidi_Control}]|^ | $| {2,}/gu;
+
+/**
+ * Returns a name as text, with `UNSEEN` percent-encoded. Returns hex digits if it has other control characters.
+ *
+ * @param {string} name
+ */
 export function nameText(name) {
   const bytes = new TextEncoder().encode(name);
-  return textOf(bytes) ?? hex(bytes);
+  return textOf(bytes)?.replace(UNSEEN, encodeURIComponent) ?? hex(bytes);
 }
 
 /**

@@ -151,7 +151,16 @@ test("names are grouped, searched and paged through, stay text, and a reload kee
   for (const [name, from] of /** @type {const} */ ([["Next page", 25], ["Next page", 50], ["Previous page", 25]])) {
     await button(name).click();
     await becomes(names, users.slice(from, from + 25));
+    assert.ok(await page.locator(".listed").evaluate((it) => it.getBoundingClientRect().top >= 0));
   }
+  await button("Next page").click();
+  await becomes(names, users.slice(50, 75));
+  await page.getByRole("link", { name: "All streams" }).click();
+  await page.getByRole("link", { name: "<b>bold</" }).waitFor();
+  await page.goBack();
+  await becomes(names, users.slice(50, 75));
+  await button("Previous page").click();
+  await becomes(names, users.slice(25, 50));
   await page.reload();
   await becomes(names, users.slice(25, 50));
   await region(odd).getByRole("cell", { name: '"<i>x</i>"' }).waitFor();
@@ -419,3 +428,12 @@ function topOffset() {
 function value() {
   return page.locator(".detail pre").textContent();
 }
+
+test("the list tells apart names that differ in white space, and shows a leap second", async () => {
+  await startServer(NATIVE);
+  const headers = { "Stream-Expires-At": "2999-06-30T23:59:60Z" };
+  for (const name of ["a%0Ab", "a%20%20b", "a%20b"]) assert.ok((await fetch(`${server.url}/v1/stream/${name}`, { method: "PUT", headers })).ok);
+  await newTab("#/streams");
+  await becomes(() => page.locator(".listed a").allInnerTexts(), ["a%0Ab", "a%20%20b", "a b"]);
+  assert.match(await page.locator(".listed td.expiry").first().innerText(), /^in \d/);
+});
