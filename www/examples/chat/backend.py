@@ -1,4 +1,4 @@
-"""The chat's backend in Python 3.11, for the same page. docs/ai.md says how to run it."""
+"""The chat's backend in Python 3.11, for the same page. The repository's docs/ai.md says how to run it."""
 
 import asyncio, hashlib, itertools, json, logging, os, uuid
 

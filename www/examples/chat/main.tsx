@@ -1,4 +1,5 @@
-// A chat whose answers survive a reload. docs/ai.md says how to run it. Add `?user=bob&chat=2` to its address for another chat.
+// A chat whose answers survive a reload. The repository's docs/ai.md says how to run it.
+// Add `?user=bob&chat=2` to its address for another chat.
 
 import { useChat } from "@ai-sdk/react";
 import { type UIMessage, getToolName, isToolUIPart, lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";

@@ -14,7 +14,7 @@ import * as Y from "yjs";
 
 const SERVER = new URLSearchParams(location.search).get("server") ?? "http://127.0.0.1:8080/";
 const NOTES = new URL("v1/stream/notes", SERVER).href;
-/** Uses memory only if the browser stores no files. With a login, add `user` and `token`: see docs/offline.md. */
+/** Uses memory only if the browser stores no files. With a login, add `user` and `token`: see ../../docs/replicas.md. */
 const ACCESS = { memory: true };
 
 type Titles = Map<string, string>;
