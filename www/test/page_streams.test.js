@@ -432,7 +432,7 @@ function value() {
 test("the list tells apart names that differ in white space, and shows a leap second", async () => {
   await startServer(NATIVE);
   const headers = { "Stream-Expires-At": "2999-06-30T23:59:60Z" };
-  for (const name of ["a%0Ab", "a%20%20b", "a%20b"]) assert.ok((await fetch(`${server.url}/v1/stream/${name}`, { method: "PUT", headers })).ok);
+  for (const name of ["a%0Ab", "a%20%20b", "a%20b"]) await send("PUT", `stream/${name}`, "1", headers);
   await newTab("#/streams");
   await becomes(() => page.locator(".listed a").allInnerTexts(), ["a%0Ab", "a%20%20b", "a b"]);
   assert.match(await page.locator(".listed td.expiry").first().innerText(), /^in \d/);

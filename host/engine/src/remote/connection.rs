@@ -44,16 +44,16 @@ pub(super) struct Connection {
     pub(super) server: String,
     pub(super) name: String,
     /// If `Some`, each read is checked against the earlier ones.
-    seen: Option<Arc<Seen>>,
+    seen: Option<Seen>,
 }
 
 /// What earlier reads have learned about a stream.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Seen {
     /// The `log-id` header of the first read.
-    id: OnceLock<HeaderValue>,
+    id: Arc<OnceLock<HeaderValue>>,
     /// Where the last read ended, as a number and as a `stream-next-offset`. Only the latter reveals a cut.
-    end: Mutex<Option<(u64, String)>>,
+    end: Arc<Mutex<Option<(u64, String)>>>,
 }
 
 impl Connection {
@@ -80,7 +80,7 @@ impl Connection {
     /// Returns a connection whose reads fail if the stream is recreated, or if a cut replaces records already read.
     pub(super) fn to_one_stream(&self) -> Self {
         Self {
-            seen: Some(Arc::default()),
+            seen: Some(Seen::default()),
             ..self.clone()
         }
     }
@@ -143,7 +143,7 @@ impl Connection {
                 // If the stream was recreated or is still shorter, this read fails with a more exact error.
                 read(&by_number, 0)?;
                 let message = format!(
-                    "a cut or restore has replaced records below offset {from} since they were read"
+                    "a cut or restore has replaced records below offset {from} since they were read; begin again"
                 );
                 Err(Error::new(ErrorKind::OffsetOutOfRange, message))
             }
@@ -151,10 +151,10 @@ impl Connection {
         }
     }
 
-    /// Lets the next read begin anywhere, even after a cut.
-    pub(super) fn forget_end(&self) {
-        if let Some(seen) = &self.seen {
-            *lock(&seen.end) = None;
+    /// Lets the next read begin anywhere, even after a cut. Reads by earlier clones no longer affect it.
+    pub(super) fn forget_end(&mut self) {
+        if let Some(seen) = &mut self.seen {
+            seen.end = Arc::default();
         }
     }
 

@@ -154,7 +154,10 @@ impl Streams {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = stream.file.update(|config| config.redacting = None);
         }
-        for holder in holders.iter().filter(|_| is_resumed) {
+        for holder in holders
+            .iter()
+            .filter(|it| is_resumed && self.is_dependent(it, stream))
+        {
             warn_of_copy(&holder.config.name, offset);
         }
         let names = holders.iter().map(|it| it.config.name.clone());

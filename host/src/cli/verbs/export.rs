@@ -243,6 +243,10 @@ impl Exporter<'_> {
                     Some(Err(error)) if error.kind() != ErrorKind::OffsetOutOfRange => {
                         return Err(error.into());
                     }
+                    // The offset exists again after a cut, so the records already exported may be outdated.
+                    Some(Err(error)) if self.log.read(self.next).is_ok() => {
+                        return Err(error.into());
+                    }
                     _ => return Err(self.removed()),
                 }
             };

@@ -32,7 +32,7 @@ const RECORDS_UNCHECKED_MAX: u32 = 4096;
 /// With --follow, the command continues when another process truncates or resets the log. If unread records were
 /// removed, the command reports this on standard error and continues at the log's new end, or at the log's lowest
 /// offset if that is higher. The command notices a truncation within a tenth of a second. Records that reuse the
-/// truncated offsets within that time are not printed. With a stream's URL, the command reports that too.
+/// truncated offsets within that time are not printed. With a stream's URL, the command warns of them.
 ///
 /// In the directory of a stream, --follow prints records when the server has written them there: up to 20 seconds after
 /// their append while many streams are busy. With the stream's URL, it prints them at once.
