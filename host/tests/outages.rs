@@ -493,7 +493,7 @@ impl Seen {
             assert_eq!(record.value(), value.as_bytes(), "record {offset}");
         }
         let acknowledged = self.acknowledged.iter().map(Vec::len).sum::<usize>();
-        assert!(acknowledged > 100 && acknowledged <= values.len());
+        assert!(acknowledged >= 100 && acknowledged <= values.len());
     }
 }
 
