@@ -446,7 +446,7 @@ impl Load {
 
     /// Waits until 100 more records are acknowledged, and for at least `PROGLOG_TRIAL_SECONDS`.
     fn until_appended(&self) {
-        self.until("records are appended", &self.appended, 100);
+        self.until("records are appended", &self.appended, 101);
     }
 
     /// Waits until 4 more requests have failed, and for at least `PROGLOG_TRIAL_SECONDS`.
@@ -493,7 +493,7 @@ impl Seen {
             assert_eq!(record.value(), value.as_bytes(), "record {offset}");
         }
         let acknowledged = self.acknowledged.iter().map(Vec::len).sum::<usize>();
-        assert!(acknowledged >= 100 && acknowledged <= values.len());
+        assert!(acknowledged > 100 && acknowledged <= values.len());
     }
 }
 

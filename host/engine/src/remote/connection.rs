@@ -47,7 +47,7 @@ pub(super) struct Connection {
     seen: Option<Seen>,
 }
 
-/// What earlier reads have learned about a stream.
+/// Response headers of earlier reads, kept to detect a recreated or cut stream.
 #[derive(Clone, Default)]
 struct Seen {
     /// The `log-id` header of the first read.

@@ -385,7 +385,7 @@ fn of_another_stream(error: ServerError) -> ServerError {
     Error::new(kind, message).into()
 }
 
-/// Reports a stream that a redaction has skipped, where no client may hear of it.
+/// Logs that a redaction skipped a stream. A resumed redaction has no client to tell.
 fn warn_of_copy(name: &str, offset: Offset) {
     tracing::warn!(
         "stream {name:?} may still have the redacted record {offset}; repair any damage, and redact the record there"
