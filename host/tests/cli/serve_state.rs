@@ -6,7 +6,10 @@ use proglog::{Next, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use rustix::process::Signal;
 
-use crate::{program::on_both_engines, served::Site};
+use crate::{
+    program::{Running, on_both_engines, proglog},
+    served::Site,
+};
 
 on_both_engines!(
     removals_in_a_streams_directory_keep_its_state_and_its_readers_true,
@@ -213,4 +216,25 @@ fn a_remote_scan_and_subscription_learn_of_a_cut_after_the_stream_has_grown_agai
     subscription.seek(Offset(2));
     let next = subscription.next_timeout(wait);
     assert!(matches!(next, Ok(Next::Record(it)) if it.value() == b"3"));
+}
+
+#[test]
+fn tail_follows_through_a_cut_while_it_catches_up() {
+    let site = Site::new("native", &[]);
+    // This record is larger than a pipe, so the command waits until the test reads it.
+    let large = format!("\"{}\"", "x".repeat(512 << 10));
+    site.create("s", &[], &format!("[0,{large},2]"));
+    let url = site.url("s");
+    let mut tail = Running::start(proglog("native", "tail", &[&url, &"--follow"]));
+    assert_eq!(tail.line(), "0\n");
+    site.ok("DELETE /v1/records/s?after=1", "");
+    site.append("s", "[3,4]");
+    assert!(tail.line().trim_end() == large);
+    assert_eq!([tail.line(), tail.line()], ["2\n", "4\n"]);
+    tail.signal(Signal::TERM);
+    let (code, _, told) = tail.end();
+    assert!(code == Some(0) && told.contains("grown again"), "{told}");
+
+    let (code, told) = site.run("tail", &[&url, &"--follow", &"--from=5"]);
+    assert_eq!(code, 3, "{told}");
 }

@@ -95,10 +95,17 @@ impl Tail {
         };
         let mut writer = RecordWriter::new(self.output);
         let mut next = from;
-        match writer.copy(&*log, &mut next, u64::MAX) {
-            // Ignore a transient failure: the subscription below waits for the server, or reports the failure.
-            Err(failure) if self.follow && url_in(&self.dir).is_some() && failure.may_pass() => {}
-            copied => copied.map_err(|failure| with_advice(failure, &self.dir))?,
+        if self.follow && url_in(&self.dir).is_some() {
+            // Let the subscription catch up too, because it only notices a cut of records that it has read itself.
+            // It handles every failure except a wrong start, which it would mistake for a truncation.
+            if let Err(error) = log.read_batch(from, 1)
+                && error.kind() == ErrorKind::OffsetOutOfRange
+            {
+                return Err(error.into());
+            }
+        } else {
+            let copied = writer.copy(&*log, &mut next, u64::MAX);
+            copied.map_err(|failure| with_advice(failure, &self.dir))?;
         }
         if self.follow {
             self.follow(&*log, next, &mut writer, directory)?;
