@@ -26,9 +26,9 @@ use crate::cli::{
 /// A stream loses its summary if that may contain the record. Download the summary first, and store a corrected one
 /// afterwards. To find the offset, use `proglog tail --offsets`.
 ///
-/// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. The command
-/// warns if a snapshot shares the file; redact the record there too. The bytes may stay on the disk until the file
-/// system reuses the space.
+/// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. Redact it in
+/// every snapshot, even if the command warns of none. With a server's URL, the stream's forks are redacted too. The
+/// bytes may stay on the disk until the file system reuses the space.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
