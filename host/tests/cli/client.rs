@@ -465,6 +465,25 @@ fn a_tail_follows_through_silence_limits_and_a_proxys_errors() {
 }
 
 #[test]
+fn a_tail_does_not_skip_records_that_were_damaged_on_the_way() {
+    let root = tempdir().unwrap();
+    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    printed(command("append", &served.url, &[]), b"one\ntwo\n");
+    let (server, reads) = (served.url.clone(), AtomicUsize::new(0));
+    let url = mock(move |asked| {
+        // The first read only checks the start.
+        if asked.head.starts_with("GET /v1/records") && reads.fetch_add(1, SeqCst) == 1 {
+            asked.send("HTTP/1.1 200 OK\r\nnext-offset: 1\r\ncontent-length: 9\r\nconnection: close\r\n\r\nno frames");
+        } else {
+            asked.pass(&server, "");
+        }
+    });
+    let mut tail = Running::start(command("tail --from 0 --follow --skip-damaged", &url, &[]));
+    assert_eq!(tail.line(), "one\n");
+    assert_eq!(tail.line(), "two\n");
+}
+
+#[test]
 fn a_pipe_outlives_its_server_with_each_line_once() {
     let root = tempdir().unwrap();
     let start = || Served::start("native", root.path(), "127.0.0.1:0", &[]);

@@ -85,7 +85,12 @@ impl Subscription for RemoteSubscription {
                 Ok(frames) => {
                     self.pending = None;
                     self.ended = frames.is_err();
-                    (self.frames, self.next) = frames?;
+                    let (frames, end) = frames?;
+                    // Frames advance the offset one by one, so that it stays at a damaged one.
+                    if frames.is_empty() {
+                        self.next = end;
+                    }
+                    self.frames = frames;
                 }
             }
         }

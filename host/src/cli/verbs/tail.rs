@@ -153,8 +153,9 @@ impl Tail {
                 Err(e) => {
                     check_directory()?;
                     if e.kind() == ErrorKind::Corrupt && self.output.skip_damaged {
+                        // Copy only the first sound record. The subscription handles outages and cuts after it.
                         let mut next = subscription.offset();
-                        writer.copy(log, &mut next, u64::MAX)?;
+                        writer.copy(log, &mut next, 1)?;
                         subscription.seek(next);
                         continue;
                     }
