@@ -107,7 +107,13 @@ impl FsBackend {
     /// an unfinished copy.
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
-        make_directory(directory).map_err(|e| Error::io("create directory", show(directory), e))?;
+        Self::make_directory(directory)?;
+        Self::open_existing(directory)
+    }
+
+    /// Like [`FsBackend::open`], but fails if the directory is missing.
+    #[doc(hidden)]
+    pub fn open_existing(directory: &Path) -> Result<Self> {
         #[cfg(not(target_family = "wasm"))]
         unfinished::check_finished(directory)?;
         let lock = DirectoryLock::acquire(directory)?;
@@ -172,9 +178,10 @@ impl FsBackend {
     }
 
     /// Creates a directory and its missing parents, durably.
-    #[cfg(not(target_family = "wasm"))]
-    pub(crate) fn make_directory(directory: &Path) -> Result<(), crate::error::BoxedError> {
-        make_directory(directory).map_err(|e| Error::io("create directory", show(directory), e))
+    #[doc(hidden)]
+    pub fn make_directory(directory: &Path) -> Result<()> {
+        let made = make_directory(directory);
+        Ok(made.map_err(|e| Error::io("create directory", show(directory), e))?)
     }
 
     /// Creates a file, and opens it for writing. On Unix, its mode is at most `mode_max`. If root creates the file in
@@ -221,6 +228,12 @@ impl FsBackend {
             }
             (created, _) => created,
         }
+    }
+
+    /// Like [`FsBackend::create_directories`], but fails if the parent is missing.
+    #[doc(hidden)]
+    pub fn create_directory(path: &Path) -> io::Result<()> {
+        create_directory(path)
     }
 
     /// Wraps an already open `file`. `name` is its name in the backend's directory.

@@ -37,10 +37,10 @@ pub fn open_to_read(directory: &Path, options: Options) -> Result<Log> {
     Files(directory.to_owned()).open(Mode::Read, &options)
 }
 
-/// Locks a log for writing and returns its files. Uses system calls instead of memory mapping, because a disk error in
-/// a mapped file would kill the process with a signal.
+/// Locks an existing directory for writing and returns its files. Uses system calls instead of memory mapping, because
+/// a disk error in a mapped file would kill the process with a signal.
 pub fn files_to_write(directory: &Path) -> proglog::Result<FsBackend> {
-    Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
+    Ok(FsBackend::open_existing(directory)?.file_access(FileAccess::Calls))
 }
 
 /// Returns the files of a log for reading, without a lock. As in [`files_to_write`], they are not mapped.
@@ -64,6 +64,7 @@ impl Opener for Files {
 }
 
 impl NativeLog {
+    /// Opens or creates the log in an existing directory.
     pub fn open(directory: &Path, options: Options) -> Result<Self> {
         Self::open_with(Files(directory.to_owned()), options)
     }

@@ -36,6 +36,7 @@ pub trait Opener: Send + Sync {
     type Log: OpenLog;
 
     fn directory(&self) -> &Path;
+    /// Opens the log. Must not create the directory, which may have been moved or unmounted.
     fn open(&self, mode: Mode, options: &Options) -> Result<Self::Log>;
     /// Fails if the directory no longer contains a log. Opening such a directory would create an empty log.
     fn require_log(&self) -> Result<()> {
@@ -124,7 +125,6 @@ struct Acknowledged {
 
 impl<O: Opener> Reopening<O> {
     pub fn open(opener: O, mode: Mode, options: Options) -> Result<Self> {
-        // Refuse invalid options before a directory is created.
         options.validate()?;
         Ok(Self {
             state: RwLock::new(State {

@@ -56,10 +56,10 @@ struct Shared {
 const FILE_BYTES_MIN: u64 = 1 << 20;
 
 impl GuestDir {
-    /// Opens the directory. In [`Mode::Write`] it is created if it is missing, and locked.
+    /// Opens the directory. In [`Mode::Write`] it is locked.
     pub(super) fn open(directory: &Path, mode: Mode) -> Result<Self> {
         let host = match mode {
-            Mode::Write => FsBackend::open(directory)?,
+            Mode::Write => FsBackend::open_existing(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
         };
         let failed = |e| proglog_engine::failed("open directory", directory, &e);

@@ -133,8 +133,23 @@ impl WasmLog {
         options: Options,
         limits: Limits,
     ) -> Result<Self> {
+        if mode == Mode::Write {
+            options.validate()?;
+            proglog::FsBackend::make_directory(directory.as_ref())?;
+        }
+        Self::open_existing(directory.as_ref(), mode, options, limits)
+    }
+
+    /// Like [`WasmLog::open_with_limits`], but fails if the directory is missing.
+    #[doc(hidden)]
+    pub fn open_existing(
+        directory: &Path,
+        mode: Mode,
+        options: Options,
+        limits: Limits,
+    ) -> Result<Self> {
         let module = GuestModule::log().map_err(|e| Fault::Broken(e).into_start_error())?;
-        Self::open_module(module.clone(), directory.as_ref(), mode, options, limits)
+        Self::open_module(module.clone(), directory, mode, options, limits)
     }
 
     fn open_module(

@@ -84,7 +84,10 @@ impl Unfinished {
         let mut directory = place.clone();
         if found.is_none() {
             directory = unfinished_name(&place);
-            FsBackend::make_directory(parent_of(&place))?;
+            // A directory that holds the source is missing only if it has just been moved. Do not create it again.
+            if !source.starts_with(parent_of(&place)) {
+                FsBackend::make_directory(parent_of(&place))?;
+            }
             match make_private(&directory) {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
                     return Err(failed("create directory", &directory, e).into());

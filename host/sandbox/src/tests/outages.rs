@@ -42,6 +42,7 @@ impl Failing {
         [false, true].map(|is_wasm| {
             let root = tempfile::tempdir().unwrap();
             let directory = root.path().join("log");
+            std::fs::create_dir(&directory).unwrap();
             let clock = Clock::custom(|| {
                 assert!(!PANICS.get(), "as was wished");
                 1

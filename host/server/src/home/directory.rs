@@ -137,6 +137,19 @@ impl Directory {
     }
 }
 
+/// Durably creates a directory below that of `server`, unless it exists. Never creates one that was moved away.
+pub(crate) fn create_below(server: &dyn HomeBackend, disk: &dyn Disk, path: &Path) -> Result<()> {
+    // Test for the directory first: if it is missing because of a move, the check that follows fails.
+    let is_missing = disk.identity(path).is_none();
+    server.check_in_charge()?;
+    let failed = |error| failed("create", path, &error);
+    if is_missing {
+        disk.create_directory(path).map_err(failed)?;
+    }
+    // Sync each time: an earlier attempt may have failed after creating the directory.
+    (disk.sync_directory(path.parent().unwrap_or(path))).map_err(failed)
+}
+
 impl HomeBackend for Directory {
     fn open(
         &self,
@@ -144,6 +157,14 @@ impl HomeBackend for Directory {
         options: Options,
         report: OutageReporter,
     ) -> Result<Box<dyn Engine>> {
+        if mode == Mode::Write {
+            options.validate()?;
+            if self.path == self.server.path && self.server.identity.get().is_none() {
+                self.disk.create_root(&self.path)?;
+            } else if !self.exists(&self.path) {
+                create_below(self, &*self.disk, &self.path)?;
+            }
+        }
         self.disk.open_log(&self.path, mode, options, report)
     }
 
@@ -258,15 +279,7 @@ impl HomeBackend for Directory {
     }
 
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
-        self.check_in_charge()?;
-        if let Some(all) = self.path.parent() {
-            // Sync each time: an earlier attempt may have failed after creating the directory.
-            let made = self
-                .disk
-                .create_directory(all)
-                .and_then(|()| self.sync_name(all));
-            made.map_err(|error| failed("create", all, &error))?;
-        }
+        create_below(self, &*self.disk, &self.server.path.join(STREAMS))?;
         Ok(self.at(self.sibling(UNFINISHED, id)))
     }
 
@@ -300,5 +313,35 @@ impl HomeBackend for Directory {
 impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.display().fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The homes are not taken over, so each check of the directory passes, as it does just before a move.
+    #[test]
+    fn a_directory_that_is_moved_after_the_check_is_not_created_again() {
+        for kind in [EngineKind::Native, EngineKind::Wasm] {
+            let root = tempfile::tempdir().unwrap();
+            let path = root.path().join("data");
+            let server = Home::directory(kind, &path);
+            let stream = Home::of(server.backend.stream("a"));
+            server.open(Mode::Write, Options::new()).unwrap();
+            let unfinished = stream.backend.begin(1).unwrap();
+            stream.open(Mode::Write, Options::new()).unwrap();
+            std::fs::rename(&path, root.path().join("moved")).unwrap();
+
+            let (disk, part) = (FileSystem(kind), path.join("streams/.journal/1"));
+            let report = Box::new(|_: &str| ());
+            assert!(stream.backend.begin(2).is_err());
+            assert!(stream.open(Mode::Write, Options::new()).is_err());
+            assert!(stream.backend.snapshot_to(&*unfinished).unwrap().is_err());
+            assert!(server.backend.set_aside(1).is_err());
+            assert!(disk.create_directory(&part).is_err());
+            assert!((disk.open_log(&part, Mode::Write, Options::new(), report)).is_err());
+            assert!(!path.exists());
+        }
     }
 }

@@ -33,7 +33,7 @@ const LOCK_ATTEMPTS: u32 = 50;
 
 /// Files, directories and the logs in them. A new or changed name is durable only after [`Disk::sync_directory`].
 pub(crate) trait Disk: Send + Sync {
-    /// Opens a log. [`Mode::Write`] creates it durably if it is missing.
+    /// Opens the log in an existing directory. [`Mode::Write`] creates the log durably if it is missing.
     fn open_log(
         &self,
         path: &Path,
@@ -65,8 +65,10 @@ pub(crate) trait Disk: Send + Sync {
     /// Renames a file or a directory. The simulator can do that only within its parent.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, file: &Path) -> io::Result<()>;
-    /// Creates a directory and its missing parents.
+    /// Creates a directory, unless it exists. Fails if its parent is missing.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
+    /// Durably creates the directory of a server or of a copy, and its missing parents.
+    fn create_root(&self, path: &Path) -> Result<()>;
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory with everything in it.
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
@@ -113,7 +115,7 @@ impl Disk for FileSystem {
         options: Options,
         report: OutageReporter,
     ) -> Result<Box<dyn Engine>> {
-        crate::open_telling(self.0, path, mode, options, report)
+        super::open::open_existing(self.0, path, mode, options, report)
     }
 
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()> {
@@ -189,7 +191,11 @@ impl Disk for FileSystem {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        FsBackend::create_directories(path)
+        FsBackend::create_directory(path)
+    }
+
+    fn create_root(&self, path: &Path) -> Result<()> {
+        Ok(FsBackend::make_directory(path)?)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {

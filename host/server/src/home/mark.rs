@@ -2,7 +2,7 @@
 
 use proglog::CopyOwner;
 
-use super::{Home, disk::failed};
+use super::Home;
 use crate::{Error, ErrorKind, Result};
 
 impl Home {
@@ -25,14 +25,7 @@ impl Home {
     /// copy, so that other kinds do not resume or remove it.
     pub(crate) fn set_mark(&self, writer: &str) -> Result<()> {
         if let Some((disk, path)) = self.disk.as_ref().zip(self.backend.path()) {
-            let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            let missing = path
-                .ancestors()
-                .take_while(|it| disk.identity(it).is_none());
-            let parents: Vec<_> = missing.filter_map(|it| it.parent()).collect();
-            (disk.create_directory(&path))
-                .and_then(|()| parents.iter().try_for_each(|it| disk.sync_directory(it)))
-                .map_err(|error| failed("create", &path, &error))?;
+            disk.create_root(path)?;
         }
         self.backend.write(CopyOwner::MARK, writer.as_bytes())
     }

@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
-use proglog::Options;
-use proglog_engine::native::{self, NativeLog};
-use proglog_sandbox::WasmLog;
+use proglog::{FsBackend, Options};
+use proglog_engine::{
+    native::{self, NativeLog},
+    outage::OutageReporter,
+};
+use proglog_sandbox::{Limits, WasmLog};
 
 use crate::{Engine, Mode, Result};
 
@@ -69,16 +72,32 @@ pub fn open_telling(
     options: Options,
     tell: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<Box<dyn Engine>> {
+    if mode == Mode::Write {
+        options.validate()?;
+        FsBackend::make_directory(directory)?;
+    }
+    open_existing(kind, directory, mode, options, Box::new(tell))
+}
+
+/// Like [`open_telling`], but fails if the directory is missing.
+pub(super) fn open_existing(
+    kind: EngineKind,
+    directory: &Path,
+    mode: Mode,
+    options: Options,
+    report: OutageReporter,
+) -> Result<Box<dyn Engine>> {
     Ok(match (kind, mode) {
         (EngineKind::Native, Mode::Write) => {
             let log = NativeLog::open(directory, options)?;
-            log.report_to(Box::new(tell));
+            log.report_to(report);
             Box::new(log)
         }
         (EngineKind::Native, Mode::Read) => Box::new(native::open_to_read(directory, options)?),
         (EngineKind::Wasm, mode) => {
-            let log = WasmLog::open(directory, mode, options)?;
-            log.report_to(Box::new(tell));
+            let limits = Limits::of(&options);
+            let log = WasmLog::open_existing(directory, mode, options, limits)?;
+            log.report_to(report);
             Box::new(log)
         }
     })

@@ -45,7 +45,7 @@ use crate::{
     blocking::{self, SecondThread},
     budget::BUDGET,
     home::{
-        SPARE_INODES,
+        SPARE_INODES, create_below,
         disk::{Disk, Guard, failed},
     },
     lock,
@@ -301,11 +301,7 @@ impl Journal {
 
     /// Creates a directory below the server's, durably, unless it exists.
     pub(super) fn make_directory(&self, path: &Path) -> Result<()> {
-        self.server.backend.check_in_charge()?;
-        let parent = path.parent().unwrap_or(path);
-        let made = self.disk.create_directory(path);
-        made.and_then(|()| self.disk.sync_directory(parent))
-            .map_err(|error| failed("create", path, &error))
+        create_below(&*self.server.backend, &*self.disk, path)
     }
 
     /// Durably marks all entries of the logs in `names` as obsolete. Call this after the records are stored in the
@@ -415,8 +411,7 @@ impl Journal {
     }
 
     fn open_part(&self, path: &Path) -> Result<Box<dyn Engine>> {
-        // Check first: opening the part would recreate the server's directory if it was moved.
-        self.server.backend.check_in_charge()?;
+        self.make_directory(path)?;
         let options = Options::new()
             .segment_bytes_max(self.limits.segment_bytes)
             .prepare_bytes_max(PREPARE_BYTES)

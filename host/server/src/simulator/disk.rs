@@ -71,7 +71,7 @@ impl SimulatedDisk {
             let directory = self.directory(path).map_err(failed)?;
             return Ok(Log::open_read_only_on(directory, options)?);
         }
-        let number = self.volume().create(path, true).map_err(failed)?;
+        let number = self.volume().find(path).map_err(failed)?;
         if self.volume().directories[number].writer.strong_count() > 0 {
             return Err(Error::new(ErrorKind::Locked, "the log has a writer"));
         }
@@ -203,7 +203,12 @@ impl Disk for SimulatedDisk {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.volume().find(path.parent().unwrap())?;
         self.volume().create(path, false).map(drop)
+    }
+
+    fn create_root(&self, path: &Path) -> Result<()> {
+        self.volume().create(path, true).map(drop).map_err(failed)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
