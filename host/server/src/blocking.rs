@@ -1,8 +1,12 @@
 //! Runs blocking work on separate threads, so that it does not delay other requests.
 
 use std::{
+    any::Any,
     iter,
+    marker::PhantomData,
+    pin::Pin,
     sync::{Arc, Mutex, Weak, mpsc},
+    task::{Context, Poll},
     thread,
     time::Duration,
 };
@@ -11,7 +15,7 @@ use futures_util::FutureExt;
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::{OwnedSemaphorePermit, Semaphore},
-    task::{JoinHandle, spawn_blocking},
+    task::{JoinError, JoinHandle, spawn_blocking},
     time::{Instant, sleep, timeout},
 };
 
@@ -29,11 +33,38 @@ pub(crate) fn is_simulated() -> bool {
         && Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::CurrentThread)
 }
 
-pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+/// Work whose type, and the type of whose result, are hidden. Tokio's task code is then compiled once. With a copy for
+/// each caller, it would be a third of this crate's functions.
+type Erased = Box<dyn FnOnce() -> ErasedResult + Send>;
+type ErasedResult = Box<dyn Any + Send>;
+
+fn erase<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Erased {
+    Box::new(|| Box::new(work()))
+}
+
+fn restore<T: 'static>(result: ErasedResult) -> T {
+    *result.downcast().expect("the work returns this type")
+}
+
+/// The result of work on another thread. The work continues if this is dropped.
+pub(crate) struct Spawned<T>(JoinHandle<ErasedResult>, PhantomData<fn() -> T>);
+
+impl<T: 'static> Future for Spawned<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.poll_unpin(context).map_ok(restore)
+    }
+}
+
+pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Spawned<T> {
+    Spawned(spawn_erased(erase(work)), PhantomData)
+}
+
+fn spawn_erased(work: Erased) -> JoinHandle<ErasedResult> {
     match is_simulated() {
         true => tokio::spawn(async { work() }),
-        // Box the closure, so that tokio's task code is compiled for each result type, not for each caller.
-        false => spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>),
+        false => spawn_blocking(work),
     }
 }
 
@@ -42,7 +73,7 @@ pub(crate) async fn run<T: Send + 'static>(
     slots: &Arc<Semaphore>,
     work: impl FnOnce() -> Outcome<T> + Send + 'static,
 ) -> Outcome<T> {
-    run_as(Work::Thread, slots, work).await
+    restore(run_as(Work::Thread, slots, erase(work)).await?)
 }
 
 /// Like [`run`], for work that can take long. It should stop once its request is [`Abandoned`].
@@ -53,31 +84,27 @@ pub(crate) async fn run_long<T: Send + 'static>(
 ) -> Outcome<T> {
     let waiting = Arc::new(());
     let abandoned = Abandoned(Arc::downgrade(&waiting));
-    run_as(kind, slots, move || work(&abandoned)).await
+    restore(run_as(kind, slots, erase(move || work(&abandoned))).await?)
 }
 
-async fn run_as<T: Send + 'static>(
-    kind: Work,
-    slots: &Arc<Semaphore>,
-    work: impl FnOnce() -> Outcome<T> + Send + 'static,
-) -> Outcome<T> {
+async fn run_as(kind: Work, slots: &Arc<Semaphore>, work: Erased) -> Outcome<ErasedResult> {
     let turn = turn(kind).await?;
     let Ok(Ok(slot)) = timeout(WAIT_MAX, Arc::clone(slots).acquire_owned()).await else {
         return Err(ServerError::Busy);
     };
     let admission = tenant::admission();
-    let done = spawn(move || {
+    let done = spawn_erased(Box::new(move || {
         let _slot = slot;
         tenant::sync_scope(admission, || match (kind, turn) {
             (Work::Search, Some(turn)) => rest_after(turn, work),
             (_, _turn) => work(),
         })
-    });
-    done.await.unwrap_or(Err(ServerError::Bug))
+    }));
+    done.await.map_err(|_| ServerError::Bug)
 }
 
 /// Runs a search, then holds the tenant's permit for a cooldown, to limit the tenant's processor use.
-fn rest_after<T>(turn: OwnedSemaphorePermit, search: impl FnOnce() -> T) -> T {
+fn rest_after(turn: OwnedSemaphorePermit, search: Erased) -> ErasedResult {
     let began = Instant::now();
     let found = search();
     let rest = tenant::current().map(|it| it.rest_after(began.elapsed()));

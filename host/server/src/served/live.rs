@@ -17,7 +17,7 @@ use std::{
 };
 
 use axum::body::Bytes;
-use futures_util::future::OptionFuture;
+use futures_util::{FutureExt, future::OptionFuture};
 use proglog::Offset;
 use tokio::{
     select,
@@ -230,7 +230,7 @@ impl ServedLog {
                     start: Start::At(from),
                     ..*read
                 };
-                let task = tokio::spawn(async move {
+                let work = async move {
                     let result = match key.is_live {
                         true => log.read_next(read, stopping.clone(), format).await,
                         false => log.read_now(&read, format).await.map(Some),
@@ -249,7 +249,9 @@ impl ServedLog {
                         sleep(EARLY_WAIT).await;
                         ending.discard();
                     }
-                });
+                };
+                // Box the future, so that tokio's task code is not compiled for each format.
+                let task = tokio::spawn(work.boxed());
                 round.task.get_or_init(|| task.abort_handle());
             }
             let (chunk, body) = select! {
