@@ -64,6 +64,11 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn take_over(&self) -> Result<()>;
     /// Fails if another server has taken over this home, or if the server's directory was moved or replaced.
     fn check_in_charge(&self) -> Result<()>;
+    /// Durably creates a directory below the server's, unless it exists. Never creates one that was moved away. Does
+    /// nothing in a home that has no directories.
+    fn create_directory(&self, _path: &Path) -> Result<()> {
+        Ok(())
+    }
     /// Fails if a mirror must not write here. Only homes without a writer lock need this check.
     fn check_may_mirror(&self) -> Result<()> {
         Ok(())

@@ -56,13 +56,6 @@ impl Opener for GuestOpener {
     }
 
     fn open(&self, mode: Mode, options: &Options) -> Result<GuestLog> {
-        let (initial, max) = (options.initial_offset, i64::MAX);
-        if initial.0 > max.cast_unsigned() {
-            let message = format!(
-                "initial_offset {initial} is above the wasm engine's maximum of {max}; use the native engine"
-            );
-            return Err(Error::new(ErrorKind::InvalidArgument, message));
-        }
         let runner = Arc::new(Runner {
             guest: Mutex::default(),
             turns: Turns::default(),

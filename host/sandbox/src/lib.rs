@@ -134,10 +134,24 @@ impl WasmLog {
         limits: Limits,
     ) -> Result<Self> {
         if mode == Mode::Write {
-            options.validate()?;
+            Self::check_options(&options)?;
             proglog::FsBackend::make_directory(directory.as_ref())?;
         }
         Self::open_existing(directory.as_ref(), mode, options, limits)
+    }
+
+    /// Fails if this engine cannot open a log with these options. Call it before creating a log's directory.
+    #[doc(hidden)]
+    pub fn check_options(options: &Options) -> Result<()> {
+        options.validate()?;
+        let (initial, max) = (options.initial_offset, i64::MAX);
+        if initial.0 > max.cast_unsigned() {
+            let message = format!(
+                "initial_offset {initial} is above the wasm engine's maximum of {max}; use the native engine"
+            );
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        Ok(())
     }
 
     /// Like [`WasmLog::open_with_limits`], but fails if the directory is missing.
@@ -148,6 +162,7 @@ impl WasmLog {
         options: Options,
         limits: Limits,
     ) -> Result<Self> {
+        Self::check_options(&options)?;
         let module = GuestModule::log().map_err(|e| Fault::Broken(e).into_start_error())?;
         Self::open_module(module.clone(), directory, mode, options, limits)
     }

@@ -15,7 +15,7 @@ pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
 pub use self::open::{EngineKind, open, open_telling};
 pub(crate) use self::{
-    directory::{REMOVED, SPARE_INODES, UNFINISHED, create_below},
+    directory::{REMOVED, SPARE_INODES, UNFINISHED},
     joined::{Racing, until_won},
     json::{corrected, sealed},
     name::{NAME_CHARS_MAX, directory_name, encoded_name},

@@ -337,7 +337,7 @@ impl Rollback {
             return;
         }
         // Lock the log. If another writer holds the lock, leave the log in place.
-        let Ok(files) = FsBackend::open(&self.directory) else {
+        let Ok(files) = FsBackend::open_existing(&self.directory) else {
             return;
         };
         let names = files.list().unwrap_or_default();

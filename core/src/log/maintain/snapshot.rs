@@ -116,7 +116,7 @@ impl Unfinished {
             return Ok(offsets);
         }
         // Opening the copy recovers it, like a log whose writer was killed.
-        let files = FsBackend::open(directory)?.file_access(FileAccess::Calls);
+        let files = FsBackend::open_existing(directory)?.file_access(FileAccess::Calls);
         let log = Log::open_on(files.prepare(0).defer_syncs(), Options::new())?;
         // The copy may lack the log's last records. Skip their offsets, so that the copy never gives them to other
         // records.

@@ -3,7 +3,10 @@
 use std::{
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
 };
 
 use proglog::{JournalOwner, Options};
@@ -39,6 +42,8 @@ struct ServerDirectory {
     path: PathBuf,
     /// The directory's device and inode numbers. Set by `take_over` if the directory exists.
     identity: OnceLock<Identity>,
+    /// Whether `take_over` found no directory. The first stream then creates it.
+    was_missing: AtomicBool,
     /// The device and inode numbers of `streams/`. Set by the first check that finds the directory.
     streams: OnceLock<Identity>,
 }
@@ -53,6 +58,7 @@ impl Home {
         let server = Arc::new(ServerDirectory {
             path: path.clone(),
             identity: OnceLock::new(),
+            was_missing: AtomicBool::new(false),
             streams: OnceLock::new(),
         });
         Self {
@@ -137,19 +143,6 @@ impl Directory {
     }
 }
 
-/// Durably creates a directory below that of `server`, unless it exists. Never creates one that was moved away.
-pub(crate) fn create_below(server: &dyn HomeBackend, disk: &dyn Disk, path: &Path) -> Result<()> {
-    // Test for the directory first: if it is missing because of a move, the check that follows fails.
-    let is_missing = disk.identity(path).is_none();
-    server.check_in_charge()?;
-    let failed = |error| failed("create", path, &error);
-    if is_missing {
-        disk.create_directory(path).map_err(failed)?;
-    }
-    // Sync each time: an earlier attempt may have failed after creating the directory.
-    (disk.sync_directory(path.parent().unwrap_or(path))).map_err(failed)
-}
-
 impl HomeBackend for Directory {
     fn open(
         &self,
@@ -158,11 +151,11 @@ impl HomeBackend for Directory {
         report: OutageReporter,
     ) -> Result<Box<dyn Engine>> {
         if mode == Mode::Write {
-            options.validate()?;
+            self.disk.check_options(&options)?;
             if self.path == self.server.path && self.server.identity.get().is_none() {
                 self.disk.create_root(&self.path)?;
             } else if !self.exists(&self.path) {
-                create_below(self, &*self.disk, &self.path)?;
+                self.create_directory(&self.path)?;
             }
         }
         self.disk.open_log(&self.path, mode, options, report)
@@ -175,6 +168,8 @@ impl HomeBackend for Directory {
     fn take_over(&self) -> Result<()> {
         if let Some(identity) = self.disk.identity(&self.path) {
             self.server.identity.get_or_init(|| identity);
+        } else {
+            self.server.was_missing.store(true, SeqCst);
         }
         // Sync the directories: a killed server may have left entries that are not durable yet.
         let all = self.path.join(STREAMS);
@@ -195,6 +190,23 @@ impl HomeBackend for Directory {
         }
         self.check_same(&server.path, &server.identity)?;
         self.check_same(&server.path.join(STREAMS), &server.streams)
+    }
+
+    fn create_directory(&self, path: &Path) -> Result<()> {
+        let server = &*self.server;
+        if server.was_missing.load(SeqCst) && server.identity.get().is_none() {
+            self.disk.create_root(&server.path)?;
+            self.check_same(&server.path, &server.identity)?;
+        }
+        // Test for the directory first: if it is missing because of a move, the check that follows fails.
+        let is_missing = !self.exists(path);
+        self.check_in_charge()?;
+        let failed = |error| failed("create", path, &error);
+        if is_missing {
+            self.disk.create_directory(path).map_err(failed)?;
+        }
+        // Sync each time: an earlier attempt may have failed after creating the directory.
+        self.sync_name(path).map_err(failed)
     }
 
     fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
@@ -279,7 +291,7 @@ impl HomeBackend for Directory {
     }
 
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
-        create_below(self, &*self.disk, &self.server.path.join(STREAMS))?;
+        self.create_directory(&self.server.path.join(STREAMS))?;
         Ok(self.at(self.sibling(UNFINISHED, id)))
     }
 
@@ -343,5 +355,18 @@ mod tests {
             assert!((disk.open_log(&part, Mode::Write, Options::new(), report)).is_err());
             assert!(!path.exists());
         }
+    }
+
+    #[test]
+    fn a_directory_that_was_missing_at_the_start_is_created_once() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("new/data");
+        let server = Home::directory(EngineKind::Native, &path);
+        server.backend.take_over().unwrap();
+        assert!(!path.exists());
+        server.backend.stream("a").begin(1).unwrap();
+        std::fs::rename(&path, root.path().join("moved")).unwrap();
+        assert!(server.backend.stream("b").begin(2).is_err());
+        assert!(!path.exists());
     }
 }

@@ -33,6 +33,10 @@ const LOCK_ATTEMPTS: u32 = 50;
 
 /// Files, directories and the logs in them. A new or changed name is durable only after [`Disk::sync_directory`].
 pub(crate) trait Disk: Send + Sync {
+    /// Fails if [`Disk::open_log`] would refuse these options.
+    fn check_options(&self, options: &Options) -> Result<()> {
+        Ok(options.validate()?)
+    }
     /// Opens the log in an existing directory. [`Mode::Write`] creates the log durably if it is missing.
     fn open_log(
         &self,
@@ -108,6 +112,10 @@ pub(crate) trait Disk: Send + Sync {
 pub(crate) struct FileSystem(pub(crate) EngineKind);
 
 impl Disk for FileSystem {
+    fn check_options(&self, options: &Options) -> Result<()> {
+        self.0.check_options(options)
+    }
+
     fn open_log(
         &self,
         path: &Path,

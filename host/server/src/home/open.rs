@@ -21,6 +21,15 @@ pub enum EngineKind {
     Native,
 }
 
+impl EngineKind {
+    pub(super) fn check_options(self, options: &Options) -> Result<()> {
+        match self {
+            Self::Wasm => WasmLog::check_options(options),
+            Self::Native => Ok(options.validate()?),
+        }
+    }
+}
+
 /// Opens the log in `directory` with the given engine.
 ///
 /// A log opened for writing recovers from a failed write or sync. The failed call returns the error, and the next call
@@ -73,7 +82,7 @@ pub fn open_telling(
     tell: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<Box<dyn Engine>> {
     if mode == Mode::Write {
-        options.validate()?;
+        kind.check_options(&options)?;
         FsBackend::make_directory(directory)?;
     }
     open_existing(kind, directory, mode, options, Box::new(tell))

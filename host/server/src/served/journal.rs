@@ -45,7 +45,7 @@ use crate::{
     blocking::{self, SecondThread},
     budget::BUDGET,
     home::{
-        SPARE_INODES, create_below,
+        SPARE_INODES,
         disk::{Disk, Guard, failed},
     },
     lock,
@@ -301,7 +301,7 @@ impl Journal {
 
     /// Creates a directory below the server's, durably, unless it exists.
     pub(super) fn make_directory(&self, path: &Path) -> Result<()> {
-        create_below(&*self.server.backend, &*self.disk, path)
+        self.server.backend.create_directory(path)
     }
 
     /// Durably marks all entries of the logs in `names` as obsolete. Call this after the records are stored in the
