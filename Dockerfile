@@ -4,12 +4,12 @@ FROM rust:1.95-slim-bookworm AS build
 RUN rustup target add wasm32-wasip1 wasm32-unknown-unknown
 WORKDIR /proglog
 COPY . .
-RUN cargo build --release --locked --package proglog-host --features grpc,nats,postgres
+RUN cargo build --profile release-lto --locked --package proglog-host --features grpc,nats,postgres
 
 FROM debian:bookworm-slim
 # The system's certificate authorities, for NATS or PostgreSQL over TLS and for the keys of an identity provider.
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
-COPY --from=build /proglog/target/release/proglog /usr/local/bin/
+COPY --from=build /proglog/target/release-lto/proglog /usr/local/bin/
 RUN groupadd --system --gid 999 proglog && useradd --system --uid 999 --gid 999 proglog && install -d -o proglog /data
 # Kubernetes can check `runAsNonRoot` only for a number.
 USER 999:999

@@ -16,8 +16,9 @@ use std::{
 };
 
 use proglog::Options;
-use proglog_host::{
-    EngineKind, Mode, StreamLimits, Streams,
+use proglog_engine::Mode;
+use proglog_server::{
+    EngineKind, StreamLimits, Streams,
     http::{App, GRACE, Guards, HttpOptions},
 };
 use tokio::{net::TcpListener, runtime::Builder};
@@ -55,7 +56,7 @@ fn serve(directory: &Path) -> Result<SocketAddr> {
         EngineKind::Native,
         Builder::new_current_thread().enable_all().build()?,
     );
-    let root = proglog_host::open(kind, directory, Mode::Write, Options::new())?;
+    let root = proglog_server::open(kind, directory, Mode::Write, Options::new())?;
     let streams = Streams::open(directory, kind, Options::new(), StreamLimits::default());
     let options = HttpOptions::for_records(1 << 20);
     let app = App::with_streams(

@@ -28,8 +28,8 @@ fn main() -> Result<()> {
 
     let wasi = fs::read(&module)?;
     // Compile one file per x86-64 feature level. Checksums are several times faster with x86-64-v3 (CPUs from about the
-    // last ten years), and ten times slower without x86-64-v2 (about the last twenty). Debug builds and `make run` only
-    // run on the build machine, so they need just one file.
+    // last ten years), and ten times slower without x86-64-v2 (about the last twenty). Debug builds only run on the
+    // build machine, so they need just one file.
     println!("cargo::rerun-if-env-changed={THIS_PROCESSOR}");
     let is_for_here = env::var_os(THIS_PROCESSOR).is_some() || env::var("PROFILE")? == "debug";
     let levels: [Option<&[&str]>; 3] = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
@@ -45,7 +45,7 @@ fn main() -> Result<()> {
         fs::write(out.join(name).with_extension("cwasm"), compiled)?;
     }
     #[cfg(feature = "test-guests")]
-    test_guests(&guests, &out)?;
+    test_guests(&guests, &out, !wasi.is_empty())?;
     Ok(())
 }
 
@@ -106,16 +106,18 @@ fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
         .context("could not compile the guest")
 }
 
-/// Compiles the misbehaving guests that the library's tests use.
+/// Compiles the misbehaving guests that the library's tests use. Without `compiles`, writes empty files: Clippy also
+/// checks other processors, for which wasmtime has no compiler here.
 #[cfg(feature = "test-guests")]
-fn test_guests(sources: &Path, out: &Path) -> Result<()> {
+fn test_guests(sources: &Path, out: &Path, compiles: bool) -> Result<()> {
     for source in fs::read_dir(sources).into_iter().flatten() {
         let source = source?.path();
         let wasm = wat::parse_file(&source)?;
         let name = source.file_stem().context("a test guest has no name")?;
+        let compiled = compiles.then(|| precompile(&wasm, &[])).transpose()?;
         fs::write(
             out.join(name).with_extension("cwasm"),
-            precompile(&wasm, &[])?,
+            compiled.unwrap_or_default(),
         )?;
     }
     Ok(())

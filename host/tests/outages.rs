@@ -19,12 +19,13 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use proglog::{Log, Offset, Options};
-use program::{Running, on_both_engines, proglog};
+use proglog_harness::{Server, skip, wait_until};
+use program::{on_both_engines, serve};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 use tempfile::tempdir;
@@ -39,8 +40,6 @@ on_both_engines!(
 );
 
 const CLIENTS: usize = 4;
-/// The longest time that the tests wait for anything.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn a_full_disk_and_room_again(engine: &str) {
     let test = "a_full_disk_and_room_again";
@@ -52,15 +51,15 @@ fn a_full_disk_and_room_again(engine: &str) {
         .args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"])
         .arg(disk.path()));
     let directory = disk.path().join("log");
-    let served = Served::start(engine, &directory, &["--segment-bytes-max", "1M"], &[]);
-    let seen = served.under_load(|load| {
+    let served = Server::start(serve(engine, &directory, &["--segment-bytes-max", "1M"]));
+    let seen = under_load(&served, |load| {
         load.until_appended();
         let filler = fill(disk.path());
         load.until_refused();
-        served.until_health_is(503);
+        until_health_is(&served, 503);
         fs::remove_file(filler).unwrap();
         load.until_appended();
-        served.until_health_is(200);
+        until_health_is(&served, 200);
     });
     let told = served.stop();
     assert!(told.contains("No space left on device"), "{told}");
@@ -72,21 +71,23 @@ fn a_full_disk_and_room_again(engine: &str) {
 fn no_descriptors_and_some_again(engine: &str) {
     let directory = tempdir().unwrap();
     let small = ["--segment-bytes-max", "64K"];
-    let served = Served::start(engine, directory.path(), &small, &[]);
-    let seen = served.under_load(|load| {
+    let served = Server::start(serve(engine, directory.path(), &small));
+    let seen = under_load(&served, |load| {
         load.until_appended();
-        // Sample repeatedly, because some descriptors are open only briefly.
-        let open = (0..10).map(|_| {
-            thread::sleep(Duration::from_millis(2));
-            let open = fs::read_dir(format!("/proc/{}/fd", served.running.id())).unwrap();
-            open.count() as u64
+        let open = fs::read_dir(format!("/proc/{}/fd", served.process.id())).unwrap();
+        let mut limit = open.count() as u64;
+        let before = limit_descriptors(&served, Some(limit));
+        // The server may get by with the descriptors that it closes, so take away one after the other.
+        wait_until("appends fail", || {
+            limit = limit.saturating_sub(1);
+            limit_descriptors(&served, Some(limit));
+            load.refused.load(Relaxed) >= 4
         });
-        let open = open.min();
-        let before = served.limit_descriptors(open);
+        limit_descriptors(&served, Some(0));
         load.until_refused();
-        served.limit_descriptors(before);
+        limit_descriptors(&served, before);
         load.until_appended();
-        served.until_health_is(200);
+        until_health_is(&served, 200);
     });
     let told = served.stop();
     assert!(
@@ -100,10 +101,8 @@ fn the_clock_a_month_ahead_and_back(engine: &str) {
     let faketime = Command::new("faketime")
         .args(["-f", "+0", "printenv", "LD_PRELOAD"])
         .output();
-    let Some(library) = faketime.ok().filter(|found| found.status.success()) else {
-        eprintln!("not run: this trial changes the server's clock, for which it needs `faketime`");
-        return;
-    };
+    let library = faketime.expect("faketime is missing: run `.ci/setup faketime`");
+    assert!(library.status.success(), "{library:?}");
     let library = String::from_utf8(library.stdout).unwrap();
     let root = tempdir().unwrap();
     let (clock, directory) = (root.path().join("clock"), root.path().join("log"));
@@ -119,13 +118,13 @@ fn the_clock_a_month_ahead_and_back(engine: &str) {
         ("DONT_FAKE_MONOTONIC", "1"),
         ("NO_FAKE_STAT", "1"),
     ];
-    let served = Served::start(engine, &directory, &retention, &fake);
-    let seen = served.under_load(|load| {
+    let served = Server::start(serve(engine, &directory, &retention).envs(fake));
+    let seen = under_load(&served, |load| {
         load.until_appended();
-        let now = served.last_timestamp_ms();
+        let now = last_timestamp_ms(&served);
         set("+30d");
         load.until_appended();
-        let ahead = served.last_timestamp_ms() - now;
+        let ahead = last_timestamp_ms(&served) - now;
         assert!(
             ahead > 29 * 86_400_000,
             "the clock is only {ahead} ms ahead"
@@ -144,15 +143,15 @@ fn a_stop_while_clients_upload_slowly(engine: &str) {
     for is_killed in [false, true] {
         let directory = tempdir().unwrap();
         let buffered = ["--durability", "buffered"];
-        let served = Served::start(engine, directory.path(), &buffered, &[]);
+        let served = Server::start(serve(engine, directory.path(), &buffered));
         let (url, enough) = (served.url.clone(), AtomicBool::new(false));
         let seen = thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| upload_slowly(&url, &enough));
             }
-            let seen = served.under_load(|load| {
+            let seen = under_load(&served, |load| {
                 load.until_appended();
-                served.running.signal(Signal::TERM);
+                served.process.signal(Signal::TERM);
                 load.until_refused();
             });
             if is_killed {
@@ -162,13 +161,13 @@ fn a_stop_while_clients_upload_slowly(engine: &str) {
                     .flatten()
                     .map(|(offset, _)| *offset);
                 let next = Offset(last.max().unwrap() + 1);
-                until("the acknowledged records are synced", || {
+                wait_until("the acknowledged records are synced", || {
                     let log = Log::open_read_only(directory.path(), Options::new());
                     log.is_ok_and(|log| log.next_offset() >= next)
                 });
-                served.running.signal(Signal::KILL);
+                served.process.signal(Signal::KILL);
             }
-            let (exit, _, told) = served.running.end();
+            let (exit, _, told) = served.process.end();
             if is_killed {
                 assert_eq!(
                     exit, None,
@@ -196,8 +195,7 @@ fn a_disk_that_turns_read_only_and_is_mounted_again(engine: &str) {
         return;
     }
     if !has_loop_devices() {
-        eprintln!("not run: this trial mounts an image, for which it needs root and loop devices");
-        return;
+        return skip("root and loop devices");
     }
     let root = tempdir().unwrap();
     let (image, repaired) = (root.path().join("image"), root.path().join("repaired"));
@@ -213,14 +211,14 @@ fn a_disk_that_turns_read_only_and_is_mounted_again(engine: &str) {
     };
     mount(&image);
     let directory = disk.join("log");
-    let served = Served::start(engine, &directory, &[], &[]);
-    let seen = served.under_load(|load| {
+    let served = Server::start(serve(engine, &directory, &[]));
+    let seen = under_load(&served, |load| {
         load.until_appended();
         run(Command::new("mount")
             .args(["-o", "remount,abort"])
             .arg(&disk));
         load.until_refused();
-        served.until_health_is(503);
+        until_health_is(&served, 503);
         run(Command::new("umount").arg("-l").arg(&disk));
         load.until_refused();
         assert!(!directory.exists(), "the server must not create a new log");
@@ -233,7 +231,7 @@ fn a_disk_that_turns_read_only_and_is_mounted_again(engine: &str) {
             .unwrap();
         mount(&repaired);
         load.until_appended();
-        served.until_health_is(200);
+        until_health_is(&served, 200);
     });
     let told = served.stop();
     assert!(told.contains("was opened again"), "{told}");
@@ -246,12 +244,12 @@ fn a_backup_that_is_put_back_is_noticed(engine: &str) {
     for is_by_file in [true, false] {
         let root = tempdir().unwrap();
         let (directory, backup) = (root.path().join("log"), root.path().join("backup"));
-        let served = Served::start(engine, &directory, &[], &[]);
-        assert_eq!(served.post("in both"), (200, Some(0)));
+        let served = Server::start(serve(engine, &directory, &[]));
+        assert_eq!(post(&served, "in both"), (200, Some(0)));
         let log = Log::open_read_only(&directory, Options::new()).unwrap();
         log.snapshot(&backup).unwrap();
         for offset in 1..4 {
-            assert_eq!(served.post("after the backup"), (200, Some(offset)));
+            assert_eq!(post(&served, "after the backup"), (200, Some(offset)));
         }
 
         if is_by_file {
@@ -267,9 +265,11 @@ fn a_backup_that_is_put_back_is_noticed(engine: &str) {
             fs::rename(&directory, root.path().join("before")).unwrap();
             fs::rename(&backup, &directory).unwrap();
         }
-        let (status, offset) = served.post("noticed");
+        let (status, offset) = post(&served, "noticed");
         assert!(status >= 500, "{status} {offset:?}");
-        until("the log is open", || served.post("in the new log").0 == 200);
+        wait_until("the log is open", || {
+            post(&served, "in the new log").0 == 200
+        });
 
         let told = served.stop();
         assert!(told.contains("holds another log than before"), "{told}");
@@ -282,98 +282,67 @@ fn a_backup_that_is_put_back_is_noticed(engine: &str) {
     }
 }
 
-struct Served {
-    running: Running,
-    url: String,
+/// Appends a value, and returns the status and the offset from the answer.
+fn post(served: &Server, value: &str) -> (u16, Option<u64>) {
+    let body = json!({ "record": STANDARD.encode(value) }).to_string();
+    let (status, answer) = served.ask("POST /", &[], &body);
+    let json: Value = serde_json::from_str(&answer).unwrap();
+    (status, json["offset"].as_u64())
 }
 
-impl Served {
-    fn start(engine: &str, directory: &Path, args: &[&str], variables: &[(&str, &str)]) -> Self {
-        let mut command = proglog(engine, "serve", &[&"--dir", &directory]);
-        command.args(["--listen", "127.0.0.1:0"]).args(args);
-        command.envs(variables.iter().copied());
-        let mut running = Running::start(command);
-        let line = running.line();
-        let url = line.split(' ').find(|word| word.starts_with("http://"));
-        let url = url.unwrap_or_else(|| panic!("no URL in {line:?}: {}", running.error_line()));
-        Self {
-            url: url.to_owned(),
-            running,
-        }
-    }
-
-    /// Stops the server and returns its standard error.
-    fn stop(self) -> String {
-        self.running.signal(Signal::TERM);
-        let (exit, _, told) = self.running.end();
-        assert_eq!(exit, Some(0), "{told}");
-        told
-    }
-
-    /// Appends a value, and returns the status and the offset from the answer.
-    fn post(&self, value: &str) -> (u16, Option<u64>) {
-        let body = json!({ "record": STANDARD.encode(value) }).to_string();
-        let mut answer = agent().post(&self.url).send(body).unwrap();
-        let text = answer.body_mut().read_to_string().unwrap();
-        let json: Value = serde_json::from_str(&text).unwrap();
-        (answer.status().as_u16(), json["offset"].as_u64())
-    }
-
-    /// Lets clients append until `during` returns. Returns the answers that they got.
-    fn under_load(&self, during: impl FnOnce(&Load)) -> Seen {
-        let load = Load::default();
-        let acknowledged = thread::scope(|scope| {
-            let clients: Vec<_> = (0..CLIENTS)
-                .map(|client| {
-                    scope.spawn({
-                        let load = &load;
-                        move || load.append(&self.url, client)
-                    })
+/// Lets clients append until `during` returns. Returns the answers that they got.
+fn under_load(served: &Server, during: impl FnOnce(&Load)) -> Seen {
+    let load = Load::default();
+    let acknowledged = thread::scope(|scope| {
+        let clients: Vec<_> = (0..CLIENTS)
+            .map(|client| {
+                scope.spawn({
+                    let load = &load;
+                    move || load.append(&served.url, client)
                 })
-                .collect();
-            // Stop the clients even if an assertion in `during` fails.
-            let stop = StopLoad(&load);
-            during(&load);
-            drop(stop);
-            clients
-                .into_iter()
-                .map(|client| client.join().unwrap())
-                .collect()
-        });
-        Seen {
-            acknowledged,
-            answers: load.answers.into_inner().unwrap(),
-        }
+            })
+            .collect();
+        // Stop the clients even if an assertion in `during` fails.
+        let stop = StopLoad(&load);
+        during(&load);
+        drop(stop);
+        clients
+            .into_iter()
+            .map(|client| client.join().unwrap())
+            .collect()
+    });
+    Seen {
+        acknowledged,
+        answers: load.answers.into_inner().unwrap(),
     }
+}
 
-    fn until_health_is(&self, status: u16) {
-        until(&format!("/healthz answers {status}"), || {
-            let health = agent().get(format!("{}/healthz", self.url)).call();
-            health.is_ok_and(|health| health.status() == status)
-        });
-    }
+fn until_health_is(served: &Server, status: u16) {
+    wait_until(&format!("/healthz answers {status}"), || {
+        let health = agent().get(format!("{}/healthz", served.url)).call();
+        health.is_ok_and(|health| health.status() == status)
+    });
+}
 
-    fn last_timestamp_ms(&self) -> u64 {
-        let get = |path: String| -> Value {
-            let mut answer = agent().get(format!("{}{path}", self.url)).call().unwrap();
-            serde_json::from_str(&answer.body_mut().read_to_string().unwrap()).unwrap()
-        };
-        let last = get("/healthz".to_owned())["next_offset"].as_u64().unwrap() - 1;
-        get(format!("/?offset={last}"))["record"]["timestamp_ms"]
-            .as_u64()
-            .unwrap()
-    }
+fn last_timestamp_ms(served: &Server) -> u64 {
+    let get = |path: String| -> Value {
+        serde_json::from_str(&served.ask(&format!("GET {path}"), &[], "").1).unwrap()
+    };
+    let last = get("/healthz".to_owned())["next_offset"].as_u64().unwrap() - 1;
+    get(format!("/?offset={last}"))["record"]["timestamp_ms"]
+        .as_u64()
+        .unwrap()
+}
 
-    /// Limits the server's open file descriptors to `current`, and returns the previous limit.
-    fn limit_descriptors(&self, current: Option<u64>) -> Option<u64> {
-        let pid = Pid::from_raw(self.running.id().try_into().unwrap());
-        let now = rustix::process::getrlimit(Resource::Nofile);
-        let limit = Rlimit {
-            current,
-            maximum: now.maximum,
-        };
-        prlimit(pid, Resource::Nofile, limit).unwrap().current
-    }
+/// Limits the server's open file descriptors to `current`, and returns the previous limit.
+fn limit_descriptors(served: &Server, current: Option<u64>) -> Option<u64> {
+    let pid = Pid::from_raw(served.process.id().try_into().unwrap());
+    let now = rustix::process::getrlimit(Resource::Nofile);
+    let limit = Rlimit {
+        current,
+        maximum: now.maximum,
+    };
+    prlimit(pid, Resource::Nofile, limit).unwrap().current
 }
 
 /// Sends a body slowly, until the server cuts it off or `enough` is set.
@@ -459,7 +428,7 @@ impl Load {
         let seconds = env::var("PROGLOG_TRIAL_SECONDS").ok();
         let seconds = seconds.map_or(0, |seconds| seconds.parse().unwrap());
         thread::sleep(Duration::from_secs(seconds));
-        until(what, || count.load(Relaxed) >= enough);
+        wait_until(what, || count.load(Relaxed) >= enough);
     }
 }
 
@@ -528,10 +497,7 @@ fn may_mount(engine: &str, test: &str) -> bool {
         tried.is_ok_and(|tried| tried.status.success())
     };
     let Some(flags) = ["-m", "-rm"].into_iter().find(|flags| works(flags)) else {
-        eprintln!(
-            "not run: this trial mounts a small disk, for which it needs `unshare` of util-linux and root or user \
-             namespaces"
-        );
+        skip("`unshare` of util-linux, and root or user namespaces");
         return false;
     };
     let test = format!("{engine}::{test}");
@@ -545,16 +511,9 @@ fn may_mount(engine: &str, test: &str) -> bool {
     print!("{}", String::from_utf8_lossy(&again.stdout));
     let told = String::from_utf8_lossy(&again.stderr);
     assert!(again.status.success(), "{test}: {told}");
-    eprint!("{told}");
+    // Bypass the capture of output, because the child may have reported that it was skipped.
+    io::stderr().write_all(&again.stderr).unwrap();
     false
-}
-
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "timed out; waited until {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
 }
 
 fn run(command: &mut Command) {

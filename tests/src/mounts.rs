@@ -6,26 +6,34 @@ use std::{
     process::{Command, ExitCode},
 };
 
+use libtest_mimic::{Arguments, Trial};
+
 /// This variable is set when the program runs in a mount namespace of its own.
 const MAY_MOUNT: &str = "PROGLOG_MAY_MOUNT";
 
-/// Runs `main` in a private mount namespace, whose mounts disappear when the program ends. Tries each of `flags` as the
-/// option for `unshare`. If none works, skips the test and prints `needed` as the missing requirement.
+/// Runs `trials` in a private mount namespace, whose mounts disappear when the program ends. Tries each of `flags` as
+/// the option for `unshare`. If none works, all trials are ignored, and `needed` is printed as the reason.
+///
+/// `trials` is told whether mounting is allowed.
 ///
 /// # Panics
 ///
 /// Panics if the program cannot be started again.
-pub fn run_where_they_may_be(flags: &[&str], needed: &str, main: fn() -> ExitCode) -> ExitCode {
+pub fn run(flags: &[&str], needed: &str, trials: fn(bool) -> Vec<Trial>) -> ExitCode {
+    let arguments = Arguments::from_args();
     if env::var_os(MAY_MOUNT).is_some() {
-        return main();
+        return libtest_mimic::run(&arguments, trials(true)).exit_code();
     }
     let works = |flags: &&&str| {
         let tried = Command::new("unshare").args([**flags, "true"]).output();
         tried.is_ok_and(|tried| tried.status.success())
     };
     let Some(flags) = flags.iter().find(works) else {
-        eprintln!("not run: this test mounts file systems, for which it needs {needed}");
-        return ExitCode::SUCCESS;
+        eprintln!("these tests mount file systems, for which they need {needed}");
+        let ignored = trials(false)
+            .into_iter()
+            .map(|it| it.with_ignored_flag(true));
+        return libtest_mimic::run(&arguments, ignored.collect()).exit_code();
     };
     let mut again = Command::new("unshare");
     again.arg(flags).arg(env::current_exe().unwrap());

@@ -4,7 +4,7 @@ use std::{
     env,
     ffi::OsStr,
     path::{Path, PathBuf},
-    process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Output, Stdio},
+    process::{Command, Output},
     sync::OnceLock,
 };
 
@@ -20,7 +20,7 @@ pub fn proglog() -> Command {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     let program =
         PROGRAM.get_or_init(|| env::var_os("PROGLOG_BIN").map_or_else(build, PathBuf::from));
-    Command::new(program)
+    proglog_harness::piped(program)
 }
 
 /// Runs the program with these arguments until it ends.
@@ -43,74 +43,6 @@ pub fn run(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Output {
 /// Returns a random value for `--durability` with which acknowledged records survive a kill.
 pub fn durability_beyond_a_kill(rng: &mut Rng) -> &'static str {
     if rng.bool() { "synced" } else { "written" }
-}
-
-/// A running program. Dropping it kills the program.
-pub struct Running(Child);
-
-impl Running {
-    /// Starts the program, with pipes for its input and output.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the program cannot be started.
-    #[must_use]
-    pub fn start(command: &mut Command) -> Self {
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        Self(command.spawn().expect("the program runs"))
-    }
-
-    /// Takes the pipes to the program's stdin, stdout and stderr.
-    ///
-    /// # Panics
-    ///
-    /// Panics if it is called again.
-    pub fn pipes(&mut self) -> (ChildStdin, ChildStdout, ChildStderr) {
-        let Child {
-            stdin,
-            stdout,
-            stderr,
-            ..
-        } = &mut self.0;
-        let pipes = stdin.take().zip(stdout.take()).zip(stderr.take());
-        let ((stdin, stdout), stderr) = pipes.expect("the pipes were not taken");
-        (stdin, stdout, stderr)
-    }
-
-    /// Returns the id of the process.
-    #[must_use]
-    pub fn id(&self) -> u32 {
-        self.0.id()
-    }
-
-    /// Returns the exit status if the program has ended by itself.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the process's status cannot be queried.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.0.try_wait().expect("it is a child of this process")
-    }
-
-    /// Kills the program with `kill -9`, and waits until it has ended.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the program cannot be killed.
-    pub fn kill(&mut self) {
-        self.0.kill().expect("it is a child of this process");
-        self.0.wait().expect("it is a child of this process");
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// Builds the program with the profile and in the target directory of this test, and returns its path. Cargo does not
@@ -137,6 +69,11 @@ fn build() -> PathBuf {
         "--profile",
         profile,
     ]);
+    cargo.args(cfg!(feature = "external-tests").then_some("--features=external-tests"));
+    // Stay in the build of `make one`.
+    if env::var_os("PROGLOG_MODULES").is_some_and(|it| it == "quick") {
+        cargo.args(["--config", "../.cargo/check.toml"]);
+    }
     // Build an example too, so that cargo picks the same features as for the tests and recompiles no dependency.
     cargo
         .args(["--example", "npm", "--target-dir"])

@@ -25,7 +25,7 @@ mod linux {
     };
 
     use fastrand::Rng;
-    use libtest_mimic::{Arguments, Trial};
+    use libtest_mimic::Trial;
     use proglog::{Clock, Durability, Error, Log, NewRecord, Offset, Options};
     use proglog_host::{Engine, Mode, WasmLog};
     use proglog_tests::{mounts, seeds};
@@ -34,10 +34,10 @@ mod linux {
     pub(super) fn main() -> ExitCode {
         let needed = "`unshare` of util-linux and either root with CAP_SYS_ADMIN or user namespaces (`unshare -rm true` \
                       has to work)";
-        mounts::run_where_they_may_be(&["-m", "-rm"], needed, run_trials)
+        mounts::run(&["-m", "-rm"], needed, |_| trials())
     }
 
-    fn run_trials() -> ExitCode {
+    fn trials() -> Vec<Trial> {
         let mut trials = Vec::new();
         for disk in [DiskKind::Tmpfs, DiskKind::Ext4] {
             let ignored = disk == DiskKind::Ext4 && !has_loop_devices();
@@ -88,7 +88,7 @@ mod linux {
             reserved_on_a_disk_without_a_limit();
             Ok(())
         }));
-        libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+        trials
     }
 
     /// Whether loop devices are available. They require root, and some containers lack them.

@@ -167,6 +167,7 @@ fn documentation() -> &'static Path {
         // Use the same packages and settings as `make doc`, so that no dependency is compiled again.
         let built = cargo()
             .args(["doc", "--quiet", "--workspace", "--lib", "--no-deps"])
+            .args(["--features", "external-tests"])
             .args(["--config", ".cargo/dev.toml"])
             .env("RUSTDOC", Path::new(ROOT).join(".ci/rustdoc-json"))
             .env(

@@ -11,11 +11,12 @@ use std::{
 };
 
 use proglog::{Log, Offset, Options};
+use proglog_harness::Running;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::program::{
-    NewLog, Running, failed, files, flip_a_bit, json_lines, on_both_engines, printed, run, stderr,
+    NewLog, failed, files, flip_a_bit, json_lines, on_both_engines, printed, run, stderr,
 };
 
 on_both_engines!(

@@ -12,9 +12,10 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
+use proglog_harness::{Running, Server};
 use rustix::process::Signal;
 
-use crate::program::{NewLog, Running, failed, on_both_engines, printed, proglog, run, stderr};
+use crate::program::{self, NewLog, failed, on_both_engines, printed, proglog, run, stderr};
 
 on_both_engines!(
     files_are_appended_one_after_the_other,
@@ -319,14 +320,8 @@ fn parts(folder: &Path) -> String {
 
 /// Serves a log, and returns the server and its URL.
 fn serve(log: &NewLog, address: &str) -> (Running, String) {
-    let mut server = Running::start(proglog(
-        "native",
-        "serve",
-        &[&"--dir", &log.dir, &"--listen", &address],
-    ));
-    let line = server.line();
-    let url = line.split_whitespace().find(|word| word.contains("://"));
-    (server, url.unwrap().to_owned())
+    let server = Server::start(program::serve("native", &log.dir, &["--listen", address]));
+    (server.process, server.url)
 }
 
 #[test]

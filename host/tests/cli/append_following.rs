@@ -13,6 +13,7 @@ use std::{
 };
 
 use proglog::{Log, NewRecord, Options};
+use proglog_harness::{Running, Server};
 use proglog_host::{EngineKind, Home, Mirror};
 use rustix::process::Signal;
 use serde_json::json;
@@ -20,8 +21,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     append_files::{add, gzip},
-    program::{NewLog, Running, base64, failed, json_lines, printed, proglog, run, stderr},
-    remote::Served,
+    program::{NewLog, base64, failed, json_lines, printed, proglog, run, serve, stderr},
     served::Site,
 };
 
@@ -462,7 +462,7 @@ fn a_deleted_file_is_read_to_its_end_and_closed() {
 #[test]
 fn two_followers_and_kills_of_their_server_double_no_line() {
     let files = Files::new();
-    let mut server = Served::start("native", &files.log.dir, "127.0.0.1:0", &[]);
+    let mut server = Server::start(serve("native", &files.log.dir, &[]));
     let (url, mut written) = (server.url.clone(), Vec::new());
     add(&files.file, "");
     resume(url.as_ref(), &files.file, &[]);
@@ -482,12 +482,8 @@ fn two_followers_and_kills_of_their_server_double_no_line() {
             40 | 90 => followers[line / 50 % 2] = follow(),
             100 => {
                 drop(server);
-                server = Served::start(
-                    "native",
-                    &files.log.dir,
-                    url.trim_start_matches("http://"),
-                    &[],
-                );
+                let listen = ["--listen", url.trim_start_matches("http://")];
+                server = Server::start(serve("native", &files.log.dir, &listen));
             }
             _ => {}
         }
@@ -641,7 +637,7 @@ fn a_pattern_takes_the_copy_of_a_truncated_file_for_its_part() {
 fn lines_that_are_cut_under_a_running_follower_come_again() {
     for refill in ["", "x\ny\nz\n"] {
         let files = Files::new();
-        let server = Served::start("native", &files.log.dir, "127.0.0.1:0", &[]);
+        let server = Server::start(serve("native", &files.log.dir, &[]));
         let url = &server.url;
         add(&files.file, "a1\n");
         let mut follower = Running::start(proglog(
@@ -723,7 +719,7 @@ fn a_missing_part_a_torn_line_and_a_new_origin_get_notes() {
 fn a_batch_that_a_full_stream_refuses_stops_no_smaller_one() {
     let files = Files::new();
     let limits = ["--stream-bytes-max", "20K", "--segment-bytes-max", "4K"];
-    let server = Served::start("native", &files.log.dir, "127.0.0.1:0", &limits);
+    let server = Server::start(serve("native", &files.log.dir, &limits));
     let (url, large) = (
         format!("{}/v1/stream/s", server.url),
         files.path("large.log"),

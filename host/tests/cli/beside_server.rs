@@ -2,8 +2,10 @@
 
 use std::{ffi::OsStr, fs::File, io::Write, process::Command};
 
+use proglog_harness::Running;
+
 use crate::{
-    program::{Running, json_lines, on_both_engines, proglog},
+    program::{json_lines, on_both_engines, proglog},
     served::Site,
 };
 

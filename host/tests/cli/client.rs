@@ -12,12 +12,13 @@ use std::{
     thread,
 };
 
+use proglog_harness::{Running, Server};
 use serde_json::{Value, json};
 use tempfile::tempdir;
 
 use crate::{
-    program::{Running, failed, json_lines, printed, proglog, run, stderr},
-    remote::{Authority, Served},
+    program::{failed, json_lines, printed, proglog, run, serve, stderr},
+    remote::Authority,
 };
 
 const INFO: &str = r#"{"lowest_offset":0,"next_offset":1,"durable_offset":1,"segments":[]}"#;
@@ -272,7 +273,7 @@ fn a_large_append_that_is_refused_unread_is_not_called_unknown() {
 #[test]
 fn no_message_has_a_secret() {
     let root = tempdir().unwrap();
-    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(serve("native", root.path(), &[]));
     let echo = mock(|asked| {
         let sent = asked
             .head
@@ -326,7 +327,7 @@ fn no_message_has_a_secret() {
 #[test]
 fn a_plain_url_takes_only_its_own_proxy_and_no_tunnel() {
     let root = tempdir().unwrap();
-    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(serve("native", root.path(), &[]));
     let (server, seen) = (served.url.clone(), Arc::new(Mutex::new(Vec::new())));
     let requests = Arc::clone(&seen);
     let proxy = mock(move |asked| {
@@ -380,7 +381,7 @@ fn an_encrypted_url_takes_a_tunnel_and_the_systems_authorities() {
         "--tls-key",
         &path("server.key"),
     ];
-    let served = Served::start("native", &root.path().join("log"), "127.0.0.1:0", &args);
+    let served = Server::start(serve("native", &root.path().join("log"), &args));
     let address = served.url.replace("https://", "");
     let tunnels = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tunnels);
@@ -415,7 +416,7 @@ fn an_encrypted_url_takes_a_tunnel_and_the_systems_authorities() {
 #[test]
 fn a_server_may_have_a_path_prefix() {
     let root = tempdir().unwrap();
-    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(serve("native", root.path(), &[]));
     let server = served.url.clone();
     let url = mock(move |asked| asked.pass(&server, "/a/logs"));
     for (path, direct) in [("", ""), ("/", ""), ("/v1/stream/s", "/v1/stream/s")] {
@@ -432,7 +433,7 @@ fn a_server_may_have_a_path_prefix() {
 #[test]
 fn a_tail_follows_through_silence_limits_and_a_proxys_errors() {
     let root = tempdir().unwrap();
-    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(serve("native", root.path(), &[]));
     printed(command("append", &served.url, &[]), b"one\n");
     let (server, reads) = (served.url.clone(), AtomicUsize::new(0));
     let url = mock(move |asked| {
@@ -467,7 +468,7 @@ fn a_tail_follows_through_silence_limits_and_a_proxys_errors() {
 #[test]
 fn a_tail_does_not_skip_records_that_were_damaged_on_the_way() {
     let root = tempdir().unwrap();
-    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(serve("native", root.path(), &[]));
     printed(command("append", &served.url, &[]), b"one\ntwo\n");
     let (server, reads) = (served.url.clone(), AtomicUsize::new(0));
     let url = mock(move |asked| {
@@ -486,7 +487,7 @@ fn a_tail_does_not_skip_records_that_were_damaged_on_the_way() {
 #[test]
 fn a_pipe_outlives_its_server_with_each_line_once() {
     let root = tempdir().unwrap();
-    let start = || Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let start = || Server::start(serve("native", root.path(), &[]));
     let (server, appends) = (Arc::new(Mutex::new(Some(start()))), AtomicUsize::new(0));
     let (behind, directory) = (Arc::clone(&server), root.path().to_owned());
     let proxy = mock(move |asked| {
@@ -502,7 +503,7 @@ fn a_pipe_outlives_its_server_with_each_line_once() {
                 asked.client.get_ref().shutdown(Shutdown::Write).unwrap();
                 asked.pass(&url, "");
                 *server = None;
-                *server = Some(Served::start("native", &directory, "127.0.0.1:0", &[]));
+                *server = Some(Server::start(serve("native", &directory, &[])));
             }
             Some(1) => asked.answer("502 Bad Gateway", ""),
             _ => asked.pass(&url, ""),
@@ -528,7 +529,7 @@ fn a_pipe_outlives_its_server_with_each_line_once() {
 #[test]
 fn records_and_gaps_take_no_request_each() {
     let root = tempdir().unwrap();
-    let server = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let server = Server::start(serve("native", root.path(), &[]));
     let (requests, url) = (Arc::new(AtomicUsize::new(0)), server.url.clone());
     let counted = Arc::clone(&requests);
     let proxy = mock(move |asked| {

@@ -2,7 +2,6 @@
 //! `truncate --older-than`, and the retention of a server.
 
 use std::{
-    ffi::OsStr,
     fs,
     path::Path,
     thread,
@@ -10,11 +9,12 @@ use std::{
 };
 
 use proglog::{Clock, Durability, Log, NewRecord, Offset, Options, Retention};
+use proglog_harness::Server;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::program::{
-    NewLog, Running, failed, flip_a_bit, json_lines, on_both_engines, printed, proglog, run, stderr,
+    NewLog, failed, flip_a_bit, json_lines, on_both_engines, printed, proglog, run, serve, stderr,
 };
 
 on_both_engines!(
@@ -249,16 +249,7 @@ fn a_server_keeps_what_it_is_told_to(engine: &str) {
             _ => 1000,
         };
         let bases = write_at(&log.dir, 40, first_ms);
-        let listen: [&dyn AsRef<OsStr>; 6] = [
-            &"--dir",
-            &log.dir,
-            &"--listen",
-            &"127.0.0.1:0",
-            &flag,
-            &amount,
-        ];
-        let mut served = Running::start(proglog(engine, "serve", &listen));
-        assert!(served.line().contains("serves"));
+        let served = Server::start(serve(engine, &log.dir, &[flag, amount])).process;
         // `--retain-bytes` keeps the last segment, and earlier ones that fit. `--retain-age` removes all records here.
         let kept = if flag == "--retain-bytes" {
             bases[bases.len() - 2]
@@ -291,16 +282,7 @@ fn a_server_whose_clock_is_far_ahead_waits_and_says_so(engine: &str) {
     let log = NewLog::new(engine);
     let month_ago_ms = Clock::SYSTEM.now_ms().unwrap() - 30 * 24 * 3_600_000;
     write_at(&log.dir, 40, month_ago_ms);
-    let serve: [&dyn AsRef<OsStr>; 6] = [
-        &"--dir",
-        &log.dir,
-        &"--listen",
-        &"127.0.0.1:0",
-        &"--retain-age",
-        &"7d",
-    ];
-    let mut served = Running::start(proglog(engine, "serve", &serve));
-    assert!(served.line().contains("serves"));
+    let mut served = Server::start(serve(engine, &log.dir, &["--retain-age", "7d"])).process;
     let said = served.error_line();
     assert!(
         said.contains("the clock jumped 29 days ahead")

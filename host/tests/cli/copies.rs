@@ -11,12 +11,13 @@ use std::{
 };
 
 use proglog::Options;
+use proglog_harness::Running;
 use proglog_host::{EngineKind, Home, Mirror, Mirrored};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    program::{Running, failed, json_lines, on_both_engines, proglog},
+    program::{failed, json_lines, on_both_engines, proglog},
     served::{Site, at},
 };
 

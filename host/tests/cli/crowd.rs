@@ -8,10 +8,10 @@ use std::{
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
-    time::{Duration, Instant},
 };
 
 use proglog::{Log, Options};
+use proglog_harness::eventually;
 use ureq::http::{Method, Request};
 
 use crate::served::{JSON, Site};
@@ -45,7 +45,7 @@ impl Crowd {
         }
         let crowd = &Self {
             streams,
-            url: RwLock::new(site.served().1.clone()),
+            url: RwLock::new(site.served().url.clone()),
             acknowledged: Mutex::default(),
             is_over: AtomicBool::new(false),
         };
@@ -68,7 +68,7 @@ impl Crowd {
         // Hold new requests back: another test's server may get the old port.
         let mut url = self.url.write().unwrap();
         restart(site);
-        url.clone_from(&site.served().1);
+        url.clone_from(&site.served().url);
     }
 
     fn append(&self, client: u64) {
@@ -136,19 +136,6 @@ pub(crate) fn next_random(state: &mut u64) -> u64 {
         .wrapping_mul(6_364_136_223_846_793_005)
         .wrapping_add(1);
     *state >> 33
-}
-
-/// Retries `attempt` until it returns `Some`. Panics after two minutes.
-#[track_caller]
-pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(result) = attempt() {
-            return result;
-        }
-        assert!(began.elapsed().as_secs() < 120, "waited in vain for {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// Returns the messages in the files of a stream of JSON strings.

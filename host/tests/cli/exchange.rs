@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::Path,
-    process::{Command, Output, Stdio},
+    process::{Command, Output},
 };
 
 use proglog::{Clock, Header, Log, NewRecord, Offset, Options, Record};
@@ -278,6 +278,10 @@ fn files_are_not_written_over(engine: &str) {
 
 /// Copies a log that is larger than the memory that the import may use.
 #[test]
+#[cfg_attr(
+    not(feature = "external-tests"),
+    ignore = "needs Python: run `make test-slow`"
+)]
 fn memory_does_not_grow_with_the_log() {
     let root = tempdir().unwrap();
     let (dir, copy) = (root.path().join("log"), root.path().join("copy"));
@@ -303,14 +307,6 @@ sys.exit(code)' '{program}' import --engine native '{}'",
         dir.display(),
         copy.display()
     );
-    if Command::new("python3")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_err()
-    {
-        return;
-    }
     let mut shell = Command::new("sh");
     let output = shell.args(["-c", &script]).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));

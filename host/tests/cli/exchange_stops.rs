@@ -3,11 +3,12 @@
 use std::{fs, io::Write};
 
 use proglog::{Log, Options};
+use proglog_harness::Running;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::exports::{Take, exported, frames, records};
-use crate::program::{NewLog, Running, failed, json_lines, on_both_engines, proglog, run, stderr};
+use crate::program::{NewLog, failed, json_lines, on_both_engines, proglog, run, stderr};
 
 on_both_engines!(
     an_import_goes_on_where_it_stopped,

@@ -2,8 +2,7 @@
 //! own exit code.
 
 use std::{
-    ffi::OsStr,
-    fs::{self, File},
+    fs,
     path::Path,
     process::{Command, Stdio},
 };
@@ -216,9 +215,9 @@ fn exit_codes(help: &str) -> Vec<(u8, &str)> {
 /// If standard output fails, the report goes to standard error: the work is done, so a rerun could not reproduce it.
 #[cfg(target_os = "linux")]
 fn a_report_that_standard_output_does_not_take_is_reported(engine: &str) {
-    let on_full = |verb: &str, args: &[&dyn AsRef<OsStr>]| {
+    let on_full = |verb: &str, args: &[&dyn AsRef<std::ffi::OsStr>]| {
         let mut command = proglog(engine, verb, args);
-        let full = File::options().write(true).open("/dev/full").unwrap();
+        let full = fs::File::options().write(true).open("/dev/full").unwrap();
         command.stdout(full);
         let (exit, error) = failed(command, b"x\n");
         let said = "proglog: could not write to standard output: No space left on device; the work itself was done, as \

@@ -2,10 +2,11 @@
 
 use std::fs;
 
+use proglog_harness::Running;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::program::{NewLog, Running, flip_a_bit, on_both_engines, printed, run};
+use crate::program::{NewLog, flip_a_bit, on_both_engines, printed, run};
 
 on_both_engines!(
     it_says_what_there_is,

@@ -16,11 +16,11 @@ use std::{
 };
 
 use proglog::{Clock, Durability, Log, Options};
+use proglog_harness::eventually;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::tempdir;
 
 use crate::{
-    crowd::eventually,
     pages::verbs,
     program::{NewLog, failed, flip_a_bit, stderr},
     serve_logging::full_pipe,
@@ -350,7 +350,7 @@ fn no_verb_succeeds_when_the_server_denies_it() {
     for line in remote.chain(["append http://HOST lines --resume"]) {
         let mut command = command(
             PROGRAM,
-            &line.replace("http://HOST", &site.served().1),
+            &line.replace("http://HOST", &site.served().url),
             &site.beside(""),
         );
         let output = command

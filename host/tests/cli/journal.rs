@@ -11,13 +11,14 @@ use std::{
 };
 
 use proglog::{Limitation, Log, NewRecord, Options};
+use proglog_harness::{Running, eventually};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirror, metadata, snapshot_streams};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
 
 use crate::{
-    crowd::{Crowd, assert_stored, eventually, stored},
-    program::{Running, failed, flip_a_bit, json_lines, on_both_engines, proglog},
+    crowd::{Crowd, assert_stored, stored},
+    program::{failed, flip_a_bit, json_lines, on_both_engines, proglog},
     served::Site,
 };
 
@@ -71,7 +72,7 @@ impl Frozen {
             let journal_bytes = site.metric("journal_bytes");
             assert_eq!(site.append(&old, r#""third""#), 204);
             site.create(&new, &[], r#""fresh""#);
-            let server = &site.served().0;
+            let server = &site.served().process;
             server.signal(Signal::STOP);
             let pid = Pid::from_raw(server.id().try_into().unwrap());
             waitpid(pid, WaitOptions::UNTRACED).unwrap();
@@ -169,7 +170,7 @@ fn readers_wait_for_a_running_server(engine: &str) {
         let note = reader.error_line();
         assert!(note.contains("waiting up to 120 seconds"), "{note}");
     }
-    site.served().0.signal(Signal::CONT);
+    site.served().process.signal(Signal::CONT);
     for (reader, expected) in readers {
         let (code, printed, error) = reader.end();
         assert!(
@@ -565,7 +566,7 @@ fn break_store(site: &Site, stream: &str) -> impl FnOnce() + use<> {
 
 /// Lets a frozen server continue, and checks that only the stream `old` stays in its journal.
 fn assert_only_one_stream_is_carried(Frozen { site, old, new }: &Frozen) {
-    site.served().0.signal(Signal::CONT);
+    site.served().process.signal(Signal::CONT);
     assert_eq!(site.append(new, r#""later""#), 204);
     let copy = site.beside("copy");
     let refusal = format!("cannot write the stream {old:?}");
@@ -609,7 +610,7 @@ fn a_carried_creation_stays_in_two_files(engine: &str) {
     let mut frozen = Frozen::new(engine);
     let obstacle = frozen.site.dir.join("streams").join(&frozen.new);
     fs::write(&obstacle, "").unwrap();
-    frozen.site.served().0.signal(Signal::CONT);
+    frozen.site.served().process.signal(Signal::CONT);
     // Each checkpoint during the shutdown fails to write the stream, and keeps it in the journal.
     frozen.site.end(Signal::TERM);
     fs::remove_file(obstacle).unwrap();

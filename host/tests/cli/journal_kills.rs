@@ -6,10 +6,11 @@
 
 use std::{thread, time::Duration};
 
+use proglog_harness::eventually;
 use rustix::process::Signal;
 
 use crate::{
-    crowd::{Crowd, counted, eventually, next_random, stored},
+    crowd::{Crowd, counted, next_random, stored},
     program::on_both_engines,
     serve_kills::number,
     served::Site,

@@ -6,10 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use proglog_harness::eventually;
 use rustix::process::Signal;
 
 use crate::{
-    crowd::{Crowd, eventually},
+    crowd::Crowd,
     program::{NewLog, on_both_engines, printed},
     served::Site,
 };
@@ -114,7 +115,7 @@ fn tree(path: &Path) -> Vec<PathBuf> {
 
 fn all_that_root_makes_in_a_servers_directory_is_its_owners(engine: &str) {
     if !rustix::process::geteuid().is_root() {
-        return;
+        return proglog_harness::skip("root");
     }
     let root = tempfile::tempdir().unwrap();
     let (user, group, _) = give(root.path(), 0o750);

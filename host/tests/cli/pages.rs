@@ -2,8 +2,7 @@
 
 use std::{
     fs,
-    io::Write,
-    process::{Command, Output, Stdio},
+    process::{Command, Output},
 };
 
 use tempfile::tempdir;
@@ -157,7 +156,6 @@ fn every_verb_has_its_page_with_options_examples_and_exit_codes() {
                 assert_eq!(printed(&["man"]), page);
             }
         }
-        assert_reads(&page, &name);
     }
     let told = printed(&["man", "--dir", dir, "--json"]);
     let told: serde_json::Value = serde_json::from_str(&told).unwrap();
@@ -165,23 +163,25 @@ fn every_verb_has_its_page_with_options_examples_and_exit_codes() {
     assert_eq!(told["pages"][0], "proglog.1");
 }
 
-/// Checks that `groff`, if it is installed, has no warnings about a page.
-fn assert_reads(page: &str, name: &str) {
-    let groff = Command::new("groff")
+#[test]
+#[cfg_attr(
+    not(feature = "external-tests"),
+    ignore = "needs groff: run `make test-slow`"
+)]
+fn groff_has_no_warning_about_any_page() {
+    let directory = tempdir().unwrap();
+    printed(&["man", "--dir", directory.path().to_str().unwrap()]);
+    for page in fs::read_dir(&directory).unwrap() {
+        let page = page.unwrap().path();
+        let mut groff = Command::new("groff");
         // `-Wbreak` silences warnings about long JSON lines that cannot be wrapped.
-        .args(["-Kutf8", "-man", "-Tutf8", "-Wbreak", "-z"])
-        .stdin(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn();
-    let Ok(mut groff) = groff else { return };
-    groff
-        .stdin
-        .take()
-        .unwrap()
-        .write_all(page.as_bytes())
-        .unwrap();
-    let output = groff.wait_with_output().unwrap();
-    assert!(output.stderr.is_empty(), "{name}: {output:?}");
+        groff.args(["-Kutf8", "-man", "-Tutf8", "-Wbreak", "-z"]);
+        let output = groff.arg(&page).output().expect("groff is installed");
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{page:?}: {output:?}"
+        );
+    }
 }
 
 #[test]

@@ -5,16 +5,17 @@ use std::{
     collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     thread,
     time::Duration,
 };
 
+use proglog_harness::{Running, Server, piped};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
 
-use crate::program::{Running, printed, proglog};
+use crate::program::{printed, serve};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -177,6 +178,10 @@ fn links_lead_to_files_and_headings() {
 
 /// `sh` blocks install or build things, and are too slow to run. Checks only that their targets and packages exist.
 #[test]
+#[cfg_attr(
+    not(feature = "external-tests"),
+    ignore = "needs make: run `make test`"
+)]
 fn what_shell_commands_name_exists() {
     for page in pages() {
         for block in page.blocks_of("sh") {
@@ -321,27 +326,28 @@ fn example_program(name: &str) -> Command {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let built = Command::new(cargo)
             .args(["build", "--quiet", "--workspace", "--example", name])
+            .args(cfg!(feature = "external-tests").then_some("--features=external-tests"))
             .current_dir(ROOT)
             .status()
             .unwrap();
         assert!(built.success());
     }
-    let mut command = Command::new(path);
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    command
+    piped(path)
 }
 
 /// Runs the commands of a page one after the other in one directory, as a reader of the page would. Each has to print
 /// the lines that follow it on the page.
 #[test]
+#[cfg_attr(
+    not(feature = "external-tests"),
+    ignore = "needs curl: run `make test`"
+)]
 fn the_commands_print_what_the_pages_say() {
     for page in pages() {
         let directory = tempdir().unwrap();
         let needs_server = page.text.contains("$ curl ");
-        let server = needs_server.then(|| Server::start(&directory.path().join("data")));
+        let server =
+            needs_server.then(|| Server::start(serve("wasm", &directory.path().join("data"), &[])));
         for block in page.blocks_of("console") {
             let mut lines = block.text.lines().enumerate().peekable();
             while let Some((number, line)) = lines.next() {
@@ -399,7 +405,7 @@ fn shell(command: &str, directory: &Path) -> Command {
             .into_iter()
             .chain(env::split_paths(&env::var_os("PATH").unwrap())),
     );
-    let mut shell = Command::new("bash");
+    let mut shell = piped("bash");
     // Use `exec`, so that signals reach the program instead of the shell.
     let command = match goes_on(command) {
         true => format!("exec {command}"),
@@ -408,34 +414,8 @@ fn shell(command: &str, directory: &Path) -> Command {
     shell
         .args(["-euo", "pipefail", "-c", &command])
         .env("PATH", path.unwrap())
-        .current_dir(directory)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+        .current_dir(directory);
     shell
-}
-
-/// A server like that of `make run`, on a free port.
-struct Server {
-    _running: Running,
-    address: String,
-}
-
-impl Server {
-    fn start(data: &Path) -> Self {
-        let listen = &"127.0.0.1:0";
-        let serve = proglog("wasm", "serve", &[&"--dir", &data, &"--listen", listen]);
-        let mut running = Running::start(serve);
-        let line = running.line();
-        let address = line
-            .split_whitespace()
-            .find_map(|word| word.strip_prefix("http://"))
-            .unwrap_or_else(|| panic!("no address in {line:?}"));
-        Self {
-            address: address.trim_end_matches('/').to_owned(),
-            _running: running,
-        }
-    }
 }
 
 /// Rewrites the addresses in `command`: clients connect to `server`, and new servers listen on a free port.
@@ -444,7 +424,7 @@ fn with_addresses(command: &str, server: Option<&Server>) -> String {
     match server {
         Some(server) => command
             .replace("curl ", "curl -sS ")
-            .replace("localhost:8080", &server.address),
+            .replace("localhost:8080", server.address()),
         None => command,
     }
 }

@@ -2,12 +2,13 @@
 
 use std::{fs, path::Path, process::Command};
 
+use proglog_harness::{Running, Server};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::tempdir;
 
-use crate::program::{Running, failed, flip_a_bit, json_lines, on_both_engines, printed, proglog};
+use crate::program::{failed, flip_a_bit, json_lines, on_both_engines, printed, proglog, serve};
 
 on_both_engines!(
     a_url_works_like_a_directory,
@@ -16,24 +17,6 @@ on_both_engines!(
     a_refusal_is_definite,
     damage_costs_the_same_records_as_in_a_directory,
 );
-
-pub(crate) struct Served {
-    running: Running,
-    pub(crate) url: String,
-}
-
-impl Served {
-    pub(crate) fn start(engine: &str, directory: &Path, listen: &str, args: &[&str]) -> Self {
-        let mut serve = proglog(engine, "serve", &[&"--dir", &directory]);
-        // Pass `--listen` through the environment, to test that options can be set that way.
-        serve.args(args).env("PROGLOG_LISTEN", listen);
-        let mut running = Running::start(serve);
-        let line = running.line();
-        let url = line.split_whitespace().find(|word| word.contains("://"));
-        let url = url.unwrap_or_else(|| panic!("{line}")).to_owned();
-        Self { running, url }
-    }
-}
 
 /// Runs a verb with arguments, and returns what it prints.
 fn run(verb: &str, args: &[&str], input: &[u8]) -> String {
@@ -50,7 +33,7 @@ fn export(log: &str) -> String {
 
 fn a_url_works_like_a_directory(engine: &str) {
     let root = tempdir().unwrap();
-    let served = Served::start(engine, &root.path().join("log"), "127.0.0.1:0", &[]);
+    let served = Server::start(serve(engine, &root.path().join("log"), &[]));
     let file = root.path().join("export").to_str().unwrap().to_owned();
     for (number, log) in [
         served.url.clone(),
@@ -135,14 +118,14 @@ fn a_url_works_like_a_directory(engine: &str) {
             .ends_with(", and 3 streams\n")
     );
     drop(served);
-    let served = Served::start(engine, &snapshot, "127.0.0.1:0", &[]);
+    let served = Server::start(serve(engine, &snapshot, &[]));
     let copy = format!("{}/v1/stream/copy1", served.url);
     assert_eq!(run("tail", &[&copy], b""), "one\nthree\nfour\n");
 }
 
 fn a_tail_follows_through_a_restart(engine: &str) {
     let root = tempdir().unwrap();
-    let served = Served::start(engine, root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(serve(engine, root.path(), &[]));
     let log = format!("{}/v1/stream/s", served.url);
     run("append", &[&log], b"one\n");
     let mut tail = Running::start(proglog("native", "tail", &[&log, &"--follow"]));
@@ -150,9 +133,9 @@ fn a_tail_follows_through_a_restart(engine: &str) {
     run("append", &[&log], b"two\n");
     assert_eq!(tail.line(), "two\n");
     let address = served.url.strip_prefix("http://").unwrap().to_owned();
-    served.running.signal(Signal::KILL);
-    served.running.end();
-    let _served = Served::start(engine, root.path(), &address, &[]);
+    served.process.signal(Signal::KILL);
+    served.process.end();
+    let _served = Server::start(serve(engine, root.path(), &["--listen", &address]));
     run("append", &[&log], b"three\n");
     assert_eq!(tail.line(), "three\n");
     tail.signal(Signal::TERM);
@@ -174,7 +157,7 @@ fn a_refusal_is_definite(engine: &str) {
     let lines =
         format!("{{\"offset\":0,\"value\":\"YQ==\"}}\n{{\"offset\":1,\"value\":\"{large}\"}}\n");
     let limits = ["--stream-bytes-max", "1K", "--disk-reserve", "0"];
-    let served = Served::start(engine, root.path(), "127.0.0.1:0", &limits);
+    let served = Server::start(serve(engine, root.path(), &limits));
     let url = format!("{}/v1/stream/s", served.url);
     let message = io_failure("import", &url, lines.as_bytes());
     assert!(
@@ -185,12 +168,7 @@ fn a_refusal_is_definite(engine: &str) {
     assert!(!message.contains("may have more"), "{message}");
     drop(served);
 
-    let served = Served::start(
-        engine,
-        root.path(),
-        "127.0.0.1:0",
-        &["--disk-reserve", "1000000T"],
-    );
+    let served = Server::start(serve(engine, root.path(), &["--disk-reserve", "1000000T"]));
     let url = format!("{}/v1/stream/s", served.url);
     let message = io_failure("append", &url, b"b\n");
     assert!(!message.contains("may have more"), "{message}");
@@ -217,7 +195,7 @@ fn damage_costs_the_same_records_as_in_a_directory(engine: &str) {
     for path in ["", "/v1/stream/s"] {
         let root = tempdir().unwrap();
         let directory = root.path().join("log");
-        let served = Served::start(engine, &directory, "127.0.0.1:0", &[]);
+        let served = Server::start(serve(engine, &directory, &[]));
         let url = format!("{}{path}", served.url);
         for number in 0..9 {
             run("append", &[&url], format!("value {number}\n").as_bytes());
@@ -225,8 +203,7 @@ fn damage_costs_the_same_records_as_in_a_directory(engine: &str) {
         // Record 2 is damaged and follows a gap; 5 and 6 are damaged too.
         run("redact", &[&url, "1"], b"");
         let whole = export(&url);
-        served.running.signal(Signal::TERM);
-        served.running.end();
+        served.stop();
         let has_records = |file: &std::path::PathBuf| {
             file.ends_with("0.store") && fs::metadata(file).unwrap().len() > 0
         };
@@ -247,7 +224,7 @@ fn damage_costs_the_same_records_as_in_a_directory(engine: &str) {
                 fs::copy(&file, copy.join(file.file_name().unwrap())).unwrap();
             }
         }
-        let served = Served::start(engine, &directory, "127.0.0.1:0", &[]);
+        let served = Server::start(serve(engine, &directory, &[]));
         let url = format!("{}{path}", served.url);
         let next = "{\"offset\":9,\"timestamp_ms\":1,\"value\":\"bmV4dA==\"}\n";
         for (line, input, code) in [
@@ -327,7 +304,7 @@ fn certificates_are_checked_on_both_sides(engine: &str) {
         "--tls-client-ca",
         &path("ours"),
     ];
-    let mut served = Served::start(engine, &root.path().join("log"), "127.0.0.1:0", &args);
+    let mut served = Server::start(serve(engine, &root.path().join("log"), &args));
     assert!(served.url.starts_with("https://"), "{}", served.url);
     let append = |authority: &str, client: &str| -> Command {
         let mut append = proglog("native", "append", &[&served.url]);
@@ -352,7 +329,7 @@ fn certificates_are_checked_on_both_sides(engine: &str) {
 
     // A new certificate is used without a restart.
     others.certify(root.path(), "server");
-    let told = served.running.error_line();
+    let told = served.process.error_line();
     assert!(
         told.contains("read ") && told.contains("server.pem again"),
         "{told}"
@@ -369,9 +346,9 @@ fn certificates_are_checked_on_both_sides(engine: &str) {
 fn a_server_logs_json_on_request() {
     let root = tempdir().unwrap();
     let args = ["--log-format", "json", "--log-level", "debug"];
-    let mut served = Served::start("native", root.path(), "127.0.0.1:0", &args);
+    let mut served = Server::start(serve("native", root.path(), &args));
     run("append", &[&served.url], b"a\n");
-    let line = served.running.error_line();
+    let line = served.process.error_line();
     let line = &json_lines(line.as_bytes())[0];
     let message = line["message"].as_str().unwrap();
     assert!(message.starts_with("GET /v1/info 200 "), "{line}");

@@ -3,11 +3,10 @@
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
+use proglog_harness::Running;
 use serde_json::{Value, json};
 
-use crate::program::{
-    NewLog, Running, flip_a_bit, json_lines, on_both_engines, printed, proglog, run,
-};
+use crate::program::{NewLog, flip_a_bit, json_lines, on_both_engines, printed, proglog, run};
 
 on_both_engines!(
     a_damaged_record_is_given_up_and_kept,

@@ -24,7 +24,7 @@ const MEMORY: [&str; 2] = ["--memory-max", "64M"];
 
 /// Returns the numeric field `name` from `file` in the server's `/proc` directory.
 fn measured(site: &Site, file: &str, name: &str) -> u64 {
-    let text = fs::read_to_string(format!("/proc/{}/{file}", site.served().0.id())).unwrap();
+    let text = fs::read_to_string(format!("/proc/{}/{file}", site.served().process.id())).unwrap();
     let value = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.split_whitespace().nth(1));
@@ -37,7 +37,7 @@ fn memory_mib(site: &Site, name: &str) -> u64 {
 
 /// Sends bytes on a new connection.
 fn connect(site: &Site, request: &str) -> TcpStream {
-    let mut client = TcpStream::connect(site.served().1.trim_start_matches("http://")).unwrap();
+    let mut client = TcpStream::connect(site.served().address()).unwrap();
     client.write_all(request.as_bytes()).unwrap();
     client
 }

@@ -132,7 +132,7 @@ fn catch_up_reads_are_compressed_if_that_helps() {
     let noise: Vec<_> = (0..200_000).map(|_| fastrand::u8(..)).collect();
     ureq::put(site.url("noise")).send(&noise).unwrap();
     let fetch = |path: &str, accepted: &str| {
-        let request = ureq::get(format!("{}/v1/{path}", site.served().1));
+        let request = ureq::get(format!("{}/v1/{path}", site.served().url));
         let (head, mut body) = (request.header("accept-encoding", accepted).call())
             .unwrap()
             .into_parts();

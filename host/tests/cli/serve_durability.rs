@@ -2,10 +2,11 @@
 
 use std::{fs, thread, time::Duration};
 
+use proglog_harness::Running;
 use rustix::process::Signal;
 
 use crate::{
-    program::{Running, on_both_engines, proglog},
+    program::{on_both_engines, proglog},
     served::Site,
 };
 

@@ -41,7 +41,7 @@ impl Events {
         let config = config.timeout_global(Some(Duration::from_secs(120)));
         let request = ureq::http::Request::builder()
             .method(if body.is_empty() { "GET" } else { "POST" })
-            .uri(format!("{}/v1/{path}", site.served().1));
+            .uri(format!("{}/v1/{path}", site.served().url));
         let request = (headers.iter()).fold(request, |it, (name, value)| it.header(*name, *value));
         let response = ureq::Agent::from(config.build()).run(request.body(body).unwrap());
         let response = response.unwrap();
@@ -215,7 +215,7 @@ fn followed_frames_are_the_stored_ones_and_removals_are_reported(engine: &str) {
         Events::post(&site, &json!({"streams": {"a": "-1"}, "format": format})).unwrap()
     });
     let stored = |from: u64| {
-        let answer = ureq::get(format!("{}/v1/records/a?from={from}", site.served().1)).call();
+        let answer = ureq::get(format!("{}/v1/records/a?from={from}", site.served().url)).call();
         BASE64_STANDARD.encode(answer.unwrap().into_body().read_to_vec().unwrap())
     };
     let first = frames.with("frames");
@@ -240,10 +240,9 @@ fn followed_text_and_bytes_stay_within_their_event() {
     let message = "a\n\nevent: stream\r\ndata:{}\"";
     for (name, content_type) in [("text", "text/plain"), ("bytes", "image/png")] {
         let headers = [("content-type", content_type)];
-        let created = site
-            .served()
-            .ask("PUT".parse().unwrap(), name, &headers, message);
-        assert_eq!(created.status(), 201);
+        let line = format!("PUT /v1/stream/{name}");
+        let created = site.served().try_send(&line, &headers, message.as_bytes());
+        assert_eq!(created.unwrap().status(), 201);
     }
     let mut events = Events::get(&site, "follow?stream=text&stream=bytes", "").unwrap();
     assert_eq!(events.with("text")["text"], message);
@@ -366,12 +365,9 @@ fn browsers_are_offered_http2_over_tls() {
     let [certificate, key, log] = ["cert", "key", "log"].map(|it| root.path().join(it));
     fs::write(&certificate, made.cert.pem()).unwrap();
     fs::write(&key, made.signing_key.serialize_pem()).unwrap();
-    let mut command = crate::program::proglog("native", "serve", &[&"--dir", &log]);
-    command.args(["--listen", "127.0.0.1:0", "--tls-cert"]);
+    let mut command = crate::program::serve("native", &log, &["--tls-cert"]);
     command.arg(certificate).arg("--tls-key").arg(key);
-    let mut server = crate::program::Running::start(command);
-    let line = server.line();
-    let address = line.split(' ').find_map(|it| it.strip_prefix("https://"));
+    let server = proglog_harness::Server::start(command);
     let mut roots = rustls::RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
     let provider = proglog_engine::wire::crypto();
@@ -383,7 +379,7 @@ fn browsers_are_offered_http2_over_tls() {
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     let client = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap());
-    let socket = TcpStream::connect(address.unwrap()).unwrap();
+    let socket = TcpStream::connect(server.address()).unwrap();
     let mut stream = rustls::StreamOwned::new(client.unwrap(), socket);
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")

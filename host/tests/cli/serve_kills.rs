@@ -14,11 +14,12 @@ use std::{
     time::Duration,
 };
 
+use proglog_harness::{Running, Server};
 use rustix::process::Signal;
 use tempfile::tempdir;
 use ureq::http::{Method, Request};
 
-use crate::program::{Running, on_both_engines, proglog};
+use crate::program::{on_both_engines, proglog, serve};
 
 on_both_engines!(what_was_answered_is_there_once_after_many_kills);
 
@@ -32,14 +33,8 @@ pub(crate) fn number(variable: &str, default: u64) -> u64 {
 }
 
 fn start(engine: &str, directory: &Path) -> (Running, String) {
-    let args: [&dyn AsRef<std::ffi::OsStr>; 4] =
-        [&"--dir", &directory, &"--listen", &"127.0.0.1:0"];
-    let mut running = Running::start(proglog(engine, "serve", &args));
-    let line = running.line();
-    let url = line
-        .split_whitespace()
-        .find(|word| word.starts_with("http://"));
-    (running, url.expect("the server's URL").to_owned())
+    let server = Server::start(serve(engine, directory, &[]));
+    (server.process, server.url)
 }
 
 /// Sends a request. Returns its status and its body, or `None` if the server is gone.

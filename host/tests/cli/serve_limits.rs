@@ -3,11 +3,10 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::{Shutdown, TcpStream},
-    thread,
-    time::{Duration, Instant},
 };
 
 use proglog::{Log, MemoryBackend, Options};
+use proglog_harness::wait_until;
 use proglog_host::{Token, Tokens};
 use rustix::process::Signal;
 
@@ -62,7 +61,7 @@ impl Tenant<'_> {
 
     /// Sends a request on a new connection. Each of `headers` ends with CRLF.
     pub(crate) fn begin(self, request: &str, headers: &str, body: &[u8]) -> TcpStream {
-        let address = self.0.served().1.trim_start_matches("http://");
+        let address = self.0.served().address();
         let mut client = TcpStream::connect(address).unwrap();
         let head = format!(
             "{request} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}\r\nContent-Type: application/json\r\n{headers}\r\n",
@@ -82,15 +81,6 @@ pub(crate) fn head(client: &TcpStream) -> (u16, String) {
     let lines = BufReader::new(client).lines().map(Result::unwrap);
     let head = Vec::from_iter(lines.take_while(|it| !it.is_empty())).join("\n");
     (head[9..12].parse().unwrap(), head.to_lowercase())
-}
-
-#[track_caller]
-fn eventually(mut is_true: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_true() {
-        assert!(began.elapsed() < Duration::from_secs(120));
-        thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Checks that `answer` has `status`, names `flag` in its body, and has `Retry-After` only for a 429.
@@ -130,7 +120,7 @@ fn streams_and_forks_are_counted_across_deletion_expiry_and_restarts() {
         assert_refused(&more, 507, "--token-streams-max");
         assert_eq!(b.status("DELETE /v1/stream/fork", ""), 204);
         assert_eq!(a.create("brief", &[("stream-ttl", "0")]), 201);
-        eventually(|| a.create("fork", &fork) == 201);
+        wait_until("the fork is created", || a.create("fork", &fork) == 201);
         assert_eq!(a.create("more", &[]), 507);
     }
 }
@@ -227,9 +217,13 @@ fn every_kind_of_live_read_counts_until_its_client_has_left() {
     waiting.shutdown(Shutdown::Write).unwrap();
     drop(readers);
     // The server detects a disconnect when it writes: at once for `/v1/follow`, otherwise at the next event.
-    eventually(|| head(&a.begin(follow, "", b"")).0 == 200);
+    wait_until("a live read is accepted", || {
+        head(&a.begin(follow, "", b"")).0 == 200
+    });
     assert_eq!([a.append("s", 1), head(&waiting).0], [204, 200]);
-    eventually(|| head(&a.begin(&format!("{follow}&stream=u"), "", b"")).0 == 200);
+    wait_until("a live read is accepted", || {
+        head(&a.begin(&format!("{follow}&stream=u"), "", b"")).0 == 200
+    });
 }
 
 #[test]
@@ -261,7 +255,9 @@ fn a_makers_users_have_their_own_limits_within_the_makers() {
     }
     assert_eq!(b.status(poll, ""), 200);
     drop(readers);
-    eventually(|| [al, a].map(|it| it.status(poll, "")) == [200; 2]);
+    wait_until("the polls are accepted", || {
+        [al, a].map(|it| it.status(poll, "")) == [200; 2]
+    });
 
     // The budget for bodies is 16 MiB. Unfinished uploads fill one user's share, then the share of the issuing token.
     let upload = |user: Tenant<'_>, bytes| {
@@ -272,19 +268,21 @@ fn a_makers_users_have_their_own_limits_within_the_makers() {
         )
     };
     let mut uploads = Vec::new();
-    eventually(|| {
+    wait_until("the user's appends are refused", || {
         uploads.push(upload(al, 500_000));
         al.append("s", 500_000) == 429
     });
     assert_eq!([bo.append("s", 500_000), a.append("s", 500_000)], [204; 2]);
     let mut others = users.iter().cycle();
-    eventually(|| {
+    wait_until("the token's appends are refused", || {
         uploads.push(upload(*others.next().unwrap(), 500_000));
         a.append("s", 500_000) == 429
     });
     assert_eq!(b.append("s", 500_000), 204);
     drop(uploads);
-    eventually(|| [al, a].map(|it| it.append("s", 500_000)) == [204; 2]);
+    wait_until("appends succeed again", || {
+        [al, a].map(|it| it.append("s", 500_000)) == [204; 2]
+    });
 }
 
 #[test]
@@ -310,7 +308,7 @@ fn a_tenant_leaves_connections_to_the_others_and_to_its_own_appends() {
     }
     assert_eq!([b.append("s", 1), a.status("GET /healthz", "")], [204, 200]);
     drop(open);
-    eventually(|| a.append("s", 1) == 204);
+    wait_until("an append succeeds again", || a.append("s", 1) == 204);
 }
 
 #[test]
@@ -353,7 +351,9 @@ fn stalled_readers_hold_only_their_tenants_share() {
         )
     };
     let _stalled = Vec::from_iter((0..40).map(stall));
-    eventually(|| a.status("GET /v1/stream/s?last=60", "") == 429);
+    wait_until("a read is refused", || {
+        a.status("GET /v1/stream/s?last=60", "") == 429
+    });
     assert_eq!(b.read("s?last=60").len(), 900_004);
     assert_eq!((a.append("s", 1), &*a.read("s?last=1")), (204, "[\"x\"]"));
 }
@@ -511,7 +511,7 @@ fn abandoned_searches_hold_up_nobody() {
         [404, 200]
     );
     drop(searches);
-    eventually(|| {
+    wait_until("the connections are closed", || {
         b.ask("GET /metrics", &[], "")
             .0
             .body()

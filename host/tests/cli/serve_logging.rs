@@ -7,6 +7,7 @@ use std::{
     thread,
 };
 
+use proglog_harness::{Server, eventually};
 use rustix::{
     fs::{OFlags, fcntl_setfl},
     process::{Pid, Signal, kill_process},
@@ -14,11 +15,7 @@ use rustix::{
 use serde_json::Value;
 use tempfile::tempdir;
 
-use crate::{
-    crowd::eventually,
-    program::proglog,
-    served::{Served, Site},
-};
+use crate::{program::proglog, served::Site};
 
 /// Enough requests to log twice as much as the queue and a pipe can hold.
 const REQUESTS: u64 = 300;
@@ -163,10 +160,9 @@ fn a_variable_that_resembles_one_of_the_server_gets_a_warning() {
         ("PROGLOG_TOKENS_FILE", "tokens"),
         ("PROGLOG_SERVICE_HOST", "10.0.0.1"),
     ]);
-    let served = Served::of(serve);
-    served.0.signal(Signal::TERM);
+    let served = Server::start(serve);
     let warning = "proglog: PROGLOG_TOKENS_FILE is not a variable of the server, and has no effect; did you mean PROGLOG_TOKENS?\n";
-    assert_eq!(served.0.end().2, warning);
+    assert_eq!(served.stop(), warning);
 }
 
 #[test]
@@ -182,7 +178,7 @@ fn the_health_check_of_the_image_asks_the_server() {
         check.output().unwrap().status.success()
     };
     let site = Site::new("native", &["--allow-host", "log.example"]);
-    let url = site.served().1.clone();
+    let url = site.served().url.clone();
     assert!(check(&url, "log.example,other") && !check(&url, ""));
     assert!(!check("http://127.0.0.1:0", "log.example"));
 }

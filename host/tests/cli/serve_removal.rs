@@ -6,10 +6,11 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use proglog::{Log, Offset, Options};
+use proglog_harness::{skip, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -29,15 +30,6 @@ on_both_engines!(
     a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion,
 );
 
-#[track_caller]
-pub(crate) fn until(mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(60), "waited in vain");
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Unmounts a directory when it is dropped.
 pub(crate) struct Mounted(PathBuf);
 
@@ -54,9 +46,7 @@ impl Site {
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]);
         if !(mount.arg(root.path()).output()).is_ok_and(|it| it.status.success()) {
-            eprintln!(
-                "skipped: this test needs the right to mount; the simulator has a full disk too"
-            );
+            skip("the right to mount");
             return None;
         }
         Some((
@@ -91,15 +81,17 @@ fn expired_streams_do_not_use_up_the_inodes(engine: &str) {
         for chat in 0..50 {
             site.create(&format!("{round}-{chat}"), &[("stream-ttl", "1")], "1");
         }
-        until(|| site.metric("streams") == 0);
+        wait_until("all streams have expired", || site.metric("streams") == 0);
     }
     assert!(!oldest.exists());
-    until(|| site.metric("disk_free_inodes") >= 100);
+    wait_until("the inodes are free", || {
+        site.metric("disk_free_inodes") >= 100
+    });
     assert!(site.metric("removed_streams") > 10, "too many were deleted");
 
     // Once only the reserved inodes are left, creating streams fails, but appends to existing streams succeed.
     let mut names = (0..).map(|it| format!("PUT /v1/stream/live{it}"));
-    until(|| {
+    wait_until("the inodes stay short", || {
         let mut statuses = names.by_ref().map(|it| site.send(&it, &[], "1").status());
         assert_eq!(statuses.find(|&it| it != 201), Some(507));
         // Emptying the journal frees inodes, so repeat until the journal is empty and inodes are still short.
@@ -121,7 +113,7 @@ fn a_stream_can_be_deleted_when_no_inode_is_free(engine: &str) {
     // Deleting `a` has to write a new `stream.json`, because `a` has a fork.
     site.ok("DELETE /v1/stream/a", "");
     site.ok("DELETE /v1/stream/f", "");
-    until(|| site.removed().is_empty());
+    wait_until("the files are deleted", || site.removed().is_empty());
 }
 
 fn the_time_of_removed_files_survives_a_restart(engine: &str) {
@@ -149,13 +141,15 @@ fn the_time_of_removed_files_survives_a_restart(engine: &str) {
     let unnamed = site.file(".removed-0000000000000001", "");
     fs::rename(site.file("unnamed", ""), &unnamed).unwrap();
     site.start();
-    until(|| !aged.exists() && !unnamed.exists());
+    wait_until("the old files are deleted", || {
+        !aged.exists() && !unnamed.exists()
+    });
     assert_eq!(site.removed().len(), 2);
 
     let site = Site::new(engine, &["--keep-removed", "0s"]);
     site.create("a", &[], "1");
     site.ok("DELETE /v1/stream/a", "");
-    until(|| site.removed().is_empty());
+    wait_until("the files are deleted", || site.removed().is_empty());
 }
 
 fn expired_streams_stay_expired_after_a_stop(engine: &str) {
@@ -166,9 +160,9 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
         site.create(name, &[("stream-ttl", "2")], "1");
     }
     // Suspend the server, so that time passes without its background work running.
-    site.served().0.signal(Signal::STOP);
+    site.served().process.signal(Signal::STOP);
     thread::sleep(Duration::from_millis(2100));
-    site.served().0.signal(Signal::TERM);
+    site.served().process.signal(Signal::TERM);
     assert_eq!(site.end(Signal::CONT), "");
     let [mirrored, copied] = ["mirrored", "copied"].map(|it| site.beside(it));
     (mirror(&site.dir, &mirrored).catch_up(&mut |_| ControlFlow::Continue(()))).unwrap();
@@ -180,7 +174,9 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
         assert_eq!(site.read("lasting"), "[1]");
     };
     assert_expired(&mut site);
-    until(|| site.removed().len() == names.len() && !site.dir.join("expired.json").exists());
+    wait_until("the streams are removed", || {
+        site.removed().len() == names.len() && !site.dir.join("expired.json").exists()
+    });
     for copy in [mirrored, copied] {
         site.end(Signal::TERM);
         fs::remove_dir_all(&site.dir).unwrap();
@@ -237,7 +233,7 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
     );
     assert_eq!(site.read("s"), "[1]");
     fs::remove_file(site.beside("filler")).unwrap();
-    until(|| site.metric(metric) == 0);
+    wait_until("the report ends", || site.metric(metric) == 0);
     let logged = site.end(Signal::TERM);
     for line in [
         "disk_full begins: streams refuse appends",
@@ -277,7 +273,7 @@ fn an_unfinished_cut_stops_no_read_on_a_full_disk(engine: &str) {
         assert_eq!(site.send("HEAD /v1/stream/s", &[], "").status(), 200);
     }
     fs::remove_file(filler).unwrap();
-    until(|| site.append("s", "4") == 204);
+    wait_until("an append succeeds", || site.append("s", "4") == 204);
     assert_eq!(site.read("s"), "[0,1,2,4]");
 }
 
@@ -329,7 +325,7 @@ fn replace_and_read(engine: &str, part_of: fn(&Path) -> PathBuf) {
     site.append("s", "2");
     fs::rename(part_of(&site.dir), site.beside("old")).unwrap();
     fs::rename(part_of(&backup), part_of(&site.dir)).unwrap();
-    until(|| site.get("s?offset=now").status() == 500);
+    wait_until("reads fail", || site.get("s?offset=now").status() == 500);
     for path in [
         "stream/s",
         "stream/other",
@@ -420,7 +416,9 @@ fn a_stream_stops_when_its_directory_is_replaced_by_a_copy() {
     site.append("s", "2");
     fs::rename(site.file("s", ""), site.beside("old")).unwrap();
     fs::rename(backup.join("streams/s"), site.file("s", "")).unwrap();
-    until(|| site.get("s").0.body().contains("restart the server"));
+    wait_until("the move is noticed", || {
+        site.get("s").0.body().contains("restart the server")
+    });
     assert_eq!(["s", "other"].map(|it| site.append(it, "3")), [500, 204]);
     assert!(
         site.end(Signal::TERM)

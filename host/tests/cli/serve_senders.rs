@@ -4,13 +4,13 @@
 use std::fs;
 
 use proglog::{Log, NewRecord, Options};
+use proglog_harness::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
     append_files::add,
     program::{base64, on_both_engines},
-    serve_removal::until,
     served::Site,
 };
 
@@ -141,8 +141,8 @@ fn a_copy_of_the_root_log_knows_the_producers_of_removed_records(engine: &str) {
     fill(&site, "");
     site.ok("DELETE /v1/records?offset=0", "");
     let file = site.beside("export");
-    assert_eq!(site.run("export", &[&site.served().1, &file]).0, 0);
-    let imported = copy.run("import", &[&copy.served().1, &file, &"--append"]);
+    assert_eq!(site.run("export", &[&site.served().url, &file]).0, 0);
+    let imported = copy.run("import", &[&copy.served().url, &file, &"--append"]);
     assert_eq!(imported.0, 0, "{}", imported.1);
     copy.kill_and_start();
     assert_eq!(post(&copy, "", &[1]), (200, json!(0)));
@@ -317,7 +317,7 @@ fn a_root_log_with_senders_takes_plain_appends_after_a_backup_replaces_its_direc
     fs::rename(&site.dir, site.beside("before")).unwrap();
     fs::rename(&backup, &site.dir).unwrap();
     assert!(append() >= 500);
-    until(|| append() == 200);
+    wait_until("an append succeeds", || append() == 200);
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn a_followed_files_lines_do_not_come_again_after_a_removal() {
         site.create("s", &[], "");
         let resume = |site: &Site| {
             let url = if log.is_empty() {
-                site.served().1.clone()
+                site.served().url.clone()
             } else {
                 site.url("s")
             };

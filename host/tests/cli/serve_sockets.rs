@@ -10,13 +10,14 @@ use std::{
 };
 
 use axum::http::StatusCode;
+use proglog_harness::{Running, wait_until};
 use proglog_host::http::serve;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 use tokio::{net::TcpListener, sync::oneshot, task::spawn_blocking};
 
-use crate::program::{Running, failed, on_both_engines, printed, proglog};
+use crate::program::{self, failed, on_both_engines, printed, proglog};
 use crate::server::{Server, base64};
 
 on_both_engines!(
@@ -210,7 +211,9 @@ fn a_stop_lets_a_request_in_flight_finish(engine: &str) {
     let mut idle = connect(&url);
     let mut request = begin_append(&url);
     served.signal(Signal::TERM);
-    wait_until(|| TcpStream::connect(address(&url)).is_err());
+    wait_until("the port is closed", || {
+        TcpStream::connect(address(&url)).is_err()
+    });
     // The idle connection is closed, and the request that was already sent gets its answer.
     assert_eq!(idle.read(&mut [0]).unwrap(), 0);
     write!(request, "}}").unwrap();
@@ -247,7 +250,9 @@ fn a_second_signal_ends_at_once(engine: &str) {
     let (served, url) = start(engine, &log, &[]);
     let _request = begin_append(&url);
     served.signal(Signal::TERM);
-    wait_until(|| TcpStream::connect(address(&url)).is_err());
+    wait_until("the port is closed", || {
+        TcpStream::connect(address(&url)).is_err()
+    });
     served.signal(Signal::INT);
     assert_eq!(served.end().0, Some(130));
     printed(proglog(engine, "verify", &[&log.path()]), b"");
@@ -260,7 +265,7 @@ fn buffered_records_are_synced_in_time(engine: &str) {
     let posted = agent().post(&url).send(r#"{"record":"aGk="}"#).unwrap();
     assert_eq!(posted.status(), StatusCode::OK);
     let started = Instant::now();
-    wait_until(|| {
+    wait_until("the record is durable", || {
         assert!(
             started.elapsed() < Duration::from_secs(30),
             "the record must be synced in time"
@@ -303,17 +308,8 @@ fn a_port_that_is_taken_is_told(engine: &str) {
 
 /// Starts the server on a free port, and returns it with its URL.
 fn start(engine: &str, log: &TempDir, args: &[&str]) -> (Running, String) {
-    let mut command = proglog(engine, "serve", &[&"--dir", &log.path()]);
-    command.args(["--listen", "127.0.0.1:0"]).args(args);
-    let mut served = Running::start(command);
-    let line = served.line();
-    let url = line
-        .split_whitespace()
-        .find(|word| word.starts_with("http://"));
-    let url = url
-        .unwrap_or_else(|| panic!("no URL in {line:?}"))
-        .to_owned();
-    (served, url)
+    let server = proglog_harness::Server::start(program::serve(engine, log.path(), args));
+    (server.process, server.url)
 }
 
 fn address(url: &str) -> String {
@@ -345,12 +341,6 @@ fn begin_append(url: &str) -> TcpStream {
     assert_eq!(&told, go_on);
     write!(stream, "{body}").unwrap();
     stream
-}
-
-fn wait_until(condition: impl Fn() -> bool) {
-    while !condition() {
-        thread::sleep(Duration::from_millis(5));
-    }
 }
 
 fn agent() -> ureq::Agent {

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use proglog::{Next, Offset, Options};
+use proglog_harness::Running;
 use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use rustix::process::Signal;
 
 use crate::{
-    program::{Running, on_both_engines, proglog},
+    program::{on_both_engines, proglog},
     served::Site,
 };
 

@@ -1,19 +1,14 @@
 //! Tests streams over sockets: acknowledged messages survive a server kill, without duplicates. The protocol's
 //! conformance suite runs in `www/test/streams.test.js`.
 
-use std::{
-    fs,
-    process::{Command, Stdio},
-    thread,
-};
+use std::{fs, thread};
 
-use rustix::process::Signal;
+use proglog_harness::{Server, piped};
 use tempfile::tempdir;
-use ureq::http::Method;
 
 use crate::{
-    program::on_both_engines,
-    served::{JSON, Served, Site},
+    program::{on_both_engines, serve},
+    served::{Answer, JSON, Site},
 };
 
 on_both_engines!(
@@ -24,11 +19,22 @@ on_both_engines!(
     requests_are_answered_during_a_compaction,
 );
 
+/// Sends a request to a stream, with exactly these headers.
+fn ask(server: &Server, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    let line = format!("{method} /v1/stream/{path}");
+    Answer(server.try_send(&line, headers, body.as_bytes()).unwrap())
+}
+
+fn kill(mut server: Server) {
+    assert_eq!(server.process.ended(), None);
+    server.process.kill();
+}
+
 fn what_was_acknowledged_survives_a_killed_server(engine: &str) {
     let directory = tempdir().unwrap();
-    let mut served = Served::start(engine, directory.path());
+    let mut served = Server::start(serve(engine, directory.path(), &[]));
     assert_eq!(
-        served.ask(Method::PUT, "Shop/orders", &[JSON], "").status(),
+        ask(&served, "PUT", "Shop/orders", &[JSON], "").status(),
         201
     );
     for seq in 0..40_u64 {
@@ -40,25 +46,28 @@ fn what_was_acknowledged_survives_a_killed_server(engine: &str) {
             ("producer-seq", &text),
         ];
         let body = format!("[{{\"order\":{seq}}},{{\"paid\":{seq}}}]");
-        let append = |served: &Served| served.ask(Method::POST, "Shop/orders", &producer, &body);
+        let append = |served: &Server| ask(served, "POST", "Shop/orders", &producer, &body);
         assert_eq!(append(&served).status(), 200);
         if seq % 10 == 9 {
-            served = served.killed(engine, directory.path());
+            kill(served);
+            served = Server::start(serve(engine, directory.path(), &[]));
             // The client does not know whether its last append has arrived, and sends it again.
             let again = append(&served);
             assert_eq!(again.status(), 204);
             assert_eq!(again.header("producer-seq"), text);
         }
     }
-    let closed = served.ask(
-        Method::POST,
+    let closed = ask(
+        &served,
+        "POST",
         "Shop/orders",
         &[("stream-closed", "true")],
         "",
     );
     assert_eq!(closed.status(), 204);
-    let served = served.killed(engine, directory.path());
-    let read = served.ask(Method::GET, "Shop/orders?offset=-1", &[], "");
+    kill(served);
+    let served = Server::start(serve(engine, directory.path(), &[]));
+    let read = ask(&served, "GET", "Shop/orders?offset=-1", &[], "");
     let expected: Vec<_> = (0..40)
         .map(|seq| format!("{{\"order\":{seq}}},{{\"paid\":{seq}}}"))
         .collect();
@@ -69,13 +78,10 @@ fn what_was_acknowledged_survives_a_killed_server(engine: &str) {
             .ends_with("_0000000000000080")
     );
     assert_eq!(
-        served
-            .ask(Method::POST, "Shop/orders", &[JSON], "1")
-            .status(),
+        ask(&served, "POST", "Shop/orders", &[JSON], "1").status(),
         409
     );
-    served.0.signal(Signal::TERM);
-    assert_eq!(served.0.end().0, Some(0));
+    served.stop();
 }
 
 fn directories_of_others_are_left_alone(engine: &str) {
@@ -86,18 +92,15 @@ fn directories_of_others_are_left_alone(engine: &str) {
     }
     fs::write(streams.join("mine/notes"), "kept").unwrap();
     fs::write(streams.join("damaged/stream.json"), "{").unwrap();
-    let mut served = Served::start(engine, directory.path());
-    let told = served.0.error_line();
+    let mut served = Server::start(serve(engine, directory.path(), &[]));
+    let told = served.process.error_line();
     assert!(
         told.contains("stream.json in") && told.contains("damaged is invalid"),
         "{told}"
     );
-    assert_eq!(served.ask(Method::GET, "mine", &[], "").status(), 404);
-    assert_eq!(served.ask(Method::PUT, "mine", &[JSON], "").status(), 500);
-    assert_eq!(
-        served.ask(Method::PUT, "another", &[JSON], "").status(),
-        201
-    );
+    assert_eq!(ask(&served, "GET", "mine", &[], "").status(), 404);
+    assert_eq!(ask(&served, "PUT", "mine", &[JSON], "").status(), 500);
+    assert_eq!(ask(&served, "PUT", "another", &[JSON], "").status(), 201);
     assert_eq!(fs::read(streams.join("mine/notes")).unwrap(), b"kept");
     assert_eq!(fs::read(streams.join("damaged/stream.json")).unwrap(), b"{");
 }
@@ -105,19 +108,19 @@ fn directories_of_others_are_left_alone(engine: &str) {
 fn a_file_in_the_place_of_the_streams_keeps_no_server_from_starting(engine: &str) {
     let directory = tempdir().unwrap();
     fs::write(directory.path().join("streams"), "kept").unwrap();
-    let mut served = Served::start(engine, directory.path());
-    assert!(served.0.error_line().contains("could not read"));
-    assert_eq!(served.ask(Method::PUT, "a", &[JSON], "").status(), 500);
+    let mut served = Server::start(serve(engine, directory.path(), &[]));
+    assert!(served.process.error_line().contains("could not read"));
+    assert_eq!(ask(&served, "PUT", "a", &[JSON], "").status(), 500);
     assert_eq!(fs::read(directory.path().join("streams")).unwrap(), b"kept");
 }
 
 fn a_page_that_a_user_appended_runs_no_script(engine: &str) {
     let directory = tempdir().unwrap();
-    let served = Served::start(engine, directory.path());
+    let served = Server::start(serve(engine, directory.path(), &[]));
     let page = "<script>fetch('/')</script>";
     let html = [("content-type", "text/html")];
-    assert_eq!(served.ask(Method::PUT, "page", &html, page).status(), 201);
-    let read = served.ask(Method::GET, "page", &[], "");
+    assert_eq!(ask(&served, "PUT", "page", &html, page).status(), 201);
+    let read = ask(&served, "GET", "page", &[], "");
     assert_eq!(read.0.body(), page);
     assert_eq!(read.header("content-type"), "text/html");
     assert!(
@@ -130,7 +133,7 @@ fn a_page_that_a_user_appended_runs_no_script(engine: &str) {
 #[test]
 fn more_streams_are_used_than_the_process_can_have_open() {
     let directory = tempdir().unwrap();
-    let mut command = Command::new("sh");
+    let mut command = piped("sh");
     command.args([
         "-c",
         r#"ulimit -n 200 && exec "$0" serve --listen 127.0.0.1:0 --dir "$1""#,
@@ -138,22 +141,16 @@ fn more_streams_are_used_than_the_process_can_have_open() {
     command
         .arg(env!("CARGO_BIN_EXE_proglog"))
         .arg(directory.path());
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let served = Served::of(command);
+    let served = Server::start(command);
     for name in 0..60 {
         assert_eq!(
-            served
-                .ask(Method::PUT, &name.to_string(), &[JSON], "1")
-                .status(),
+            ask(&served, "PUT", &name.to_string(), &[JSON], "1").status(),
             201
         );
     }
     for name in 0..60 {
         assert_eq!(
-            served.ask(Method::GET, &name.to_string(), &[], "").0.body(),
+            ask(&served, "GET", &name.to_string(), &[], "").0.body(),
             "[1]"
         );
     }

@@ -289,7 +289,7 @@ fn a_new_token_works_at_once_and_a_bad_byte_spoils_its_line_only() {
 #[test]
 fn a_short_lived_token_has_no_more_than_its_maker() {
     let users = Users::start();
-    let (backend, url) = (&users.backend, &users.site.served().1);
+    let (backend, url) = (&users.backend, &users.site.served().url);
     let al = token(
         &format!("{url} al --expires 1h --read app/* --create app/al/*"),
         backend,
@@ -458,7 +458,7 @@ const EVENTS: [&str; 2] = [
 fn events_end_when_their_token_expires() {
     let users = Users::start();
     let token = &users.issue(&users.ops, json!({"read": ["*"], "ttl_seconds": 1}));
-    let url = &users.site.served().1;
+    let url = &users.site.served().url;
     thread::scope(|scope| {
         for path in EVENTS {
             scope.spawn(move || {
@@ -482,7 +482,7 @@ fn live_reads_end_when_their_token_is_revoked() {
     let open = |path| {
         tokens
             .each_ref()
-            .map(|it| get(&users.site.served().1, path, it))
+            .map(|it| get(&users.site.served().url, path, it))
     };
     let mut reads: Vec<_> = EVENTS.into_iter().flat_map(open).collect();
     let mut wait_for = |text: &str| {

@@ -1,80 +1,14 @@
-//! Runs `proglog serve`, and sends it requests.
+//! A restartable server with JSON streams.
 
-use std::{
-    ffi::OsStr,
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{ffi::OsStr, fs, path::PathBuf};
 
+use proglog_harness::Server;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use ureq::http::{Method, Response};
+use ureq::http::Response;
 
-use crate::program::{Running, flip_a_bit, proglog};
-
-/// A running server, and its URL.
-pub(crate) struct Served(pub(crate) Running, pub(crate) String);
-
-impl Served {
-    pub(crate) fn start(engine: &str, directory: &Path) -> Self {
-        let args: [&dyn AsRef<std::ffi::OsStr>; 4] =
-            [&"--dir", &directory, &"--listen", &"127.0.0.1:0"];
-        Self::of(proglog(engine, "serve", &args))
-    }
-
-    pub(crate) fn of(command: Command) -> Self {
-        let mut served = Running::start(command);
-        let line = served.line();
-        let url = line
-            .split_whitespace()
-            .find(|word| word.starts_with("http://"));
-        let url = url.expect("the server's URL").to_owned();
-        Self(served, url)
-    }
-
-    /// Kills the server, and starts another on the same directory.
-    pub(crate) fn killed(self, engine: &str, directory: &Path) -> Self {
-        self.0.signal(Signal::KILL);
-        // The directory is locked until the process has ended.
-        assert_eq!(self.0.end().0, None);
-        Self::start(engine, directory)
-    }
-
-    /// Sends a request to a stream.
-    pub(crate) fn ask(
-        &self,
-        method: Method,
-        path: &str,
-        headers: &[(&str, &str)],
-        body: &str,
-    ) -> Answer {
-        self.request(method, &format!("/v1/stream/{path}"), headers, body)
-    }
-
-    pub(crate) fn request(
-        &self,
-        method: Method,
-        path: &str,
-        headers: &[(&str, &str)],
-        body: &str,
-    ) -> Answer {
-        let agent: ureq::Agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .build()
-            .into();
-        let mut request = ureq::http::Request::builder()
-            .method(method)
-            .uri(format!("{}{path}", self.1));
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        let mut response = agent.run(request.body(body.to_owned()).unwrap()).unwrap();
-        let body = response.body_mut().read_to_string().unwrap();
-        Answer(response.map(|_| body))
-    }
-}
+use crate::program::{flip_a_bit, proglog};
 
 pub(crate) struct Answer(pub(crate) Response<String>);
 
@@ -98,7 +32,7 @@ pub(crate) fn at(offset: u64) -> String {
 
 /// A restartable server in a temporary directory, with methods for JSON streams.
 pub(crate) struct Site {
-    served: Option<Served>,
+    served: Option<Server>,
     engine: String,
     flags: Vec<String>,
     root: TempDir,
@@ -111,7 +45,7 @@ impl Site {
     }
 
     pub(crate) fn of(engine: &str, flags: &[&str], root: TempDir) -> Self {
-        let flags = ["--listen", "127.0.0.1:0", "--disk-reserve", "1M"]
+        let flags = ["--disk-reserve", "1M"]
             .iter()
             .chain(flags)
             .map(|&it| it.to_owned())
@@ -131,14 +65,14 @@ impl Site {
     pub(crate) fn start(&mut self) {
         let mut command = proglog(&self.engine, "serve", &[&"--dir", &self.dir]);
         command.args(&self.flags);
-        self.served = Some(Served::of(command));
+        self.served = Some(Server::start(command));
     }
 
     /// Ends the server, and returns its standard error.
     pub(crate) fn end(&mut self, signal: Signal) -> String {
         let served = self.served.take().unwrap();
-        served.0.signal(signal);
-        served.0.end().2
+        served.process.signal(signal);
+        served.process.end().2
     }
 
     pub(crate) fn kill_and_start(&mut self) {
@@ -146,7 +80,7 @@ impl Site {
         self.start();
     }
 
-    pub(crate) fn served(&self) -> &Served {
+    pub(crate) fn served(&self) -> &Server {
         self.served.as_ref().unwrap()
     }
 
@@ -165,7 +99,7 @@ impl Site {
     }
 
     pub(crate) fn url(&self, stream: &str) -> String {
-        format!("{}/v1/stream/{stream}", self.served().1)
+        format!("{}/v1/stream/{stream}", self.served().url)
     }
 
     /// Returns a path beside the server's directory.
@@ -213,22 +147,13 @@ impl Site {
 
     /// Sends a request such as `PUT /v1/stream/a` with a body of JSON.
     pub(crate) fn send(&self, request: &str, headers: &[(&str, &str)], body: &str) -> Answer {
-        let (method, path) = request.split_once(' ').unwrap();
-        let json = headers.iter().all(|it| it.0 != JSON.0).then_some(JSON);
-        self.served().request(
-            method.parse().unwrap(),
-            path,
-            &[json.as_slice(), headers].concat(),
-            body,
-        )
+        Answer(self.served().exchange(request, headers, body.as_bytes()))
     }
 
     /// Sends a request that must succeed, and returns the answer's JSON.
     #[track_caller]
     pub(crate) fn ok(&self, request: &str, body: &str) -> Value {
-        let answer = self.send(request, &[], body);
-        assert!(answer.0.status().is_success(), "{request}: {:?}", answer.0);
-        serde_json::from_str(answer.0.body()).unwrap_or_default()
+        serde_json::from_str(&self.served().ok(request, body)).unwrap_or_default()
     }
 
     #[track_caller]
@@ -252,13 +177,7 @@ impl Site {
 
     /// Appends as a producer, and returns the status: 200 for a new request, 204 for a retry.
     pub(crate) fn produce(&self, stream: &str, producer: &str, seq: u64, body: &str) -> u16 {
-        let headers = [
-            ("producer-id", producer),
-            ("producer-epoch", "0"),
-            ("producer-seq", &seq.to_string()),
-        ];
-        self.send(&format!("POST /v1/stream/{stream}"), &headers, body)
-            .status()
+        self.served().produce(stream, producer, seq, body)
     }
 
     pub(crate) fn close(&self, stream: &str, body: &str) {

@@ -3,11 +3,10 @@
 
 use std::fs;
 
+use proglog_harness::Running;
 use serde_json::json;
 
-use crate::program::{
-    NewLog, Running, failed, files, json_lines, on_both_engines, printed, proglog,
-};
+use crate::program::{NewLog, failed, files, json_lines, on_both_engines, printed, proglog};
 
 on_both_engines!(
     a_copy_is_a_log_and_neither_changes_the_other,

@@ -8,13 +8,11 @@ use std::{
     thread,
 };
 
+use proglog_harness::Server;
 use serde_json::json;
 use tempfile::{TempDir, tempdir};
 
-use crate::{
-    program::{failed, json_lines, printed, proglog},
-    remote::Served,
-};
+use crate::program::{self, failed, json_lines, printed, proglog};
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_proglog"));
@@ -36,9 +34,9 @@ fn assert_fails(command: Command, code: i32, words: &str) {
     );
 }
 
-fn serve() -> (Served, TempDir) {
+fn serve() -> (Server, TempDir) {
     let root = tempdir().unwrap();
-    let served = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let served = Server::start(program::serve("native", root.path(), &[]));
     (served, root)
 }
 
@@ -179,7 +177,7 @@ fn a_token_has_only_its_rights() {
         "token", &tokens, "ada", "--create", "ada/*", "--read", "ada/*",
     ]);
     let log = root.path().join("log");
-    let served = Served::start("native", &log, "127.0.0.1:0", &["--tokens", &tokens]);
+    let served = Server::start(program::serve("native", &log, &["--tokens", &tokens]));
     let with = |token: &str, verb: &str, path: &str| {
         let mut command = command(&[verb, &format!("{}{path}", served.url)]);
         command.env("PROGLOG_TOKEN", token);

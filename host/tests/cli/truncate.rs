@@ -1,9 +1,10 @@
 //! `proglog truncate` removes exactly the records that it reports.
 
 use proglog::{Log, Offset, Options};
+use proglog_harness::Running;
 use serde_json::{Value, json};
 
-use crate::program::{NewLog, Running, failed, files, json_lines, on_both_engines, printed};
+use crate::program::{NewLog, failed, files, json_lines, on_both_engines, printed};
 
 on_both_engines!(
     whole_segments_go_from_the_beginning,

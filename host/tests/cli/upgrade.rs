@@ -10,13 +10,12 @@ use std::{
     time::Duration,
 };
 
+use proglog_harness::Running;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 
-use crate::program::{
-    NewLog, Running, failed, files, json_lines, on_both_engines, printed, proglog, run,
-};
+use crate::program::{NewLog, failed, files, json_lines, on_both_engines, printed, proglog, run};
 
 on_both_engines!(
     what_is_in_order_is_taken_over,

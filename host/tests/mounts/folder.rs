@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     ffi::OsStr,
     fs::{self, File, Permissions},
-    io::{self, Write as _},
+    io,
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown},
     path::{Path, PathBuf},
     sync::{
@@ -44,7 +44,7 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    /// Mounts a folder. If that is not allowed here, says so on standard error and returns `None`.
+    /// Mounts a folder. If that is not allowed here, reports the test as skipped and returns `None`.
     pub(crate) fn new(folder: &Path, behaviour: Behaviour) -> Option<Self> {
         let place = tempfile::tempdir().unwrap();
         let files = Folder {
@@ -56,9 +56,7 @@ impl Mounted {
         match fuser::spawn_mount(files, place.path(), &Config::default()) {
             Ok(_session) => Some(Self { _session, place }),
             Err(e) => {
-                // Do not use `eprintln!`: the test harness hides its output when a test passes.
-                let said = format!("SKIPPED: no file system can be mounted here: {e}\n");
-                io::stderr().write_all(said.as_bytes()).unwrap();
+                proglog_harness::skip(&format!("the right to mount with FUSE ({e})"));
                 None
             }
         }

@@ -8,6 +8,7 @@ mod program;
 use std::{fs, path::Path, process::Output, thread};
 
 use proglog::Limitation;
+use proglog_harness::Server;
 use rustix::{
     fs::{FlockOperation, fcntl_lock},
     io::Errno,
@@ -15,7 +16,7 @@ use rustix::{
 
 use self::{
     folder::{Behaviour, HOLD, Mounted},
-    program::{Running, on_both_engines, proglog, run, stderr},
+    program::{on_both_engines, proglog, run, stderr},
 };
 
 on_both_engines!(
@@ -137,19 +138,15 @@ fn a_stream_on_a_disk_that_hangs_holds_up_no_other(engine: &str) {
     let Some(mounted) = Mounted::new(folder.path(), behaviour) else {
         return;
     };
-    let args: [&dyn AsRef<std::ffi::OsStr>; 4] =
-        [&"--dir", &directory.path(), &"--listen", &"127.0.0.1:0"];
     let serve = || {
-        let mut server = Running::start(proglog(engine, "serve", &args));
-        let line = server.line();
-        let url = line.split_whitespace().find(|word| word.contains("://"));
-        (server, format!("{}/v1/stream", url.unwrap()))
+        let server = Server::start(program::serve(engine, directory.path(), &[]));
+        let url = format!("{}/v1/stream", server.url);
+        (server, url)
     };
     let append = |log: String| run(proglog("native", "append", &[&log]), b"a\n").status;
     let (server, url) = serve();
     assert!(append(format!("{url}/slow")).success());
-    server.signal(rustix::process::Signal::TERM);
-    server.end();
+    server.stop();
     // Move the stream's files to the mount that can hang, and leave a symbolic link.
     let slow = directory.path().join("streams/slow");
     for file in fs::read_dir(&slow).unwrap() {
@@ -181,6 +178,5 @@ fn a_stream_on_a_disk_that_hangs_holds_up_no_other(engine: &str) {
     for append in waiting {
         assert!(append.join().unwrap().success());
     }
-    server.signal(rustix::process::Signal::TERM);
-    assert_eq!(server.end().0, Some(0));
+    server.stop();
 }

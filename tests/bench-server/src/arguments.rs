@@ -19,7 +19,7 @@ Usage: proglog-bench-server [OPTIONS]
                      join-1, join-3; with --postgres also on-postgres, on-postgres-3, postgres
   --rounds N         Measure everything this often [default: 3]
   --seconds S        For a rough figure: end each load after this time, and do not sync the disk before it
-  --proglog PROGRAM  [default: target/release/proglog]
+  --proglog PROGRAM  [default: target/release-lto/proglog]
   --peer PROGRAM     [default: target/peer/bin/durable-streams-server]
   --port PORT        First of ten ports on 127.0.0.1 [default: 18400]
   --dir DIR          Put the data into DIR/bench-server-PORT, which is removed afterwards [default: .]
@@ -49,7 +49,7 @@ impl Arguments {
             base: Subject::Peer,
             rounds: 3,
             time: None,
-            proglog: "target/release/proglog".into(),
+            proglog: "target/release-lto/proglog".into(),
             peer: "target/peer/bin/durable-streams-server".into(),
             port: 18_400,
             directory: ".".into(),

@@ -7,14 +7,14 @@ use proglog::{
     AppendOptions, Clock, Durability, GapCause, Log, MemoryBackend, NewRecord, Next, Offset,
     Options, Retention,
 };
+use proglog_harness::wait_until;
 use proglog_host::{Engine, ErrorKind, Mode};
 use serde_json::json;
 
 use crate::{
-    nodes::{Nodes, SYNCED, wait_until},
+    nodes::{Nodes, SYNCED},
     postgres::Postgres,
-    served::Served,
-    store::{Store, on_each_store},
+    store::{Store, on_each_store, serve},
 };
 
 on_each_store!(plain:
@@ -198,7 +198,7 @@ fn stray_messages_are_skipped_and_lost_or_changed_ones_are_damage() {
 fn another_server_continues_with_streams_producers_and_readers() {
     // Lower `max_payload`, so that the producers' state spans several NATS messages.
     let nodes = Nodes::start(1, &format!("{SYNCED}\nmax_payload: 4KB"));
-    let mut first = Served::start(&nodes, "--dir shop");
+    let mut first = serve(&nodes, "--dir shop");
     for stream in ["a/b", "gone"] {
         first.ok(&format!("PUT /v1/stream/{stream}"), "");
     }
@@ -222,7 +222,7 @@ fn another_server_continues_with_streams_producers_and_readers() {
     first.process.kill();
     wait_until("the log is free", || other_writer() == Some(0));
 
-    let second = Served::start(&nodes, "--dir ./shop/");
+    let second = serve(&nodes, "--dir ./shop/");
     assert_eq!(second.produce("a/b", "7", 0, "1"), 204);
     assert_eq!(second.ok("GET /v1/stream/a/b?reader=billing", ""), "[3]");
     assert_eq!(second.ask("GET /v1/stream/gone", &[], "").0, 404);

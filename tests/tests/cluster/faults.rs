@@ -14,13 +14,14 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Offset, Options};
+use proglog_harness::{Running, Server, wait_until};
 use proglog_host::Mode;
-use proglog_tests::{program::Running, seeds};
+use proglog_tests::seeds;
 use rustix::process::Signal;
 
 use crate::{
-    nodes::{Nodes, SYNCED, signal, wait_until},
-    served::Served,
+    nodes::{Nodes, SYNCED, signal},
+    store::serve,
 };
 
 /// Where a node keeps its messages.
@@ -50,7 +51,7 @@ struct Load {
 impl Load {
     /// Appends until `is_over` is set, and returns the count. Odd-numbered clients append to a stream as producers.
     /// Even-numbered ones append to `/` without a producer or retries, so any duplicate is the engine's fault.
-    fn run(&self, server: &Served, client: usize) -> u64 {
+    fn run(&self, server: &Server, client: usize) -> u64 {
         let mut sequence = 0;
         while !self.is_over.load(SeqCst) {
             let (began, value) = (Instant::now(), format!("[{client},{sequence}]"));
@@ -146,7 +147,7 @@ fn overwrite_middle(bytes: &mut [u8]) -> bool {
 #[test]
 fn a_leader_with_damaged_messages_hides_no_stream_and_no_record() {
     let (mut nodes, copy) = (Nodes::start(3, SYNCED), tempfile::tempdir().unwrap());
-    let server = Served::start(&nodes, "--dir shop --nats-timeout 150s");
+    let server = serve(&nodes, "--dir shop --nats-timeout 150s");
     server.ok("PUT /v1/stream/s", "[1]");
     server.ok("POST /v1/stream/s", r#""the last one""#);
     drop(server);
@@ -182,7 +183,7 @@ fn a_leader_with_damaged_messages_hides_no_stream_and_no_record() {
 #[test]
 fn every_acknowledged_append_is_there_once_whatever_one_node_does() {
     let mut nodes = Nodes::start(3, SYNCED);
-    let server = &Served::start(&nodes, "--dir load --nats-timeout 150s");
+    let server = &serve(&nodes, "--dir load --nats-timeout 150s");
     server.ok("PUT /v1/stream/s", "");
     let load = &Load::default();
     let acknowledged: Vec<u64> = thread::scope(|scope| {
@@ -220,7 +221,7 @@ fn without_a_majority_appends_fail_and_then_go_on_by_themselves() {
     let mut nodes = Nodes::start(3, SYNCED);
     // Create the log now: a new cluster's first stream can take longer than the timeout of the server below.
     nodes.home("log").open(Mode::Write, Options::new()).unwrap();
-    let server = Served::start(&nodes, "--dir log --nats-timeout 3s");
+    let server = serve(&nodes, "--dir log --nats-timeout 3s");
     wait_until("the stream exists", || {
         server.ask("PUT /v1/stream/s", &[], "[0]").0 < 300
     });
@@ -266,14 +267,14 @@ fn a_writer_that_wakes_up_after_it_was_replaced_appends_nothing() {
 #[test]
 fn a_server_that_wakes_up_after_it_was_replaced_removes_nothing_and_ends() {
     let nodes = Nodes::start(1, SYNCED);
-    let mut old = Served::start(&nodes, "--dir log");
+    let mut old = serve(&nodes, "--dir log");
     assert_eq!(
         old.ask("PUT /v1/stream/s", &[("stream-ttl", "2")], "").0,
         201
     );
     signal(old.process.id(), Signal::STOP);
     thread::sleep(Duration::from_secs(1));
-    let new = Served::start(&nodes, "--dir log");
+    let new = serve(&nodes, "--dir log");
     new.ask("DELETE /v1/stream/s", &[], "");
     new.ok("PUT /v1/stream/s", "1");
     signal(old.process.id(), Signal::CONT);
@@ -286,7 +287,7 @@ fn a_server_that_wakes_up_after_it_was_replaced_removes_nothing_and_ends() {
 #[test]
 fn a_batch_that_a_full_node_stores_in_part_does_not_count() {
     let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 5000000 }"));
-    let server = Served::start(&nodes, "--dir log");
+    let server = serve(&nodes, "--dir log");
     let batch = serde_json::json!(vec!["x".repeat(1000); 2000]).to_string();
     server.ok("PUT /v1/stream/s", "0");
     server.ok("PUT /v1/stream/fill", &batch);
@@ -312,7 +313,7 @@ fn a_batch_that_a_full_node_stores_in_part_does_not_count() {
 #[test]
 fn a_full_stream_acknowledges_only_the_appends_that_it_has() {
     let nodes = Nodes::start(1, SYNCED);
-    let server = &Served::start(&nodes, "--dir log --nats-bytes-max 100K");
+    let server = &serve(&nodes, "--dir log --nats-bytes-max 100K");
     server.ok("PUT /v1/stream/s", "");
     let too_much = &format!("\"{}\"", "x".repeat(600_000));
     thread::scope(|scope| {

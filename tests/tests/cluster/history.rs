@@ -22,6 +22,7 @@ use std::{
 };
 
 use fastrand::Rng;
+use proglog_harness::{Server, wait_until};
 use proglog_tests::seeds;
 use rustix::process::Signal;
 
@@ -33,9 +34,8 @@ use self::{
     storage::{FAULTS, Fault, RoutedNodes, Storage},
 };
 use crate::{
-    nodes::{free_port, signal, wait_until},
+    nodes::{free_port, signal},
     postgres::Postgres,
-    served::Served,
 };
 
 const WRITERS: u64 = 5;
@@ -49,7 +49,7 @@ type Victim = Option<(usize, Fault)>;
 
 /// Three servers and their storage.
 struct Cluster<'a> {
-    servers: Vec<Served>,
+    servers: Vec<Server>,
     ports: [u16; 3],
     storage: &'a mut dyn Storage,
     /// The relays by which each server reaches the nodes.
@@ -111,7 +111,7 @@ impl<'a> Cluster<'a> {
         examine(load, first)
     }
 
-    fn serve(&self, number: usize, timeout_seconds: u64) -> Served {
+    fn serve(&self, number: usize, timeout_seconds: u64) -> Server {
         let (store, url) = (self.storage.store(), self.storage.url(&self.relays[number]));
         let (engine, port) = (store.engine(), self.ports[number]);
         let words = format!(
@@ -119,7 +119,8 @@ impl<'a> Cluster<'a> {
         );
         let mut served = None;
         wait_until("the server starts", || {
-            let started = Served::try_start(store, &words);
+            let started =
+                Server::try_start(store.on_engine(&format!("serve {words}"))).map(Server::for_load);
             served = started.inspect_err(|error| print!("{error}")).ok();
             served.is_some()
         });

@@ -8,21 +8,22 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{NewRecord, Offset, Options};
+use proglog_harness::wait_until;
 use proglog_host::{Engine, ErrorKind, Home, Mode, NatsCluster};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
-    nodes::{Nodes, SYNCED, wait_until},
+    nodes::{Nodes, SYNCED},
     observer::Observer,
     refusals::refused,
-    served::Served,
+    store::serve,
 };
 
 #[test]
 fn a_full_batch_of_the_protocols_producer_is_stored_once() {
     let nodes = Nodes::start(1, SYNCED);
-    let first = Served::start(&nodes, "--dir shop");
+    let first = serve(&nodes, "--dir shop");
     first.ok("PUT /v1/stream/s", "");
     let batches = [1_048_600, 5, 3_500_000].map(|bytes| format!("\"{}\"", "x".repeat(bytes)));
     for (batch, sequence) in batches.iter().zip(0..) {
@@ -31,7 +32,7 @@ fn a_full_batch_of_the_protocols_producer_is_stored_once() {
     drop(first);
     let open = || nodes.home("shop").open(Mode::Write, Options::new());
     wait_until("the log is free", || open().is_ok());
-    let second = Served::start(&nodes, "--dir shop");
+    let second = serve(&nodes, "--dir shop");
     assert_eq!(second.produce("s", "p", 2, &batches[2]), 204);
     let log = nodes
         .home("shop/streams/s")
@@ -135,7 +136,7 @@ fn a_random_read_takes_one_request_unless_its_block_is_cached() {
 #[test]
 fn the_cache_has_appended_records_but_no_removed_ones_and_none_of_another_log() {
     let nodes = Nodes::start(1, SYNCED);
-    let server = Served::start(&nodes, "--dir shop");
+    let server = serve(&nodes, "--dir shop");
     let mut observer = Observer::of(&nodes, "$JS.API.DIRECT.>");
     for (name, first) in [("s", 0), ("t", 10), ("s", 20)] {
         let (stream, values) = (
@@ -208,7 +209,7 @@ fn an_account_that_requires_sizes_works_with_one() {
     let append = |words: &str| nodes.proglog(&format!("append log --engine nats {words}"));
     refused(&mut append(""), "unsupported", "give --nats-bytes-max");
     refused(&mut append("--nats-bytes-max 30M"), "unsupported", "lower");
-    let server = Served::start(&nodes, "--dir shop --nats-bytes-max 10M");
+    let server = serve(&nodes, "--dir shop --nats-bytes-max 10M");
     server.ok("PUT /v1/stream/s", "[1,2]");
     server.ok("PUT /v1/readers/billing/s", r#"{"offset":1}"#);
     assert_eq!(server.ok("GET /v1/stream/s?reader=billing", ""), "[2]");
@@ -221,7 +222,7 @@ fn an_account_that_requires_sizes_works_with_one() {
 #[test]
 fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
     let nodes = Nodes::start(1, SYNCED);
-    let server = Served::start(&nodes, "--dir shop");
+    let server = serve(&nodes, "--dir shop");
     let _observer = Observer::of(&nodes, ">");
     let open = || nodes.home("log").open(Mode::Write, Options::new());
     // The engine waits a second for a possible writer to reply. A faster attempt did not wait for the observer.
@@ -242,7 +243,7 @@ fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
 #[test]
 fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     let nodes = Nodes::start(1, SYNCED);
-    let server = Served::start(&nodes, "--dir shop --join");
+    let server = serve(&nodes, "--dir shop --join");
     server.ok("PUT /v1/stream/old", "");
     let refusal =
         r#"{"error":{"code":400,"err_code":10071,"description":"wrong last sequence: 1"}}"#;
@@ -267,7 +268,7 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
 fn a_damaged_file_of_producers_is_reported_and_the_records_replace_it() {
     let nodes = Nodes::start(1, SYNCED);
     // Run a server once, to create the JetStream stream that holds metadata files.
-    Served::start(&nodes, "--dir shop").process.kill();
+    serve(&nodes, "--dir shop").process.kill();
     let open = || {
         let mut log = None;
         wait_until("the log is free", || {
@@ -303,7 +304,7 @@ fn a_damaged_file_of_producers_is_reported_and_the_records_replace_it() {
 #[test]
 fn a_joined_server_does_not_take_a_damaged_description_for_a_deletion() {
     let nodes = Nodes::start(1, SYNCED);
-    let server = Served::start(&nodes, "--dir shop --join");
+    let server = serve(&nodes, "--dir shop --join");
     server.ok("PUT /v1/stream/s", "1");
     let file = "proglog.files.shop.shop/streams/s.stream%2Ejson.0";
     assert!(nodes.request(file, "Proglog: 1\r\n", b"{\"id")["seq"].is_u64());
@@ -322,7 +323,7 @@ fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
         "--dir shop --join --nats-timeout 150s --nats-url nats://127.0.0.1:{}",
         nodes.0[0].port
     );
-    let server = Served::start(&nodes, &words);
+    let server = serve(&nodes, &words);
     let store = |reader| server.ok(&format!("PUT /v1/readers/{reader}"), r#"{"offset":0}"#);
     store(0);
     let file = "proglog.files.shop.shop.readers%2Ejson.0";

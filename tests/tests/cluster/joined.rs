@@ -13,15 +13,15 @@ use std::{
 };
 
 use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Sequencer};
+use proglog_harness::{Server, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
     mirror::{mirror, succeeds},
-    nodes::{Nodes, SYNCED, wait_until},
+    nodes::{Nodes, SYNCED},
     observer::Observer,
-    served::Served,
-    store::{Store, on_each_store},
+    store::{Store, on_each_store, serve},
 };
 
 on_each_store!(plain:
@@ -37,12 +37,12 @@ on_each_store!(deaf:
     a_reader_that_hears_nothing_still_gets_the_append,
 );
 
-fn join<const N: usize>(store: &dyn Store, words: &str) -> [Served; N] {
+fn join<const N: usize>(store: &dyn Store, words: &str) -> [Server; N] {
     let words = format!(
         "--dir shop --join --{}-timeout 150s {words}",
         store.engine()
     );
-    let start = || Served::start(store, &words);
+    let start = || serve(store, &words);
     thread::scope(|scope| {
         [(); N]
             .map(|()| scope.spawn(start))
@@ -64,40 +64,6 @@ fn frames_of(sequences: Range<u64>, value: impl Fn(u64) -> String) -> Vec<u8> {
         encoded.unwrap().1.as_bytes().to_vec()
     };
     sequences.flat_map(encode).collect()
-}
-
-impl Served {
-    pub(crate) fn status(&self, line: &str) -> u16 {
-        self.ask(line, &[], "").0
-    }
-
-    pub(crate) fn json(&self, line: &str, body: &str) -> Value {
-        serde_json::from_str(&self.ok(line, body)).unwrap()
-    }
-
-    /// Returns the cursor at the end of a stream.
-    pub(crate) fn end(&self, stream: &str) -> Option<String> {
-        let answer = self.exchange(&format!("HEAD /v1/stream/{stream}"), &[], b"");
-        let end = answer.headers().get("stream-next-offset")?;
-        Some(end.to_str().unwrap().to_owned())
-    }
-
-    /// Returns the request that stores a summary of the whole stream.
-    pub(crate) fn summary_request(&self, stream: &str) -> String {
-        let removals = self.json(&format!("GET /v1/removals/{stream}"), "");
-        let (end, revision) = (
-            self.end(stream).unwrap(),
-            removals["revision"].as_str().unwrap(),
-        );
-        format!("PUT /v1/summary/{stream}?offset={end}&revision={revision}")
-    }
-
-    pub(crate) fn wait_for_readers(&self, count: u64) {
-        let gauge = format!("waiting_readers {count}\n");
-        wait_until("the readers wait", || {
-            self.ok("GET /metrics", "").contains(&gauge)
-        });
-    }
 }
 
 fn bearer(token: &str) -> String {
@@ -227,7 +193,7 @@ fn a_token_of_one_server_is_valid_on_the_others_and_limits_count_all_streams(sto
     let directory = tempfile::tempdir().unwrap();
     let (file, ops) = admin_token(store, &directory);
     let servers = join::<3>(store, &format!("--tokens {file} --token-streams-max 3"));
-    let issue = |server: &Served| {
+    let issue = |server: &Server| {
         let (_, answer) = server.ask(
             "POST /v1/tokens",
             &[("authorization", &ops)],
@@ -308,7 +274,7 @@ fn a_command_cannot_write_to_a_stream_behind_the_servers() {
 
 fn all_servers_know_the_redacted_offsets_of_a_mirrored_stream(store: &dyn Store) {
     let directory = tempfile::tempdir().unwrap();
-    let single = Served::start(store, "--dir old");
+    let single = serve(store, "--dir old");
     single.ok("PUT /v1/stream/s", "[0,1,2]");
     drop(single);
     let path = directory.path().display();
@@ -321,7 +287,7 @@ fn all_servers_know_the_redacted_offsets_of_a_mirrored_stream(store: &dyn Store)
         assert!(output.status.success(), "{output:?}");
     }
     let [a, b] = &join(store, "");
-    let redacted = |server: &Served, name: &str| {
+    let redacted = |server: &Server, name: &str| {
         server.json(&format!("GET /v1/removals/{name}"), "")["redacted"].clone()
     };
     assert_eq!(redacted(b, "s"), json!([]));
@@ -341,7 +307,7 @@ fn a_server_without_the_earlier_parts_of_a_batch_says_that_another_may_have_them
 ) {
     let [a, b] = &join(store, "");
     let all = frames_of(0..1, |_| "x".repeat(3000));
-    let send = |server: &Served, part: Range<usize>| {
+    let send = |server: &Server, part: Range<usize>| {
         let content_type = format!(
             "application/octet-stream;part=0.{}.{}",
             part.start,
@@ -368,7 +334,7 @@ fn the_two_kinds_of_server_take_turns_but_do_not_mix() {
         assert_eq!(output.status.code(), Some(5));
         String::from_utf8(output.stderr).unwrap()
     };
-    let single = Served::start(&nodes, "--dir shop");
+    let single = serve(&nodes, "--dir shop");
     single.ok("PUT /v1/stream/s", "");
     assert_eq!(single.produce("s", "p", 0, "1"), 200);
     single.ask(
@@ -396,7 +362,7 @@ fn the_two_kinds_of_server_take_turns_but_do_not_mix() {
     b.ok("PUT /v1/stream/new", "4");
     drop((a, b));
 
-    let single = Served::start(&nodes, "--dir shop");
+    let single = serve(&nodes, "--dir shop");
     assert_eq!(single.status("GET /v1/stream/s"), 410);
     assert_eq!(single.ok("GET /v1/stream/fork", ""), "[1,2]");
     single.ok("POST /v1/stream/new", "5");
@@ -421,7 +387,7 @@ fn a_restored_stream_refuses_the_cursors_that_it_has_lost(store: &dyn Store) {
     old.ok("POST /v1/stream/s", "2");
     let lost = old.end("s").unwrap();
     succeeds(mirror(store, directory.path(), "--to", "copy"));
-    let [a, b] = [(); 2].map(|()| Served::start(store, "--dir copy --join"));
+    let [a, b] = [(); 2].map(|()| serve(store, "--dir copy --join"));
     a.ok("POST /v1/stream/s", "3");
     assert_eq!(b.ok(&format!("GET /v1/stream/s?offset={kept}"), ""), "[3]");
     assert_eq!(b.status(&format!("GET /v1/stream/s?offset={lost}")), 409);

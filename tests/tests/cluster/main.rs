@@ -12,7 +12,6 @@ mod observer;
 mod postgres;
 mod refusals;
 mod released;
-mod served;
 mod store;
 mod summaries;
 mod vectors;

@@ -6,20 +6,17 @@ use fastrand::Rng;
 use proglog::{
     Compaction, CopyOwner, Durability, Header, Log, MemoryBackend, NewRecord, Next, Offset, Options,
 };
+use proglog_harness::{Running, wait_until};
 use proglog_host::{EngineKind, Home, Mode};
-use proglog_tests::{
-    program::{Running, run},
-    seeds,
-};
+use proglog_tests::{program::run, seeds};
 use rustix::process::Signal;
 use tempfile::tempdir;
 
 use crate::{
-    nodes::{Nodes, SYNCED, signal, wait_until},
+    nodes::{Nodes, SYNCED, signal},
     observer::Observer,
     refusals::refused,
-    served::Served,
-    store::{Store, on_each_store},
+    store::{Store, on_each_store, serve, serve_directory},
 };
 
 on_each_store!(plain:
@@ -136,7 +133,7 @@ fn many_records_come_back_the_same_though_the_mirror_is_killed(store: &dyn Store
 
 fn a_running_server_moves_with_its_streams_and_readers(store: &dyn Store) {
     let root = tempdir().unwrap();
-    let old = Served::start(store, "--dir old");
+    let old = serve(store, "--dir old");
     let mut following = Running::start(mirror(store, root.path(), "--from", "old").arg("--follow"));
     old.ok("PUT /v1/stream/s", "[8,9]");
     let copy = Home::directory(EngineKind::Native, root.path().join("streams/s"));
@@ -157,7 +154,7 @@ fn a_running_server_moves_with_its_streams_and_readers(store: &dyn Store) {
     assert!(following.ended().unwrap().success());
     let summary = succeeds(mirror(store, root.path(), "--to", "new"));
     assert_eq!(summary, "mirrored 3 records of 2 logs; up to date\n");
-    let new = Served::start(store, "--dir new");
+    let new = serve(store, "--dir new");
     assert_eq!(new.produce("s", "a", 0, "3"), 204);
     assert_eq!(new.ok("GET /v1/stream/s?reader=billing", ""), "[2,3]");
 }
@@ -197,7 +194,7 @@ fn a_log_that_differs_is_refused(store: &dyn Store) {
 #[test]
 fn idle_followers_are_quiet_and_miss_no_change() {
     let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
-    let server = Served::start(&nodes, "--dir shop");
+    let server = serve(&nodes, "--dir shop");
     for stream in 0..30 {
         server.ok(&format!("PUT /v1/stream/s{stream}"), "0");
     }
@@ -262,7 +259,7 @@ fn followers_get_the_records_of_a_writer_that_announces_none() {
 #[test]
 fn a_copy_that_keeps_a_redacted_record_gets_a_warning() {
     let (nodes, directory) = (Nodes::plain(), tempdir().unwrap());
-    let original = Served::in_directory(directory.path());
+    let original = serve_directory(directory.path());
     original.ok("PUT /v1/stream/a", "[1,2,3]");
     let warns = || {
         let mut mirror = nodes.proglog("mirror --to shop");

@@ -8,9 +8,10 @@ use std::{
     process::{self, Child, Command, Stdio},
     sync::atomic::{AtomicU32, Ordering::SeqCst},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use proglog_harness::wait_until;
 use proglog_host::{Home, NatsCluster, NatsOptions};
 use proglog_tests::program::proglog;
 use rustix::process::{Pid, Signal, kill_process};
@@ -243,17 +244,5 @@ pub(crate) fn free_port() -> u16 {
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
-    }
-}
-
-/// Waits for a condition. The limit only keeps a failing test from hanging.
-pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(
-            began.elapsed().as_secs() < 180,
-            "waited in vain until {what}"
-        );
-        thread::sleep(Duration::from_millis(20));
     }
 }

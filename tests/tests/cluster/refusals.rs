@@ -9,12 +9,13 @@ use std::{
 };
 
 use proglog::{Durability, NewRecord, Offset, Options};
+use proglog_harness::wait_until;
 use proglog_host::{ErrorKind, Home, Mode, NatsCluster, NatsOptions};
 use serde_json::{Value, json};
 
 use crate::{
-    nodes::{Nodes, SYNCED, wait_until},
-    served::Served,
+    nodes::{Nodes, SYNCED},
+    store::serve,
 };
 
 /// Runs a command that must fail with this kind of error, and with these words in its message.
@@ -88,7 +89,7 @@ fn settings_that_would_break_a_promise_are_named() {
 #[test]
 fn a_cluster_is_refused_if_a_node_is_unchecked_or_the_files_have_too_few_replicas() {
     let nodes = Nodes::start(3, SYNCED);
-    drop(Served::start(
+    drop(serve(
         &nodes,
         "--dir log --nats-replicas 1 --nats-timeout 150s",
     ));
@@ -147,7 +148,7 @@ fn a_server_that_does_not_sync_takes_only_written_records() {
 #[test]
 fn a_refused_sync_fails_no_written_append_of_its_commit() {
     let nodes = Nodes::start(1, "jetstream { store_dir: store }");
-    let server = &Served::start(&nodes, "--dir shop --durability written");
+    let server = &serve(&nodes, "--dir shop --durability written");
     let requests = [
         ("POST /", r#"{"record":{"value":"MQ=="}}"#, 200),
         ("POST /v1/records", "", 501),

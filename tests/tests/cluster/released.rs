@@ -7,7 +7,7 @@ use std::{collections::HashMap, fs, process::Command};
 
 use crate::{
     nodes::{Nodes, SYNCED},
-    served::Served,
+    store::serve,
 };
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/released");
@@ -25,7 +25,7 @@ fn servers_of_both_kinds_answer_as_the_released_one_did_and_continue_its_logs() 
         assert!(unpacked.unwrap().success());
         nodes.0[0].start();
         nodes.wait_until_healthy();
-        let start = |_| Served::start(&nodes, &format!("--dir shop {join}"));
+        let start = |_| serve(&nodes, &format!("--dir shop {join}"));
         let servers = Vec::from_iter((0..count).map(start));
         let answers = fs::read_to_string(format!("{RELEASED}/answers.jsonl")).unwrap();
         for (server, exchange) in

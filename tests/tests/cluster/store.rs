@@ -1,7 +1,8 @@
 //! The operations that let one test run on NATS and on PostgreSQL.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
+use proglog_harness::Server;
 use proglog_host::{Home, PostgresDatabase, PostgresOptions};
 use proglog_tests::program::proglog;
 
@@ -52,6 +53,17 @@ pub(crate) trait Store: Sync {
     fn on_engine(&self, words: &str) -> Command {
         self.proglog(&format!("{words} --engine {}", self.engine()))
     }
+}
+
+/// Starts a server on a store. `words` are its arguments.
+pub(crate) fn serve(store: &dyn Store, words: &str) -> Server {
+    Server::start(store.on_engine(&format!("serve {words}"))).for_load()
+}
+
+/// Starts a server that needs no store.
+pub(crate) fn serve_directory(directory: &Path) -> Server {
+    let words = ["serve", "--engine", "native", "--dir"];
+    Server::start(proglog().args(words).arg(directory)).for_load()
 }
 
 impl Nodes {

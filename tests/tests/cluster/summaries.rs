@@ -1,19 +1,17 @@
 //! Summaries of streams.
 
+use proglog_harness::Server;
 use serde_json::Value;
 
-use crate::{
-    served::Served,
-    store::{Store, on_each_store},
-};
+use crate::store::{Store, on_each_store, serve};
 
 on_each_store!(plain:
     a_summary_replaces_history_and_survives_a_kill,
 );
 
 fn a_summary_replaces_history_and_survives_a_kill(store: &dyn Store) {
-    let mut server = Served::start(store, "--dir shop");
-    let removals = |server: &Served| -> Value {
+    let mut server = serve(store, "--dir shop");
+    let removals = |server: &Server| -> Value {
         serde_json::from_str(&server.ok("GET /v1/removals/a", "")).unwrap()
     };
     server.ok("PUT /v1/stream/a", "");
@@ -29,7 +27,7 @@ fn a_summary_replaces_history_and_survives_a_kill(store: &dyn Store) {
     let before = removals(&server);
     assert_eq!(before["lowestOffset"], 1);
     drop(server);
-    server = Served::start(store, "--dir shop");
+    server = serve(store, "--dir shop");
     assert_eq!(removals(&server), before);
     assert!(server.ok("GET /v1/summary/a", "") == state);
     assert_eq!(server.produce("a", "p", 0, "0"), 204);

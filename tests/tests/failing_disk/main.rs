@@ -35,29 +35,28 @@ fn main() -> std::process::ExitCode {
         return std::process::ExitCode::SUCCESS;
     }
     let needed = "root with CAP_SYS_ADMIN, and `unshare` of util-linux";
-    proglog_tests::mounts::run_where_they_may_be(&["-m"], needed, run)
+    proglog_tests::mounts::run(&["-m"], needed, trials)
 }
 
 #[cfg(target_os = "linux")]
-fn run() -> std::process::ExitCode {
-    use libtest_mimic::{Arguments, Trial};
+fn trials(may_mount: bool) -> Vec<libtest_mimic::Trial> {
+    use libtest_mimic::Trial;
     use machine::{FileSystem, Machine};
 
     let mut trials = Vec::new();
     for kind in [FileSystem::Ext4, FileSystem::Xfs] {
-        if let Err(e) = Machine::new(kind) {
-            eprintln!("not run on {kind:?}, which cannot be mounted here: {e}");
-            continue;
-        }
+        let report = |e: &_| eprintln!("{kind:?} cannot be mounted here: {e}");
+        let is_ignored = !may_mount || Machine::new(kind).inspect_err(report).is_err();
         for (engine, native) in [("native", true), ("wasm", false)] {
             let mut add = |name: &str, run: fn(FileSystem, bool) -> Result<(), String>| {
                 let name = format!("{name}::{kind:?}_{engine}").to_lowercase();
-                trials.push(Trial::test(name, move || Ok(run(kind, native)?)));
+                let trial = Trial::test(name, move || Ok(run(kind, native)?));
+                trials.push(trial.with_ignored_flag(is_ignored));
             };
             add("nothing_acknowledged_is_lost", search::of_log);
             add("busy_streams_lose_nothing", search::of_server);
             add("a_bad_sector_is_read_around", sectors::read_around);
         }
     }
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+    trials
 }

@@ -1,15 +1,11 @@
 //! Runs a server with many busy streams through a series of steps, on a machine whose disk may fail in one of them.
 
-use std::{
-    io::{BufRead, BufReader, copy, sink},
-    thread,
-    time::Duration,
-};
+use std::thread;
 
 use fastrand::Rng;
-use proglog_tests::program::{Running, proglog};
-use rustix::process::{Pid, Signal, kill_process};
-use ureq::{Agent, http::Request};
+use proglog_harness::{Server, eventually};
+use proglog_tests::program::proglog;
+use rustix::process::Signal;
 
 use crate::{
     disk::{Counts, Fault},
@@ -136,9 +132,7 @@ impl<'a> ServerLife<'a> {
 
     fn step(&mut self, step: Step) -> Result<(), String> {
         let done = match (step, &mut self.server) {
-            (Step::Start, _) => {
-                Server::start(self.machine, self.native).map(|it| self.server = Some(it))
-            }
+            (Step::Start, _) => start(self.machine, self.native).map(|it| self.server = Some(it)),
             (Step::Kill, _) => {
                 self.server = None;
                 Ok(())
@@ -150,12 +144,12 @@ impl<'a> ServerLife<'a> {
             }
             (_, None) => Err("the server has not started".to_owned()),
             (Step::Append, Some(server)) => append_to_all(&mut self.streams, server),
-            (Step::Checkpoint, Some(server)) => server.checkpoint(),
+            (Step::Checkpoint, Some(server)) => checkpoint(server),
             (Step::CheckpointBesideAppends, Some(server)) => thread::scope(|scope| {
-                let checkpoint = scope.spawn(|| server.checkpoint());
-                append_to_all(&mut self.streams, server).and(checkpoint.join().unwrap())
+                let beside = scope.spawn(|| checkpoint(server));
+                append_to_all(&mut self.streams, server).and(beside.join().unwrap())
             }),
-            (Step::Stop, Some(server)) => server.stop(),
+            (Step::Stop, Some(server)) => stop(server),
         };
         self.history.push(format!("{step:?}: {done:?}"));
         done.or_else(|e| if self.may_fail { Ok(()) } else { Err(e) })
@@ -178,19 +172,19 @@ fn append_to_all(streams: &mut [Stream], server: &Server) -> Result<(), String> 
 impl Stream {
     fn append(&mut self, server: &Server) -> Result<(), String> {
         if !self.sent.iter().any(|it| it.1) {
-            server.ask("PUT", &self.path, "")?;
+            ask(server, "PUT", &self.path, "")?;
         }
         // Some messages fit in a page of a file, others do not.
         let name = format!("{} {};", self.path, self.sent.len());
         let message = name.repeat([1, 300, 20][self.sent.len() % 3]) + "\n";
-        let appended = server.ask("POST", &self.path, &message);
+        let appended = ask(server, "POST", &self.path, &message);
         self.sent.push((message, appended.is_ok()));
         appended.map(drop)
     }
 
     /// Checks that the stream has each acknowledged message once and in order, and no message that was not sent.
     fn check(&self, server: &Server) -> Result<(), String> {
-        let content = server.ask("GET", &self.path, "")?;
+        let content = ask(server, "GET", &self.path, "")?;
         let mut rest = content.as_str();
         for (number, (message, is_acknowledged)) in self.sent.iter().enumerate() {
             match rest.strip_prefix(message) {
@@ -208,69 +202,40 @@ impl Stream {
     }
 }
 
-/// The program `proglog serve`. Dropping it kills the program.
-struct Server {
-    process: Running,
-    url: String,
-    agent: Agent,
+fn start(machine: &Machine, native: bool) -> Result<Server, String> {
+    let mut command = proglog();
+    // Set a low memory limit: it determines the size of the journal, which must fit on the small disk.
+    command.args("serve --disk-reserve 0 --memory-max 32M".split(' '));
+    command.args(["--engine", if native { "native" } else { "wasm" }]);
+    Server::try_start(command.arg("--dir").arg(machine.directory())).map(Server::for_load)
 }
 
-impl Server {
-    fn start(machine: &Machine, native: bool) -> Result<Self, String> {
-        let mut command = proglog();
-        // Set a low memory limit: it determines the size of the journal, which must fit on the small disk.
-        command.args("serve --listen 127.0.0.1:0 --disk-reserve 0 --memory-max 32M".split(' '));
-        command.args(["--engine", if native { "native" } else { "wasm" }]);
-        let mut process = Running::start(command.arg("--dir").arg(machine.directory()));
-        let (_, output, mut errors) = process.pipes();
-        let Some(Ok(line)) = BufReader::new(output).lines().next() else {
-            return Err(std::io::read_to_string(errors).unwrap_or_default());
-        };
-        thread::spawn(move || copy(&mut errors, &mut sink()));
-        let url = line.split(' ').find(|it| it.starts_with("http://"));
-        let config = Agent::config_builder()
-            .http_status_as_error(false)
-            .max_idle_connections_per_host(CLIENTS + 1)
-            .timeout_global(Some(Duration::from_secs(60)));
-        Ok(Self {
-            process,
-            url: url.expect("the server's address").to_owned(),
-            agent: config.build().into(),
-        })
+/// Returns the body of a successful answer.
+fn ask(server: &Server, method: &str, path: &str, body: &str) -> Result<String, String> {
+    let line = format!("{method} {path}");
+    let answer = server.try_send(&line, &[("content-type", "text/plain")], body.as_bytes());
+    let answer = answer.map_err(|e| format!("{line}: {e}"))?;
+    match answer.status().is_success() {
+        true => Ok(answer.into_body()),
+        false => Err(format!("{line}: {} {}", answer.status(), answer.body())),
     }
+}
 
-    /// Returns the body of a successful answer.
-    fn ask(&self, method: &str, path: &str, body: &str) -> Result<String, String> {
-        let request = Request::builder()
-            .method(method)
-            .uri(self.url.clone() + path);
-        let request = request.header("content-type", "text/plain").body(body);
-        let failed = |e| format!("{method} {path}: {e}");
-        let mut answer = self.agent.run(request.unwrap()).map_err(failed)?;
-        let body = answer.body_mut().read_to_string().map_err(failed)?;
-        match answer.status().is_success() {
-            true => Ok(body),
-            false => Err(format!("{method} {path}: {} {body}", answer.status())),
-        }
-    }
+fn checkpoint(server: &Server) -> Result<(), String> {
+    ask(server, "PUT", "/v1/stream/redacted", "")?;
+    let appended = ask(
+        server,
+        "POST",
+        "/v1/records/redacted",
+        r#"{"value":"eA=="}"#,
+    )?;
+    let offset = &serde_json::from_str::<serde_json::Value>(&appended).unwrap()["offset"];
+    let redaction = format!("/v1/records/redacted?offset={offset}");
+    ask(server, "DELETE", &redaction, "").map(drop)
+}
 
-    fn checkpoint(&self) -> Result<(), String> {
-        self.ask("PUT", "/v1/stream/redacted", "")?;
-        let appended = self.ask("POST", "/v1/records/redacted", r#"{"value":"eA=="}"#)?;
-        let offset = &serde_json::from_str::<serde_json::Value>(&appended).unwrap()["offset"];
-        let redaction = format!("/v1/records/redacted?offset={offset}");
-        self.ask("DELETE", &redaction, "").map(drop)
-    }
-
-    fn stop(&mut self) -> Result<(), String> {
-        let pid = Pid::from_raw(self.process.id().cast_signed()).expect("a process");
-        kill_process(pid, Signal::TERM).map_err(|e| e.to_string())?;
-        loop {
-            match self.process.ended() {
-                Some(status) if status.success() => return Ok(()),
-                Some(status) => return Err(status.to_string()),
-                None => thread::sleep(Duration::from_millis(5)),
-            }
-        }
-    }
+fn stop(server: &mut Server) -> Result<(), String> {
+    server.process.signal(Signal::TERM);
+    let status = eventually("the server's end", || server.process.ended());
+    status.success().then_some(()).ok_or(status.to_string())
 }

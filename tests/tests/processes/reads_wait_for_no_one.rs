@@ -15,7 +15,7 @@ use std::{
 use libtest_mimic::Trial;
 use proglog::{
     Access, Backend, BackendFile, Clock, Error, FileAccess, FsBackend, Log, MemoryBackend, Offset,
-    Options, Tail, Verify, Views,
+    Options, Tail, Views,
 };
 use tempfile::TempDir;
 
@@ -28,7 +28,7 @@ pub(crate) fn run_child() {
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = Vec::new();
     #[cfg(target_os = "linux")]
-    for verify in [Verify::EveryRead, Verify::Once] {
+    for verify in [proglog::Verify::EveryRead, proglog::Verify::Once] {
         for mode in ["read-only", "writing"] {
             trials.push(trial(
                 format!("sealed_reads_make_no_system_call::{verify:?}_{mode}"),

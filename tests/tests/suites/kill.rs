@@ -17,9 +17,10 @@ use std::{
 
 use fastrand::Rng;
 use proglog::{Clock, NewRecord, Offset, Options};
+use proglog_harness::Running;
 use proglog_host::{Engine, EngineKind, Mode, open};
 use proglog_tests::{
-    program::{self, Running, durability_beyond_a_kill},
+    program::{self, durability_beyond_a_kill},
     seeds,
     subject::files_in,
 };
@@ -136,10 +137,12 @@ fn feed(
 }
 
 /// Reads the acknowledgements on a thread. For each, sends the offset after the acknowledged record to the channel.
-fn listen(output: ChildStdout, first: u64) -> (thread::JoinHandle<()>, Receiver<u64>) {
+fn listen(
+    mut output: BufReader<ChildStdout>,
+    first: u64,
+) -> (thread::JoinHandle<()>, Receiver<u64>) {
     let (acknowledge, acknowledged) = channel();
     let listener = thread::spawn(move || {
-        let mut output = BufReader::new(output);
         let mut ack = String::new();
         let mut before = first;
         while output.read_line(&mut ack).unwrap() > 0 {

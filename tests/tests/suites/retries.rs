@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     io::{self, BufRead, BufReader, Write},
-    net::{SocketAddr, TcpStream},
+    net::TcpStream,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -18,9 +18,10 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use fastrand::Rng;
 use proglog::{Offset, Options};
+use proglog_harness::Server;
 use proglog_host::{EngineKind, Mode, open};
 use proglog_tests::{
-    program::{self, Running, durability_beyond_a_kill},
+    program::{self, durability_beyond_a_kill},
     seeds,
 };
 use tempfile::TempDir;
@@ -47,7 +48,7 @@ fn storm(engine: &str) {
     println!("seed {seed}");
     let mut rng = Rng::with_seed(seed);
     let directory = TempDir::new().unwrap();
-    let server = Mutex::new(Server::start(engine, &directory, &mut rng));
+    let server = Mutex::new(start(engine, &directory, &mut rng));
     let counts = Counts::default();
     let each = records / PRODUCERS as u64;
     let acknowledged = thread::scope(|scope| {
@@ -67,8 +68,8 @@ fn storm(engine: &str) {
             }
             thread::sleep(Duration::from_micros(rng.u64(0..700)));
             let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
-            server.program.kill();
-            *server = Server::start(engine, &directory, &mut rng);
+            server.process.kill();
+            *server = start(engine, &directory, &mut rng);
             counts.kills.fetch_add(1, Relaxed);
         }
         let clients = clients.into_iter().map(|client| client.join().unwrap());
@@ -119,31 +120,11 @@ struct Counts {
     unanswered: AtomicU64,
 }
 
-struct Server {
-    program: Running,
-    address: SocketAddr,
-}
-
-impl Server {
-    fn start(engine: &str, directory: &TempDir, rng: &mut Rng) -> Self {
-        let mut serve = program::proglog();
-        serve.args(["serve", "--listen", "127.0.0.1:0", "--engine", engine]);
-        serve.args(["--durability", durability_beyond_a_kill(rng)]);
-        serve.args(LIMITS).arg("--dir").arg(directory.path());
-        let mut program = Running::start(&mut serve);
-        let (_, output, _) = program.pipes();
-        let mut line = String::new();
-        BufReader::new(output).read_line(&mut line).unwrap();
-        let address = line
-            .split("http://")
-            .nth(1)
-            .and_then(|rest| rest.split(' ').next());
-        let address = address.unwrap_or_else(|| panic!("no address in {line:?}"));
-        Self {
-            program,
-            address: address.parse().unwrap(),
-        }
-    }
+fn start(engine: &str, directory: &TempDir, rng: &mut Rng) -> Server {
+    let mut serve = program::proglog();
+    serve.args(["serve", "--engine", engine]);
+    serve.args(["--durability", durability_beyond_a_kill(rng)]);
+    Server::start(serve.args(LIMITS).arg("--dir").arg(directory.path()))
 }
 
 /// A producer that sends each record until it is acknowledged, and some of them again.
@@ -208,7 +189,8 @@ impl<'a> Client<'a> {
                     .server
                     .lock()
                     .map_err(|_| io::Error::other("no server"))?
-                    .address;
+                    .address()
+                    .to_owned();
                 let stream = TcpStream::connect(address)?;
                 stream.set_nodelay(true)?;
                 self.connection.insert(BufReader::new(stream))

@@ -9,13 +9,13 @@
 use std::{
     ffi::OsStr,
     fs,
-    io::{BufRead, BufReader, Read, Write},
+    io::Write,
     path::{Path, PathBuf},
-    process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, Output, Stdio},
+    process::{Command, Output},
     thread,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use proglog_harness::piped;
 use serde_json::Value;
 use tempfile::{TempDir, tempdir};
 
@@ -30,15 +30,18 @@ pub(crate) use on_both_engines;
 
 /// Returns a command that runs the program with a verb, an engine and more arguments.
 pub(crate) fn proglog(engine: &str, verb: &str, args: &[&dyn AsRef<OsStr>]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_proglog"));
+    let mut command = piped(env!("CARGO_BIN_EXE_proglog"));
     command
         .arg(verb)
         .args(["--engine", engine])
         .args(args.iter().map(|arg| arg.as_ref()));
     command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+}
+
+/// Returns a command that serves a directory.
+pub(crate) fn serve(engine: &str, directory: &Path, flags: &[&str]) -> Command {
+    let mut command = proglog(engine, "serve", &[&"--dir", &directory]);
+    command.args(flags);
     command
 }
 
@@ -85,80 +88,6 @@ pub(crate) fn files(directory: &Path) -> Vec<(String, Vec<u8>)> {
         .collect();
     files.sort();
     files
-}
-
-/// A running program. Dropping it kills the program.
-pub(crate) struct Running {
-    child: Child,
-    pub(crate) stdin: Option<ChildStdin>,
-    stdout: Option<BufReader<ChildStdout>>,
-    stderr: BufReader<ChildStderr>,
-}
-
-impl Running {
-    pub(crate) fn start(mut command: Command) -> Self {
-        let mut child = command.spawn().unwrap();
-        let stdin = child.stdin.take();
-        let stdout = child.stdout.take().map(BufReader::new);
-        let stderr = BufReader::new(child.stderr.take().unwrap());
-        Self {
-            child,
-            stdin,
-            stdout,
-            stderr,
-        }
-    }
-
-    pub(crate) fn write(&mut self, input: &[u8]) {
-        self.stdin.as_mut().unwrap().write_all(input).unwrap();
-    }
-
-    /// Waits for the next line on standard output, and returns it with its newline.
-    pub(crate) fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.stdout.as_mut().unwrap().read_line(&mut line).unwrap();
-        line
-    }
-
-    /// Waits for the next line on standard error, and returns it with its newline.
-    pub(crate) fn error_line(&mut self) -> String {
-        let mut line = String::new();
-        self.stderr.read_line(&mut line).unwrap();
-        line
-    }
-
-    /// Closes the pipe that the program writes its standard output to.
-    pub(crate) fn close_stdout(&mut self) {
-        self.stdout = None;
-    }
-
-    pub(crate) fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.child.id().try_into().unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
-    }
-
-    /// Waits until the program ends. Returns its exit code, and the rest of its standard output and standard error.
-    pub(crate) fn end(mut self) -> (Option<i32>, String, String) {
-        let (mut out, mut err) = (String::new(), String::new());
-        thread::scope(|scope| {
-            scope.spawn(|| self.stderr.read_to_string(&mut err).unwrap());
-            if let Some(mut stdout) = self.stdout.take() {
-                stdout.read_to_string(&mut out).unwrap();
-            }
-        });
-        (self.child.wait().unwrap().code(), out, err)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// A temporary directory with a path for a log. The first append creates the log.

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use proglog_harness::wait_until;
 use serde_json::Value;
 
 use super::{
@@ -12,7 +13,7 @@ use super::{
     storage::{FAULTS, Fault, Storage},
 };
 use crate::{
-    nodes::{free_port, wait_until},
+    nodes::free_port,
     postgres::{Postgres, Script},
     store::Store,
 };

@@ -3,15 +3,15 @@
 use std::{ops::ControlFlow, thread};
 
 use proglog::Options;
+use proglog_harness::{Server, wait_until};
 use proglog_host::Mirror;
 use serde_json::{Value, json};
 
 use super::{admin_token, bearer, join};
 use crate::{
-    nodes::{Nodes, wait_until},
+    nodes::Nodes,
     observer::Observer,
     postgres::Postgres,
-    served::Served,
     store::{Store, on_each_store},
 };
 
@@ -23,7 +23,7 @@ on_each_store!(plain:
 );
 
 /// Returns the groups and streams of all pages, with `|` between the pages.
-fn pages(server: &Served, token: &str, query: &str) -> String {
+fn pages(server: &Server, token: &str, query: &str) -> String {
     let (mut pages, mut after) = (Vec::new(), Some(String::new()));
     while let Some(name) = after {
         let encoded = String::from_iter(name.bytes().map(|it| format!("%{it:02x}")));

@@ -1,11 +1,16 @@
 //! Sends each random request to a standalone server and to one of three joined servers. The responses must match.
 
 use fastrand::Rng;
+use proglog_harness::Server;
 use proglog_tests::seeds;
 use serde_json::{Value, json};
 
 use super::{frames, join};
-use crate::{nodes::Nodes, postgres::Postgres, served::Served, store::Store};
+use crate::{
+    nodes::Nodes,
+    postgres::Postgres,
+    store::{Store, serve, serve_directory},
+};
 
 const STEPS: usize = 300;
 
@@ -22,7 +27,7 @@ struct Request {
 fn any_joined_server_answers_like_a_single_one_on_nats() {
     seeds::for_each("SERVERS", 8, |rng| {
         let nodes = Nodes::deaf();
-        compare(&nodes, &Served::start(&nodes, "--dir alone"), rng, request);
+        compare(&nodes, &serve(&nodes, "--dir alone"), rng, request);
     });
 }
 
@@ -31,7 +36,7 @@ fn any_joined_server_answers_like_a_single_one_on_postgres() {
     let postgres = Postgres::deaf();
     seeds::for_each("REWRITES", 2, |rng| {
         postgres.sql("DROP SCHEMA IF EXISTS proglog CASCADE");
-        let single = Served::start(&postgres, "--dir alone");
+        let single = serve(&postgres, "--dir alone");
         compare(&postgres, &single, rng, request_or_rewrite);
     });
 }
@@ -42,14 +47,14 @@ fn any_server_on_postgres_answers_like_one_with_a_directory() {
     seeds::for_each("REWRITES", 3, |rng| {
         postgres.sql("DROP SCHEMA IF EXISTS proglog CASCADE");
         let directory = tempfile::tempdir().unwrap();
-        let single = Served::in_directory(directory.path());
+        let single = serve_directory(directory.path());
         compare(&postgres, &single, rng, request_without_segments);
     });
 }
 
 fn compare(
     store: &dyn Store,
-    single: &Served,
+    single: &Server,
     rng: &mut Rng,
     draw: fn(&mut Rng, usize) -> Request,
 ) {
@@ -231,7 +236,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
 }
 
 /// Sends `request` to `server`, with placeholders filled in from `other`. Strips times and random ids from the answer.
-fn answer(request: &Request, server: &Served, other: &Served) -> Value {
+fn answer(request: &Request, server: &Server, other: &Server) -> Value {
     let fill = |text: &str| {
         let mut text = text.to_owned();
         if text.contains("{end}") {

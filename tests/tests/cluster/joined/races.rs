@@ -2,13 +2,13 @@
 
 use std::{iter, sync::Barrier, thread};
 
+use proglog_harness::{Server, wait_until};
 use serde_json::json;
 
 use super::{frames, frames_of, join};
 use crate::{
-    nodes::{Nodes, SYNCED, wait_until},
+    nodes::{Nodes, SYNCED},
     postgres::Postgres,
-    served::Served,
     store::{Store, on_each_store},
 };
 
@@ -16,7 +16,7 @@ const CLIENTS: usize = 6;
 const ROUNDS: u64 = 12;
 
 /// Runs `client` on `CLIENTS` threads at once, passing each its index and one of the servers.
-fn race<T: Send>(servers: &[Served], client: impl Fn(usize, &Served) -> T + Sync) -> Vec<T> {
+fn race<T: Send>(servers: &[Server], client: impl Fn(usize, &Server) -> T + Sync) -> Vec<T> {
     let (start, client) = (&Barrier::new(CLIENTS), &client);
     thread::scope(|scope| {
         let run = |at| {
@@ -67,12 +67,12 @@ fn run_races(store: &dyn Store, nodes: usize) {
     wait_until("only the log at / is left", || store.log_count() == 1);
 }
 
-fn appends(servers: &[Served]) {
+fn appends(servers: &[Server]) {
     servers[0].ok("PUT /v1/stream/s", "");
     let mut expected = Vec::new();
     for round in 0..ROUNDS {
         let end = servers[0].end("s").unwrap();
-        let append = |at: usize, it: &Served| {
+        let append = |at: usize, it: &Server| {
             it.ask("POST /v1/stream/s", &[("if-match", &end)], &at.to_string())
                 .0
         };
@@ -94,7 +94,7 @@ fn appends(servers: &[Served]) {
     }
     assert_eq!(servers[1].json("GET /v1/stream/s", ""), json!(expected));
     // Each append must get its own offset back, whether the other appends in its commit win or lose their race.
-    let append = |at: usize, it: &Served| {
+    let append = |at: usize, it: &Server| {
         let path = format!(
             "POST /v1/stream/s?durability={}",
             ["synced", "written", "buffered"][at / 2]
@@ -117,7 +117,7 @@ fn appends(servers: &[Served]) {
         expected.push(value);
         assert_eq!(next, expected.len());
     }
-    let close = |at: usize, it: &Served| {
+    let close = |at: usize, it: &Server| {
         it.ask(
             "POST /v1/stream/s",
             &[("stream-closed", "true")],
@@ -132,7 +132,7 @@ fn appends(servers: &[Served]) {
     );
 }
 
-fn metadata(servers: &[Served]) {
+fn metadata(servers: &[Server]) {
     servers[0].ok("PUT /v1/stream/m", "");
     for round in 1..=ROUNDS / 3 {
         servers[0].ok("POST /v1/stream/m", "1");
@@ -166,7 +166,7 @@ fn metadata(servers: &[Served]) {
 }
 
 /// Checks that every server still recognizes a producer after retention has removed its records.
-fn retention(servers: &[Served], nodes: usize) {
+fn retention(servers: &[Server], nodes: usize) {
     servers[0].ask("PUT /v1/stream/r", &[("stream-retain-bytes", "400")], "");
     let name = |at, round| format!("{at}-{round}");
     // Retry on 503. Until a server has seen all NATS replicas follow one leader, a concurrent removal can leave it
@@ -175,10 +175,10 @@ fn retention(servers: &[Served], nodes: usize) {
         let mut answers = iter::repeat_with(send).take(nodes);
         answers.find(|it| it.0 != 503).unwrap()
     };
-    let produce = |server: &Served, name: String| {
+    let produce = |server: &Server, name: String| {
         sure(&|| (server.produce("r", &name, 0, "1"), String::new())).0
     };
-    let append = |server: &Served, at: usize, round: u64| {
+    let append = |server: &Server, at: usize, round: u64| {
         let producer = json!({"id": at.to_string().repeat(4), "sequence": round});
         let record = json!({"value": "MQ==", "producer": producer}).to_string();
         sure(&|| server.ask("POST /v1/records/r", &[], &record))
@@ -202,11 +202,11 @@ fn retention(servers: &[Served], nodes: usize) {
 }
 
 /// Checks that racing pushes and summaries are atomic, even if they span several NATS messages.
-fn large(servers: &[Served]) {
+fn large(servers: &[Server]) {
     servers[0].ok("PUT /v1/stream/big", "");
     let text = |at: usize, bytes| format!("\"{}\"", at.to_string().repeat(bytes));
     let end = servers[0].end("big").unwrap();
-    let push = |at: usize, it: &Served| {
+    let push = |at: usize, it: &Server| {
         let frames = frames_of(0..12, |_| text(at, 100_000));
         let path = format!("POST /v1/producers/{at}{at}{at}{at}/big");
         it.exchange(&path, &[("if-match", &end)], &frames)
@@ -234,9 +234,9 @@ fn large(servers: &[Served]) {
     servers[1].ok("DELETE /v1/stream/heir", "");
 }
 
-fn lifecycle(servers: &[Served]) {
+fn lifecycle(servers: &[Server]) {
     for _ in 0..ROUNDS / 3 {
-        let create = |at: usize, it: &Served| it.ask("PUT /v1/stream/l", &[], &at.to_string()).0;
+        let create = |at: usize, it: &Server| it.ask("PUT /v1/stream/l", &[], &at.to_string()).0;
         let first = json!([winner(&race(servers, create), 201, 200)]);
         assert_eq!(
             race(servers, |_, it| it.json("GET /v1/stream/l", "")),

@@ -2,14 +2,13 @@
 
 use std::{fs, io::Write, process::Stdio};
 
-use proglog_tests::program::Running;
+use proglog_harness::{Running, Server, wait_until};
 use serde_json::json;
 
 use super::join;
 use crate::{
-    nodes::{Nodes, wait_until},
-    served::Served,
-    store::{Store, on_each_store},
+    nodes::Nodes,
+    store::{Store, on_each_store, serve},
 };
 
 on_each_store!(deaf:
@@ -37,7 +36,7 @@ fn a_records_producer_outlasts_its_records_and_all_servers(store: &dyn Store) {
     let [a, b] = join(store, "");
     a.ok("PUT /v1/stream/s", "");
     // Each batch spans several blocks, so that it can be partly removed.
-    let append = |server: &Served, log: &str, batch: u64| {
+    let append = |server: &Server, log: &str, batch: u64| {
         let line = |sequence| json!({"value": "MTEx".repeat(15_000), "producer": {"id": "cA==", "sequence": sequence}});
         let lines = Vec::from_iter((3 * batch..3 * batch + 3).map(|it| line(it).to_string()));
         let answer = server.json(&format!("POST /v1/records{log}"), &lines.join("\n"));
@@ -57,7 +56,7 @@ fn a_records_producer_outlasts_its_records_and_all_servers(store: &dyn Store) {
     }
     drop((a, b));
     for words in ["--join", ""] {
-        let later = Served::start(store, &format!("--dir shop {words}"));
+        let later = serve(store, &format!("--dir shop {words}"));
         for log in ["", "/s"] {
             (0..5).for_each(|it| append(&later, log, it));
         }
@@ -71,7 +70,7 @@ fn a_records_producer_outlasts_its_records_and_all_servers(store: &dyn Store) {
 
 fn a_server_that_has_seen_a_record_but_not_its_removal_knows_its_producer(store: &dyn Store) {
     let [a, b] = &join(store, "");
-    let append = |server: &Served, sequence: u64| {
+    let append = |server: &Server, sequence: u64| {
         let record = json!({"value": "MQ==", "producer": {"id": "cA==", "sequence": sequence}});
         assert_eq!(
             server.json("POST /v1/records", &record.to_string())["offset"],
@@ -117,7 +116,7 @@ fn a_follower_that_was_killed_continues_after_lines_that_are_removed(store: &dyn
     let directory = tempfile::tempdir().unwrap();
     let ([a, b], file) = (&join(store, ""), directory.path().join("access.log"));
     a.ask("PUT /v1/stream/s", &[("content-type", "text/plain")], "");
-    let append = |server: &Served, how| {
+    let append = |server: &Server, how| {
         format!("append {}/v1/stream/s {} {how}", server.url, file.display())
     };
     let (mut output, mut lines) = (fs::File::create(&file).unwrap(), 0);
@@ -187,7 +186,7 @@ fn a_server_that_is_behind_a_removal_appends_all_the_same(store: &dyn Store) {
 }
 
 fn the_command_line_keeps_the_senders_of_a_killed_server_when_it_truncates(store: &dyn Store) {
-    let send = |server: &Served| {
+    let send = |server: &Server| {
         for sequence in 0..5 {
             let record = json!({"value": "MQ==", "producer": {"id": "cA==", "sequence": sequence}});
             for log in ["", "/records"] {
@@ -197,7 +196,7 @@ fn the_command_line_keeps_the_senders_of_a_killed_server_when_it_truncates(store
         }
         Vec::from_iter((0..5).map(|sequence| server.produce("messages", "p", sequence, "1")))
     };
-    let first = Served::start(store, "--dir shop");
+    let first = serve(store, "--dir shop");
     first.ok("PUT /v1/stream/records", "");
     first.ok("PUT /v1/stream/messages", "");
     assert_eq!(send(&first), [200; 5]);
@@ -210,13 +209,13 @@ fn the_command_line_keeps_the_senders_of_a_killed_server_when_it_truncates(store
             truncated.unwrap().status.success()
         });
     }
-    assert_eq!(send(&Served::start(store, "--dir shop")), [204; 5]);
+    assert_eq!(send(&serve(store, "--dir shop")), [204; 5]);
 }
 
 #[test]
 fn a_checkpoint_of_an_earlier_version_gets_the_producers_of_removed_records() {
     let nodes = Nodes::deaf();
-    let send = |server: &Served| {
+    let send = |server: &Server| {
         let record = r#"{"value": "MQ==", "producer": {"id": "cA==", "sequence": 0}}"#;
         assert_eq!(server.json("POST /v1/records/s", record)["offset"], 0);
     };

@@ -3,10 +3,11 @@
 use std::{ops::ControlFlow, thread};
 
 use proglog::Options;
+use proglog_harness::wait_until;
 use proglog_host::Mirror;
 
 use super::Postgres;
-use crate::{nodes::wait_until, served::Served, store::Store};
+use crate::store::{Store, serve};
 
 impl Postgres {
     /// Adds `count` empty streams named `{prefix}1` and so on. `members` is extra JSON for each `stream.json`.
@@ -73,7 +74,7 @@ fn a_start_and_requests_read_few_rows_beside_many_streams() {
     let [rows_before, _] = postgres.work_done();
     let words =
         format!("--dir shop --tokens {file} --token-streams-max 20001 --token-bytes-max 1M");
-    let server = Served::start(&postgres, &words);
+    let server = serve(&postgres, &words);
     let ask = |token: &str, line: &str, body| server.ask(line, &[("authorization", token)], body);
     for (token, line, body, status, text) in [
         (&ops, "PUT /v1/stream/z", "", 201, ""),
@@ -118,7 +119,7 @@ fn servers_erase_expired_streams_in_batches() {
     postgres.add_streams("lasting-", 1000, r#","ttl_seconds":86400,"binding":1"#);
     postgres.age();
     let [_, before] = postgres.work_done();
-    let servers = [(); 2].map(|()| Served::start(&postgres, "--dir shop"));
+    let servers = [(); 2].map(|()| serve(&postgres, "--dir shop"));
     assert_eq!(
         servers[0].json("GET /v1/streams?prefix=old", "")["streams"],
         serde_json::json!([])
@@ -136,7 +137,7 @@ fn servers_erase_expired_streams_in_batches() {
 #[test]
 fn another_server_enforces_retention_and_finishes_what_was_abandoned() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     let fork = ("stream-forked-from", "/v1/stream/source");
     for (name, headers) in [
         ("retained", &[("stream-retain-seconds", "3600")][..]),
@@ -160,7 +161,7 @@ fn another_server_enforces_retention_and_finishes_what_was_abandoned() {
         INSERT INTO proglog.logs (id, server, name, is_pending) VALUES (1, 'shop', 'unfinished', true)",
     );
     postgres.age();
-    let [server, copy] = ["--dir shop", "--dir copy"].map(|it| Served::start(&postgres, it));
+    let [server, copy] = ["--dir shop", "--dir copy"].map(|it| serve(&postgres, it));
     let logs = "SELECT name, next - lowest FROM proglog.logs WHERE server = 'shop' AND name <> '' ORDER BY name";
     wait_until("the work is done", || {
         postgres.sql(logs) == "lasting|2\nretained|0\nsource|1"
@@ -175,7 +176,7 @@ fn evicted_streams_lose_nothing_and_a_waiting_reader_keeps_its_stream() {
     let postgres = with_schema();
     postgres.add_streams("s", 400, r#","owner":"token:ops""#);
     // With this memory limit, the server keeps at most 128 streams in memory.
-    let server = &Served::start(&postgres, "--dir shop --memory-max 16M");
+    let server = &serve(&postgres, "--dir shop --memory-max 16M");
     server.ok("PUT /v1/stream/followed", "");
     let mut events = server.lines("/v1/follow?stream=followed&offset=-1");
     let body = &format!("\"{}\"", "x".repeat(1500));
@@ -206,7 +207,7 @@ fn evicted_streams_lose_nothing_and_a_waiting_reader_keeps_its_stream() {
 #[test]
 fn a_restore_of_an_old_dump_expires_no_stream() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ask("PUT /v1/stream/s", &[("stream-ttl", "3600")], "1");
     wait_until("the epoch is stored", || {
         postgres.sql("SELECT count(epoch) FROM proglog.epoch") == "1"
@@ -216,7 +217,7 @@ fn a_restore_of_an_old_dump_expires_no_stream() {
     let dump = directory.path().join("dump").display().to_string();
     postgres.run("pg_dump", &["-Fc", "-f", &dump]);
     postgres.run("pg_restore", &["--clean", &dump]);
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     assert_eq!(
         server.json("GET /v1/streams", "")["streams"][0]["name"],
         "s"
@@ -228,7 +229,7 @@ fn a_restore_of_an_old_dump_expires_no_stream() {
 fn a_list_without_a_limit_has_all_names() {
     let postgres = with_schema();
     postgres.add_streams("s", 10_001, "");
-    let list = Served::start(&postgres, "--dir shop").json("GET /v1/streams", "");
+    let list = serve(&postgres, "--dir shop").json("GET /v1/streams", "");
     assert_eq!(list["streams"].as_array().unwrap().len(), 10_001);
     assert_eq!(list.get("next"), None);
 }

@@ -7,16 +7,13 @@ use std::{
 };
 
 use proglog::{NewRecord, Options};
+use proglog_harness::{Running, wait_until};
 use proglog_host::{ErrorKind, Mode};
-use proglog_tests::program::{Running, proglog};
+use proglog_tests::program::proglog;
 use serde_json::json;
 
 use super::{Postgres, rewrites::fork};
-use crate::{
-    nodes::wait_until,
-    served::Served,
-    store::{Store, on_each_store},
-};
+use crate::store::{Store, on_each_store, serve, serve_directory};
 
 on_each_store!(plain:
     append_refuses_a_closed_stream_but_not_its_fork,
@@ -39,11 +36,8 @@ fn append_refuses_a_closed_stream_but_not_its_fork(store: &dyn Store) {
     let record = r#"{"offset":1,"value":"Mg=="}"#;
     fs::write(directory.path().join("new"), record).unwrap();
     for (server, engine) in [
-        (Served::start(store, "--dir shop"), store.engine()),
-        (
-            Served::in_directory(&directory.path().join("shop")),
-            "native",
-        ),
+        (serve(store, "--dir shop"), store.engine()),
+        (serve_directory(&directory.path().join("shop")), "native"),
     ] {
         server.ask("PUT /v1/stream/s", &[("stream-closed", "true")], "1");
         assert_eq!(fork(&server, "s", "fork"), 201);
@@ -69,11 +63,8 @@ fn append_refuses_a_closed_stream_but_not_its_fork(store: &dyn Store) {
 fn import_refuses_invalid_json_for_a_json_stream(store: &dyn Store) {
     let directory = tempfile::tempdir().unwrap();
     for (server, engine) in [
-        (Served::start(store, "--dir shop"), store.engine()),
-        (
-            Served::in_directory(&directory.path().join("shop")),
-            "native",
-        ),
+        (serve(store, "--dir shop"), store.engine()),
+        (serve_directory(&directory.path().join("shop")), "native"),
     ] {
         server.ask(
             "PUT /v1/stream/s",
@@ -95,7 +86,7 @@ fn import_refuses_invalid_json_for_a_json_stream(store: &dyn Store) {
 fn import_carries_senders_summary_and_refusals(store: &dyn Store) {
     let directory = tempfile::tempdir().unwrap();
     let run = |words: &str| printed(store.on_engine(words).current_dir(&directory), 0);
-    let source = Served::in_directory(&directory.path().join("source"));
+    let source = serve_directory(&directory.path().join("source"));
     let record = r#"{"value":"MQ==","producer":{"id":"cA==","sequence":0}}"#;
     source.ok("POST /v1/records", record);
     source.ok("DELETE /v1/records?before=1", "");
@@ -111,7 +102,7 @@ fn import_carries_senders_summary_and_refusals(store: &dyn Store) {
     let export = fs::read_to_string(&file).unwrap();
     fs::write(file, export.replace(list, &format!("{list}{refusal},"))).unwrap();
 
-    let server = Served::start(store, "--dir shop");
+    let server = serve(store, "--dir shop");
     server.ok("PUT /v1/stream/s", "");
     // On NATS, stop the server first. Only on PostgreSQL can a command write while a server runs.
     let server = (store.engine() == "postgres").then_some(server);
@@ -119,7 +110,7 @@ fn import_carries_senders_summary_and_refusals(store: &dyn Store) {
         let said = run(&format!("import {words} --append --keep-gaps"));
         assert!(!said.contains("left out"), "{words}: {said}");
     }
-    let server = server.unwrap_or_else(|| Served::start(store, "--dir shop --join"));
+    let server = server.unwrap_or_else(|| serve(store, "--dir shop --join"));
     let retries = ["gone", "kept", "refused"].map(|id| server.produce("s", id, 0, "0"));
     assert_eq!(retries, [204, 204, 400]);
     assert_eq!(server.ok("GET /v1/summary/s", ""), "sum");
@@ -133,7 +124,7 @@ fn a_closed_stream_and_its_copy_refuse_new_records(store: &dyn Store) {
         r#"{"offset":1,"value":"Mg=="}"#,
     )
     .unwrap();
-    let server = Served::start(store, "--dir shop");
+    let server = serve(store, "--dir shop");
     for name in ["kept", "gone"] {
         server.ask(
             &format!("PUT /v1/stream/{name}"),
@@ -164,7 +155,7 @@ fn a_closed_stream_and_its_copy_refuse_new_records(store: &dyn Store) {
 #[test]
 fn a_running_command_stops_at_a_closure_whose_record_is_removed() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     for (verb, flag) in [("append", ""), ("import", "--renumber")] {
         server.ok(&format!("PUT /v1/stream/{verb}"), "");
         let words = format!("{verb} shop/streams/{verb} {flag}");
@@ -200,7 +191,7 @@ fn verify_asks_for_a_missing_backup() {
 #[test]
 fn a_writer_stops_when_a_server_closes_its_stream() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ok("PUT /v1/stream/s", "");
     let log = postgres
         .home("shop/streams/s")
@@ -216,7 +207,7 @@ fn a_writer_stops_when_a_server_closes_its_stream() {
 #[test]
 fn streams_are_listed_created_and_deleted_beside_a_server() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     let password = postgres.url.split([':', '@']).nth(2).unwrap();
     let shop = postgres.url_of("shop").replace(&format!(":{password}"), "");
     let run = |words: &str, code| {

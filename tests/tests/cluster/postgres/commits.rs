@@ -5,14 +5,15 @@ use std::{
     net::{Shutdown, TcpListener, TcpStream},
     sync::{Arc, Mutex, mpsc},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use proglog::{NewRecord, Offset, Options};
+use proglog_harness::wait_until;
 use proglog_host::{Engine, ErrorKind, Mode};
 
 use super::Postgres;
-use crate::{served::Served, store::Store};
+use crate::store::{Store, serve, serve_directory};
 
 const STORE: &str = "proglog.store($1";
 const LOOK_UP: &str = "proglog.look_up($1";
@@ -125,21 +126,15 @@ fn values(log: &dyn Engine) -> String {
     .unwrap()
 }
 
-fn until(mut is_done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done() {
-        assert!(began.elapsed() < Duration::from_secs(120));
-        thread::sleep(Duration::from_millis(20));
-    }
-}
-
 /// Sends a statement, and waits until the PostgreSQL process for that connection has exited.
 fn deliver(postgres: &Postgres, statement: &[u8], mut server: TcpStream) {
     let port = server.local_addr().unwrap().port();
     server.write_all(statement).unwrap();
     server.shutdown(Shutdown::Write).unwrap();
     let backend = format!("SELECT pid FROM pg_stat_activity WHERE client_port = {port}");
-    until(|| postgres.sql(&backend).is_empty());
+    wait_until("the connection has ended", || {
+        postgres.sql(&backend).is_empty()
+    });
 }
 
 #[test]
@@ -197,7 +192,7 @@ fn lose_shared_answer(
 fn streams_that_share_a_statement_each_get_their_own_outcome() {
     let postgres = Arc::new(Postgres::shared());
     let (relay, relayed) = Relay::start(&postgres);
-    let server = Served::start(&relayed, "--dir shop --postgres-timeout 1h");
+    let server = serve(&relayed, "--dir shop --postgres-timeout 1h");
     let paths = Vec::from_iter((0..48).map(|it| format!("/v1/stream/s{it}")));
     for path in &paths {
         server.ok(&format!("PUT {path}"), "");
@@ -206,7 +201,7 @@ fn streams_that_share_a_statement_each_get_their_own_outcome() {
     for is_delivered in [true, false] {
         let (shared, was_shared) = mpsc::channel();
         // Retry, because timing decides which appends share a statement.
-        until(|| {
+        wait_until("appends share a statement", || {
             lose_shared_answer(&relay, postgres.clone(), is_delivered, shared.clone());
             let message = format!("\"message {}\"", expected.len());
             thread::scope(|scope| {
@@ -228,7 +223,7 @@ fn streams_that_share_a_statement_each_get_their_own_outcome() {
 #[test]
 fn nothing_is_acknowledged_that_the_standby_lacks() {
     let postgres = Postgres::start(&[]);
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ok("PUT /v1/stream/a", "");
     let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     let cancel = || postgres.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"));
@@ -238,7 +233,9 @@ fn nothing_is_acknowledged_that_the_standby_lacks() {
         ));
         postgres.sql_as_superuser("SELECT pg_reload_conf()");
         // Wait for the checkpointer to apply the setting. It does so before the second checkpoint at the latest.
-        until(|| postgres.sql("SHOW synchronous_standby_names") == name);
+        wait_until("the setting is in effect", || {
+            postgres.sql("SHOW synchronous_standby_names") == name
+        });
         (0..2).for_each(|_| drop(postgres.sql_as_superuser("CHECKPOINT")));
     };
     let requests = || {
@@ -251,7 +248,9 @@ fn nothing_is_acknowledged_that_the_standby_lacks() {
     require_standby("absent");
     thread::scope(|scope| {
         let statuses = scope.spawn(requests);
-        until(|| cancel().is_empty() && statuses.is_finished());
+        wait_until("the requests are cancelled", || {
+            cancel().is_empty() && statuses.is_finished()
+        });
         assert_eq!(statuses.join().unwrap(), [503; 3]);
     });
     require_standby("");
@@ -263,7 +262,7 @@ fn nothing_is_acknowledged_that_the_standby_lacks() {
 fn a_locked_stream_delays_no_other() {
     let postgres = Postgres::start(&["max_prepared_transactions=1"]);
     let (relay, relayed) = Relay::start(&postgres);
-    let server = Served::start(
+    let server = serve(
         &relayed,
         "--dir shop --postgres-connections 1 --postgres-timeout 1h",
     );
@@ -274,7 +273,7 @@ fn a_locked_stream_delays_no_other() {
     );
     thread::scope(|scope| {
         let held = scope.spawn(|| server.ok("POST /v1/stream/a", "1"));
-        until(|| {
+        wait_until("the statement waits", || {
             relay
                 .sent
                 .lock()
@@ -293,7 +292,7 @@ fn a_locked_stream_delays_no_other() {
 fn an_append_takes_one_statement_and_a_cold_stream_one_more() {
     let postgres = Postgres::shared();
     let (relay, relayed) = Relay::start(&postgres);
-    let [creator, server] = [&postgres, &relayed].map(|it| Served::start(it, "--dir shop"));
+    let [creator, server] = [&postgres, &relayed].map(|it| serve(it, "--dir shop"));
     creator.ok("PUT /v1/stream/plain", "");
     creator.ask("PUT /v1/stream/expiring", &[("stream-ttl", "86400")], "");
     // A stream with a TTL needs one more lookup, to check its expiry.
@@ -395,7 +394,7 @@ fn a_damaged_or_missing_block_fails_only_its_own_reads_until_it_is_redacted() {
 fn a_command_appends_beside_a_server_and_keeps_its_stream_json() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
     let (server, file) = (
-        Served::start(&postgres, "--dir shop"),
+        serve(&postgres, "--dir shop"),
         directory.path().join("lines"),
     );
     server.ok("PUT /v1/stream/a", "1");
@@ -423,7 +422,7 @@ fn a_command_appends_beside_a_server_and_keeps_its_stream_json() {
 #[test]
 fn a_log_of_many_blocks_is_trimmed_and_erased_in_steps() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ok("PUT /v1/stream/a", "");
     let options = Options::new().segment_bytes_max(1);
     let log = postgres
@@ -452,7 +451,7 @@ fn a_log_of_many_blocks_is_trimmed_and_erased_in_steps() {
 #[test]
 fn a_mirror_does_not_undo_the_changes_of_servers() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
-    Served::in_directory(directory.path()).ok("PUT /v1/stream/a", "1");
+    serve_directory(directory.path()).ok("PUT /v1/stream/a", "1");
     let copy = || {
         crate::mirror::mirror(&postgres, directory.path(), "--to", "shop")
             .output()
@@ -461,7 +460,7 @@ fn a_mirror_does_not_undo_the_changes_of_servers() {
             .code()
     };
     assert_eq!(copy(), Some(0));
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ok("DELETE /v1/stream/a", "");
     assert_eq!(copy(), Some(5));
     assert_eq!(server.ask("GET /v1/stream/a", &[], "").0, 404);
@@ -470,7 +469,7 @@ fn a_mirror_does_not_undo_the_changes_of_servers() {
 #[test]
 fn a_mirror_repeats_redactions() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
-    let original = Served::in_directory(directory.path());
+    let original = serve_directory(directory.path());
     original.ok("PUT /v1/stream/a", "[1,2,3]");
     original.ok("POST /", r#"{"record":{"value":"eA=="}}"#);
     let from = proglog_host::Home::directory(proglog_host::EngineKind::Native, directory.path());
@@ -492,7 +491,7 @@ fn a_mirror_repeats_redactions() {
 #[test]
 fn a_mirror_back_repeats_the_redactions_of_the_top_log() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
-    let original = Served::start(&postgres, "--dir shop");
+    let original = serve(&postgres, "--dir shop");
     original.ok("POST /", r#"{"record":{"value":"eA=="}}"#);
     original.ok("POST /", r#"{"record":{"value":"eQ=="}}"#);
     let to = proglog_host::Home::directory(proglog_host::EngineKind::Native, directory.path());

@@ -5,7 +5,7 @@ use std::{fs, process::Command, thread};
 use proglog_host::{ErrorKind, PostgresDatabase, PostgresOptions};
 
 use super::Postgres;
-use crate::{served::Served, store::Store};
+use crate::store::{Store, serve};
 
 fn connect(url: &str) -> proglog_host::Result<()> {
     PostgresDatabase::connect(url, PostgresOptions::default()).map(drop)
@@ -46,7 +46,7 @@ fn a_role_needs_only_its_schema() {
 #[test]
 fn settings_that_can_lose_commits_are_refused_by_name() {
     let postgres = Postgres::start(&[]);
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ok("PUT /v1/stream/a", "");
     let with = |name, value| format!("{}?options=-c%20{name}%3D{value}", postgres.url);
     for (name, value) in [
@@ -165,12 +165,12 @@ fn a_password_has_three_sources_and_is_never_printed() {
 #[test]
 fn a_server_and_its_live_readers_move_to_the_promoted_host() {
     let mut primary = Postgres::start(&[]);
-    Served::start(&primary, "--dir shop").ok("PUT /v1/stream/a", "1");
+    serve(&primary, "--dir shop").ok("PUT /v1/stream/a", "1");
     let standby = primary.standby();
     primary.url = primary
         .url
         .replace('@', &format!("@127.0.0.1:{},", standby.port()));
-    let [writer, reader] = [(); 2].map(|()| Served::start(&primary, "--dir shop"));
+    let [writer, reader] = [(); 2].map(|()| serve(&primary, "--dir shop"));
     let mut events = reader.lines("/v1/stream/a?offset=-1&live=sse");
     assert!(events.any(|it| it.contains("upToDate")));
     primary.control("crash");
@@ -185,7 +185,7 @@ fn a_server_and_its_live_readers_move_to_the_promoted_host() {
         .url
         .replace('@', &format!("@127.0.0.1:{},", primary.port()));
     assert_eq!(
-        Served::start(&primary, "--dir shop").ok("GET /v1/stream/a", ""),
+        serve(&primary, "--dir shop").ok("GET /v1/stream/a", ""),
         "[1,\"later\"]"
     );
     standby.control("crash");

@@ -1,6 +1,7 @@
 //! Failovers and restores that lose commits under running servers, and restarts that lose none.
 
 use proglog::{NewRecord, Options};
+use proglog_harness::{Server, wait_until};
 use proglog_host::Mode;
 use serde_json::{Value, json};
 
@@ -8,9 +9,9 @@ use super::{
     Postgres,
     rewrites::{fork, two_servers},
 };
-use crate::{nodes::wait_until, served::Served, store::Store};
+use crate::store::{Store, serve, serve_directory};
 
-fn read_from_end(server: &Served, stream: &str) -> String {
+fn read_from_end(server: &Server, stream: &str) -> String {
     format!(
         "GET /v1/stream/{stream}?offset={}",
         server.end(stream).unwrap()
@@ -18,7 +19,7 @@ fn read_from_end(server: &Served, stream: &str) -> String {
 }
 
 /// Follows a missing stream from this cursor. Returns whether the server reports it as lost rather than deleted.
-fn is_lost(server: &Served, stream: &str, cursor: &str) -> bool {
+fn is_lost(server: &Server, stream: &str, cursor: &str) -> bool {
     let request = json!({"streams": {stream: cursor}}).to_string();
     let events = server.ok("POST /v1/follow", &request);
     let event = events.lines().find_map(|it| it.strip_prefix("data:"));
@@ -112,12 +113,12 @@ fn no_reader_gets_other_messages_after_a_standby_is_promoted_while_behind() {
 #[test]
 fn a_server_leaves_a_former_primary_that_still_accepts_writes() {
     let mut primary = Postgres::start(&[]);
-    Served::start(&primary, "--dir shop").ok("PUT /v1/stream/s", "0");
+    serve(&primary, "--dir shop").ok("PUT /v1/stream/s", "0");
     let standby = primary.standby();
     primary.url = primary
         .url
         .replace('@', &format!("@127.0.0.1:{},", standby.port()));
-    let server = Served::start(&primary, "--dir shop");
+    let server = serve(&primary, "--dir shop");
     // Stop replication, so that the next append never reaches the standby.
     standby.sql_as_superuser("ALTER SYSTEM SET primary_conninfo = ''");
     standby.control("stop");
@@ -128,7 +129,7 @@ fn a_server_leaves_a_former_primary_that_still_accepts_writes() {
     wait_until("the server has moved", || server.status(&lost) == 409);
     server.ok("POST /v1/stream/s", "2");
     assert_eq!(
-        Served::start(&standby, "--dir shop").ok("GET /v1/stream/s", ""),
+        serve(&standby, "--dir shop").ok("GET /v1/stream/s", ""),
         "[0,2]"
     );
 }
@@ -182,7 +183,7 @@ fn a_restart_and_a_full_vacuum_cost_readers_nothing() {
 #[test]
 fn a_stream_that_was_deleted_before_a_move_is_not_lost() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
-    let single = Served::in_directory(directory.path());
+    let single = serve_directory(directory.path());
     single.ok("PUT /v1/stream/s", "0");
     let cursor = single.end("s").unwrap();
     single.ok("DELETE /v1/stream/s", "");
@@ -193,9 +194,5 @@ fn a_stream_that_was_deleted_before_a_move_is_not_lost() {
         .output()
         .unwrap();
     assert!(mirrored.status.success(), "{mirrored:?}");
-    assert!(!is_lost(
-        &Served::start(&postgres, "--dir shop"),
-        "s",
-        &cursor
-    ));
+    assert!(!is_lost(&serve(&postgres, "--dir shop"), "s", &cursor));
 }

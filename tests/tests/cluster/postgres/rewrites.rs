@@ -6,17 +6,18 @@ use std::{
 };
 
 use proglog::{Clock, Compaction, NewRecord, Offset, Options};
+use proglog_harness::{Server, wait_until};
 use proglog_host::{Engine, EngineKind, Home, Mode};
 use serde_json::{Value, json};
 
 use super::Postgres;
-use crate::{nodes::wait_until, served::Served, store::Store};
+use crate::store::{Store, serve, serve_directory};
 
-pub(super) fn two_servers(postgres: &Postgres) -> [Served; 2] {
-    [(); 2].map(|()| Served::start(postgres, "--dir shop --postgres-timeout 150s"))
+pub(super) fn two_servers(postgres: &Postgres) -> [Server; 2] {
+    [(); 2].map(|()| serve(postgres, "--dir shop --postgres-timeout 150s"))
 }
 
-pub(super) fn fork(server: &Served, source: &str, name: &str) -> u16 {
+pub(super) fn fork(server: &Server, source: &str, name: &str) -> u16 {
     let source = format!("/v1/stream/{source}");
     server
         .ask(
@@ -36,13 +37,13 @@ fn copies(postgres: &Postgres, text: &str) -> String {
 }
 
 /// Runs `request` on a new server while writes to `table` that match `condition` fail. Then kills the server.
-fn die_at(postgres: &Postgres, table: &str, condition: &str, request: impl Fn(&Served)) {
+fn die_at(postgres: &Postgres, table: &str, condition: &str, request: impl Fn(&Server)) {
     postgres.sql(&format!(
         "CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql AS
          $$ BEGIN IF {condition} THEN RAISE 'stopped'; END IF; RETURN NEW; END $$;
          CREATE TRIGGER stop BEFORE INSERT OR UPDATE ON proglog.{table} FOR EACH ROW EXECUTE FUNCTION stop()"
     ));
-    request(&Served::start(postgres, "--dir shop"));
+    request(&serve(postgres, "--dir shop"));
     postgres.sql("DROP FUNCTION stop CASCADE");
 }
 
@@ -149,7 +150,7 @@ fn redactions_win_against_appends_forks_summaries_and_each_other() {
 #[test]
 fn another_server_finishes_the_redaction_of_one_that_has_died() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     server.ok("PUT /v1/stream/s", "");
     server.produce("s", "p", 0, r#""secret""#);
     assert_eq!([fork(&server, "s", "f"), fork(&server, "f", "g")], [201; 2]);
@@ -169,7 +170,7 @@ fn another_server_finishes_the_redaction_of_one_that_has_died() {
 #[test]
 fn another_server_finishes_the_cut_of_one_that_has_died() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     for file in ["summary", "readers.json", "state.json", "stream.json"] {
         server.ok("PUT /v1/stream/s", "");
         let [kept, cut] = [0, 1].map(|sequence| {
@@ -309,7 +310,7 @@ fn rewrites_in_many_steps_leave_the_same_frames_as_on_a_disk() {
 #[test]
 fn the_command_line_removes_records_beside_a_server() {
     let postgres = Postgres::shared();
-    let server = Served::start(&postgres, "--dir shop");
+    let server = serve(&postgres, "--dir shop");
     let run = |words: &str| {
         let output = postgres
             .proglog(&format!("{words} --engine postgres --json"))
@@ -386,7 +387,7 @@ fn a_damaged_record_is_redacted_in_all_forks_and_then_a_mirror_continues() {
     b.ok("DELETE /v1/records/s?offset=1", "");
     assert_eq!(copies(&postgres, "secret"), "0");
     assert!(mirror().status.success());
-    for server in [a, b, &Served::in_directory(directory.path())] {
+    for server in [a, b, &serve_directory(directory.path())] {
         for name in ["s", "sound", "damaged"] {
             assert_eq!(server.ok(&format!("GET /v1/stream/{name}"), ""), "[0,2]");
         }
