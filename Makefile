@@ -9,9 +9,11 @@ WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-wasm
 # All crates, without the wasm modules.
-DEV := --workspace --config .cargo/dev.toml
+DEV := --workspace --features external-tests --config .cargo/dev.toml
+# The program of `make dist`, which the benchmarks measure.
+FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run dist dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
+.PHONY: help run dist dev check one test test-slow test-long setup setup-rust setup-node fmt clippy lint types doc check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
 	fuzz instructions instructions-update logrotate openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -21,7 +23,7 @@ help: ## show this list
 
 run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./data (LISTEN=, DATA=, ENGINE=)
 	@echo '==> Building the server (some minutes at first), then serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
-	@exec cargo run --config .cargo/run.toml --release --package proglog-host $(if $(filter nats postgres,$(ENGINE)),--features $(ENGINE)) -- \
+	@exec cargo run --release --package proglog-host $(if $(filter nats postgres,$(ENGINE)),--features $(ENGINE)) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
 dist: setup-rust ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
@@ -35,23 +37,30 @@ dev: setup-rust ## start a debug server seconds after a change: native engine, n
 	@exec "$$(.ci/target)/debug/proglog" serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
 check: clippy types ## before a commit: format, Clippy, types and unit tests
-	@cargo test --workspace --config .cargo/check.toml --lib --bins -- --skip simulator
+	@cargo test --workspace --features external-tests --config .cargo/check.toml --lib --bins -- --skip simulator
 
-test: setup ## install missing tools, then run all checks and tests
-	@exec .ci/test
+one: setup-rust ## run tests soon after a change, with a quickly built module: make one TEST=cli NAME=a_moved
+	@cargo test --workspace --features external-tests --config .cargo/check.toml $(if $(TEST),--test '$(TEST)',--lib --bins) '$(or $(NAME),$(error give a part of the name of a test as NAME=))'
+
+test: setup-rust setup-node ## install missing tools, then test every part, and run Clippy and tsc
+	@.ci/setup curl
+	@exec node tests/runner/main.mjs quick
+
+test-slow: setup ## all that `make test` leaves out: clusters, disks, Firefox, proxies, packaging, counts (SEED=)
+	@exec node tests/runner/main.mjs slow $(SEED)
 
 test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@.ci/setup patroni
 	@exec .ci/test-long $(SEED)
 
-setup: setup-rust setup-node ## install missing tools: wasm targets, npm packages, Chromium, Firefox, nats-server, PostgreSQL, proxies, FastAPI
-	@.ci/setup nats postgres proxies openssl fastapi
+setup: setup-rust setup-node ## install the tools of all tests: also Firefox, nats-server, PostgreSQL, proxies, FastAPI
+	@.ci/setup firefox nats postgres proxies fastapi curl faketime groff openssl xfs
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)
 
 setup-node:
-	@.ci/setup npm chromium firefox
+	@.ci/setup npm chromium
 
 fmt: setup-rust ## format the Rust code
 	@echo '==> Formatting'
@@ -63,7 +72,7 @@ clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Clippy'
 	@cargo clippy $(DEV) --all-targets -- -D warnings
 
-lint: clippy ## the same, and Clippy for wasm, macOS and Windows
+lint: setup-rust ## run Clippy for wasm, macOS and Windows
 	@for target in $(WASM_TARGETS); do \
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
@@ -78,6 +87,9 @@ doc: setup-rust ## build the Rust documentation
 	@echo '==> Documentation'
 	@RUSTDOCFLAGS='-D warnings' cargo doc $(DEV) --lib --no-deps
 
+check-benchmarks: setup-rust ## check that the benchmarks, which are workspaces of their own, compile (ALL=1 adds the peers)
+	@exec .ci/check-benchmarks $(if $(ALL),all)
+
 instructions: setup-rust ## check that common operations take no more instructions than before
 	@echo '==> Counting instructions'
 	@exec .ci/instructions
@@ -86,7 +98,7 @@ instructions-update: setup-rust ## write the new instruction counts to core/benc
 	@exec .ci/instructions update
 
 public-api: setup-rust ## update the lists of the public API, which a test checks
-	@PROGLOG_UPDATE_PUBLIC_API=1 cargo test --workspace --test public_api
+	@PROGLOG_UPDATE_PUBLIC_API=1 cargo test --workspace --features external-tests --test public_api
 
 openapi: setup-rust ## ask the server's routes what its OpenAPI document allows and forbids (needs Python; EXAMPLES=)
 	@exec .ci/openapi
@@ -107,7 +119,7 @@ tsan: setup-rust ## look for data races with ThreadSanitizer (PROGLOG_RACES_SECO
 bench-checksum: setup-rust ## measure checksum algorithms, natively and as wasm in Node.js
 	@cargo bench --package proglog --bench checksum
 	@CARGO_TARGET_WASM32_WASIP1_RUSTFLAGS='-C target-feature=+simd128' \
-		cargo build --release --package proglog --bench checksum --target wasm32-wasip1 \
+		cargo build --profile bench --package proglog --bench checksum --target wasm32-wasip1 \
 		--message-format json-render-diagnostics \
 		| node -p 'fs.readFileSync(0, "utf8").match(/"executable":"([^"]*checksum[^"]*)"/)[1]' \
 		| xargs node --no-warnings core/benches/wasi.mjs
@@ -128,9 +140,9 @@ ROUNDS ?=
 AGAINST ?=
 
 bench-browser: setup-rust setup-node ## compare the log in Chromium with IndexedDB and SQLite, and the replica with its peers (ROWS=replica)
-	@cargo build --release --package proglog-host
+	@cargo build $(FASTEST)
 	@npm --prefix www run --silent build
-	@PROGLOG_BIN="$$(.ci/target)/release/proglog" npm --prefix www run --silent bench -- $(if $(ROWS),--only '$(ROWS)')
+	@PROGLOG_BIN="$$(.ci/target)/release-lto/proglog" npm --prefix www run --silent bench -- $(if $(ROWS),--only '$(ROWS)')
 
 # `make bench-server`, `make bench-nats` and `make bench-postgres` take ROWS and ROUNDS too, and:
 # SUBJECTS=wasm,peer measures only these.
@@ -151,20 +163,20 @@ bench-postgres: TOOLS = postgres
 bench-postgres: MODE = --postgres $(STREAMS) --dir /var/tmp
 bench-server bench-nats bench-postgres: setup-rust
 	@.ci/setup nats $(TOOLS)
-	@cargo build --release --package proglog-host --features nats,postgres
+	@cargo build $(FASTEST)
 	@ulimit -n "$$(ulimit -H -n)" && cargo run --release --manifest-path tests/bench-server/Cargo.toml -- \
-		--proglog "$$(.ci/target)/release/proglog" $(MODE) \
+		--proglog "$$(.ci/target)/release-lto/proglog" $(MODE) \
 		$(if $(ROWS),--rows '$(ROWS)') $(if $(SUBJECTS),--subjects '$(SUBJECTS)') \
 		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
 
 bench-files: setup-rust ## compare `append --follow` with rsyslog's imfile, on Linux (ROUNDS=, PORT=)
 	@.ci/setup rsyslog
-	@cargo build --release --package proglog-host
-	@tests/bench-files.py "$$(.ci/target)/release/proglog" $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
+	@cargo build $(FASTEST)
+	@tests/bench-files.py "$$(.ci/target)/release-lto/proglog" $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
 
 bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `cp -a` and `sync` (ROUNDS=)
-	@cargo build --release --package proglog-host
-	@tests/bench-snapshot.py "$$(.ci/target)/release/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
+	@cargo build $(FASTEST)
+	@tests/bench-snapshot.py "$$(.ci/target)/release-lto/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
 
 # Build the peers and the wasm engine only if they are measured.
 bench: BUILD = --release --no-default-features $(if $(AGAINST),,--features peers) \

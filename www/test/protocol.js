@@ -22,7 +22,7 @@ const SUITE = fileURLToPath(new URL("./conformance", import.meta.url));
  * @param {string} origin the server's URL, without a slash at the end
  * @param {import("./program.js").Scratch} scratch
  */
-export async function passSuite(t, origin, scratch) {
+async function passSuite(t, origin, scratch) {
   const report = join(scratch.path, "report.json");
   const options = ["--testTimeout=60000", "--reporter=json", `--outputFile=${report}`];
   const suite = spawn(process.execPath, [VITEST, "run", "--root", SUITE, ...options], {
@@ -38,6 +38,19 @@ export async function passSuite(t, origin, scratch) {
   const passed = results.filter(({ status }) => status === "passed").length;
   t.diagnostic(`${passed} of the suite's tests passed`);
   ok(passed >= 332 && code === 0, `${passed} tests passed, and the suite ended with ${code}`);
+}
+
+/**
+ * Fails unless one server passes the suite.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {string[]} engine the options for the server's engine
+ * @param {import("./program.js").Scratch} scratch is removed after the test
+ */
+export async function passSuiteAlone(t, engine, scratch) {
+  t.after(() => scratch.remove());
+  const server = await Server.start(join(scratch.path, "log"), [...engine, "--allow-origin", "https://example.com"]);
+  await passSuite(t, server.url.slice(0, -1), scratch).finally(() => server.stop());
 }
 
 /**

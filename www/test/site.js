@@ -15,10 +15,10 @@ const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const TYPES = { ".html": "text/html", ".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm" };
 const CHROMIUM = process.env["CHROMIUM"] ?? "/usr/bin/chromium";
 const FIREFOX = process.env["FIREFOX"] ?? "/usr/bin/firefox-esr";
-/** Set by all.js, which runs some tests in Firefox, too. */
+/** `make test-slow` runs some tests in Firefox, too. */
 export const IS_FIREFOX = process.env["BROWSER"] === "firefox";
 /** Test options that skip a test in Firefox. For tests that need the Chrome DevTools Protocol. */
-export const IN_CHROMIUM = { skip: IS_FIREFOX };
+export const IN_CHROMIUM = { skip: IS_FIREFOX && "not for Firefox" };
 const ARGS = [
   ...(process.getuid?.() === 0 ? ["--no-sandbox"] : []),
   "--headless",
@@ -28,6 +28,13 @@ const ARGS = [
   "--disable-component-update",
   "--disable-sync",
 ];
+/** Features that render each window's address bar and toolbar as web pages. They take more time than most tests. */
+const WINDOW_FEATURES = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton";
+/** The features that Playwright disables in Chromium on Linux and macOS. A second `--disable-features` replaces its list. */
+const PLAYWRIGHT_FEATURES =
+  "AimEnabled,AvoidCorsURLLoaderRestartOnRedirect,AvoidUnnecessaryBeforeUnloadCheckSync,DestroyProfileOnBrowserClose," +
+  "HttpsFirstBalancedModeAutoEnable,HttpsUpgrades,LensOverlay,MediaRouter,NetworkTimeServiceQuerying,OptimizationHints," +
+  "PaintHolding,PreconnectToSearch,ThirdPartyStoragePartitioning";
 
 /** A web server, and a browser with pages from it. The pages share their storage. */
 export class Site {
@@ -60,7 +67,7 @@ export class Site {
    */
   static async startPlain(profile, server) {
     server ??= await serve();
-    const args = [...ARGS, "--remote-debugging-port=0", `--user-data-dir=${profile}`, "about:blank"];
+    const args = [...ARGS, `--disable-features=${WINDOW_FEATURES}`, "--remote-debugging-port=0", `--user-data-dir=${profile}`, "about:blank"];
     const process = spawn(CHROMIUM, args, { stdio: "ignore", detached: true });
     const port = await portOf(profile);
     const browser = await chromium.connectOverCDP(`http://127.0.0.1:${port}`, { noDefaults: true });
@@ -188,7 +195,7 @@ export function until(page, holds, argument) {
 }
 
 export function launch() {
-  return chromium.launch({ executablePath: CHROMIUM, args: ARGS });
+  return chromium.launch({ executablePath: CHROMIUM, args: [...ARGS, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] });
 }
 
 /**
