@@ -93,8 +93,13 @@ export class TestProgram {
       const how = { cwd: this.directory, env, isNice, msMax: isNice ? NICE_TESTS_MS_MAX : TESTS_MS_MAX };
       // Name the tests to leave out, because libtest-mimic takes only one name to run.
       const others = this.tests.filter((it) => !chosen.includes(it)).map((it) => `--skip=${it}`);
-      let failure = await execute([this.executable, "--test-threads=1", "--color=never", "--exact", ...others], how, read);
-      if (tests.length !== chosen.length) failure = `${failure ?? "ended"} after ${tests.length} of ${chosen.length} tests`;
+      const failure = await execute([this.executable, "--test-threads=1", "--color=never", "--exact", ...others], how, read);
+      // Blame a crash or a hang on the first test without a result. The tests after it have not run.
+      const [unfinished, ...left] = chosen.filter((test) => !tests.some((it) => it.name === test));
+      if (unfinished) {
+        output.push(`The program ${failure ?? "ended"} in ${unfinished}. ${left.length} more of its tests have not run.`);
+        tests.push({ name: unfinished, outcome: "failed", ms: 0 });
+      }
       const command = (/** @type {string=} */ test) =>
         shown(["cargo", "test", ...CARGO, this.option, ...(test ? ["--", "--exact", test] : [])], env);
       return { name, tests, output, failure, command };

@@ -81,7 +81,7 @@ export class Report {
     if (failed.length === 0) this.#counts.failed++;
     const commands = failed.length > 0 ? failed.map((it) => command(it.name)) : [command()];
     const title = `FAILED ${name}: ${failed.map((it) => it.name).join(", ") || failure}`;
-    this.#failures.push(title, ...output.slice(-REPEATED_LINES_MAX), "To repeat it:", ...commands.map((it) => `    ${it}`), "");
+    this.#failures.push(title, ...output.slice(-REPEATED_LINES_MAX), "To repeat it:", ...[...new Set(commands)].map((it) => `    ${it}`), "");
     return false;
   }
 
