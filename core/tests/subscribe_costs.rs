@@ -1,16 +1,17 @@
 //! Measures the processor time and the memory that subscriptions take while they wait or are not read. Both are
 //! measured for the whole process, so nothing else may run in it.
+#![cfg(target_os = "linux")]
 
 use std::{fs, sync::mpsc::channel, thread, time::Duration};
 
 use proglog::{Clock, Durability, Log, MemoryBackend, Next, Offset, Options};
 use rustix::time::{ClockId, clock_gettime};
 
-pub(crate) fn main() {
+#[test]
+fn idle_and_slow_subscriptions_cost_little() {
     idle_subscriptions_use_no_processor();
     idle_subscriptions_on_a_log_opened_read_only_use_little();
     slow_subscriptions_hold_no_memory();
-    println!("ok");
 }
 
 /// Returns the processor time that all threads of this process have used.
