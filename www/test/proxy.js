@@ -2,6 +2,7 @@
 
 import { fail } from "node:assert/strict";
 import { spawn } from "node:child_process";
+import { createSocket } from "node:dgram";
 import { once } from "node:events";
 import { readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
@@ -85,13 +86,33 @@ export async function startProxy(kind, config, serverUrl) {
   return { origin, stop };
 }
 
-let portsTaken = 0;
+const BLOCK_PORTS = 100;
+/** @type {number[]} */
+const unusedPorts = [];
 
-/** Returns a port below the ephemeral range, so that a server that binds port 0 cannot take it first. */
+/**
+ * Returns a port that nobody takes while its server is down. It lies below the ephemeral range, which clients use, and in
+ * a block that this process has reserved by binding the block's first port for UDP.
+ */
 export async function freePort() {
   for (;;) {
-    const port = 11_000 + ((process.pid * 211 + portsTaken++) % 7000);
+    while (unusedPorts.length === 0) await reserveBlock();
+    const port = /** @type {number} */ (unusedPorts.shift());
     const server = createServer().listen(port, "127.0.0.1");
-    if (await once(server, "listening").then(() => true, () => false)) return once(server.close(), "close").then(() => port);
+    if (await isListening(server)) return once(server.close(), "close").then(() => port);
   }
+}
+
+async function reserveBlock() {
+  for (let first = 11_000; first < 18_000; first += BLOCK_PORTS) {
+    const reservation = createSocket("udp4").bind(first, "127.0.0.1").unref();
+    if (await isListening(reservation)) return void unusedPorts.push(...Array.from({ length: BLOCK_PORTS }, (_, at) => first + at));
+    reservation.close();
+  }
+  throw new Error("no free block of ports");
+}
+
+/** @param {import("node:events").EventEmitter} socket */
+function isListening(socket) {
+  return once(socket, "listening").then(() => true, () => false);
 }

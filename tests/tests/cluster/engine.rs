@@ -151,10 +151,8 @@ fn subscribe_across_a_kill<S: Store>(mut store: S, kill: impl Fn(&mut S), start:
     let reader = store.home("live").open(Mode::Read, Options::new()).unwrap();
     let mut subscription = reader.subscribe(Offset(0));
     kill(&mut store);
-    assert!(matches!(
-        subscription.next_timeout(Duration::ZERO),
-        Ok(Next::NotYet)
-    ));
+    let next = subscription.next_timeout(Duration::ZERO);
+    assert!(matches!(next, Ok(Next::NotYet)), "{next:?}");
     start(&mut store);
     log.append_batch(&["late".into()]).unwrap();
     let next = subscription.next_timeout(Duration::from_secs(120));

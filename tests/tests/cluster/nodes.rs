@@ -3,10 +3,12 @@
 use std::{
     env, fs,
     io::{BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
+    mem,
+    net::{TcpListener, TcpStream, UdpSocket},
+    ops::Range,
     path::PathBuf,
-    process::{self, Child, Command, Stdio},
-    sync::atomic::{AtomicU32, Ordering::SeqCst},
+    process::{Child, Command, Stdio},
+    sync::Mutex,
     thread,
     time::Duration,
 };
@@ -235,14 +237,20 @@ pub(crate) fn signal(process: u32, number: Signal) {
     kill_process(Pid::from_raw(process.try_into().unwrap()).unwrap(), number).unwrap();
 }
 
-/// Returns a free port below Linux's ephemeral range, so that no client takes it while its node is down.
+/// Returns a port that nobody takes while its server is down. It lies below Linux's ephemeral range, which clients use,
+/// and in a block that this process has reserved by binding the block's first port for UDP.
 pub(crate) fn free_port() -> u16 {
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
+    const BLOCK: u16 = 100;
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut unused = UNUSED.lock().unwrap();
     loop {
-        let port = 20_000 + (process::id() * 200 + TAKEN.fetch_add(1, SeqCst)) % 12_000;
-        let port = port.try_into().unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if let Some(port) = unused.find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             return port;
         }
+        let mut blocks = (20_000..32_000).step_by(BLOCK.into());
+        let reserve = |first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?));
+        let (first, reservation) = blocks.find_map(reserve).expect("no free block of ports");
+        mem::forget(reservation);
+        *unused = first..first + BLOCK;
     }
 }
