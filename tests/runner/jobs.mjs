@@ -8,10 +8,16 @@ import { ROOT, execute, shown } from "./process.mjs";
 
 /** The options of all builds. With the same features each time, cargo compiles each crate once. */
 export const CARGO = ["--workspace", "--features", "external-tests"];
-/** The limit for a job of tests, so that a hang does not keep the other results from being reported. */
-const TESTS_MS_MAX = 15 * 60_000;
-/** The limit for tests in the background, which get only the processor time that the others leave. */
-const NICE_TESTS_MS_MAX = 45 * 60_000;
+/**
+ * The limit for a job of tests, so that a hang does not keep the other results from being reported. Tests in the
+ * background get only the processor time that the others leave.
+ *
+ * @param {boolean} isNice
+ */
+const msMaxFor = (isNice) => (isNice ? 45 : 15) * 60_000;
+
+/** A long build in the foreground reports its progress after this many crates. */
+const CRATES_PER_LINE = 50;
 
 /**
  * A command that is judged by its exit code. Tests in cargo's format are counted.
@@ -23,7 +29,9 @@ const NICE_TESTS_MS_MAX = 45 * 60_000;
 export function commandJob(command, env = {}) {
   return async (isNice) => {
     const { tests, output, read } = libtestReader();
+    let crates = 0;
     const failure = await execute(command, { env, isNice }, (line) => {
+      if (/^\s+Compiling /.test(line) && ++crates % CRATES_PER_LINE === 0 && !isNice) console.log(`    ${crates} crates so far`);
       if (!/^\s+(Compiling|Checking|Documenting|Download\w+|Finished|Blocking) /.test(line)) read(line);
     });
     // These tests run side by side, so the time between two results says nothing.
@@ -90,13 +98,17 @@ export class TestProgram {
     }
     return [...modules].map(([name, chosen]) => async (isNice) => {
       const { tests, output, read } = libtestReader();
-      const how = { cwd: this.directory, env, isNice, msMax: isNice ? NICE_TESTS_MS_MAX : TESTS_MS_MAX };
+      const how = { cwd: this.directory, env, isNice, msMax: msMaxFor(isNice) };
       // Name the tests to leave out, because libtest-mimic takes only one name to run.
       const others = this.tests.filter((it) => !chosen.includes(it)).map((it) => `--skip=${it}`);
       const failure = await execute([this.executable, "--test-threads=1", "--color=never", "--exact", ...others], how, read);
-      // Blame a crash or a hang on the first test without a result. The tests after it have not run.
-      const [unfinished, ...left] = chosen.filter((test) => !tests.some((it) => it.name === test));
-      if (unfinished) {
+      const untold = chosen.filter((test) => !tests.some((it) => it.name === test));
+      const [unfinished, ...left] = untold;
+      if (!failure && output.some((line) => line.startsWith("test result: ok."))) {
+        // A child process has written into the line of these results.
+        for (const name of untold) tests.push({ name, outcome: "passed", ms: 0 });
+      } else if (unfinished) {
+        // Blame a crash or a hang on the first test without a result. The tests after it have not run.
         output.push(`The program ${failure ?? "ended"} in ${unfinished}. ${left.length} more of its tests have not run.`);
         tests.push({ name: unfinished, outcome: "failed", ms: 0 });
       }
@@ -154,7 +166,7 @@ export function nodeJob(name, env = {}) {
     /** @type {string[]} */
     const output = [];
     const command = [process.execPath, "--test", `--test-reporter=${join(ROOT, "tests/runner/reporter.mjs")}`, join(ROOT, file)];
-    const failure = await execute(command, { cwd: join(ROOT, "www"), env: { BROWSER: "chromium", ...env }, isNice, msMax: TESTS_MS_MAX }, (line) => {
+    const failure = await execute(command, { cwd: join(ROOT, "www"), env: { BROWSER: "chromium", ...env }, isNice, msMax: msMaxFor(isNice) }, (line) => {
       if (line.startsWith('{"outcome"')) tests.push(JSON.parse(line));
       else output.push(line);
     });

@@ -35,7 +35,7 @@ const SLOW_FILES = [
 ];
 const FIREFOX_FILES = ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private"];
 /** The files that have a stage of their own, or are for Firefox or `make test-long` alone. */
-const OTHER_FILES = ["streams", "streams_stored", "private", "balanced"];
+const OTHER_FILES = ["streams", "streams_stored", "private", "balanced", "hosts"];
 
 /**
  * The seeded searches, whose usual seeds are fixed. The slow run repeats each with one more seed.
@@ -53,6 +53,7 @@ const SEARCHES = [
   [/^suites::repair::what_is_intact/, "PROGLOG_REPAIR_SEED", { PROGLOG_REPAIR_ROUNDS: "100" }],
   [/^suites::times::scans_by_time/, "PROGLOG_TIMES_SEED", { PROGLOG_TIMES_ROUNDS: "10" }],
   [/^cli::append_files::wasm::no_line_is_lost/, "PROGLOG_FOLLOW_SEED"],
+  [/^cli::(serve|journal)_kills::wasm::/, "PROGLOG_KILL_SEED"],
   [/^cluster::joined::compared::.*_on_nats$/, "PROGLOG_SERVERS_SEED", { PROGLOG_SERVERS_ROUNDS: "1" }],
   [/^cluster::joined::compared::any_server_on_postgres/, "PROGLOG_REWRITES_SEED", { PROGLOG_REWRITES_ROUNDS: "1" }],
   [/^failing_disk::nothing_acknowledged_is_lost::ext4_wasm$/, "PROGLOG_FAILING_DISK_SEED"],
@@ -111,7 +112,7 @@ async function runSlow() {
       nodeJob("search", { PROGLOG_SEED: seed, PROGLOG_SEEDS: "1", PROGLOG_POSTGRES_SEEDS: "1", PROGLOG_PLANTED: "0" }),
     ],
     more: (programs) => SEARCHES.flatMap(([tests, variable, size]) => searchJobs(programs, tests, { [variable]: seed, ...size })),
-    checks: ["doc", "lint", "check-benchmarks", "instructions"].map(make),
+    checks: [...["doc", "lint", "check-benchmarks", "instructions", "host-examples"].map(make), nodeJob("hosts")],
     protocol: "streams_stored",
   });
 }
@@ -135,19 +136,19 @@ async function runBoth({ programs: isBuilt, isChosen, node, more, checks, protoc
   const programs = [];
   const builds = [TestProgram.build(["--lib", "--bins", "--example=fuzz", ...tests], programs), commandJob(["cargo", "build", ...CARGO, ...examples])];
   const hasBuilt = report.stage("Building the Rust tests", builds, BACKGROUND_IN_TURN);
+  const hasPackage = report.stage("Building the npm package", [commandJob(["npm", "--prefix=www", "--silent", "run", "build"])], FOREGROUND);
   const rust = (/** @type {boolean} */ hasDeadlines) =>
     programs.flatMap((program) => program.jobs((test) => isChosen(test) && WITHOUT_DEADLINES.test(test) !== hasDeadlines));
 
   const background = async () => {
-    if (!(await hasBuilt)) return;
+    if (!(await hasBuilt) || !(await hasPackage)) return;
     await Promise.all([
       report.stage("Rust tests without deadlines", rust(false), BACKGROUND),
       report.stage("Linters and other checks", checks, BACKGROUND_IN_TURN),
     ]);
   };
   const foreground = async () => {
-    const hasPackage = await report.stage("Building the npm package", [commandJob(["npm", "--prefix=www", "--silent", "run", "build"])], FOREGROUND);
-    if (hasPackage) await report.stage("Tests in Node.js and in browsers", node, FOREGROUND);
+    if (await hasPackage) await report.stage("Tests in Node.js and in browsers", node, FOREGROUND);
     if (await hasBuilt) await report.stage("Rust tests", [...rust(true), ...more(programs)], FOREGROUND);
     // This suite has deadlines of half a second, which a disk misses while it writes the test programs.
     execFileSync("sync");

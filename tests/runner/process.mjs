@@ -1,6 +1,6 @@
 // Runs the programs of a test run.
 
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -29,7 +29,8 @@ const OUTPUT_MS_MAX = 2000;
  */
 export async function execute(command, { cwd = ROOT, env, isNice, msMax }, onLine) {
   const [program = "", ...args] = isNice ? ["nice", "-n", "19", ...command] : command;
-  const child = spawn(program, args, { cwd, env: { ...process.env, ...env }, stdio: ["ignore", "pipe", "pipe"], timeout: msMax });
+  const child = spawn(program, args, { cwd, env: { ...process.env, ...env }, stdio: ["ignore", "pipe", "pipe"] });
+  const timer = msMax && setTimeout(() => killWithDescendants(child), msMax);
   const pipes = [child.stdout, child.stderr];
   const read = Promise.all(pipes.map((input) => once(createInterface({ input }).on("line", onLine), "close")));
   try {
@@ -40,8 +41,22 @@ export async function execute(command, { cwd = ROOT, env, isNice, msMax }, onLin
   } catch (error) {
     return `could not be started: ${error}`;
   } finally {
+    clearTimeout(timer);
     for (const pipe of pipes) pipe.destroy();
   }
+}
+
+/**
+ * Leaves no server or browser behind. A process group would not do: as a new session, it would lose its low priority.
+ *
+ * @param {import("node:child_process").ChildProcess} child
+ */
+function killWithDescendants(child) {
+  /** @type {(parent: string) => string[]} */
+  const below = (parent) => (spawnSync("pgrep", ["-P", parent], { encoding: "utf8" }).stdout?.match(/\d+/g) ?? []).flatMap((it) => [it, ...below(it)]);
+  const descendants = below(`${child.pid}`);
+  child.kill("SIGKILL");
+  spawnSync("sh", ["-c", `kill -KILL ${descendants.join(" ")}`]);
 }
 
 /**
