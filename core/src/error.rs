@@ -159,6 +159,17 @@ pub enum Error {
         last_offset: Offset,
     },
 
+    /// The destination of `Log::ship_to` no longer has the last record that it acknowledged: it was restored from a
+    /// backup, cut or created again. Nothing was delivered, and the cursor was moved back.
+    #[error(
+        "the destination has lost records that it had acknowledged; ship again to resend those from offset {from} on, \
+         which this log still has"
+    )]
+    DestinationLost {
+        /// The offset at which the next shipment begins. Lost records below it stay lost.
+        from: Offset,
+    },
+
     /// The index has no room for another entry, so a new segment is needed. [`Log`](crate::Log) begins one itself; only
     /// users of [`Index`](crate::Index) and [`Segment`](crate::Segment) see this error.
     #[error("the index is full ({entries} entries); begin a new segment")]
@@ -181,6 +192,24 @@ pub enum Error {
         /// The error that the file system returned.
         source: io::Error,
     },
+}
+
+/// Keeps the error as the [source](io::Error::get_ref), and picks the nearest kind.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match &error {
+            Error::Io { source, .. } => source.kind(),
+            Error::OffsetOutOfRange { .. } | Error::Truncated { .. } | Error::Gap { .. } => {
+                io::ErrorKind::NotFound
+            }
+            Error::Corrupt { .. } => io::ErrorKind::InvalidData,
+            Error::Locked { .. } | Error::Journaled { .. } => io::ErrorKind::ResourceBusy,
+            Error::ReadOnly => io::ErrorKind::PermissionDenied,
+            Error::InvalidArgument(_) | Error::TooLarge { .. } => io::ErrorKind::InvalidInput,
+            _ => io::ErrorKind::Other,
+        };
+        Self::new(kind, error)
+    }
 }
 
 /// The kind of damage to a record.

@@ -54,11 +54,13 @@
 //!   [`Durability::Buffered`] it may be lost in both cases. The durability can be set for the log
 //!   ([`Options::durability`]) and for each append ([`Log::append_with`]). [`Options::sync_interval`] limits how long
 //!   records stay unsynced with the two weaker settings, and [`Log::durable_offset`] tells which records are on stable
-//!   storage. Threads that append at the same time share a sync.
+//!   storage. Threads that append at the same time share a sync, and so do tasks that await [`Log::append_async`].
 //! * **Atomic batches.** The log gets all records of a [`Log::append_batch`] or none, even in a crash.
 //! * **Retries do not duplicate.** A record can carry a producer id and a sequence number ([`NewRecord::producer`]). If
 //!   such a record is sent again, [`Log::append`] does not append it again but returns its offset. An append can also
 //!   require a certain offset ([`AppendOptions::expected_next_offset`]).
+//! * **An outbox delivers or keeps.** [`Log::ship_to`] delivers each record once to another log, and [`Log::ship_with`]
+//!   at least once to a closure. Both remove only what they have delivered.
 //! * **Nothing is lost silently.** Every record has a checksum, and every read verifies it by default. Opening a log
 //!   after a crash cuts off records that were only partly written, and [`Log::recovery_report`] lists what was cut off.
 //!   All other damaged bytes stay in the files: reading them returns [`Error::Corrupt`], and the records around them
@@ -113,13 +115,15 @@ pub use gap::{Gap, GapCause};
 pub use index::Index;
 #[cfg(feature = "stream")]
 pub use log::SubscriptionStream;
-#[cfg(not(target_family = "wasm"))]
-pub use log::Unfinished;
 pub use log::{
     AgeClock, Compacted, CompactedSegment, Compaction, Kept, LastBatches, LeftAlone,
     LeftAloneReason, Log, Lost, Next, Repair, Scan, Sequencer, SetAside, SetAsideReason,
     Subscription,
 };
+#[cfg(not(target_family = "wasm"))]
+pub use log::{Appending, Unfinished};
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub use log::{Delivery, Destination, Receipt, Shipment, SourceId};
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};
 pub use record::{Frame, Frames, Header, NewRecord, Producer, ProducerLast, Record};

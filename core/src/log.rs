@@ -1,6 +1,8 @@
 //! The log: a directory of segments, the last of which takes appends.
 
 mod append;
+#[cfg(not(target_family = "wasm"))]
+mod awaited;
 mod commit;
 #[cfg_attr(
     target_family = "wasm",
@@ -15,6 +17,8 @@ mod read;
 mod reserve;
 mod scan;
 mod segment_list;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+mod ship;
 mod subscribe;
 mod subscribers;
 mod worker;
@@ -26,16 +30,16 @@ use std::{
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{
-            AtomicBool, AtomicU64,
-            Ordering::{Acquire, Release},
+            AtomicBool, AtomicU64, AtomicUsize,
+            Ordering::{AcqRel, Acquire, Relaxed, Release},
         },
     },
 };
 
 use crate::atomic_arc::ArcSwap;
 
-#[cfg(not(target_family = "wasm"))]
-pub use self::maintain::Unfinished;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub use self::ship::{Delivery, Destination, Receipt, Shipment, SourceId};
 #[cfg(feature = "stream")]
 pub use self::subscribe::SubscriptionStream;
 use self::{
@@ -47,6 +51,8 @@ use self::{
     subscribers::Subscribers,
     worker::Worker,
 };
+#[cfg(not(target_family = "wasm"))]
+pub use self::{awaited::Appending, maintain::Unfinished};
 pub use self::{
     maintain::{
         AgeClock, Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost,
@@ -68,9 +74,9 @@ use crate::{
 /// An append-only, durable log of records. Offsets begin at 0, or at [`Options::initial_offset`], and increase by one
 /// with each record. An offset is missing only if it was removed on purpose: see [`Gap`](crate::Gap).
 ///
-/// All methods except [`Log::close`] and [`Log::remove`] take `&self`, so threads can share a log if its backend is
-/// `Send` and `Sync`. Threads that append at the same time share a sync, and reads do not wait for appends. Dropping
-/// the log closes it, but only [`Log::close`] reports errors.
+/// A `Log` is a handle, and its clones share one open log. Give each thread or task a clone: no `Arc` is needed. Threads
+/// that append at the same time share a sync, and reads do not wait for appends. [`Log::close`] closes the log for all
+/// clones. So does dropping the last one, but that reports no errors.
 ///
 /// ```
 /// # let directory = tempfile::tempdir()?;
@@ -119,6 +125,14 @@ struct Shared<B: Backend> {
     /// The error that poisoned the log, if any. After it, the contents of the files are unknown.
     poison: OnceLock<String>,
     closed: AtomicBool,
+    /// The number of clones of the [`Log`].
+    handles: AtomicUsize,
+    /// `None` until the log is first shipped. If the writer is locked too, it is locked first.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    outbox: Mutex<Option<ship::Outbox>>,
+    /// Held by the thread that ships the log.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    shipping: Mutex<()>,
 }
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -127,10 +141,12 @@ impl Log<FsBackend> {
     /// stop, recovers the log: see [`Log::recovery_report`].
     ///
     /// Files are mapped into memory; [`Log::open_files`] can open the log without mapping. Two background threads named
-    /// `proglog` start as soon as there is work for them: sealing full segments, preparing space (see
-    /// [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records that are older than
-    /// [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned, as after a failed
-    /// append.
+    /// `proglog` start as soon as there is work for them: [awaited appends](Log::append_async), sealing full segments,
+    /// preparing space (see [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records
+    /// that are older than [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned,
+    /// as after a failed append.
+    ///
+    /// A relative path is resolved once, so the process may change its working directory afterwards.
     ///
     /// A log that was closed opens without a scan. After an unclean stop, opening may have to scan the last segment,
     /// and the segments before it that were not sealed yet.
@@ -289,6 +305,11 @@ impl<B: Backend> Log<B> {
             age_clock: Mutex::default(),
             poison: OnceLock::new(),
             closed: false.into(),
+            handles: 1.into(),
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            outbox: Mutex::default(),
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            shipping: Mutex::default(),
         });
         if read_only {
             let mut writer = shared.writer_anyway();
@@ -300,6 +321,10 @@ impl<B: Backend> Log<B> {
         } else {
             shared.continue_timestamps(&mut shared.writer_anyway())?;
             shared.begin_age_clock();
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            if opened.is_shipped {
+                shared.open_outbox()?;
+            }
         }
         Ok(Self { shared })
     }
@@ -688,8 +713,11 @@ impl<B: Backend> Log<B> {
         Ok(self.shared.check_poisoned()?)
     }
 
-    /// Closes the log. When this returns, every record is on stable storage, and the next open needs no scan.
-    /// [Subscriptions](Subscription) end after they have returned the remaining records.
+    /// Closes the log, for all its clones. When this returns, every record is on stable storage, and the next open needs
+    /// no scan. [Subscriptions](Subscription) end after they have returned the remaining records.
+    ///
+    /// The call waits for a running compaction or redaction. Other clones can still read, but their changes fail with
+    /// [`Error::Closed`]. To close a log that you have only a reference or an `Arc` to, call `Log::clone(&log).close()`.
     ///
     /// # Errors
     ///
@@ -709,14 +737,14 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn close(self) -> Result<()> {
-        Ok(self.shared.close_files()?)
+        Ok(self.shared.close()?)
     }
 
-    /// Closes the log and removes its files. Removes the directory too if nothing else is in it.
+    /// Closes the log, for all its clones, and removes its files. Removes the directory too if nothing else is in it.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`], [`Error::ReadOnly`].
+    /// [`Error::Io`], [`Error::ReadOnly`], [`Error::Closed`].
     ///
     /// # Example
     ///
@@ -731,7 +759,9 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn remove(self) -> Result<()> {
-        Ok(self.shared.remove_all()?)
+        self.shared.check_writable()?;
+        let removed = (self.shared).close_with(|_, _| self.shared.remove_all());
+        Ok(removed.ok_or(Error::Closed)??)
     }
 }
 
@@ -754,10 +784,20 @@ fn open_existing<B: Backend>(
     }
 }
 
+impl<B: Backend> Clone for Log<B> {
+    fn clone(&self) -> Self {
+        self.shared.handles.fetch_add(1, Relaxed);
+        let shared = Arc::clone(&self.shared);
+        Self { shared }
+    }
+}
+
 impl<B: Backend> Drop for Log<B> {
     fn drop(&mut self) {
-        // Ignore errors: the next open recovers the log.
-        let _ = self.shared.close_files();
+        if self.shared.handles.fetch_sub(1, AcqRel) == 1 {
+            // Ignore errors: the next open recovers the log.
+            let _ = self.shared.close();
+        }
     }
 }
 
@@ -804,29 +844,42 @@ impl<B: Backend> Shared<B> {
         let _ = what;
     }
 
-    /// Closes the log: seals the last segment and releases the directory for another writer. Reads may continue.
-    fn close_files(&self) -> Result<(), BoxedError> {
+    /// Seals the last segment and releases the directory for another writer. Reads may continue.
+    fn close(&self) -> Result<(), BoxedError> {
         if self.read_only {
             self.closed.store(true, Release);
             self.subscribers.wake_anyway();
             return Ok(());
         }
+        // Keep a failure as poison, so that closing another clone reports it too.
+        let seal = |leading: &Leading<'_, B>, writer: &mut Writer<B>| {
+            self.poison_if_failed(self.seal_last(leading, writer))
+        };
+        (self.close_with(seal)).unwrap_or_else(|| self.check_poisoned())
+    }
+
+    /// Ends all changes of a writable log, makes the `last` one, and releases the directory. Returns `None` if the log
+    /// was closed already.
+    fn close_with(
+        &self,
+        last: impl FnOnce(&Leading<'_, B>, &mut Writer<B>) -> Result<(), BoxedError>,
+    ) -> Option<Result<(), BoxedError>> {
+        // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.
+        let _compacting = self.compacting();
         self.stop_workers();
         let leading = self.lead();
         let mut writer = self.writer_anyway();
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let _outbox = self.outbox();
         // Set `closed` while holding `leading`, `writer` and `opened`. A read that rebuilds an index file holds one of
         // these locks and checks `closed` first, so no read changes a file after the log is closed.
         let opened = self.opened.hold();
         let was_closed = self.closed.swap(true, Release);
         drop(opened);
-        let sealed = if was_closed {
-            Ok(())
-        } else {
-            self.seal_last(&leading, &mut writer)
-        };
+        let done = (!was_closed).then(|| last(&leading, &mut writer));
         self.backend.release();
         self.subscribers.wake_anyway();
-        sealed
+        done
     }
 
     fn seal_last(
@@ -837,24 +890,32 @@ impl<B: Backend> Shared<B> {
         self.check_poisoned()?;
         writer.active().write_out()?;
         leading.seal_all()?;
-        writer.active().seal()
+        writer.active().seal()?;
+        // Appends through other clones may be waiting for this sync.
+        let next = writer.active().next_offset();
+        self.durable_is(next);
+        self.publish(writer.active().reader(), next);
+        Ok(())
     }
 
     fn remove_all(&self) -> Result<(), BoxedError> {
-        if self.read_only {
-            return Err(Error::ReadOnly.into());
-        }
-        self.stop_workers();
-        let _leading = self.lead();
-        let _writer = self.writer_anyway();
-        self.closed.store(true, Release);
         let _closed = self.opened.close();
         let list = self.segments.load_full();
         remove_files(
             &self.backend,
             list.entries().iter().rev().map(|entry| entry.base),
         )?;
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        crate::segment::remove_file(&self.backend, ship::OUTBOX_FILE)?;
         let directory = self.backend.remove_directory();
         directory.map_err(|e| Error::io("remove directory", self.backend.name(), e))
+    }
+}
+
+/// A browser's log is shipped by the npm package, which keeps its own sources.
+#[cfg(all(target_arch = "wasm32", target_os = "unknown"))]
+impl<B: Backend> Shared<B> {
+    fn renew_source(&self, _next: Offset) -> Result<(), BoxedError> {
+        Ok(())
     }
 }

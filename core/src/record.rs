@@ -309,6 +309,12 @@ impl<F: AsRef<[u8]>> Record<F> {
         self.layout.batch_records
     }
 
+    /// Returns whether the record belongs to a batch of two or more that ends at `last`. After a truncation, a
+    /// standalone record may have reused that offset.
+    pub(crate) fn is_in_batch_to(&self, last: Offset) -> bool {
+        (self.batch_remaining() > 0 || self.batch_records() > 0) && self.batch_last() == last
+    }
+
     /// Returns whether the record has a checksum. Records written by the code of *Distributed Services with Go* do not.
     #[must_use]
     #[inline]

@@ -1,6 +1,7 @@
 //! A segment: one store and its index, named by the base offset.
 
 mod batch;
+mod cut_copy;
 mod drafts;
 mod examine;
 mod extend_index;
@@ -12,10 +13,11 @@ mod segment_files;
 
 use std::{ops::Range, sync::Arc};
 
-#[cfg(not(target_family = "wasm"))]
-pub(crate) use self::files::index_name;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub(crate) use self::files::{CUT_SUFFIX, index_name, remove_file};
 pub(crate) use self::{
     batch::Batch,
+    cut_copy::CutCopy,
     files::{
         cut_name, damaged_name, index_base, is_prepared, remove_files, remove_index, remove_store,
         rewritten_to, store_base, store_name, sync_directory,
@@ -400,6 +402,11 @@ impl<B: Backend> Segment<B> {
     #[must_use]
     pub fn store_bytes(&self) -> u64 {
         self.writer.end()
+    }
+
+    /// Returns the size of the frames that are not written to the file yet.
+    pub(crate) fn buffered_bytes(&self) -> u64 {
+        self.writer.buffered_bytes()
     }
 
     /// Returns whether a failed append left the store and index unchanged. `store_bytes` is the store's earlier size.

@@ -95,6 +95,18 @@ pub trait Backend: fmt::Debug {
         file.sync()
     }
 
+    /// If [`Backend::cut`] would copy the file, makes that copy now, syncs it, and returns `true`. Its name is `name`
+    /// with the suffix `.cut`. The log calls this before it changes anything, so that a cut without space can fail
+    /// harmlessly, and later renames the copy itself.
+    ///
+    /// # Errors
+    ///
+    /// No copy is left.
+    fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        let _ = (name, bytes);
+        Ok(false)
+    }
+
     /// Returns how many bytes a log preallocates ("prepares") with zeros at the end of the active store. A sync then
     /// has to write only the records, and no file system metadata. Return 0 if preallocation gains nothing.
     fn prepare_bytes(&self) -> u64 {

@@ -62,6 +62,12 @@ mod linux {
                             records,
                         };
                         let name = format!("{engine:?}_{durability:?}_{records:?}");
+                        if matches!(records, Records::Mixed) {
+                            add(
+                                format!("removals_without_room::{name}"),
+                                Box::new(move || case.removals_without_room()),
+                            );
+                        }
                         add(
                             format!("filled_by_appends::{name}"),
                             Box::new(move || case.filled_by_appends()),
@@ -260,6 +266,56 @@ mod linux {
             self.go_on_after(log, told, &disk);
         }
 
+        /// A removal that has no room changes nothing, and the log goes on without being opened again.
+        fn removals_without_room(self) {
+            let disk = Disk::new(self.disk);
+            let log = self.open_with(&disk, Options::new());
+            let (engine, mut next) = (log.engine(), 0);
+            while engine.segments().unwrap()[0].store_bytes < 1 << 20 {
+                next = self.append(&log, next).unwrap();
+            }
+            // Closing frees the prepared space, which a removal would use.
+            log.close();
+            let log = self.open_with(&disk, Options::new());
+            let (engine, filler) = (log.engine(), disk.fill());
+            let removals: [&dyn Fn() -> proglog_host::Result<()>; 2] =
+                [&|| engine.truncate_after(Offset(next - 2)), &|| {
+                    engine.redact(Offset(0)).map(drop)
+                }];
+            for remove in removals {
+                let refusal = remove().unwrap_err().to_string();
+                let (before, _) = refusal.split_once(" more bytes needed").expect(&refusal);
+                let needed: u64 = before.rsplit(' ').next().unwrap().parse().unwrap();
+                assert!((800 << 10..1400 << 10).contains(&needed), "{refusal}");
+                self.check(&log, 0..next);
+                assert_eq!(engine.next_offset().unwrap(), Offset(next));
+                let mut names = fs::read_dir(disk.log())
+                    .unwrap()
+                    .map(|it| it.unwrap().path());
+                assert!(names.all(|it| {
+                    it.extension()
+                        .is_some_and(|it| it == "store" || it == "index")
+                }));
+            }
+            fs::remove_file(filler).unwrap();
+            next = self.append(&log, next).unwrap();
+            engine.truncate_after(Offset(next - 3)).unwrap();
+            self.check(&log, 0..next - 2);
+
+            // Removing whole segments needs no room, not even for the index entries of unsynced records.
+            for _ in 0..2000 {
+                engine
+                    .append_batch_with(&["x".into()], Durability::Written.into())
+                    .unwrap();
+            }
+            disk.fill();
+            engine
+                .truncate_before(engine.next_offset().unwrap())
+                .unwrap();
+            engine.append_batch(&["fits".into()]).unwrap();
+            assert_eq!(engine.generation(), 0);
+        }
+
         fn go_on_after(self, log: Opened, told: u64, disk: &Disk) {
             let (durable, held) = self.check_full(log, told);
 
@@ -338,11 +394,12 @@ mod linux {
         }
 
         fn open(self, disk: &Disk) -> Opened {
-            let options = Options::new()
-                .clock(Clock::NONE)
-                .segment_bytes_max(512 << 10)
-                .index_bytes_max(1 << 20)
-                .durability(self.durability);
+            let small = Options::new().segment_bytes_max(512 << 10);
+            self.open_with(disk, small.index_bytes_max(1 << 20))
+        }
+
+        fn open_with(self, disk: &Disk, options: Options) -> Opened {
+            let options = options.clock(Clock::NONE).durability(self.durability);
             match self.engine {
                 EngineKind::Native => Opened::Native(Log::open(disk.log(), options).unwrap()),
                 EngineKind::Wasm => Opened::Wasm(

@@ -28,6 +28,13 @@ const UNSYNCED_BYTES_MAPPED: u64 = 16 << 20;
 /// The locked writer after an append, the offsets of the appended records, and the size of their frames in bytes.
 type Appended<'a, B> = (MutexGuard<'a, Writer<B>>, Range<Offset>, u64);
 
+/// Appended records that may still need their sync: see [`Shared::finish_append`].
+pub(super) struct Unsynced<B: Backend> {
+    pub(super) offsets: Range<Offset>,
+    /// The segment of the records, or `None` if they are already as durable as requested.
+    segment: Option<Arc<SegmentFiles<B::File>>>,
+}
+
 /// The active segment, and where its records end: an offset or a position.
 pub(super) type ActiveTo<B, End> = (Arc<SegmentFiles<<B as Backend>::File>>, End);
 
@@ -157,7 +164,7 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Appends records that have a producer or an expected offset. First checks whether they may be appended.
+    /// Appends records that have a producer or an expected offset.
     #[cold]
     #[inline(never)]
     fn append_if_admitted(
@@ -165,19 +172,52 @@ impl<B: Backend> Shared<B> {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>, BoxedError> {
+        self.finish_append(self.append_unsynced(records, options)?)
+    }
+
+    /// Checks whether records may be appended, and appends them. Leaves their sync to [`Shared::finish_append`], so
+    /// that one thread can have several appends share a sync.
+    pub(super) fn append_unsynced(
+        self: &Arc<Self>,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Unsynced<B>, BoxedError> {
         let numbered = ProducerBatch::of(records.iter().map(|record| record.producer))?;
         let durability = options.durability.unwrap_or(self.options.durability);
-        loop {
+        let (offsets, segment) = loop {
             let writer = match self.admit(numbered.as_ref(), options, durability)? {
                 Admitted::Now(writer) => writer,
-                Admitted::Before(offsets) => return Ok(offsets),
+                Admitted::Before(offsets) => break (offsets, None),
             };
             let appended = self.append_by(writer, records, durability)?;
             if let Some((mut writer, offsets, bytes)) = appended {
                 writer.note(numbered.as_ref(), offsets.start);
-                return self.wait_for_durability(writer, offsets, bytes, durability);
+                if durability != Durability::Synced {
+                    break (
+                        self.wait_for_durability(writer, offsets, bytes, durability)?,
+                        None,
+                    );
+                }
+                self.count_appended(&mut writer, offsets.end, bytes);
+                break (offsets, Some(Arc::clone(writer.active.reader())));
             }
+        };
+        Ok(Unsynced { offsets, segment })
+    }
+
+    /// Waits until the records are as durable as requested, and publishes them to readers.
+    pub(super) fn finish_append(
+        self: &Arc<Self>,
+        Unsynced { offsets, segment }: Unsynced<B>,
+    ) -> Result<Range<Offset>, BoxedError> {
+        if let Some(segment) = segment {
+            // Make no request for a sync that has happened, or the next leader would wait for as many requests.
+            if self.durable() < offsets.end {
+                self.commit(offsets.end)?;
+            }
+            self.publish(&segment, offsets.end);
         }
+        Ok(offsets)
     }
 
     /// Appends records to the active segment. Returns `None` if the segment had no room: the caller then has to try
@@ -289,10 +329,7 @@ impl<B: Backend> Shared<B> {
         bytes: u64,
         durability: Durability,
     ) -> Result<Range<Offset>, BoxedError> {
-        self.commit.appended(offsets.end);
-        if let Some(unsynced) = &mut writer.unsynced_bytes {
-            *unsynced += bytes;
-        }
+        self.count_appended(&mut writer, offsets.end, bytes);
         let segment = writer.active.reader();
         if durability == Durability::Synced {
             let segment = Arc::clone(segment);
@@ -319,6 +356,14 @@ impl<B: Backend> Shared<B> {
         drop(writer);
         self.subscribers.wake();
         Ok(offsets)
+    }
+
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    fn count_appended(&self, writer: &mut Writer<B>, end: Offset, bytes: u64) {
+        self.commit.appended(end);
+        if let Some(unsynced) = &mut writer.unsynced_bytes {
+            *unsynced += bytes;
+        }
     }
 
     /// Makes a segment's records below `next` visible to readers, and wakes the subscriptions that wait for them.
@@ -384,6 +429,7 @@ impl<B: Backend> Shared<B> {
         leading: &Leading<'_, B>,
         writer: &mut Writer<B>,
     ) -> Result<(), BoxedError> {
+        self.write_out_for_removal(writer)?;
         // Seal first, because recovery looks for a limited number of unsealed segments.
         self.poison_if_failed(leading.seal_all())?;
         match self.begin_next(writer) {

@@ -280,7 +280,7 @@ impl<B: Backend> Shared<B> {
 
     /// Wakes the sealer thread or, if there is none, seals full segments once [`UNSEALED_KEPT`] have accumulated.
     pub(super) fn seal_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
-        if self.wake_sealer() || self.commit.unsealed() < UNSEALED_KEPT {
+        if self.wake_sealer(|_| ()) || self.commit.unsealed() < UNSEALED_KEPT {
             return Ok(());
         }
         self.lead().seal_all()
@@ -348,7 +348,7 @@ impl<B: Backend> Leading<'_, B> {
         let shared = self.shared;
         let (reader, next) = shared.flush_for_sync()?;
         let end = reader.store_bytes();
-        self.seal_unsealed()?;
+        self.seal_unsealed(false)?;
         shared.sync_new_files()?;
         reader.sync(next, entries_may_wait)?;
         shared.durable.fetch_max(next.0, AcqRel);
@@ -357,14 +357,15 @@ impl<B: Backend> Leading<'_, B> {
         Ok((reader, end))
     }
 
-    /// Seals all segments before the active one.
+    /// Seals all segments before the active one. Leaves an index incomplete if the disk is full, so that records can be
+    /// removed then too.
     pub(super) fn seal_all(&self) -> Result<(), BoxedError> {
         self.shared.check_poisoned()?;
-        let sealed = self.seal_unsealed();
+        let sealed = self.seal_unsealed(true);
         self.shared.poison_if_failed(sealed)
     }
 
-    fn seal_unsealed(&self) -> Result<(), BoxedError> {
+    fn seal_unsealed(&self, entries_may_wait: bool) -> Result<(), BoxedError> {
         let shared = self.shared;
         loop {
             let Some((entry, reader, next)) = shared.commit.lock_unsealed().front().map(|first| {
@@ -377,7 +378,10 @@ impl<B: Backend> Leading<'_, B> {
                 return Ok(());
             };
             shared.sync_new_files()?;
-            reader.seal()?;
+            match entries_may_wait {
+                true => reader.seal_in_place_where_space()?,
+                false => reader.seal()?,
+            }
             shared.durable.fetch_max(next.0, AcqRel);
             // Close the segment's files in the segment list. The next read opens them as a sealed segment, and the
             // memory used for appends is freed.

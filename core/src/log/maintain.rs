@@ -6,6 +6,7 @@ mod redact;
 mod repair;
 pub(super) mod retain;
 mod rewrite;
+mod room;
 mod skip;
 #[cfg(not(target_family = "wasm"))]
 mod snapshot;

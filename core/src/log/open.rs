@@ -23,6 +23,9 @@ pub(super) struct OpenedLog<B: Backend> {
     pub(super) active: Segment<B>,
     pub(super) durable: Offset,
     pub(super) report: Report,
+    /// Whether the directory has the file of an outbox.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(super) is_shipped: bool,
 }
 
 /// The names of the files in a directory.
@@ -155,6 +158,8 @@ fn open_listed<B: Backend>(
     writable: bool,
 ) -> Result<OpenedLog<B>, BoxedError> {
     let names = &listed.names;
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    let is_shipped = names.iter().any(|name| name == super::ship::OUTBOX_FILE);
     let mut sealed = listed.bases.clone();
     let Some(last) = sealed.pop() else {
         let first = options.initial_offset;
@@ -168,6 +173,8 @@ fn open_listed<B: Backend>(
             active,
             durable: first,
             report: Report::default(),
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            is_shipped,
         });
     };
     let mut report = Report::default();
@@ -213,6 +220,8 @@ fn open_listed<B: Backend>(
         active: opened.segment,
         durable: opened.durable,
         report,
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        is_shipped,
     })
 }
 

@@ -1,12 +1,11 @@
 //! Prepares disk space for future records in the active store.
 
-use std::io;
-
 use super::{Log, SegmentFiles, Shared};
 use crate::{Backend, Error, Result, error::BoxedError};
 
 /// Automatic preallocation requires free disk space of at least this multiple of the preallocated size.
 const AVAILABLE_MIN: u64 = 4;
+const RESERVE: &str = "reserve space in";
 
 impl<B: Backend> Log<B> {
     /// Prepares disk space for about `bytes` more bytes of frames in the active segment. Fills the space with zeros, and
@@ -85,16 +84,10 @@ impl<B: Backend> Shared<B> {
         };
         let to = end.saturating_add(bytes).min(self.end_of(&segment));
         let wanted = to.saturating_sub(segment.prepared_to().max(end));
-        let failed = |e| Error::io("reserve space in", self.backend.name(), e);
-        let available = self.backend.available_bytes().ok().flatten();
-        if let Some(available) = available.filter(|&available| available < with_index(wanted)) {
-            // Fail early instead of filling the disk.
-            let short =
-                format!("not enough disk space: {wanted} more bytes needed, {available} available");
-            return Err(failed(io::Error::new(io::ErrorKind::StorageFull, short)));
-        }
+        // Fail early instead of filling the disk.
+        self.require_room(RESERVE, with_index(wanted))?;
         let short = self.poison_if_failed(segment.prepare(to, || true))?;
-        short.map_or(Ok(()), |e| Err(failed(e)))
+        short.map_or(Ok(()), |e| Err(Error::io(RESERVE, self.backend.name(), e)))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The background threads of a log, which do work that appends should not wait for. The worker prepares space, syncs
-//! when the sync interval is over, and removes expired segments. The sealer seals full segments. It is a separate
-//! thread because sealing would block the worker so long that appends would run out of mapped memory. Only logs in a
-//! directory have these threads, and each starts when it has something to do.
+//! when the sync interval is over, and removes expired segments. The sealer seals full segments, and carries out
+//! awaited appends. It is a separate thread because its syncs would block the worker so long that appends would run out
+//! of mapped memory. Only logs in a directory have these threads, and each starts when it has something to do.
 
 use std::{
     fmt,
@@ -20,12 +20,12 @@ use super::{SegmentFiles, Shared};
 use crate::Backend;
 #[cfg(not(target_family = "wasm"))]
 use {
-    super::commit::UNSEALED_KEPT,
+    super::{awaited::Queued, commit::UNSEALED_KEPT},
     crate::{FsBackend, Log, Offset},
     std::time::Instant,
 };
 
-/// The tasks of the worker.
+/// The tasks of the worker, or of the sealer.
 pub(super) struct Wanted<B: Backend> {
     pub(super) sync_new_files: bool,
     /// Whether to remove expired segments.
@@ -37,6 +37,8 @@ pub(super) struct Wanted<B: Backend> {
     pub(super) sync_at: Option<Duration>,
     /// Whether to preallocate space once the log is idle.
     prepare_at_rest: bool,
+    #[cfg(not(target_family = "wasm"))]
+    pub(super) appends: Vec<Queued>,
     stop: bool,
 }
 
@@ -49,6 +51,8 @@ impl<B: Backend> Default for Wanted<B> {
             map: None,
             sync_at: None,
             prepare_at_rest: false,
+            #[cfg(not(target_family = "wasm"))]
+            appends: Vec::new(),
             stop: false,
         }
     }
@@ -110,7 +114,8 @@ impl<B: Backend> Worker<B> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        if let Some(thread) = thread {
+        // Waking a task can drop the log's last handle on this very thread.
+        if let Some(thread) = thread.filter(|it| !is_current(it)) {
             // Ignore errors: a thread that panicked has already poisoned the log.
             let _ = thread.join();
         }
@@ -122,6 +127,10 @@ impl<B: Backend> Worker<B> {
     }
 }
 
+fn is_current(thread: &JoinHandle<()>) -> bool {
+    cfg!(not(target_family = "wasm")) && thread.thread().id() == std::thread::current().id()
+}
+
 impl<B: Backend> Shared<B> {
     /// Gives the worker a task, and starts its thread if necessary. Returns `false` if there is no thread: the caller
     /// then has to do the work.
@@ -129,9 +138,9 @@ impl<B: Backend> Shared<B> {
         self.wake(&self.worker, want)
     }
 
-    /// Notifies the sealer of another full segment. Returns `false` if there is no such thread.
-    pub(super) fn wake_sealer(self: &Arc<Self>) -> bool {
-        self.wake(&self.sealer, |_| ())
+    /// Like [`Shared::wake_worker`], for the sealer. It finds full segments by itself.
+    pub(super) fn wake_sealer(self: &Arc<Self>, want: impl FnOnce(&mut Wanted<B>)) -> bool {
+        self.wake(&self.sealer, want)
     }
 
     /// Stops both threads, and waits until they have finished their current tasks.
@@ -177,7 +186,7 @@ impl<B: Backend> Shared<B> {
     #[cfg(not(target_family = "wasm"))]
     fn work(self: &Arc<Self>) {
         let worker = &self.worker;
-        let _ended = PoisonIfPanicking(self);
+        let _ended = Ending(self, worker);
         // The end of the log when the thread last checked for a pause in the appends; `None` if it is not waiting for
         // one.
         let mut watched: Option<Offset> = None;
@@ -251,34 +260,45 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// The sealer thread's main loop.
+    /// The sealer thread's main loop. Once a segment is full, seals it when appends pause, [`UNSEALED_KEPT`] segments
+    /// have gathered, or [`UNSEALED_TIME_MAX`] is over. Sealing during a burst would slow the appends by a quarter.
     #[cfg(not(target_family = "wasm"))]
-    fn seal_when_due(&self) {
-        let _ended = PoisonIfPanicking(self);
-        // A failure poisons the log, and the next append reports that.
-        while self.wait_until_sealing_is_due() && self.lead().seal_all().is_ok() {}
-    }
-
-    /// Waits for a full segment, and then until appends pause, [`UNSEALED_KEPT`] segments have gathered, or
-    /// [`UNSEALED_TIME_MAX`] is over. Sealing during a burst would slow the appends by a quarter. Returns `false` if
-    /// the sealer was stopped.
-    #[cfg(not(target_family = "wasm"))]
-    fn wait_until_sealing_is_due(&self) -> bool {
-        let changed = &self.sealer.changed;
-        let has_fewer = |wanted: &Wanted<B>, full| !wanted.stop && self.commit.unsealed() < full;
-        let woken = changed.wait_while(self.sealer.wanted(), |wanted| has_fewer(wanted, 1));
-        let mut wanted = woken.unwrap_or_else(PoisonError::into_inner);
-        let began = Instant::now();
+    fn seal_and_append(self: &Arc<Self>) {
+        let sealer = &self.sealer;
+        let _ended = Ending(self, sealer);
+        let unsealed = || match self.poison.get() {
+            None => self.commit.unsealed(),
+            Some(_) => 0,
+        };
+        let may_wait = |wanted: &Wanted<B>, full| {
+            !wanted.stop && wanted.appends.is_empty() && unsealed() < full
+        };
+        let mut full_since: Option<Instant> = None;
         loop {
-            let appended = self.appended();
-            let may_wait = |wanted: &mut _| has_fewer(wanted, UNSEALED_KEPT);
-            let woken = changed.wait_timeout_while(wanted, AT_REST, may_wait);
-            let waited;
-            (wanted, waited) = woken.unwrap_or_else(PoisonError::into_inner);
-            let has_paused = self.appended() == appended;
-            if !waited.timed_out() || has_paused || began.elapsed() >= UNSEALED_TIME_MAX {
-                return !wanted.stop;
+            let (appended, wanted) = (self.appended(), sealer.wanted());
+            let mut wanted = if full_since.is_none() {
+                let woken = sealer.changed.wait_while(wanted, |it| may_wait(it, 1));
+                woken.unwrap_or_else(PoisonError::into_inner)
+            } else {
+                let goes_on = |it: &mut _| may_wait(it, UNSEALED_KEPT);
+                let woken = sealer.changed.wait_timeout_while(wanted, AT_REST, goes_on);
+                woken.unwrap_or_else(PoisonError::into_inner).0
+            };
+            let (appends, stop) = (std::mem::take(&mut wanted.appends), wanted.stop);
+            drop(wanted);
+            self.append_queued(appends);
+            if stop {
+                return;
             }
+            let is_due = full_since.is_some_and(|since| {
+                self.appended() == appended || since.elapsed() >= UNSEALED_TIME_MAX
+            });
+            if is_due || unsealed() >= UNSEALED_KEPT {
+                // A failure poisons the log, and the next append reports that.
+                let _ = self.lead().seal_all();
+                full_since = None;
+            }
+            full_since = (unsealed() > 0).then(|| full_since.unwrap_or_else(Instant::now));
         }
     }
 
@@ -296,14 +316,20 @@ impl<B: Backend> Shared<B> {
     }
 }
 
-/// Poisons the log if the worker's thread panics. Otherwise its tasks would silently remain undone.
+/// Poisons the log if a background thread panics, and fails the appends that wait for it. Otherwise its tasks would
+/// silently remain undone.
 #[cfg(not(target_family = "wasm"))]
-struct PoisonIfPanicking<'a, B: Backend>(&'a Shared<B>);
+struct Ending<'a, B: Backend>(&'a Shared<B>, &'a Worker<B>);
 
 #[cfg(not(target_family = "wasm"))]
-impl<B: Backend> Drop for PoisonIfPanicking<'_, B> {
+impl<B: Backend> Drop for Ending<'_, B> {
     fn drop(&mut self) {
-        self.0.poison_if_panicking("doing background work");
+        let Self(shared, worker) = self;
+        shared.poison_if_panicking("doing background work");
+        let mut wanted = worker.wanted();
+        wanted.stop = true;
+        let _appends = std::mem::take(&mut wanted.appends);
+        drop(wanted);
     }
 }
 
@@ -336,7 +362,7 @@ impl Log<FsBackend> {
             .set(|shared| thread().spawn(move || shared.work()));
         let _ = sealer
             .start
-            .set(|shared| thread().spawn(move || shared.seal_when_due()));
+            .set(|shared| thread().spawn(move || shared.seal_and_append()));
         if self.shared.options.retention.age_max.is_some() {
             self.shared.start(worker);
         }

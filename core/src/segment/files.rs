@@ -25,9 +25,12 @@ fn base_of(name: &str, suffix: &str) -> Option<Offset> {
     (base.to_string() == digits).then_some(Offset(base))
 }
 
+/// The suffix of the shorter copy while a file is being cut.
+pub(crate) const CUT_SUFFIX: &str = ".cut";
+
 /// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
 pub(crate) fn cut_name(name: &str) -> Option<&str> {
-    let cut = name.strip_suffix(".cut")?;
+    let cut = name.strip_suffix(CUT_SUFFIX)?;
     (store_base(cut).is_some() || index_base(cut).is_some()).then_some(cut)
 }
 
@@ -100,7 +103,7 @@ pub(crate) fn remove_index<B: Backend>(backend: &B, base: Offset) -> Result<(), 
     sync_directory(backend)
 }
 
-pub(super) fn remove_file<B: Backend>(backend: &B, name: &str) -> Result<(), BoxedError> {
+pub(crate) fn remove_file<B: Backend>(backend: &B, name: &str) -> Result<(), BoxedError> {
     match backend.remove(name) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
             Err(Error::io("remove", file_path(backend, name), e))

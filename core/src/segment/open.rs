@@ -496,6 +496,7 @@ impl<B: Backend> Segment<B> {
         backend: &B,
         base: Offset,
         next: Offset,
+        copy: Option<super::CutCopy<'_, B>>,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
         let opened = Self::recover(backend, base, Place::Last, true, options)?;
@@ -522,7 +523,11 @@ impl<B: Backend> Segment<B> {
             cut_file(backend, &index_name(base), LONE_ENTRY_BYTES_MAX)?;
         }
         cut_file(backend, &index_name(base), index_bytes)?;
-        cut_file(backend, &store_name(base), position)?;
+        // The copy can be of another length if the index was wrong.
+        match copy.filter(|it| it.fits(base, position)) {
+            Some(copy) => copy.put_in_place()?,
+            None => cut_file(backend, &store_name(base), position)?,
+        }
         Self::recover(backend, base, Place::Last, true, options)
     }
 }

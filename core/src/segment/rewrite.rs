@@ -470,7 +470,7 @@ impl<G: BackendFile> SequentialWriter<G> {
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), BoxedError> {
+    pub(super) fn flush(&mut self) -> Result<(), BoxedError> {
         let mut waiting = mem::take(&mut self.waiting);
         self.write(&waiting)?;
         waiting.clear();

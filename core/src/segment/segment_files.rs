@@ -262,6 +262,11 @@ impl<F: BackendFile> SegmentFiles<F> {
         Some((layout, whole))
     }
 
+    /// Returns the size of the frames and the index entries.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.store_bytes() + self.index.entries() * crate::index::ENTRY_BYTES
+    }
+
     /// Returns the position of a record according to the index.
     #[inline]
     pub(crate) fn position(&self, offset: Offset) -> Result<u64, BoxedError> {
@@ -485,6 +490,14 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.store.end_preparing();
         self.store.trim()?;
         self.index.trim_where_space()
+    }
+
+    /// Like [`SegmentFiles::seal_where_space`], but fails if the store was removed or replaced.
+    pub(crate) fn seal_in_place_where_space(&self) -> Result<(), BoxedError> {
+        match self.seal() {
+            Err(e) if e.is_of("write") && e.is_for_want_of_space() => self.seal_where_space(),
+            sealed => sealed,
+        }
     }
 
     /// Adds and publishes the records that a refresh found. They end at offset `next` and position `end`.

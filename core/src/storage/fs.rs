@@ -18,6 +18,8 @@ mod sync;
 mod uncached;
 #[cfg(not(target_family = "wasm"))]
 mod unfinished;
+#[cfg(target_os = "wasi")]
+mod wasi;
 
 #[cfg(not(windows))]
 use std::sync::OnceLock;
@@ -40,14 +42,21 @@ pub use unfinished::CopyOwner;
 #[cfg(unix)]
 use self::owner::Owner;
 use super::{Access, Backend, BackendFile};
-use crate::{Error, Result};
+#[cfg(not(windows))]
+use crate::Limitation;
+use crate::{Error, Result, segment::CUT_SUFFIX};
 #[cfg(unix)]
-use crate::{Limitation, Tail, Views};
+use crate::{Tail, Views};
+
+#[cfg(not(target_family = "wasm"))]
+static KEEPS_WORKING_DIRECTORY: std::sync::atomic::AtomicBool =
+    std::sync::atomic::AtomicBool::new(false);
 
 /// A [`Backend`] that keeps a log's files in a directory of the file system.
 ///
-/// If it is open for writing, it holds the directory's [`DirectoryLock`]. A program on wasm32-wasip1 can neither lock
-/// nor sync a directory, so its host must do both, as `proglog-host` does.
+/// If it is open for writing, it holds the directory's [`DirectoryLock`]. Under WASI the host must take that lock. The
+/// directory is synced if the host allows that; otherwise the host must do that too, and [`Limitation::DirectorySync`]
+/// is reported.
 ///
 /// On Unix, new files get the owner, group and mode of the log's existing files, as far as the process may set them. So
 /// a service can still use its log after root has worked on it. [`Backend::limitations`] lists what the file system
@@ -64,6 +73,9 @@ use crate::{Limitation, Tail, Views};
 /// ```
 #[derive(Debug)]
 pub struct FsBackend {
+    /// The path that the caller gave, for messages.
+    name: String,
+    /// The path that does not depend on the working directory.
     directory: PathBuf,
     access: FileAccess,
     prepare_bytes: u64,
@@ -74,6 +86,9 @@ pub struct FsBackend {
     /// The directory's handle, kept open so that it can be synced even when file descriptors run out.
     #[cfg(unix)]
     opened: File,
+    /// The directory's handle, if the backend is open for writing and the host lets it sync directories.
+    #[cfg(target_os = "wasi")]
+    opened: Option<File>,
     /// The owner of new files, if the backend is open for writing.
     #[cfg(unix)]
     owner: Option<Owner>,
@@ -144,12 +159,18 @@ impl FsBackend {
 
     fn new(directory: &Path, prepare_bytes: u64, lock: Option<DirectoryLock>) -> io::Result<Self> {
         Ok(Self {
-            directory: directory.to_owned(),
+            name: show(directory),
+            directory: Self::anchored(directory),
             access: FileAccess::default(),
             prepare_bytes,
             defers_syncs: false,
             #[cfg(unix)]
             opened: File::open(directory)?,
+            #[cfg(target_os = "wasi")]
+            opened: match lock {
+                Some(_) => wasi::open_and_sync(directory)?,
+                None => None,
+            },
             #[cfg(unix)]
             owner: lock
                 .as_ref()
@@ -175,6 +196,30 @@ impl FsBackend {
     pub(crate) fn defer_syncs(mut self) -> Self {
         self.defers_syncs = true;
         self
+    }
+
+    /// Returns a path that stays valid if the process changes its working directory. Returns `path` itself if the
+    /// process may not reach its working directory from the root, as after `sudo -u` in another user's home.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn anchored(path: &Path) -> PathBuf {
+        #[cfg(not(target_family = "wasm"))]
+        if path.is_relative()
+            && !KEEPS_WORKING_DIRECTORY.load(std::sync::atomic::Ordering::Relaxed)
+            && std::env::current_dir().is_ok_and(|it| it.join(".").is_dir())
+            && let Ok(absolute) = std::path::absolute(path)
+        {
+            return absolute;
+        }
+        path.to_owned()
+    }
+
+    /// Promises that the process never changes its working directory. Paths then stay as they were given, so messages
+    /// show what the user typed, and the directory's parents can be renamed.
+    #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    pub fn keep_working_directory() {
+        KEEPS_WORKING_DIRECTORY.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Creates a directory and its missing parents, durably.
@@ -312,22 +357,14 @@ impl Backend for FsBackend {
     type File = FsFile;
 
     fn name(&self) -> String {
-        show(&self.directory)
+        self.name.clone()
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(&self.directory)? {
-            let entry = entry?;
-            let kind = entry.file_type()?;
-            // List symbolic links too, so that opening one fails with an error that names it. Otherwise its records
-            // would just seem to be missing.
-            if kind.is_file() || kind.is_symlink() {
-                // A file whose name is not Unicode does not belong to the log.
-                names.extend(entry.file_name().into_string());
-            }
-        }
-        Ok(names)
+        #[cfg(target_os = "wasi")]
+        return wasi::list(&self.directory);
+        #[cfg(not(target_os = "wasi"))]
+        list_files(&self.directory)
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<FsFile> {
@@ -374,11 +411,20 @@ impl Backend for FsBackend {
     /// the replacement from [`BackendFile::is_removed`]. Windows cannot replace an open file, so there the file itself
     /// is cut.
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
-        let file = self.open(name, Access::Write)?.file;
-        if cfg!(windows) {
-            file.set_len(bytes)?;
-            return file.sync_all();
+        if self.copy_for_cut(name, bytes)? {
+            self.rename(&format!("{name}{CUT_SUFFIX}"), name)?;
+            return self.sync_directory();
         }
+        let file = self.open(name, Access::Write)?.file;
+        file.set_len(bytes)?;
+        file.sync_all()
+    }
+
+    fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        if cfg!(windows) {
+            return Ok(false);
+        }
+        let file = self.open(name, Access::Write)?.file;
         let copy_name = format!("{name}{CUT_SUFFIX}");
         // Remove a leftover copy instead of overwriting it: it may belong to another user.
         let _ = self.remove(&copy_name);
@@ -389,12 +435,10 @@ impl Backend for FsBackend {
             }
             platform::sync_all(&copy)
         })();
-        if let Err(e) = copied {
+        if copied.is_err() {
             let _ = self.remove(&copy_name);
-            return Err(e);
         }
-        self.rename(&copy_name, name)?;
-        self.sync_directory()
+        copied.map(|()| true)
     }
 
     fn prepare_bytes(&self) -> u64 {
@@ -409,14 +453,22 @@ impl Backend for FsBackend {
         Ok(told.then(|| found.f_bavail.saturating_mul(found.f_frsize)))
     }
 
-    /// Syncs the directory on Unix. Windows syncs a directory's entries together with its files, and on wasip1 the host
-    /// syncs them.
+    /// Does nothing on Windows, which syncs a directory's entries together with its files.
     fn sync_directory(&self) -> io::Result<()> {
         #[cfg(unix)]
         if !self.defers_syncs {
             sync::directory(&self.opened)?;
         }
+        #[cfg(target_os = "wasi")]
+        self.opened.as_ref().map_or(Ok(()), File::sync_all)?;
         Ok(())
+    }
+
+    #[cfg(target_os = "wasi")]
+    fn limitations(&self) -> Vec<Limitation> {
+        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let cannot_sync = lock.is_some() && self.opened.is_none();
+        Vec::from_iter(cannot_sync.then_some(Limitation::DirectorySync))
     }
 
     #[cfg(unix)]
@@ -447,8 +499,21 @@ impl Backend for FsBackend {
     }
 }
 
-/// The suffix of the shorter copy while a file is being cut.
-const CUT_SUFFIX: &str = ".cut";
+#[cfg(not(target_env = "p1"))]
+fn list_files(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        // List symbolic links too, so that opening one fails with an error that names it. Otherwise its records would
+        // just seem to be missing.
+        if kind.is_file() || kind.is_symlink() {
+            // A file whose name is not Unicode does not belong to the log.
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    Ok(names)
+}
 
 /// A file of an [`FsBackend`].
 #[derive(Debug)]
@@ -617,8 +682,13 @@ fn sync_directory(directory: &Path) -> io::Result<()> {
     sync::directory(&File::open(directory)?)
 }
 
-/// Does nothing. Windows syncs a directory's entries together with its files, and on wasip1 the host syncs them.
-#[cfg(not(unix))]
+#[cfg(target_os = "wasi")]
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    wasi::open_and_sync(directory).map(drop)
+}
+
+/// Does nothing. Windows syncs a directory's entries together with its files.
+#[cfg(windows)]
 fn sync_directory(_directory: &Path) -> io::Result<()> {
     Ok(())
 }
@@ -711,10 +781,14 @@ mod platform {
     #[cfg(unix)]
     pub(crate) use super::sync::{all as sync_all, data as sync_data};
 
-    #[cfg(not(unix))]
+    #[cfg(windows)]
     pub(crate) fn sync_all(file: &File) -> io::Result<()> {
         file.sync_all()
     }
+
+    /// Leaves `fd_sync` to directories, so that a host can replace that one function to sync them.
+    #[cfg(target_os = "wasi")]
+    pub(super) use sync_data as sync_all;
 
     #[cfg(windows)]
     pub(super) fn sync_data(file: &File) -> io::Result<()> {

@@ -288,6 +288,10 @@ impl StoreWriter {
         Ok(())
     }
 
+    pub(crate) fn buffered_bytes(&self) -> u64 {
+        self.end - self.written
+    }
+
     /// Writes the buffered frames to the file.
     #[inline]
     pub(crate) fn flush<F: BackendFile>(&mut self, store: &StoreFile<F>) -> Result<(), BoxedError> {

@@ -11,6 +11,7 @@
 
 mod check;
 mod held;
+mod outbox;
 mod sabotage;
 mod search;
 mod workload;
@@ -79,6 +80,14 @@ fn seeded_workloads_survive_every_stop() {
 #[test]
 fn other_seeded_workloads_survive_every_stop() {
     sound(seeds(1_000_000..1_000_008), 10_000);
+}
+
+#[test]
+fn seeded_outboxes_deliver_each_event_once() {
+    let first = number("PROGLOG_CRASH_SEED", 0);
+    let seeds = first..first + 12 * number("PROGLOG_CRASH_ROUNDS", 1);
+    let stops: u64 = seeds.map(outbox::search).sum();
+    assert!(stops > 500, "{stops} stops are too few");
 }
 
 /// Repeats a case that a failed search printed. Does nothing if the environment variables do not name a case.

@@ -105,24 +105,31 @@ fn an_outbox_ships_each_order_once() {
     assert_eq!(outbox("take", "3 plums".as_ref()), "took order 2\n");
     assert_eq!(outbox("ship", to.as_os_str()), "shipped 1\n");
     assert_eq!(values(&to), ["2 apples", "1 pear", "3 plums"]);
+
+    // The outbox is created again, as in a new container, so its offsets repeat.
+    fs::remove_dir_all(directory.path().join("outbox")).unwrap();
+    assert_eq!(outbox("take", "4 figs".as_ref()), "took order 0\n");
+    assert_eq!(outbox("ship", to.as_os_str()), "shipped 1\n");
+    assert_eq!(values(&to)[3..], ["4 figs"]);
 }
 
 #[test]
 fn an_outbox_that_is_killed_ships_each_order_once() {
     use std::process::Stdio;
 
-    use proglog::{Log, Options};
+    use proglog::{Durability, Log, Options};
 
-    const ORDERS: usize = 3_000;
+    const ORDERS: usize = 60_000;
     let directory = tempdir().unwrap();
     let (from, to) = (
         directory.path().join("outbox"),
         directory.path().join("orders"),
     );
     let orders: Vec<_> = (0..ORDERS).map(|n| format!("order {n}")).collect();
-    let log = Log::open(&from, Options::new()).unwrap();
-    log.append_batch(orders.iter().map(proglog::NewRecord::new))
-        .unwrap();
+    let log = Log::open(&from, Options::new().durability(Durability::Buffered)).unwrap();
+    for order in &orders {
+        log.append(order).unwrap();
+    }
     log.close().unwrap();
     let shipped = || match Log::open_read_only(&to, Options::new()) {
         Ok(log) => log.next_offset().0,

@@ -1,6 +1,8 @@
 //! Tests of the log's behaviour. They form one binary, because each further binary would compile the log again.
 
 mod at_rest;
+mod awaiting;
+mod clones;
 mod compacting;
 mod compaction;
 mod damage_found;
@@ -25,6 +27,7 @@ mod replaced_directory;
 mod reserve;
 mod retention;
 mod sealing;
+mod shipping;
 mod skipping;
 mod snapshots;
 mod stale;

@@ -101,6 +101,11 @@ impl Error {
         Self { conflict, ..self }
     }
 
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        let message = format!("{}; {advice}", self.message);
+        Self { message, ..self }
+    }
+
     /// Returns the kind of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
@@ -173,6 +178,24 @@ impl Error {
 impl From<proglog::Error> for Error {
     fn from(error: proglog::Error) -> Self {
         Self::new(Status::of(&error).into(), error.to_string()).with_conflict(Conflict::of(&error))
+    }
+}
+
+/// Keeps the error as the [source](io::Error::get_ref), and picks the nearest kind.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        use ErrorKind as Kind;
+        let kind = match error.kind {
+            Kind::OffsetOutOfRange | Kind::Gap | Kind::NotFound => io::ErrorKind::NotFound,
+            Kind::Corrupt => io::ErrorKind::InvalidData,
+            Kind::Locked => io::ErrorKind::ResourceBusy,
+            Kind::ReadOnly => io::ErrorKind::PermissionDenied,
+            Kind::InvalidArgument | Kind::TooLarge => io::ErrorKind::InvalidInput,
+            Kind::Full => io::ErrorKind::StorageFull,
+            Kind::Unsupported => io::ErrorKind::Unsupported,
+            _ => io::ErrorKind::Other,
+        };
+        Self::new(kind, error)
     }
 }
 

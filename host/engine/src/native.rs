@@ -66,7 +66,7 @@ impl Opener for Files {
 impl NativeLog {
     /// Opens or creates the log in an existing directory.
     pub fn open(directory: &Path, options: Options) -> Result<Self> {
-        Self::open_with(Files(directory.to_owned()), options)
+        Self::open_with(Files(FsBackend::anchored(directory)), options)
     }
 }
 

@@ -3,6 +3,7 @@
 mod address;
 mod agent;
 mod connection;
+mod destination;
 mod problem;
 mod proxy;
 mod streams;
@@ -40,17 +41,16 @@ use crate::{
     wire::write_posted,
 };
 
-/// A log on a server started with `proglog serve`.
+/// A log on a server started with `proglog serve`. It is also a destination for [`proglog::Log::ship_to`].
 ///
 /// ```no_run
 /// use proglog::{NewRecord, Options};
-/// # mod proglog_host { pub use proglog_engine::*; }
-/// use proglog_host::{Engine, Mode, RemoteAccess, RemoteLog};
+/// use proglog_engine::{Engine, Mode, RemoteAccess, RemoteLog};
 ///
 /// let url = "http://127.0.0.1:8080/v1/stream/orders";
 /// let log = RemoteLog::open(url, Mode::Write, Options::new(), &RemoteAccess::default())?;
 /// log.append_batch(&[NewRecord::new("hello")])?;
-/// # Ok::<(), proglog_host::Error>(())
+/// # Ok::<(), proglog_engine::Error>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct RemoteLog {

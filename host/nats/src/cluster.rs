@@ -310,11 +310,13 @@ fn connect_options(nodes: &[ServerAddr], options: &NatsOptions) -> Result<Connec
             Error::new(ErrorKind::InvalidArgument, message)
         })?;
     }
-    if let Some(file) = options.authorities.clone() {
-        connect = connect.add_root_certificates(file);
+    // Each new connection reads these files, when the process may have another working directory.
+    let anchored = proglog::FsBackend::anchored;
+    if let Some(file) = &options.authorities {
+        connect = connect.add_root_certificates(anchored(file));
     }
-    if let Some((certificate, key)) = options.certificate.clone() {
-        connect = connect.add_client_certificate(certificate, key);
+    if let Some((certificate, key)) = &options.certificate {
+        connect = connect.add_client_certificate(anchored(certificate), anchored(key));
     }
     Ok(connect)
 }

@@ -44,11 +44,16 @@ impl PostgresDatabase {
     /// [`ErrorKind::InvalidArgument`] for a wrong URL; [`ErrorKind::Refused`] if the login fails or lacks a privilege;
     /// [`ErrorKind::Unsupported`] if a setting could lose commits, or PostgreSQL is older than 15;
     /// [`ErrorKind::Unavailable`] if no primary answers in time.
-    pub fn connect(url: &str, options: PostgresOptions) -> Result<Self> {
+    pub fn connect(url: &str, mut options: PostgresOptions) -> Result<Self> {
         if !(Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&options.timeout) {
             let message = "the timeout for PostgreSQL is out of range; give 100ms to 24h";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
+        // Each new connection reads the file, when the process may have another working directory.
+        options.password_file = options
+            .password_file
+            .as_deref()
+            .map(proglog::FsBackend::anchored);
         let pool = Arc::new(Pool::new(Address::parse(url)?, options));
         schema::prepare(&pool)?;
         pool.watch_hosts();

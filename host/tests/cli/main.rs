@@ -58,6 +58,7 @@ mod serve_tokens;
 mod serve_uploads;
 mod serve_users;
 mod served;
+mod shipping;
 mod snapshot;
 mod stray;
 mod streams;

@@ -256,7 +256,7 @@ fn the_packages_are_where_the_pages_say() {
 /// Returns the directory of a package that others can depend on or install.
 fn directory_of(package: &str) -> Option<&'static str> {
     let name = format!("name = \"{package}\"\n");
-    let mut directories = ["core", "host"].into_iter();
+    let mut directories = ["core", "host", "host/engine", "host/sandbox"].into_iter();
     directories.find(|directory| read(&format!("{directory}/Cargo.toml")).contains(&name))
 }
 

@@ -106,6 +106,12 @@ impl Subject for Native {
         Ok(())
     }
 
+    #[cfg(feature = "awaited")]
+    fn append_async(&self, value: &[u8]) -> Result<crate::subject::Appending> {
+        let appending = self.log.append_async(value);
+        Ok(Box::pin(async { Ok(appending.await.map(drop)?) }))
+    }
+
     fn append_batch(&mut self, values: &Values, range: Range<u64>) -> Result<()> {
         self.log.append_batch(values.range(range))?;
         Ok(())

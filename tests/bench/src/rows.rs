@@ -386,6 +386,7 @@ fn syncs() -> Vec<Row> {
             ),
             RESERVED,
         )),
+        awaited(),
     ]
 }
 
@@ -398,6 +399,26 @@ fn with_eights(mut row: Row) -> Row {
             workload: Workload::Synced { threads: 1 },
         });
     row.contenders.splice(..0, eights);
+    row
+}
+
+/// Compares proglog's awaited appends with its own blocking ones.
+fn awaited() -> Row {
+    let threads = Kind {
+        name: "proglog, 64 threads",
+        group: Group::Peer,
+        ..PROGLOG
+    };
+    let mut row = row(
+        "awaited",
+        "Append, synced, 1 KiB, 1,000 tasks that await",
+        Unit::Records,
+        Workload::Awaited { tasks: 1000 },
+        &[],
+        &[threads],
+        vec![at_least("≥ 64 threads that block", 1.0, &[threads])],
+    );
+    row.contenders[1].workload = Workload::Synced { threads: 64 };
     row
 }
 

@@ -1,6 +1,6 @@
 //! The trait through which the benchmark measures floors, proglog and peers.
 
-use std::{ops::Range, path::PathBuf};
+use std::{ops::Range, path::PathBuf, pin::Pin};
 
 use anyhow::{Result, bail};
 
@@ -40,6 +40,8 @@ impl Setup {
     }
 }
 
+pub type Appending = Pin<Box<dyn Future<Output = Result<()>>>>;
+
 /// Something that is measured: a log, a database or a floor. An operation that it does not support returns an error.
 pub trait Subject: Send + Sync {
     /// Does work that is not measured. Called just before the clock starts.
@@ -58,6 +60,11 @@ pub trait Subject: Send + Sync {
     /// Appends a record. Several threads can call this at the same time.
     fn append_shared(&self, _value: &[u8]) -> Result<()> {
         bail!("cannot append from several threads")
+    }
+
+    /// Begins to append a record, and returns a future that waits until it is durable.
+    fn append_async(&self, _value: &[u8]) -> Result<Appending> {
+        bail!("cannot append without blocking")
     }
 
     /// Appends records in the way that is fastest if a sync follows.

@@ -2,9 +2,11 @@
 //! subject does not get another one's memory, threads or global settings.
 
 use std::{
+    cell::Cell,
     fs,
     os::unix::fs::MetadataExt as _,
     path::Path,
+    rc::Rc,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -14,6 +16,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use tokio::{runtime::Builder, task::LocalSet};
 
 use crate::{
     floors,
@@ -38,6 +41,10 @@ pub enum Workload {
     EngineBatch,
     Synced {
         threads: u64,
+    },
+    /// Synced appends of tasks on one thread, which each await one append at a time.
+    Awaited {
+        tasks: u64,
     },
     Scan {
         verify_once: bool,
@@ -109,7 +116,7 @@ impl Workload {
     pub fn promise(self) -> Promise {
         match self {
             Self::Append { promise, .. } => promise,
-            Self::Synced { .. } | Self::BatchSync => Promise::Synced,
+            Self::Synced { .. } | Self::Awaited { .. } | Self::BatchSync => Promise::Synced,
             Self::OpenKilled(_) => Promise::Written,
             _ => Promise::Buffered,
         }
@@ -218,6 +225,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::EngineBatch => batches(kind, given, false),
         Workload::Synced { threads: 1 } => synced(kind, given),
         Workload::Synced { threads } => synced_shared(kind, given, threads),
+        Workload::Awaited { tasks } => awaited(kind, given, tasks),
         Workload::Scan { verify_once } => scan(kind, given, verify_once),
         Workload::Random { threads } => random(kind, given, threads),
         Workload::Open | Workload::OpenSegments { .. } => opened(kind, given),
@@ -333,6 +341,40 @@ fn synced_shared(kind: &Kind, given: &Given<'_>, threads: u64) -> Result<f64> {
         Ok(())
     })?;
     let per_second = done.into_inner() as f64 / start.elapsed().as_secs_f64();
+    subject.close()?;
+    Ok(per_second)
+}
+
+/// Measures awaited appends, in records per second of all tasks together. Fails if the subject starts over two threads.
+fn awaited(kind: &Kind, given: &Given<'_>, tasks: u64) -> Result<f64> {
+    let setup = given.setup(Promise::Synced, 1 << 10, 64 * MIB);
+    let threads = || fs::read_dir("/proc/self/task").map_or(0, Iterator::count);
+    let threads_before = threads();
+    let subject = (kind.open)(&setup)?;
+    settle(given.directory)?;
+    let shared = Rc::new((subject, Values::new(setup.value_bytes), Cell::new(0)));
+    let (local, start, least) = (LocalSet::new(), Instant::now(), given.least());
+    let tasks = Vec::from_iter((0..tasks).map(|_| {
+        let shared = Rc::clone(&shared);
+        local.spawn_local(async move {
+            let (subject, values, begun) = &*shared;
+            while begun.get() < setup.records && start.elapsed() < least {
+                let n = begun.replace(begun.get() + 1);
+                subject.append_async(values.value(n))?.await?;
+            }
+            anyhow::Ok(())
+        })
+    }));
+    local.block_on(&Builder::new_current_thread().build()?, async {
+        for task in tasks {
+            task.await??;
+        }
+        anyhow::Ok(())
+    })?;
+    let (subject, _, done) = Rc::into_inner(shared).context("a task has not ended")?;
+    let per_second = done.get() as f64 / start.elapsed().as_secs_f64();
+    let started = threads() - threads_before;
+    ensure!(started <= 2, "the subject has started {started} threads");
     subject.close()?;
     Ok(per_second)
 }

@@ -1,66 +1,59 @@
-//! The wasm module for WASI hosts and the one for browsers export the same functions.
+//! The wasm module for WASI hosts and the one for browsers export the same functions: those that the manual lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proglog_host::{browser_wasm, guest_wasm};
+use proglog_wasm::abi::Status;
 use wasmparser::{CompositeInnerType, ExternalKind, Parser, Payload, TypeRef};
 
-/// The functions that ABI version 3 exports.
-const FUNCTIONS: &str = "
-    abi_version() -> i32
-    alloc(i32) -> i32
-    append(i32, i32, i32, i64, i32, i64) -> i64
-    append_batch(i32, i32, i32, i32, i64) -> i64
-    append_drafts(i32, i32, i32, i32, i64) -> i64
-    append_frames(i32, i32, i32) -> i32
-    append_verbatim(i32, i32, i32, i32) -> i32
-    apply_gaps(i32, i32, i32) -> i64
-    begin(i32, i32, i64, i64, i64) -> i32
-    close(i32) -> i32
-    compact(i32, i64, i64, i64) -> i64
-    dealloc(i32, i32) -> i32
-    durable_offset(i32) -> i64
-    enforce_retention(i32, i64, i64, i64) -> i32
-    first_since(i32, i64) -> i64
-    last_conflict() -> i64
-    last_error() -> i64
-    locate(i32, i64) -> i64
-    lowest_offset(i32) -> i64
-    next_offset(i32) -> i64
-    open(i32, i32, i32, i64, i64, i64, i64) -> i32
-    producer_last(i32, i32, i32) -> i64
-    read(i32, i64) -> i64
-    read_batch(i32, i64, i32) -> i64
-    recovery_report(i32) -> i64
-    redact(i32, i64) -> i32
-    refresh(i32) -> i32
-    reset(i32) -> i32
-    retained_from(i32, i64, i64, i64) -> i64
-    segments(i32) -> i64
-    skip_to(i32, i64, i32) -> i32
-    step(i32, i32) -> i64
-    sync(i32) -> i32
-    truncate_after(i32, i64) -> i32
-    truncate_before(i32, i64) -> i32
-    verify(i32) -> i64
-";
+const PAGE: &str = include_str!("../../../docs/module.md");
+
+/// Returns the text in backticks below a heading of the manual's page, up to the next heading.
+fn code_below(heading: &str) -> impl Iterator<Item = &'static str> {
+    let (_, section) = PAGE.split_once(&format!("# {heading}\n")).expect(heading);
+    let section = section.split("\n#").next().unwrap();
+    section.split('`').skip(1).step_by(2)
+}
+
+/// Turns `read(handle: i32, offset: i64) -> i64` into `read(i32, i64) -> i64`.
+fn without_parameter_names(function: &str) -> Option<String> {
+    let (name, rest) = function.split_once('(')?;
+    let (parameters, result) = rest.split_once(") -> ")?;
+    let types = parameters
+        .split(", ")
+        .filter_map(|it| it.split(": ").nth(1));
+    Some(format!(
+        "{name}({}) -> {result}",
+        Vec::from_iter(types).join(", ")
+    ))
+}
 
 #[test]
 fn both_modules_export_the_same_functions() {
     let (wasi, browser) = (Module::parse(guest_wasm()), Module::parse(browser_wasm()));
     assert_eq!(wasi.exports, browser.exports);
 
-    let functions = FUNCTIONS
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty());
-    let mut expected = functions.map(str::to_owned).collect::<BTreeSet<_>>();
+    let functions = code_below("Exports").filter_map(without_parameter_names);
+    let mut expected = functions.collect::<BTreeSet<_>>();
     expected.insert("memory".to_owned());
     let exports = wasi
         .exports
         .iter()
         .map(|(name, signature)| format!("{name}{signature}"));
     assert_eq!(exports.collect::<BTreeSet<_>>(), expected);
+}
+
+#[test]
+fn the_manual_lists_the_imports_and_the_statuses() {
+    let listed = code_below("Imports").filter(|it| *it != "wasi_snapshot_preview1");
+    let listed = BTreeSet::from_iter(listed.map(str::to_owned));
+    assert_eq!(Module::parse(guest_wasm()).imports, listed);
+    let statuses = (1..).map_while(|number| Status::from_result(-number));
+    let statuses = statuses.flat_map(|it| [it.code().to_string(), it.name().to_owned()]);
+    assert_eq!(
+        Vec::from_iter(code_below("Statuses")),
+        Vec::from_iter(statuses)
+    );
 }
 
 #[test]
@@ -80,6 +73,7 @@ fn each_module_asks_only_for_its_own_surroundings() {
 struct Module {
     /// The signatures of the exports by name, without those of wasm-bindgen. Empty for exports that are not functions.
     exports: BTreeMap<String, String>,
+    imports: BTreeSet<String>,
     imported_from: BTreeSet<String>,
 }
 
@@ -87,7 +81,7 @@ impl Module {
     fn parse(wasm: &[u8]) -> Self {
         let mut types = Vec::new();
         let mut functions = Vec::new();
-        let mut imported_from = BTreeSet::new();
+        let (mut imports, mut imported_from) = (BTreeSet::new(), BTreeSet::new());
         let mut exports = BTreeMap::new();
         for payload in Parser::new(0).parse_all(wasm) {
             match payload.expect("a sound module") {
@@ -99,6 +93,7 @@ impl Module {
                 Payload::ImportSection(section) => {
                     for import in section {
                         let import = import.expect("an import");
+                        imports.insert(import.name.to_owned());
                         imported_from.insert(import.module.to_owned());
                         if let TypeRef::Func(of_type) = import.ty {
                             functions.push(of_type);
@@ -136,6 +131,7 @@ impl Module {
         exports.retain(|name, _| !is_of_classes(name));
         Self {
             exports,
+            imports,
             imported_from,
         }
     }

@@ -43,12 +43,7 @@ impl<B: Backend> Log<B> {
             };
             let continues = |frame: &&Frame| match frame {
                 Frame::Gap(gap) => gap.first <= last && !is_wide(*gap, &self.shared.options),
-                Frame::Record(record) => {
-                    // `batch_last` alone is not enough: after a truncation, a standalone record may have reused offset
-                    // `last`.
-                    let is_in_batch = record.batch_remaining() > 0 || record.batch_records() > 0;
-                    is_in_batch && record.batch_last() == last
-                }
+                Frame::Record(record) => record.is_in_batch_to(last),
             };
             let batch;
             (batch, rest) = rest.split_at(1 + later.iter().take_while(continues).count());

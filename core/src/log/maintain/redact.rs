@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::room::REMOVE_RECORDS;
 use crate::log::{Log, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
     Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result, error::BoxedError,
@@ -19,8 +20,9 @@ impl<B: Backend> Log<B> {
     ///
     /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
     ///
-    /// This rewrites the record's segment, and temporarily needs disk space for a copy of it. If the record is in the
-    /// active segment, a new one is begun. Appends and reads continue.
+    /// This rewrites the record's segment, and temporarily needs disk space for a copy of it. Without that space it
+    /// fails, says how much it needs, and leaves a working log. If the record is in the active segment, a new one is
+    /// begun. Appends and reads continue.
     ///
     /// # Errors
     ///
@@ -49,7 +51,13 @@ impl<B: Backend> Log<B> {
         let shared = &self.shared;
         shared.check_writable()?;
         let (_compacting, cuts) = shared.begin_rewrites();
-        self.read(offset)?;
+        let record_bytes = self.read(offset)?.frame().len() as u64;
+        let copy_bytes = shared.in_segment(offset, |segment| {
+            // Sealing the segment frees its prepared space.
+            let prepared_bytes = segment.prepared_to().saturating_sub(segment.store_bytes());
+            Ok((segment.file_bytes()).saturating_sub(record_bytes + prepared_bytes))
+        });
+        shared.require_room(REMOVE_RECORDS, copy_bytes.unwrap_or_default())?;
         loop {
             let entry = self.sealed_entry_of(offset)?;
             let name = store_name(entry.base);

@@ -1,10 +1,10 @@
 //! Rewrites sealed segments without some of their records.
 
-use std::sync::{Arc, MutexGuard, PoisonError, atomic::Ordering::Acquire};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use crate::log::{Shared, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
-    Backend, Damage, Error, Offset,
+    Backend, Damage, Offset,
     error::BoxedError,
     segment::{RecordFilter, Removed, Rewritten},
     steps::pause,
@@ -15,8 +15,11 @@ impl<B: Backend> Shared<B> {
     /// from now on, including those during the wait for the lock.
     pub(in crate::log) fn begin_rewrites(&self) -> (MutexGuard<'_, ()>, Arc<Truncation>) {
         let cuts = self.subscribers.subscribe();
-        let compacting = self.compacting.lock();
-        (compacting.unwrap_or_else(PoisonError::into_inner), cuts)
+        (self.compacting(), cuts)
+    }
+
+    pub(in crate::log) fn compacting(&self) -> MutexGuard<'_, ()> {
+        (self.compacting.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the lowest offset to which the log was cut since [`Shared::begin_rewrites`]. Waits for a running truncation.
@@ -39,7 +42,10 @@ impl<B: Backend> Shared<B> {
         goes: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
         let written = match self.open_segment(entry, false) {
-            Ok(segment) => Rewritten::write(&self.backend, &segment, damage, goes).await,
+            Ok(segment) => {
+                let written = Rewritten::write(&self.backend, &segment, damage, goes).await;
+                written.map_err(|e| self.with_bytes_needed(e, segment.file_bytes()))
+            }
             Err(e) => Err(e),
         };
         let written = match written {
@@ -51,13 +57,7 @@ impl<B: Backend> Shared<B> {
         pause().await;
         // Become the leader, so that nothing truncates, seals or verifies segments while the files are replaced.
         let _leading = self.lead();
-        let may = self
-            .check_poisoned()
-            .and_then(|()| match self.closed.load(Acquire) {
-                true => Err(Error::Closed.into()),
-                false => Ok(()),
-            });
-        if let Err(e) = may {
+        if let Err(e) = self.check_poisoned() {
             written.discard(&self.backend);
             return Err(e);
         }

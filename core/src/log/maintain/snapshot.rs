@@ -18,6 +18,7 @@ use crate::log::{
     follow::{Patience, may_pass},
     open::Listed,
     segment_list::SegmentEntry,
+    ship::OUTBOX_FILE,
 };
 use crate::{
     Access, Backend, CopyOwner, Error, FileAccess, FsBackend, FsFile, GapCause, LogEnd, Offset,
@@ -134,6 +135,15 @@ impl Unfinished {
 fn copy_files(source: &Path, directory: &Path) -> Result<Option<Range<Offset>>, BoxedError> {
     let files = FsBackend::open_read_only(source)?.file_access(FileAccess::Calls);
     let log = Log::open_read_only_on(files, Options::new())?;
+    // With its cursor, a restored outbox does not deliver again what it had delivered.
+    let outbox = source.join(OUTBOX_FILE);
+    match fs::read(&outbox) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        read => {
+            let copied = read.and_then(|bytes| fs::write(directory.join(OUTBOX_FILE), bytes));
+            copied.map_err(|e| failed("copy", &outbox, e))?;
+        }
+    }
     let list = log.shared.segments.load_full();
     let Some(active) = list.active().reading().clone() else {
         return Ok(None);

@@ -10,7 +10,9 @@ use crate::{
     Backend, Durability, Error, Gap, Offset, Result,
     error::BoxedError,
     format::GAP_FRAME_BYTES_MAX,
-    segment::{Segment, make_of_gap, remove_files, remove_index, remove_store, sync_directory},
+    segment::{
+        CutCopy, Segment, make_of_gap, remove_files, remove_index, remove_store, sync_directory,
+    },
 };
 
 impl<B: Backend> Log<B> {
@@ -44,10 +46,13 @@ impl<B: Backend> Log<B> {
     /// this returns. If a crash interrupts it, the lowest of these records may remain. If `offset` lies in a
     /// [gap](Gap), the log may then also end before the gap.
     ///
+    /// In a directory, this needs disk space for a copy of what stays of the last segment, because readers may have
+    /// that file mapped. Without that space it fails, says how much it needs, and changes nothing.
+    ///
     /// # Errors
     ///
-    /// [`Error::OffsetOutOfRange`] when `offset` is more than one below the lowest offset; [`Error::Io`], which poisons
-    /// the log; [`Error::ReadOnly`], [`Error::Poisoned`].
+    /// [`Error::OffsetOutOfRange`] when `offset` is more than one below the lowest offset; [`Error::Io`], which may
+    /// poison the log; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
     /// # Example
     ///
@@ -68,7 +73,7 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// [`Error::Io`], which poisons the log; [`Error::ReadOnly`], [`Error::Poisoned`].
+    /// [`Error::Io`], which may poison the log; [`Error::ReadOnly`], [`Error::Poisoned`].
     ///
     /// # Example
     ///
@@ -143,23 +148,26 @@ impl<B: Backend> Shared<B> {
         if next >= writer.active().next_offset() {
             return Ok(());
         }
-        let truncated = self.truncate_to(&leading, &mut writer, &list, next);
-        self.poison_if_failed(truncated)
+        self.write_out_for_removal(&mut writer)?;
+        leading.seal_all()?;
+        // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
+        // frame takes its place.
+        let gap = self.poison_if_failed(self.gap_around(&mut writer, &list, next))?;
+        let copy = self.copy_for_cut(&mut writer, &list, gap.map_or(next, |gap| gap.first))?;
+        let truncated = self.truncate_to(&mut writer, &list, next, gap, copy);
+        self.poison_if_failed(truncated.and_then(|()| self.renew_source(next)))
     }
 
     fn truncate_to(
         &self,
-        leading: &Leading<'_, B>,
         writer: &mut Writer<B>,
         list: &SegmentList<B>,
         next: Offset,
+        gap: Option<Gap>,
+        copy: Option<CutCopy<'_, B>>,
     ) -> Result<(), BoxedError> {
-        writer.active().write_out()?;
-        leading.seal_all()?;
-        writer.active().seal()?;
-        // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
-        // frame is written below.
-        let gap = self.gap_around(writer, list, next)?;
+        copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
+        writer.active().reader().seal_in_place_where_space()?;
         let kept = gap.map_or(next, |gap| gap.first);
         self.durable_is(self.durable().min(next));
         self.subscribers.truncated_to(next);
@@ -177,7 +185,7 @@ impl<B: Backend> Shared<B> {
             last = below;
         }
         remove_files(&self.backend, removed)?;
-        let mut opened = Segment::cut(&self.backend, last, kept.max(last), &self.options)?;
+        let mut opened = Segment::cut(&self.backend, last, kept.max(last), copy, &self.options)?;
         let first = opened.segment.next_offset();
         let left = gap.map(|gap| Gap::new(gap.first.max(first), next, gap.cause));
         let (wide, among_records) = match left {
@@ -246,8 +254,9 @@ impl<B: Backend> Shared<B> {
         self.check_writable()?;
         let leading = self.lead();
         let mut writer = self.writer()?;
+        self.write_out_for_removal(&mut writer)?;
         let reset = self.remove_and_begin(&leading, &mut writer);
-        self.poison_if_failed(reset)
+        self.poison_if_failed(reset.and_then(|()| self.renew_source(self.options.initial_offset)))
     }
 
     fn remove_and_begin(
@@ -256,7 +265,6 @@ impl<B: Backend> Shared<B> {
         writer: &mut Writer<B>,
     ) -> Result<(), BoxedError> {
         // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
-        writer.active().write_out()?;
         leading.seal_all()?;
         let first = self.options.initial_offset;
         let _closed = self.opened.close();

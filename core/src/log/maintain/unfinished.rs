@@ -80,12 +80,13 @@ impl Unfinished {
     pub fn begin(source: impl AsRef<Path>, destination: impl AsRef<Path>) -> Result<Self> {
         let source = source.as_ref();
         let (place, found) = check_destination(source, destination.as_ref())?;
+        let place = FsBackend::anchored(&place);
         let owner = Model::of(source)?;
         let mut directory = place.clone();
         if found.is_none() {
             directory = unfinished_name(&place);
             // A directory that holds the source is missing only if it has just been moved. Do not create it again.
-            if !source.starts_with(parent_of(&place)) {
+            if !FsBackend::anchored(source).starts_with(parent_of(&place)) {
                 FsBackend::make_directory(parent_of(&place))?;
             }
             match make_private(&directory) {
@@ -332,6 +333,7 @@ fn is_copied(entry: &DirEntry) -> bool {
         (name.strip_prefix(stem)).is_some_and(|it| it.is_empty() || it.starts_with('.'))
     };
     after_base.len() < name.len() && (has(after_base, ".store") || has(after_base, ".index"))
+        || name == crate::log::ship::OUTBOX_FILE
         || COPIED.into_iter().any(|stem| has(&name, stem))
 }
 

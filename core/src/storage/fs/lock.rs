@@ -106,7 +106,7 @@ impl DirectoryLock {
         Ok(Self { main })
     }
 
-    /// Does nothing, because wasip1 has no locks: the host holds the lock.
+    /// Does nothing, because WASI has no locks: the host holds the lock.
     ///
     /// # Errors
     ///

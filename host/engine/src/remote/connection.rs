@@ -97,7 +97,22 @@ impl Connection {
         query: &str,
         body: &[u8],
     ) -> Result<T> {
-        let mut answer = self.ask(method, route, query, body)?;
+        self.parse(self.ask(method, route, query, body)?)
+    }
+
+    /// Like [`Connection::json`], for any path below the server's URL.
+    pub(super) fn json_at<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: String,
+        body: &[u8],
+    ) -> Result<T> {
+        let headers = [("content-type", content_type)];
+        self.parse(self.send_to(method, path, &headers, body, SILENCE_MAX)?)
+    }
+
+    fn parse<T: DeserializeOwned>(&self, mut answer: Response<Body>) -> Result<T> {
         let status = answer.status();
         // Parse while reading, so that an endless non-JSON body fails at its first byte.
         let body = BufReader::new(answer.body_mut().as_reader().take(JSON_BYTES_MAX));
@@ -195,7 +210,7 @@ impl Connection {
         self.send(method, route, query, &headers, body, silence_max)
     }
 
-    /// Sends a request, and returns the successful response with its body unread.
+    /// Sends a request to a route, and returns the successful response with its body unread.
     pub(super) fn send(
         &self,
         method: Method,
@@ -205,11 +220,23 @@ impl Connection {
         body: &[u8],
         silence_max: Duration,
     ) -> Result<Response<Body>> {
+        let path = format!("v1/{route}{}{query}", self.name);
+        self.send_to(method, &path, headers, body, silence_max)
+    }
+
+    fn send_to(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, String)],
+        body: &[u8],
+        silence_max: Duration,
+    ) -> Result<Response<Body>> {
         let mut patience = PATIENCE;
         loop {
             let mut request = Request::builder()
                 .method(&method)
-                .uri(format!("{}/v1/{route}{}{query}", self.server, self.name));
+                .uri(format!("{}/{path}", self.server));
             for (name, value) in headers {
                 request = request.header(*name, value);
             }

@@ -71,7 +71,7 @@ pub(super) struct Lines {
 impl Lines {
     pub(super) fn open(file: PathBuf) -> Result<Arc<Reloaded<Self>>, String> {
         let parse = |bytes: &[u8], before: &Self| Ok(before.replaced_by(bytes));
-        Reloaded::open(Address::File(file), "tokens", parse)
+        Reloaded::open(Address::file(&file), "tokens", parse)
     }
 
     pub(super) fn find(&self, token: &[u8]) -> Option<Arc<Caller>> {

@@ -81,8 +81,8 @@ impl IdentityProvider {
         };
         let (place, is_secret) = match keys {
             ProviderKeys::JwksUrl(url) => (Address::url(url)?, false),
-            ProviderKeys::JwksFile(file) => (Address::File(file), false),
-            ProviderKeys::SecretFile(file) => (Address::File(file), true),
+            ProviderKeys::JwksFile(file) => (Address::file(&file), false),
+            ProviderKeys::SecretFile(file) => (Address::file(&file), true),
         };
         let parse = move |bytes: &[u8], before: &Vec<ProviderKey>| match is_secret {
             true => Ok(parser.secrets(bytes, before)),

@@ -63,6 +63,13 @@ pub(super) enum Address {
     Url(String, ureq::Agent),
 }
 
+impl Address {
+    /// The file is read again later, when the process may have another working directory.
+    pub(super) fn file(path: &Path) -> Self {
+        Self::File(proglog::FsBackend::anchored(path))
+    }
+}
+
 #[derive(Default)]
 struct LastRead {
     /// A hash of the bytes, or why they could not be read.

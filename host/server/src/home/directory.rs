@@ -51,7 +51,10 @@ struct ServerDirectory {
 impl Home {
     /// Returns the home of the log in the directory `path`. The log is opened with the engine `kind`.
     pub fn directory(kind: EngineKind, path: impl Into<PathBuf>) -> Self {
-        Self::on_disk(Arc::new(FileSystem(kind)), path.into())
+        Self::on_disk(
+            Arc::new(FileSystem(kind)),
+            proglog::FsBackend::anchored(&path.into()),
+        )
     }
 
     pub(crate) fn on_disk(disk: Arc<dyn Disk>, path: PathBuf) -> Self {

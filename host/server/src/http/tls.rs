@@ -48,6 +48,13 @@ impl Tls {
     ///
     /// Returns a message if a file cannot be read or is invalid.
     pub fn open(files: TlsFiles) -> Result<Self, String> {
+        // The files are read again later, when the process may have another working directory.
+        let anchored = proglog::FsBackend::anchored;
+        let files = TlsFiles {
+            certificate: anchored(&files.certificate),
+            key: anchored(&files.key),
+            client_authorities: files.client_authorities.as_deref().map(anchored),
+        };
         let read = files.read()?;
         let config = files.config(&read)?;
         let loaded = RwLock::new(LoadedFiles {

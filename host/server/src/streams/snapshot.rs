@@ -116,7 +116,7 @@ impl DirectoryCopy {
         let unfinished = Unfinished::begin(from, to)?;
         Ok(Self {
             disk: Arc::new(FileSystem(EngineKind::Native)),
-            from: from.to_owned(),
+            from: proglog::FsBackend::anchored(from),
             to: unfinished.path().to_owned(),
             unfinished: Some(unfinished),
             _admission: None,

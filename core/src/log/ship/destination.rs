@@ -1,0 +1,148 @@
+//! The receiving end of shipping, and its implementation for a log.
+
+use std::fmt;
+
+use crate::{
+    Backend, Durability, Error, GapCause, Header, Log, NewRecord, Offset, ProducerLast, Record,
+    Result,
+};
+
+/// A log to which [`Log::ship_to`] can deliver records. For any other service, use [`Log::ship_with`].
+pub trait Destination {
+    /// The error of a delivery. [`Log::ship_to`] converts its own errors into it.
+    type Error: From<Error>;
+
+    /// Durably stores the records of a shipment, in order, and each batch whole or not at all. Skips a record if it has
+    /// one of the same source with this offset or a higher one. Stores nothing if it has lost the record that
+    /// [`Shipment::after`] names.
+    ///
+    /// # Errors
+    ///
+    /// Some of the batches may have been stored. The next shipment has them all again.
+    fn deliver(&self, shipment: &Shipment<'_>) -> Result<Delivery, Self::Error>;
+}
+
+/// The records of one call of [`Destination::deliver`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Shipment<'a> {
+    /// The source of the records.
+    pub source: SourceId,
+    /// The records, in the batches in which they were appended. Without any, the shipment only checks `after`.
+    pub batches: &'a [Vec<Record>],
+    /// The last record that was acknowledged.
+    pub after: Option<Receipt>,
+}
+
+impl<'a> Shipment<'a> {
+    pub(super) fn new(
+        source: SourceId,
+        batches: &'a [Vec<Record>],
+        after: Option<Receipt>,
+    ) -> Self {
+        Self {
+            source,
+            batches,
+            after,
+        }
+    }
+}
+
+/// A random id for a stretch of a log's records. A shipped log begins a new source when it is opened for writing, and
+/// when it is cut. So a source and an offset never name two different records. It is displayed as 32 hex digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SourceId(pub [u8; 16]);
+
+impl fmt::Display for SourceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+/// A destination's acknowledgement of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Receipt {
+    /// The record's source.
+    pub source: SourceId,
+    /// The record's offset in the shipped log, as `sequence`, and its offset in the destination.
+    pub last: ProducerLast,
+}
+
+impl Receipt {
+    /// Creates a receipt from its fields.
+    #[must_use]
+    pub fn new(source: SourceId, last: ProducerLast) -> Self {
+        Self { source, last }
+    }
+}
+
+/// The result of [`Destination::deliver`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// The destination has all records. This is the source's last one, as in [`Receipt::last`].
+    Stored(ProducerLast),
+    /// The destination has lost the record that [`Shipment::after`] names.
+    Lost,
+}
+
+/// A shipped record has its source as its [producer](NewRecord::producer), and its former offset as the sequence.
+impl<B: Backend> Destination for Log<B> {
+    type Error = Error;
+
+    fn deliver(&self, shipment: &Shipment<'_>) -> Result<Delivery> {
+        let mut last = self.producer_last(shipment.source.0)?;
+        if let Some(after) = shipment.after {
+            if !self.has(after)? {
+                return Ok(Delivery::Lost);
+            }
+            last = last.or(Some(after.last).filter(|_| after.source == shipment.source));
+        }
+        let mut unsynced = Vec::new();
+        for batch in shipment.batches {
+            let is_known = |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
+            let new = &batch[batch.partition_point(is_known)..];
+            let Some(newest) = new.last() else { continue };
+            let headers_of = |it: &Record| Vec::from_iter(it.headers().map(Header::from));
+            let headers = Vec::from_iter(new.iter().map(headers_of));
+            let records = new.iter().zip(&headers).map(|(record, headers)| {
+                NewRecord::new(record.value())
+                    .key(record.key().unwrap_or_default())
+                    .headers(headers)
+                    .timestamp_ms(record.timestamp_ms().unwrap_or_default())
+                    .producer(&shipment.source.0, record.offset().0)
+            });
+            let records = Vec::from_iter(records);
+            let appended = (self.shared).append_unsynced(&records, Durability::Synced.into())?;
+            let offset = Offset(appended.offsets.end.0 - 1);
+            last = Some(ProducerLast::new(newest.offset().0, offset));
+            unsynced.push(appended);
+        }
+        // Sync even if nothing was appended: an earlier delivery may have failed before its sync.
+        self.sync()?;
+        for appended in unsynced {
+            self.shared.finish_append(appended)?;
+        }
+        Ok(last.map_or(Delivery::Lost, Delivery::Stored))
+    }
+}
+
+impl<B: Backend> Log<B> {
+    /// Returns whether the log has the acknowledged record, or has removed it on purpose.
+    fn has(&self, Receipt { source, last }: Receipt) -> Result<bool> {
+        let remembered = self.producer_last(source.0)?;
+        if remembered.is_some_and(|it| it.sequence >= last.sequence) {
+            return Ok(true);
+        }
+        // The log may have forgotten the producer, so look at the record itself.
+        match self.read(last.offset) {
+            Ok(record) => Ok(record.producer().is_some_and(|it| it.id == source.0)),
+            Err(Error::OffsetOutOfRange { lowest, .. }) => Ok(last.offset < lowest),
+            Err(Error::Gap { cause, .. }) => {
+                Ok(matches!(cause, GapCause::Redacted | GapCause::Compacted))
+            }
+            Err(Error::Corrupt { .. }) => Ok(false),
+            Err(e) => Err(e),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The shorter copy of a store that a cut makes before it changes anything.
+
+use super::{
+    files::{CUT_SUFFIX, index_name, remove_file, replace_file, store_name, sync_directory},
+    rewrite::SequentialWriter,
+};
+use crate::{Backend, Error, Offset, error::BoxedError};
+
+const ZEROS: [u8; 4096] = [0; 4096];
+
+/// A durable copy of the first bytes of a store, and a file of zeros that holds the space for the rest of the cut.
+/// Dropping it removes both.
+pub(crate) struct CutCopy<'a, B: Backend> {
+    backend: &'a B,
+    base: Offset,
+    store_bytes: u64,
+}
+
+impl<'a, B: Backend> CutCopy<'a, B> {
+    /// Returns `None` if the backend cuts files in place.
+    pub(crate) fn make(
+        backend: &'a B,
+        base: Offset,
+        store_bytes: u64,
+        spare_bytes: u64,
+    ) -> Result<Option<Self>, BoxedError> {
+        let store = store_name(base);
+        let copied = backend.copy_for_cut(&store, store_bytes);
+        if !copied.map_err(|e| Error::io("copy", format!("{}/{store}", backend.name()), e))? {
+            return Ok(None);
+        }
+        let copy = Self {
+            backend,
+            base,
+            store_bytes,
+        };
+        let mut spare = SequentialWriter::new(backend, &copy.spare_name())?;
+        for _ in 0..spare_bytes.div_ceil(ZEROS.len() as u64) {
+            spare.put(&ZEROS)?;
+        }
+        spare.flush()?;
+        Ok(Some(copy))
+    }
+
+    pub(crate) fn free_spare(&self) -> Result<(), BoxedError> {
+        remove_file(self.backend, &self.spare_name())
+    }
+
+    /// Returns whether this copy is what a cut of the segment `base` to `store_bytes` bytes leaves.
+    pub(super) fn fits(&self, base: Offset, store_bytes: u64) -> bool {
+        (self.base, self.store_bytes) == (base, store_bytes)
+    }
+
+    /// Replaces the store by the copy, durably.
+    pub(super) fn put_in_place(&self) -> Result<(), BoxedError> {
+        replace_file(self.backend, &self.copy_name(), &store_name(self.base))?;
+        sync_directory(self.backend)
+    }
+
+    fn copy_name(&self) -> String {
+        store_name(self.base) + CUT_SUFFIX
+    }
+
+    fn spare_name(&self) -> String {
+        index_name(self.base) + CUT_SUFFIX
+    }
+}
+
+impl<B: Backend> Drop for CutCopy<'_, B> {
+    fn drop(&mut self) {
+        // Ignore errors: the next open removes leftover files.
+        let _ = remove_file(self.backend, &self.copy_name()).and(self.free_spare());
+    }
+}

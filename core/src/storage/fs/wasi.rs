@@ -1,0 +1,103 @@
+//! Directories under WASI, whose hosts differ in what they allow and in how they list.
+
+use std::{collections::BTreeSet, fs::File, io, path::Path};
+
+use rustix::io::Errno;
+
+use crate::segment::{index_base, index_name, store_base, store_name};
+
+/// Opens a directory and syncs it. Returns `None` if the host allows no such thing.
+pub(super) fn open_and_sync(directory: &Path) -> io::Result<Option<File>> {
+    // Hosts refuse with many different numbers, but agree on those of a real failure.
+    const FAILURES: [Errno; 6] = [
+        Errno::DQUOT,
+        Errno::IO,
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::NOMEM,
+        Errno::NOSPC,
+    ];
+    let synced = File::open(directory).and_then(|opened| opened.sync_all().map(|()| opened));
+    match synced {
+        Err(e) if Errno::from_io_error(&e).is_some_and(|it| FAILURES.contains(&it)) => Err(e),
+        synced => Ok(synced.ok()),
+    }
+}
+
+/// Lists a directory's files, and fails if the host demonstrably leaves some out. Recovery would take them for lost.
+pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
+    let names = list_once(directory)?;
+    let Some(unlisted) = unlisted_partner(directory, &names) else {
+        return Ok(names);
+    };
+    // A writer may have created the file during the listing, so the next listing must have it.
+    let names = list_once(directory)?;
+    if names.contains(&unlisted) || !directory.join(&unlisted).exists() {
+        return Ok(names);
+    }
+    Err(io::Error::other(format!(
+        "the host's listing lacks the file {unlisted}, which exists; use a host whose fd_readdir returns every entry"
+    )))
+}
+
+/// Returns a segment's store or index that exists, although only the other one is listed.
+fn unlisted_partner(directory: &Path, names: &[String]) -> Option<String> {
+    let stores = BTreeSet::from_iter(names.iter().filter_map(|name| store_base(name)));
+    let indexes = BTreeSet::from_iter(names.iter().filter_map(|name| index_base(name)));
+    let without_index = stores.difference(&indexes).map(|&base| index_name(base));
+    let without_store = indexes.difference(&stores).map(|&base| store_name(base));
+    (without_index.chain(without_store)).find(|name| directory.join(name).is_file())
+}
+
+#[cfg(not(target_env = "p1"))]
+use super::list_files as list_once;
+
+/// Reads entries until the host returns none. The C library stops as soon as its buffer is not filled to the last byte,
+/// but Deno returns only whole entries.
+#[cfg(target_env = "p1")]
+#[allow(unsafe_code, reason = "no safe function returns a part of a listing")]
+fn list_once(directory: &Path) -> io::Result<Vec<String>> {
+    use std::os::fd::AsRawFd;
+
+    use bytes::Buf;
+    use rustix::fs::{Mode, OFlags, open};
+
+    #[link(wasm_import_module = "wasi_snapshot_preview1")]
+    unsafe extern "C" {
+        fn fd_readdir(fd: i32, buffer: *mut u8, bytes: usize, cookie: u64, used: *mut usize)
+        -> i32;
+    }
+    const ENTRY_HEAD_BYTES: usize = 24;
+    const UNKNOWN: u8 = 0;
+    const FILE: u8 = 4;
+    const LINK: u8 = 7;
+
+    let opened = open(directory, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())?;
+    let (mut names, mut buffer, mut cookie) = (Vec::new(), vec![0; 16 << 10], 0);
+    loop {
+        let (fd, asked, mut used) = (opened.as_raw_fd(), cookie, 0);
+        // SAFETY: the host writes at most `buffer.len()` bytes to the buffer, and one number to `used`.
+        match unsafe { fd_readdir(fd, buffer.as_mut_ptr(), buffer.len(), cookie, &raw mut used) } {
+            0 => {}
+            errno => return Err(io::Error::from_raw_os_error(errno)),
+        }
+        let mut rest = &buffer[..used.min(buffer.len())];
+        while let Some((mut head, after)) = rest.split_at_checked(ENTRY_HEAD_BYTES) {
+            let (next, _inode) = (head.get_u64_le(), head.get_u64_le());
+            let (name_bytes, kind) = (head.get_u32_le() as usize, head.get_u8());
+            let Some((name, after)) = after.split_at_checked(name_bytes) else {
+                break;
+            };
+            (cookie, rest) = (next, after);
+            let is_file = |name: &&str| match kind {
+                UNKNOWN => (directory.join(name).symlink_metadata())
+                    .is_ok_and(|it| it.is_file() || it.is_symlink()),
+                kind => kind == FILE || kind == LINK,
+            };
+            names.extend(str::from_utf8(name).ok().filter(is_file).map(str::to_owned));
+        }
+        if cookie == asked {
+            return Ok(names);
+        }
+    }
+}

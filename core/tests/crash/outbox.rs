@@ -1,0 +1,196 @@
+//! An outbox takes events, is shipped, trimmed, cut, restored and made anew, and is stopped at every operation of its
+//! own disk and of the destination's. Afterwards it takes more events and is shipped again. No event may arrive twice or
+//! out of order, and each must arrive unless it was removed on purpose, or was not durable.
+
+use std::collections::{BTreeSet, HashMap};
+
+use fastrand::Rng;
+use proglog::{Durability, Error, Fault, FaultBackend, Log, Offset, Options, Result};
+
+const STEPS: usize = 14;
+const FAULTS: [Fault; 3] = [Fault::Half, Fault::Error, Fault::Full];
+
+fn open(disk: &FaultBackend) -> Result<Log<FaultBackend>> {
+    let options = Options::new().segment_bytes_max(300);
+    Log::open_on(disk.clone(), options.durability(Durability::Buffered))
+}
+
+/// The two disks, and what the program knows. An event is a number, which rises with each.
+#[derive(Clone)]
+struct World {
+    outbox: FaultBackend,
+    orders: FaultBackend,
+    backup: FaultBackend,
+    taken: u64,
+    /// The events that must arrive.
+    owed: BTreeSet<u64>,
+    /// The key of each event that a closure got. `None` if the events go to `orders`.
+    keys: Option<HashMap<u64, String>>,
+    /// Whether the outbox was ever shipped, and so has an identity that a backup can keep.
+    is_shipped: bool,
+}
+
+impl World {
+    fn take(&mut self, outbox: &Log<FaultBackend>, count: u64, how: Durability) -> Result<()> {
+        let events = self.taken..self.taken + count;
+        self.taken = events.end;
+        let values = Vec::from_iter(events.clone().map(|it| format!("{it:060}")));
+        outbox.append_batch_with(&values, how)?;
+        self.owed
+            .extend(events.filter(|_| how == Durability::Synced));
+        Ok(())
+    }
+
+    fn ship(&mut self, outbox: &Log<FaultBackend>) -> Result<()> {
+        match &mut self.keys {
+            None => outbox.ship_to(&open(&self.orders)?)?,
+            Some(keys) => outbox.ship_with(|key, record| {
+                let event = event_in(record.value());
+                assert_eq!(keys.entry(event).or_insert_with(|| key.into()), key);
+                Ok::<_, Error>(())
+            })?,
+        };
+        self.is_shipped = true;
+        Ok(())
+    }
+
+    /// Gives up the undelivered events that the outbox is about to lose on purpose.
+    fn give_up(&mut self, goes: impl Fn(u64) -> bool) {
+        let arrived = BTreeSet::from_iter(self.arrived());
+        self.owed.retain(|&it| arrived.contains(&it) || !goes(it));
+    }
+
+    fn arrived(&self) -> Vec<u64> {
+        match &self.keys {
+            Some(keys) => keys.keys().copied().collect(),
+            None => {
+                // Look at a copy of what is durable, so as not to count as operations.
+                let orders = open(&self.orders.power_cut(0)).unwrap();
+                let events = orders.scan(..).map(|it| event_in(it.unwrap().value()));
+                events.collect()
+            }
+        }
+    }
+
+    /// Runs a workload until its first error. Only the first outbox's disk can fail.
+    fn run(&mut self, seed: u64) -> Result<()> {
+        let mut random = Rng::with_seed(seed);
+        let mut outbox = open(&self.outbox)?;
+        for _ in 0..STEPS {
+            match random.u8(..10) {
+                0..3 => self.take(&outbox, random.u64(1..4), Durability::Synced)?,
+                3 => self.take(&outbox, 1, Durability::Buffered)?,
+                4..7 => self.ship(&outbox)?,
+                7 => {
+                    outbox.close()?;
+                    if self.is_shipped {
+                        self.backup = self.outbox.killed();
+                    }
+                    outbox = open(&self.outbox)?;
+                }
+                8 => {
+                    let Some(last) = outbox.scan(..).rev().nth(1).transpose()? else {
+                        continue;
+                    };
+                    self.give_up(|it| it > event_in(last.value()));
+                    outbox.truncate_after(last.offset())?;
+                }
+                _ => {
+                    self.give_up(|_| true);
+                    outbox.reset()?;
+                    assert_eq!(outbox.next_offset(), Offset(0));
+                }
+            }
+        }
+        outbox.close()
+    }
+
+    /// Goes on in each way in which a program may find its disks after a stop.
+    fn check_each_sequel(&self, chance: u64) {
+        let cut = |disk: &FaultBackend, seed| disk.power_cut(chance * 4 + seed);
+        let killed = || self.orders.killed();
+        let sequels = [
+            ("killed", self.outbox.killed(), killed()),
+            ("power cut", cut(&self.outbox, 0), cut(&self.orders, 1)),
+            ("power cut", cut(&self.outbox, 2), killed()),
+            ("made anew", FaultBackend::new(), killed()),
+            ("restored", self.backup.killed(), cut(&self.orders, 3)),
+        ];
+        for (how, outbox, orders) in sequels {
+            outbox.heal();
+            orders.heal();
+            let mut world = Self {
+                outbox,
+                orders,
+                ..self.clone()
+            };
+            if matches!(how, "made anew" | "restored") {
+                world.give_up(|_| true);
+            }
+            world.check(how);
+        }
+    }
+
+    fn check(&mut self, how: &str) {
+        // Take more events than were ever shipped from one offset on, in an opening that ships nothing.
+        let outbox = open(&self.outbox).unwrap();
+        self.take(&outbox, 4, Durability::Synced).unwrap();
+        outbox.close().unwrap();
+        let outbox = open(&self.outbox).unwrap();
+        let before = self.arrived();
+        self.ship(&outbox).unwrap();
+        let arrived = self.arrived();
+        let distinct = BTreeSet::from_iter(arrived.iter().copied());
+        assert_eq!(distinct.len(), arrived.len(), "{how}: {arrived:?}");
+        assert!(
+            self.owed.is_subset(&distinct),
+            "{how}: {arrived:?}, not {:?}",
+            self.owed
+        );
+        match &self.keys {
+            Some(keys) => assert_eq!(
+                BTreeSet::from_iter(keys.values()).len(),
+                keys.len(),
+                "{how}"
+            ),
+            // A restore can bring back events that a cut had removed, so only the new ones need be in order.
+            None => assert!(arrived[before.len()..].is_sorted(), "{how}: {arrived:?}"),
+        }
+        assert_eq!(outbox.segments().len(), 1, "{how}: delivered segments stay");
+    }
+}
+
+fn event_in(value: &[u8]) -> u64 {
+    str::from_utf8(value).unwrap().parse().unwrap()
+}
+
+/// Returns the number of stops.
+pub(crate) fn search(seed: u64) -> u64 {
+    let new = || World {
+        outbox: FaultBackend::new(),
+        orders: FaultBackend::new(),
+        backup: FaultBackend::new(),
+        taken: 0,
+        owed: BTreeSet::new(),
+        keys: seed.is_multiple_of(3).then(HashMap::new),
+        is_shipped: false,
+    };
+    let mut whole = new();
+    whole.run(seed).unwrap();
+    let (own, all) = (
+        whole.outbox.operations(),
+        whole.outbox.operations() + whole.orders.operations(),
+    );
+    for stop in 0..all {
+        // The test's output is shown only if it fails. Its last line then names the case.
+        println!("PROGLOG_CRASH_SEED={seed}, stop {stop}");
+        let (mut world, fault) = (new(), FAULTS[(seed + stop) as usize % FAULTS.len()]);
+        match stop.checked_sub(own) {
+            None => world.outbox.fail(stop, fault),
+            Some(stop) => world.orders.fail(stop, fault),
+        }
+        let _stopped = world.run(seed);
+        world.check_each_sequel(stop);
+    }
+    all
+}
