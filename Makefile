@@ -13,7 +13,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run dist dev check one test test-slow test-long setup setup-rust setup-node fmt clippy lint types doc check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
+.PHONY: help run dist component dev check one test test-slow test-long setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
 	fuzz instructions instructions-update logrotate openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -29,6 +29,9 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 dist: setup-rust ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
 	@.ci/setup npm
 	@exec packaging/dist '$(or $(OUT),target/dist)'
+
+component: ## write the wasm32-wasip2 component, its interface and its example to target/component (OUT=)
+	@exec wasm/build-component '$(or $(OUT),target/component)'
 
 # With an example, cargo chooses the same features as for the tests, and shares the compiled dependencies with them.
 dev: ENGINE = native
@@ -53,8 +56,8 @@ test-long: setup ## run the simulator, the random tests and the kills for longer
 	@.ci/setup patroni
 	@exec .ci/test-long $(SEED)
 
-setup: setup-rust setup-node ## install the tools of all tests: also Firefox, nats-server, PostgreSQL, proxies, FastAPI
-	@.ci/setup firefox nats postgres proxies fastapi curl faketime groff openssl xfs
+setup: setup-rust setup-node ## install the tools of all tests: also Firefox, nats-server, PostgreSQL, proxies, Python's packages
+	@.ci/setup firefox nats postgres proxies python curl faketime groff openssl strace xfs rust wasm32-wasip2
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)
@@ -65,15 +68,18 @@ setup-node:
 fmt: setup-rust ## format the Rust code
 	@echo '==> Formatting'
 	@cargo fmt --all
+	@cargo fmt --manifest-path wasm/examples/wasmtime/Cargo.toml
 
 clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Checking the format'
 	@cargo fmt --all --check
+	@cargo fmt --manifest-path wasm/examples/wasmtime/Cargo.toml --check
 	@echo '==> Clippy'
 	@cargo clippy $(DEV) --all-targets -- -D warnings
 
 lint: setup-rust ## run Clippy for wasm, macOS and Windows
-	@for target in $(WASM_TARGETS); do \
+	@.ci/setup rust wasm32-wasip2
+	@for target in $(WASM_TARGETS) wasm32-wasip2; do \
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
 	done
@@ -86,6 +92,10 @@ types: setup-node ## check the types of the JavaScript in www/
 doc: setup-rust ## build the Rust documentation
 	@echo '==> Documentation'
 	@RUSTDOCFLAGS='-D warnings' cargo doc $(DEV) --lib --no-deps
+
+# Clippy runs within the build, so that wasmtime is not compiled once more for it.
+host-examples: component ## build the examples of hosts that are not ours, which www/test/hosts.test.js runs
+	@RUSTC_WORKSPACE_WRAPPER=clippy-driver cargo build --locked --manifest-path wasm/examples/wasmtime/Cargo.toml --target-dir "$$(.ci/target)"
 
 check-benchmarks: setup-rust ## check that the benchmarks, which are workspaces of their own, compile (ALL=1 adds the peers)
 	@exec .ci/check-benchmarks $(if $(ALL),all)
@@ -179,7 +189,7 @@ bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `c
 	@tests/bench-snapshot.py "$$(.ci/target)/release-lto/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
 
 # Build the peers and the wasm engine only if they are measured.
-bench: BUILD = --release --no-default-features $(if $(AGAINST),,--features peers) \
+bench: BUILD = --release --no-default-features $(if $(AGAINST),,--features awaited$(if $(filter-out awaited,$(or $(ROWS),all)), --features peers)) \
 	$(if $(findstring engine_,$(or $(ROWS),engine_)),--features wasm)
 bench: export PROGLOG_THIS_PROCESSOR = 1
 bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=, AGAINST=)

@@ -6,7 +6,8 @@ import { readFileSync, readdirSync } from "node:fs";
 import { dirname, join } from "node:path";
 
 const [platform, features] = process.argv.slice(2);
-const WASM = ["wasm32-wasip1", "wasm32-unknown-unknown"];
+// Only the program's archive has the component.
+const WASM = ["wasm32-wasip1", "wasm32-unknown-unknown", ...(platform ? ["wasm32-wasip2"] : [])];
 const LICENSE_FILE = /^((un)?licen[cs]e|copying|copyright|notice)(?!.*\.(rs|c|h)$)/i;
 
 const linked = new Set([

@@ -1,7 +1,7 @@
 //! Appends to a log in a sandbox, and reads the record.
 
 use proglog::{NewRecord, Options};
-use proglog_host::{Engine, Mode, WasmLog};
+use proglog_sandbox::{Engine, Mode, WasmLog};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let log = WasmLog::open("orders", Mode::Write, Options::new())?;

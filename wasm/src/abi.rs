@@ -1,45 +1,7 @@
 //! The binary interface (ABI) between the module and its caller.
 //!
-//! Both builds of the module export their `memory` and these functions. In the source the names begin with `proglog_`,
-//! which the build removes. "Packed" is a pair of address and length in one number, see [`Span::pack`]; LE is
-//! little-endian.
-//!
-//! | export | result |
-//! |---|---|
-//! | `abi_version() -> i32` | [`VERSION`] |
-//! | `alloc(len: i32) -> i32` | the address of a zeroed buffer, or 0 if there is no memory for it |
-//! | `dealloc(ptr: i32, len: i32) -> i32` | 0 or a status |
-//! | `open(name_ptr: i32, name_len: i32, flags: i32, segment_bytes_max: i64, index_bytes_max: i64, record_bytes_max: i64, initial_offset: i64) -> i32` | a handle, at least 1, or a status. See [`Flags`]; for the other numbers 0 is the default |
-//! | `append(handle: i32, value_ptr: i32, value_len: i32, timestamp_ms: i64, promise: i32, expected: i64) -> i64` | the offset, or a status. The timestamp is also the time of arrival; 0 means none. See [`Promise`] and [`Expected`] |
-//! | `append_batch(handle: i32, ptr: i32, len: i32, promise: i32, expected: i64) -> i64` | the first offset, or a status. Appends all [entries](put_entry) or none |
-//! | `append_drafts(handle: i32, ptr: i32, len: i32, promise: i32, expected: i64) -> i64` | like `append_batch`, for [`proglog::Drafts`] |
-//! | `append_verbatim(handle: i32, ptr: i32, len: i32, promise: i32) -> i32` | 1 if the drafts were appended [as they are](proglog::Log::append_verbatim); 0 if nothing was appended, as always in a browser; or a status |
-//! | `append_frames(handle: i32, ptr: i32, len: i32) -> i32` | 0 or a status. Appends [the frames of another log](proglog::Log::append_frames), and syncs |
-//! | `producer_last(handle: i32, id_ptr: i32, id_len: i32) -> i64` | packed: `u64` LE sequence, `u64` LE offset, or no bytes if the producer is unknown; or a status |
-//! | `read(handle: i32, offset: i64) -> i64` | packed: the record's frame; or a status |
-//! | `read_batch(handle: i32, from: i64, bytes_max: i32) -> i64` | packed: consecutive frames, or no bytes at the end of the log; or a status. Frames of [gaps](proglog::Gap) may precede the frame of a record |
-//! | `truncate_before(handle: i32, offset: i64) -> i32` | 0 or a status |
-//! | `truncate_after(handle: i32, offset: i64) -> i32` | 0 or a status |
-//! | `skip_to(handle: i32, next: i64, cause: i32) -> i32` | 0 or a status. The next record gets the offset `next`, and the offsets before it become a [gap](proglog::Gap). The unsigned number `cause` is its [cause](proglog::GapCause::of) |
-//! | `reset(handle: i32) -> i32`, `sync`, `refresh`, `close` | 0 or a status |
-//! | `lowest_offset(handle: i32) -> i64`, `next_offset`, `durable_offset` | the offset, or a status |
-//! | `locate(handle: i32, offset: i64) -> i64` | packed: `u64` LE segment, `u64` LE position; for an offset in a [gap](proglog::Gap) also its first offset, its last offset and the number of its cause, each `u64` LE; or a status |
-//! | `compact(handle: i32, memory_bytes_max: i64, tombstones_kept_ms: i64, now_ms: i64) -> i64` | packed: JSON of [`proglog::Compacted`]; or a status. Memory 0 is the default, and at most [`COMPACT_MEMORY_BYTES_MAX`] is used. If tombstones are kept for 0 ms, all are removed. Time 0 means unknown |
-//! | `enforce_retention(handle: i32, bytes_max: i64, age_max_ms: i64, now_ms: i64) -> i32` | 0 or a status. A limit of 0 means no limit. Time 0 means unknown, and then nothing is too old |
-//! | `retained_from(handle: i32, bytes_max: i64, age_max_ms: i64, now_ms: i64) -> i64` | the offset at which the log would begin after `enforce_retention` with these arguments, or a status |
-//! | `first_since(handle: i32, timestamp_ms: i64) -> i64` | the offset of the first record with this timestamp or a later one, or the next offset if there is none; or a status |
-//! | `redact(handle: i32, offset: i64) -> i32` | 1 if a copy of the log shares the file and still has the record, else 0; or a status |
-//! | `apply_gaps(handle: i32, ptr: i32, len: i32) -> i64` | the number of [removed records](proglog::Log::apply_gaps), or a status. A gap is three `u64` LE: its first offset, its last offset, and its cause as in `skip_to` |
-//! | `recovery_report(handle: i32) -> i64`, `verify`, `segments` | packed: JSON; or a status |
-//! | `begin(handle: i32, work: i32, a: i64, b: i64, c: i64) -> i32` | 0 or a status. Begins long [`Work`], which `step` carries out, so that the host can make other calls in between. A browser's build refuses it |
-//! | `step(handle: i32, work: i32) -> i64` | packed: no bytes while steps are left, and then the JSON of the work's result; or a status, which also ends the work |
-//! | `last_error() -> i64` | packed: the message of the last call that failed, in UTF-8 |
-//! | `last_conflict() -> i64` | packed: the two numbers of the last [`Conflict`], each `u64` LE, or zeros before the first |
-//!
-//! A negative result is a [`Status`]. Addresses and lengths are unsigned 32-bit numbers in a signed type. Addresses
-//! passed to the module must be in a buffer from `alloc`. Addresses returned by the module are valid until the next
-//! call. The module has no clock: timestamps are passed with the records, and the current time with the call, in
-//! milliseconds since 1970-01-01 UTC.
+//! Both builds of the module export their `memory` and the functions that `docs/module.md` describes. In the source
+//! their names begin with `proglog_`, which the build removes. These types encode their arguments and results.
 
 mod entry;
 
@@ -120,7 +82,7 @@ impl Status {
             Error::InvalidArgument(_) => Self::InvalidArgument,
             Error::OffsetOutOfRange { .. } | Error::Truncated { .. } => Self::OffsetOutOfRange,
             Error::Corrupt { .. } => Self::Corrupt,
-            Error::Gap { .. } => Self::Gap,
+            Error::Gap { .. } | Error::DestinationLost { .. } => Self::Gap,
             Error::Poisoned { .. } => Self::Poisoned,
             Error::Locked { .. } | Error::Journaled { .. } => Self::Locked,
             Error::ReadOnly => Self::ReadOnly,

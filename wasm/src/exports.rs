@@ -1,4 +1,4 @@
-//! The functions that the module exports. They are described in [`crate::abi`].
+//! The functions that the module exports. `docs/module.md` describes them.
 //!
 //! Each function only converts numbers to the arguments of a [`Session`], and the result to a number. In the source
 //! their names begin with `proglog_`, because `read`, `open` and `close` would replace functions of the C library. The
@@ -254,6 +254,11 @@ extern "C" fn proglog_next_offset(handle: i32) -> i64 {
 #[unsafe(no_mangle)]
 extern "C" fn proglog_durable_offset(handle: i32) -> i64 {
     number(|session| session.durable_offset(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_limitations(handle: i32) -> i32 {
+    number(|session| session.limitations(handle))
 }
 
 #[unsafe(no_mangle)]

@@ -2,15 +2,18 @@
 //!
 //! The build for wasm32-wasip1 keeps logs in the directories that its host preopens. The build for
 //! wasm32-unknown-unknown keeps a log in a browser's [origin private file system](opfs) if JavaScript opened a
-//! directory for it there, and otherwise in memory. Both export the functions that [`abi`] describes, and every host
+//! directory for it there, and otherwise in memory. Both export the functions of the [`abi`], and every host
 //! calls these: wasmtime, Node.js and the browser. The browser's build also exports the JavaScript class `Directory`,
 //! which manages a log's files. Built natively, this crate provides the ABI types that a host needs to call the module.
+//! Built for wasm32-wasip2, it is a component with the interface `proglog.wit` instead.
 
 pub mod abi;
 #[cfg(all(target_arch = "wasm32", target_os = "unknown"))]
 mod bindgen;
 mod buffers;
-#[cfg(target_arch = "wasm32")]
+#[cfg(target_env = "p2")]
+mod component;
+#[cfg(all(target_arch = "wasm32", not(target_env = "p2")))]
 #[allow(
     unsafe_code,
     reason = "an exported name is unsafe: it could be another library's"

@@ -4,11 +4,11 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Display, rc::Rc, time::Duration};
+use std::{fmt::Display, time::Duration};
 
 use proglog::{
     AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
-    Log, NewRecord, Offset, Options, Record, Retention,
+    Limitation, Log, NewRecord, Offset, Options, Record, Retention,
 };
 use serde::Serialize;
 
@@ -26,9 +26,10 @@ const BLOCK_BYTES_KEPT: usize = 4 << 20;
 
 /// The open logs and buffers of a module instance. No argument can make its functions panic.
 pub struct Session<S: Storage> {
-    storage: S,
     /// The open logs. There are only a few, so a handle is found by a linear search.
     logs: Vec<OpenLog<S>>,
+    /// Dropped after the logs, because it may hold their locks.
+    storage: S,
     /// Handles are not reused, so that the handle of a closed log stays invalid.
     next_handle: i32,
     buffers: Buffers,
@@ -44,8 +45,7 @@ struct OpenLog<S: Storage> {
     name: String,
     read_only: bool,
     durability: Durability,
-    /// Shared with the futures in `begun`.
-    log: Rc<Log<S::Backend>>,
+    log: Log<S::Backend>,
     begun: Vec<Begun>,
 }
 
@@ -177,7 +177,7 @@ impl<S: Storage> Session<S> {
             name,
             read_only,
             durability,
-            log: Rc::new(log),
+            log,
             begun: Vec::new(),
         });
         self.next_handle = next_handle;
@@ -500,7 +500,7 @@ impl<S: Storage> Session<S> {
         let place = place.ok_or_else(|| not_open(handle))?;
         let OpenLog { log, begun, .. } = self.logs.swap_remove(place);
         drop(begun);
-        Ok(Rc::into_inner(log).map_or(Ok(()), Log::close)?)
+        Ok(log.close()?)
     }
 
     /// Calls [`Log::lowest_offset`].
@@ -530,7 +530,17 @@ impl<S: Storage> Session<S> {
         result(log(&self.logs, handle)?.durable_offset())
     }
 
-    /// Returns the segment and byte position of `offset`, plus its gap if it is in one. For the format see [`abi`].
+    /// Returns 1 if the log cannot sync its directory, else 0.
+    ///
+    /// # Errors
+    ///
+    /// The handle is invalid.
+    pub fn limitations(&self, handle: i32) -> Result<i32, Box<Failure>> {
+        let limitations = log(&self.logs, handle)?.limitations();
+        Ok(limitations.contains(&Limitation::DirectorySync).into())
+    }
+
+    /// Returns the segment and byte position of `offset`, plus its gap if it is in one. See [`abi::place_of`].
     ///
     /// # Errors
     ///
@@ -636,7 +646,7 @@ fn bytes_of<'a>(input: Input<'a>, buffers: &'a Buffers) -> Result<&'a [u8], Box<
 }
 
 fn log<S: Storage>(logs: &[OpenLog<S>], handle: i32) -> Result<&Log<S::Backend>, Box<Failure>> {
-    open_log(logs, handle).map(|open| &*open.log)
+    open_log(logs, handle).map(|open| &open.log)
 }
 
 fn open_log<S: Storage>(logs: &[OpenLog<S>], handle: i32) -> Result<&OpenLog<S>, Box<Failure>> {

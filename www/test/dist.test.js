@@ -37,6 +37,9 @@ test("there are two archives of one version, with their checksums", () => {
   assert.equal(readFileSync(join(out, "SHA256SUMS"), "utf8"), lines.join(""));
   const listed = execFileSync("tar", ["-tzf", `proglog-${version}.tgz`], { cwd: out, encoding: "utf8" });
   assert.match(listed, /^package\/dist\/proglog_bg\.wasm$/m);
+  assert.match(listed, /^package\/dist\/proglog_wasi\.wasm$/m);
+  const forHosts = ["example.py", "log.proto", "proglog.wit", "proglog_component.wasm", "proglog_wasi.wasm"];
+  assert.deepEqual(readdirSync(join(scratch.path, name, "wasm")).sort(), forHosts);
 });
 
 test("the program runs, and has its manual pages and completions", () => {
@@ -67,7 +70,7 @@ test("the instructions name the oldest system, and files that exist", () => {
 test("the licences are those of all features and of the wasm modules, and not those of the tests", () => {
   assert.equal(unpacked("LICENSE"), readFileSync(join(ROOT, "LICENSE"), "utf8"));
   const licenses = unpacked("THIRD-PARTY-LICENSES");
-  for (const crate of ["wasmtime", "rustls", "tonic", "async-nats", "js-sys"]) {
+  for (const crate of ["wasmtime", "rustls", "tonic", "async-nats", "js-sys", "wit-bindgen"]) {
     assert.match(licenses, new RegExp(`^${crate} \\d\\S*: \\w`, "m"));
   }
   assert.match(licenses, /^ring-\S+\/third_party\/fiat\/LICENSE$/m);

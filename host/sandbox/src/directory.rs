@@ -1,8 +1,8 @@
 //! The one directory that a guest can access, and what the guest may do there.
 //!
-//! Under wasip1 a guest can neither lock nor sync a directory, so the host does both. The host holds the directory's
-//! lock while a log is open for writing. It syncs each file creation, rename or removal before returning to the guest.
-//! New files get the same owner as the log's other files.
+//! The host locks and syncs the directory for the guest, whose own attempt to sync it is refused. The host holds the
+//! directory's lock while a log is open for writing. It syncs each file creation, rename or removal before returning to
+//! the guest. New files get the same owner as the log's other files.
 
 use std::{
     any::Any,

@@ -1,4 +1,4 @@
-//! Runs a log in a wasm module under wasmtime.
+//! Runs a log in a wasm module under wasmtime: see [`WasmLog`].
 
 mod directory;
 mod files;
@@ -33,8 +33,9 @@ use std::{
 };
 
 use proglog::{Backend, Frames, Limitation, Offset, Options, Record};
+pub use proglog_engine::{Engine, Error, ErrorKind, Mode, Records, Result, Subscription};
 use proglog_engine::{
-    Engine, Error, ErrorKind, Mode, Records, Result, Subscription, forward,
+    forward,
     outage::OutageReporter,
     reopening::{OpenLog, Reopening},
     scan::until_error,
@@ -64,8 +65,7 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 ///
 /// ```
 /// use proglog::{NewRecord, Offset, Options};
-/// # mod proglog_host { pub use {proglog_engine::*, proglog_sandbox::*}; }
-/// use proglog_host::{Engine, Mode, WasmLog};
+/// use proglog_sandbox::{Engine, Mode, WasmLog};
 ///
 /// # let directory = tempfile::tempdir()?;
 /// # let directory = directory.path();
@@ -176,7 +176,7 @@ impl WasmLog {
     ) -> Result<Self> {
         let opener = GuestOpener {
             module,
-            directory: directory.to_owned(),
+            directory: proglog::FsBackend::anchored(directory),
             limits,
             restarts: Arc::default(),
         };

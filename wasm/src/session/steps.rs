@@ -2,7 +2,6 @@
 
 use std::{
     pin::Pin,
-    rc::Rc,
     task::{Context, Poll, Waker},
 };
 
@@ -36,7 +35,7 @@ impl<S: Storage> Session<S> {
         if let Work::Compact | Work::Redact = work {
             open.to_rewrite()?;
         }
-        let log = Rc::clone(&open.log);
+        let log = open.log.clone();
         let steps = async move {
             match work {
                 Work::Compact => json(&log.compact_in_steps(&compaction(a, b, c)?).await?),

@@ -26,12 +26,12 @@ import { ProglogError } from "../error.js";
 import { lock } from "./lock.js";
 import { exists, list, syncDirectory } from "./wasi.js";
 
-/** Files in the directory that an export leaves out; see sources.js and lock.js. */
-const NOT_COPIED = /^(sources-\d|proglog\.lock)$/;
+/** Files in the directory that an export leaves out; see core/FORMAT.md. */
+const NOT_COPIED = /^(sources-\d|proglog\.(lock|outbox))$/;
 /** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
-const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten)?|prepared)|sources-\d|proglog\.lock)$/;
+const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten)?|prepared)|sources-\d|proglog\.(lock|outbox))$/;
 /** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 

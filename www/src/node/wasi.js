@@ -1,6 +1,6 @@
 // Implements the WASI (wasip1) imports of the wasm module (the guest) with node:fs. The guest can access one directory.
-// Creating, renaming or removing a file also syncs the directory, as in `proglog serve`, because the guest cannot do
-// that itself. node:wasi is unsuitable: it does not sync directories, and its API is unstable.
+// Creating, renaming or removing a file also syncs the directory, as in `proglog serve`, so the guest need not.
+// node:wasi is unsuitable: its API is unstable, and Deno and Bun implement only parts of it.
 
 import {
   closeSync,
