@@ -14,10 +14,14 @@ function jwt(header, claims, signature) {
   return `${signed}.${signature(Buffer.from(signed)).toString("base64url")}`;
 }
 
-/** @param {string} kid @param {"RS256" | "ES256"} [alg] */
+/** @param {string} kid @param {"RS256" | "ES256" | "EdDSA"} [alg] */
 export function newKey(kid, alg = "ES256") {
-  const pair = alg === "RS256" ? generateKeyPairSync("rsa", { modulusLength: 2048 }) : generateKeyPairSync("ec", { namedCurve: "P-256" });
-  const signature = (/** @type {Buffer} */ signed) => sign("sha256", signed, { key: pair.privateKey, dsaEncoding: "ieee-p1363" });
+  const pair = {
+    RS256: () => generateKeyPairSync("rsa", { modulusLength: 2048 }),
+    ES256: () => generateKeyPairSync("ec", { namedCurve: "P-256" }),
+    EdDSA: () => generateKeyPairSync("ed25519"),
+  }[alg]();
+  const signature = (/** @type {Buffer} */ signed) => sign(alg === "EdDSA" ? null : "sha256", signed, { key: pair.privateKey, dsaEncoding: "ieee-p1363" });
   return {
     jwk: { ...pair.publicKey.export({ format: "jwk" }), kid, alg, use: "sig" },
     /** @param {Json} claims @param {Json} [header] */
@@ -67,14 +71,21 @@ export const PROVIDERS = {
     variants: [{ aud: "API_IDENTIFIER", azp: undefined, client_id: "spa" }],
     teams: ["team/org_7Hq", "team/red"],
   },
+  "Better Auth": {
+    path: "/api/auth/jwks",
+    key: { alg: "EdDSA", use: undefined },
+    header: { typ: undefined },
+    claims: { iss: "https://HOST", aud: "https://HOST", sub: "Zk3vQ", id: "Zk3vQ", emailVerified: false, teams: ["red"] },
+    teams: ["team/red"],
+  },
   Clerk: {
     path: "/.well-known/jwks.json",
     header: { cat: "cl_B7d4" },
     claims: {
-      iss: "https://FRONTEND_API", sub: "user_2x", azp: "https://APP_HOST", sid: "sess_2y", nbf: 1, fva: [7, -1], v: 2,
+      iss: "https://FRONTEND_API", sub: "user_2x", azp: "https://APP_HOST", sid: "sess_2y", nbf: 1, fva: [7, -1], v: 2, sts: "active",
       o: { id: "org_2z", rol: "admin", slg: "red" },
     },
-    variants: [{ azp: undefined, aud: "https://APP_HOST" }],
+    variants: [{ azp: undefined, aud: "https://APP_HOST" }, { sts: undefined }],
     teams: ["team/org_2z"],
   },
   Cognito: {
@@ -86,6 +97,11 @@ export const PROVIDERS = {
     },
     variants: [{ token_use: "id", client_id: undefined, aud: "CLIENT_ID" }],
     teams: ["team/red", "team/blue"],
+  },
+  "Cognito, newer issuer": {
+    path: "/POOL_ID/.well-known/jwks.json",
+    claims: { iss: "https://issuer-cognito-idp.REGION.amazonaws.com/POOL_ID", sub: UUID, client_id: "CLIENT_ID", "cognito:groups": ["red"] },
+    teams: ["team/red"],
   },
   "Entra v1": {
     path: "/TENANT_ID/discovery/keys",

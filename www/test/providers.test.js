@@ -17,7 +17,7 @@ import { PROGRAM, Scratch, Server, startNats } from "./program.js";
 /** @typedef {import("node:test").TestContext} Context */
 
 const MANUAL = readFileSync(new URL("../../docs/providers.md", import.meta.url), "utf8");
-const [RSA, CURVE] = [newKey("rsa=", "RS256"), newKey("curve")];
+const [RSA, CURVE, EDWARDS] = [newKey("rsa=", "RS256"), newKey("curve"), newKey("edwards", "EdDSA")];
 const ANN = { iss: "id", aud: "logs", sub: "ann" };
 const FOR_ANN = ["--jwt-issuer", "id", "--jwt-audience", "logs", "--jwt-admin", "*"];
 
@@ -67,7 +67,7 @@ async function withNearExpiry(attempt) {
 describe("identity providers", { concurrency: 4, timeout: 180_000 }, () => {
   for (const [name, { path, key, header, claims, variants = [], teams }] of Object.entries(PROVIDERS)) {
     test(`the manual's options work for ${name}`, async (t) => {
-      const [signer, options] = [key?.["alg"] === "ES256" ? CURVE : RSA, documented(name)];
+      const [signer, options] = [[CURVE, EDWARDS].find((it) => it.jwk.alg === key?.["alg"]) ?? RSA, documented(name)];
       const origin = await serveKeys(t, path, () => [{ ...signer.jwk, ...key }]);
       const { ask } = await start(t, ["--jwks", origin + options.path, ...options.args]);
       const token = (changes = {}) => signer.token({ ...claims, ...changes }, header);
@@ -83,6 +83,7 @@ describe("identity providers", { concurrency: 4, timeout: 180_000 }, () => {
         [token({ aud: "other" }), /--jwt-audience/],
         [token({ aud: undefined, azp: "other", client_id: "other" }), /--jwt-audience/],
         [token({ aud: undefined, azp: undefined, client_id: undefined }), /--jwt-audience/],
+        [token({ sts: "pending" }), /finish signing in/],
         ["opaque", /--jwt-audience/],
         [tokenOfSecret("s".repeat(40), claims), /--jwt-secret-file/],
       ])) {
@@ -93,11 +94,14 @@ describe("identity providers", { concurrency: 4, timeout: 180_000 }, () => {
     });
   }
 
-  test("the manual's options work for Supabase's legacy secret", async (t) => {
+  test("the manual's options work for Supabase's legacy secret, and give its anonymous users no team", async (t) => {
     const [file, secret] = [join(scratch.path, "secret"), "s+/=".repeat(22)];
     writeFileSync(file, secret);
     const { ask } = await start(t, ["--jwt-secret-file", file, ...documented("Supabase").args]);
-    equal((await ask(tokenOfSecret(secret, { ...PROVIDERS["Supabase"]?.claims }), "PUT", "stream/team/red/a")).status, 201);
+    const create = (/** @type {string} */ name, more = {}) => ask(tokenOfSecret(secret, { ...PROVIDERS["Supabase"]?.claims, ...more }), "PUT", `stream/${name}`);
+    equal((await create("team/red/a")).status, 201);
+    match((await create("team/red/b", { is_anonymous: true })).body.error, /`is_anonymous` is not false/);
+    equal((await create("user/guest/a", { is_anonymous: true, sub: "guest" })).status, 201);
   });
 
   test("a rule that gives no right says why", async (t) => {

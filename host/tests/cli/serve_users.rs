@@ -460,11 +460,21 @@ fn events_end_when_their_token_expires() {
     let token = &users.issue(&users.ops, json!({"read": ["*"], "ttl_seconds": 1}));
     let url = &users.site.served().url;
     thread::scope(|scope| {
-        for path in EVENTS {
+        let in_url = format!("{}&access_token={token}", EVENTS[0]);
+        for path in [EVENTS[0].to_owned(), EVENTS[1].to_owned(), in_url] {
             scope.spawn(move || {
-                let mut body = String::new();
-                get(url, path, token).read_to_string(&mut body).unwrap();
-                assert!(body.contains(r#""kind":"token_expired""#), "{path}: {body}");
+                let mut request = ureq::get(format!("{url}{path}"));
+                if !path.contains("access_token") {
+                    request = request.header("authorization", format!("Bearer {token}"));
+                }
+                let request = request.config().http_status_as_error(false).build();
+                let mut response = request.call().unwrap();
+                let body = response.body_mut().read_to_string().unwrap();
+                // The protocol's clients throw at an event that it does not have. On a busy machine, the token can
+                // expire before the request.
+                let is_silent = path == EVENTS[0] && response.status() == 200;
+                let says_why = body.contains(r#""kind":"token_expired""#);
+                assert_eq!(says_why, !is_silent, "{path}: {body}");
             });
         }
     });

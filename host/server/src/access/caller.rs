@@ -107,7 +107,7 @@ impl Caller {
     pub(super) fn why_not(&self, rights: &[Right], log: &str) -> String {
         (self.unmet_rules.iter())
             .filter(|it| it.right == Right::Admin || rights.contains(&it.right))
-            .filter(|it| log.starts_with(it.rule.split('{').next().unwrap_or_default()))
+            .filter(|it| log.starts_with(it.first_text()))
             .map(|it| format!("; in the --jwt-… rule {}, {}", it.rule, it.reason))
             .collect()
     }

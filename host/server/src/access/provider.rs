@@ -63,7 +63,8 @@ impl IdentityProvider {
     ///
     /// The patterns of `rules` may have claims in braces, such as `user/{sub}/*`. A claim that is missing, empty, or
     /// contains `/` or `*` grants nothing. An array claim expands to one pattern per element. `{/groups}` also accepts
-    /// path values such as `/red`. `{orgs.*}` expands to the keys of the object `orgs`.
+    /// path values such as `/red`. `{orgs.*}` expands to the keys of the object `orgs`. A rule that begins with
+    /// `{role=editor}` applies only if that claim has that value.
     ///
     /// # Errors
     ///
@@ -141,6 +142,12 @@ impl IdentityProvider {
 
     fn caller(&self, claims: &Claims, key: &ProviderKey) -> Outcome<Caller> {
         self.check_audience(claims)?;
+        // Clerk signs such a token before a required step, such as a second factor, and takes its user for signed out.
+        if claims.get("sts").is_some_and(|it| it == "pending") {
+            return Err(refused(
+                "the token's `sts` is pending, so its user must finish signing in",
+            ));
+        }
         let subject = claims.get("sub").and_then(text).unwrap_or_default();
         if subject.len() > SUBJECT_BYTES_MAX {
             return Err(refused("the token's `sub` has more than 255 bytes"));

@@ -1,4 +1,5 @@
 //! Rules derive rights from a JWT's claims. A rule is a pattern with claims in braces, such as `user/{sub}/*`.
+//! It may begin with conditions, such as `{role=editor}`.
 
 use std::borrow::Cow;
 
@@ -19,6 +20,8 @@ pub(super) struct Rules(Vec<(Right, String, Vec<Term>)>);
 enum Term {
     Text(String),
     Claim(String),
+    /// A claim, and the value that it must have.
+    Condition(String, String),
 }
 
 /// A rule that did not fully apply to a token, because a claim was missing or had an unusable value.
@@ -27,6 +30,17 @@ pub(super) struct UnmetRule {
     pub(super) right: Right,
     pub(super) rule: String,
     pub(super) reason: String,
+}
+
+impl UnmetRule {
+    /// Returns the text with which every name of the rule begins.
+    pub(super) fn first_text(&self) -> &str {
+        let mut pattern = &*self.rule;
+        while let Some((_, _, after)) = condition(pattern) {
+            pattern = after;
+        }
+        pattern.split('{').next().unwrap_or_default()
+    }
 }
 
 impl Rules {
@@ -49,6 +63,11 @@ impl Rules {
                 let (values, reason) = match part {
                     Term::Text(text) => (vec![text.into()], None),
                     Term::Claim(term) => values(claims, term),
+                    Term::Condition(name, value) if has_value(claims, name, value) => continue,
+                    Term::Condition(name, value) => {
+                        let reason = format!("the token's claim `{name}` is not {value}");
+                        (Vec::new(), Some(reason))
+                    }
                 };
                 unmet.extend(reason.map(|reason| UnmetRule {
                     right: *right,
@@ -68,6 +87,13 @@ impl Rules {
 
 fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
     let (mut parts, mut rest) = (Vec::new(), rule);
+    while let Some((name, value, after)) = condition(rest) {
+        if name.is_empty() || value.is_empty() {
+            return Err("has a condition without a claim or a value");
+        }
+        parts.push(Term::Condition(name.to_owned(), value.to_owned()));
+        rest = after;
+    }
     while let Some((text, after)) = rest.split_once('{') {
         let (claim, after) = after.split_once('}').ok_or("lacks a `}`")?;
         if claim.is_empty() || claim.contains('{') || text.contains('}') {
@@ -85,6 +111,26 @@ fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
     }
     parts.push(Term::Text(rest.to_owned()));
     Ok(parts)
+}
+
+/// Splits a condition off the start of a rule. In `{a=b}/c`, the braces stand for a name's first part, so `a=b` is a
+/// claim.
+fn condition(rule: &str) -> Option<(&str, &str, &str)> {
+    let (term, after) = rule.strip_prefix('{')?.split_once('}')?;
+    let (name, value) = term.split_once('=')?;
+    (!after.is_empty() && !after.starts_with('/')).then_some((name, value, after))
+}
+
+/// Returns whether a claim is `expected`, or is an array with that element.
+fn has_value(claims: &Claims, name: &str, expected: &str) -> bool {
+    let is_expected = |value: &Value| match value {
+        Value::Bool(value) => expected.parse() == Ok(*value),
+        value => text(value).is_some_and(|it| it == expected),
+    };
+    match find(claims, name) {
+        Some(Value::Array(values)) => values.iter().any(is_expected),
+        value => value.is_some_and(is_expected),
+    }
 }
 
 /// Returns a claim's values that are safe in a pattern. Also returns a reason if any value was rejected or none exists.
@@ -153,7 +199,7 @@ mod tests {
             "sub": "al", "id": 7, "org": ["a", "", "b/c", "*", 1.5, ["d"], "e"], "empty": "", "null": null, "yes": true,
             "star": "a*", "slash": "/", "braces": "{sub}", "app": {"team": "t"}, "https://x.example/org": "o",
             "https://x.example/app": {"a.b": {"c": "d"}}, "none": [], "orgs": {"a": {}, "b/c": {}, "*": {}},
-            "path": "/al", "groups": ["/a", "/b/c", "d", "/", "//", "/e/", "/f*", "g/h"],
+            "a=b": "c", "path": "/al", "groups": ["/a", "/b/c", "d", "/", "//", "/e/", "/f*", "g/h"],
             "many": Vec::from_iter(0..101),
         });
         let apply = |rule| rules(rule).unwrap().apply(claims.as_object().unwrap());
@@ -168,6 +214,14 @@ mod tests {
             ("{/groups}", &["a", "b/c", "d"]),
             ("{orgs.*}/*", &["a/*"]),
             ("{org.*}", &["a", "e"]),
+            ("{yes=true}{app.team=t}user/{sub}/*", &["user/al/*"]),
+            ("{org=e}{id=7}*", &["*"]),
+            ("{yes=true}{sub}/x", &["al/x"]),
+            ("{a=b}/x", &["c/x"]),
+            ("{yes=false}news", &[]),
+            ("{missing=false}news", &[]),
+            ("{null=null}news", &[]),
+            ("{yes=true}{sub=a}{sub}/*", &[]),
         ] {
             assert_eq!(apply(rule).unwrap().0.read, expected, "{rule}");
         }
@@ -205,6 +259,9 @@ mod tests {
             "{}",
             "{{sub}}",
             "}{sub}",
+            "{role=}news",
+            "{=a}news",
+            "news/{role=a}*",
         ] {
             assert!(rules(rule).is_err(), "{rule}");
         }

@@ -24,7 +24,7 @@ use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
     budget::BUDGET,
-    http::{call::Call, socket::Lender},
+    http::{access::is_bearer, call::Call, socket::Lender},
     served::{Chunk, InUse, Read, Start},
     streams::Stream,
 };
@@ -38,7 +38,8 @@ const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering")
 
 /// Answers with server-sent events. Each `data` event has messages, and is followed by a `control` event with the
 /// offset to continue from, which is also the id of both. If a read fails or the token ends, the last event is `error`.
-/// The next chunk is read only when the connection is ready to send it.
+/// But if a bearer token expires, the response just ends: the protocol has no such event, and its clients reconnect
+/// with a new token. The next chunk is read only when the connection is ready to send it.
 pub(super) async fn events(
     mut call: Call,
     stream: Arc<Stream>,
@@ -70,6 +71,8 @@ pub(super) async fn events(
             from: first.next,
         },
         caller: call.caller.take(),
+        // A token in the URL was removed when it was checked.
+        has_token_in_header: is_bearer(&call.head),
         lender: (call.lender.take())
             .filter(|_| (&call.head.method, call.head.version) == (&Method::GET, Version::HTTP_11)),
         client_cursor,
@@ -118,6 +121,7 @@ struct Follower {
     /// The log, format and cursor of the next read.
     group: Group,
     caller: Option<Arc<Caller>>,
+    has_token_in_header: bool,
     lender: Option<Lender>,
     client_cursor: Option<u64>,
     deadline: Instant,
@@ -141,6 +145,11 @@ impl Follower {
             match read {
                 Ok(Some((chunk, events))) => self.add(&chunk, events),
                 Ok(None) => return self.end_with(Bytes::from_static(RECONNECT)),
+                Err(error)
+                    if self.has_token_in_header && error.status_and_kind().1 == "token_expired" =>
+                {
+                    return self.end_with(Bytes::from_static(RECONNECT));
+                }
                 Err(error) => return self.end_with(error_event(&error)),
             }
         }

@@ -40,6 +40,7 @@ pub(super) struct TokenArgs {
     ///
     /// A name in braces is replaced by that claim. A claim that is missing or empty, or has / or * in it, gives no right.
     /// An array gives one for each element. {/groups} also takes paths such as /red, and {orgs.*} the keys of an object.
+    /// A rule such as '{role=editor}docs/*' applies only if that claim has that value.
     /// GET /v1/token says why a rule gave a token no right.
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     jwt_read: Vec<String>,
