@@ -74,7 +74,9 @@ class ComponentLog {
 
   /** @param {Component} component @param {string} name @param {object} handle */
   constructor(component, name, handle) {
-    [this.#component, this.#directory, this.#handle] = [component, join(component.directory, name), handle];
+    this.#component = component;
+    this.#directory = join(component.directory, name);
+    this.#handle = handle;
   }
 
   /** Makes a call, and then updates the offsets. @param {string} name @param {any[]} args */
