@@ -1,4 +1,4 @@
-// Tests `proglog/ai` with the AI SDK's `Chat` and a real server. The browser tests are in chat.test.js.
+// Tests the answers of `proglog/ai` with the AI SDK's `Chat` and a real server, called without `history`, `request` and `follow`.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -6,6 +6,7 @@ import { test } from "node:test";
 import { Chat } from "@ai-sdk/react";
 
 import { Answers, ProglogChatTransport } from "../src/adapters/ai.js";
+import { digest } from "../src/digest.js";
 import { admin, ask, intercept, messages, opened, server, tokenFor, until } from "./replicas.js";
 
 const START = { type: "text-start", id: "t" };
@@ -55,8 +56,9 @@ test("readers wait through a model's silence and an outage, but not for a dead b
   t.mock.method(console, "error", () => {});
   await until(() => chat.error);
   assert.match(`${chat.error}`, /backend has stopped/);
-  await until(() => (advance(10_000), run.signal.aborted));
-  await run.written;
+  let isWritten = false;
+  void run.written.then(() => (isWritten = true));
+  await until(() => (advance(10_000), run.signal.aborted && isWritten));
 });
 
 test("leaving does not stop an answer; a stop does, before the backend has answered too, and asks no more", async () => {
@@ -84,8 +86,8 @@ test("a stop aborts the model while the server is down, and does not end the nex
   Object.defineProperty(app, "answers", { value: app.answers });
   const { chat, run } = await app.ask();
   let isDown = true;
-  // Stall `stop` by failing only its `?last=1` request, to give a new question the chance to overtake it.
-  intercept(t, (url) => (isDown && url.endsWith("?last=1") ? new Response("", { status: 502 }) : undefined));
+  // Stall `stop` by failing its read of the turns, to give a new question the chance to overtake it.
+  intercept(t, (url) => (isDown && url.includes("/turns?") ? new Response("", { status: 502 }) : undefined));
   const stopped = app.transport.stop(app.id);
   await until(() => run.signal.aborted && chat.status === "ready");
   const write = t.mock.method(app.answers, "write");
@@ -105,6 +107,8 @@ test("a resume that a question overtakes leaves the chat busy, and one that foll
   void chat.resumeStream();
   void chat.sendMessage({ parts: [] });
   const resumed = remounted.resumeStream();
+  await until(() => app.runs[0]);
+  app.runs[0].send({ type: "start" });
   await until(() => chat.messages.length === 2 && remounted.messages.length === 1);
   assert.equal(chat.status, "submitted");
   app.runs[0].send(START, { ...START, id: "u" }, delta("a"), delta("b"), { ...delta("d"), id: "u" }, delta("c"));
@@ -143,13 +147,13 @@ test("a resumed answer keeps the message that it continues, and runs none of its
   const finished = chat.sendMessage();
   await until(() => app.runs[0]);
   app.runs[0].send({ type: "start", messageId: "own", messageMetadata: { m: 2 } }, { type: "tool-output-available", toolCallId: "4", output: "paid" }, START, delta("!"));
-  await Promise.all([app.runs[0].end(), finished]);
+  await until(() => textOf(chat.lastMessage) === "hmfirst!");
+  const others = [history, plain(chat.messages)].map((stored) => app.open({ messages: plain(stored), onToolCall: () => assert.fail("a tool runs again") }));
+  const resumed = others.map((it) => it.resumeStream());
+  await until(() => others.every((it) => it.status === "streaming"));
+  await Promise.all([app.runs[0].end(), finished, ...resumed]);
   assert.deepEqual([chat.messages.length, textOf(chat.lastMessage), chat.lastMessage?.metadata], [1, "hmfirst!", { n: 1, m: 2 }]);
-  for (const stored of [history, app.runs[0].ended.messages]) {
-    const other = app.open({ messages: plain(stored), onToolCall: () => assert.fail("a tool runs again") });
-    await other.resumeStream();
-    assert.deepEqual([other.error, plain(other.messages)], [undefined, plain(chat.messages)]);
-  }
+  for (const other of others) assert.deepEqual([other.error, plain(other.messages)], [undefined, plain(chat.messages)]);
 });
 
 test("after a failure readers keep the text and get an error, and the backend logs it", async (t) => {
@@ -159,7 +163,6 @@ test("after a failure readers keep the text and get an error, and the backend lo
     [(run) => run.fail(new Error("secret")), /^An error occurred\.$/, false],
     [(run) => run.send({ type: "data-number", data: 1n }), /^An error occurred\.$/, true],
     [(run) => run.send(delta("x".repeat(110_000))), /could not store/, true],
-    [(run) => ask("DELETE", `stream/${run.stream}`).then(() => run.send(delta("b"))), /cannot be read/, true],
   ];
   for (const [fail, expected, isAborted] of failures) {
     mock.resetCalls();
@@ -168,6 +171,65 @@ test("after a failure readers keep the text and get an error, and the backend lo
     assert.match(chat.error?.message ?? "", expected);
     assert.deepEqual([textOf(chat.lastMessage), run.signal.aborted, mock.callCount()], ["a", isAborted, 1]);
   }
+});
+
+test("an answer whose stream is deleted is stopped", async () => {
+  const { chat, run, finished } = await new App().ask();
+  await ask("DELETE", `stream/${run.stream}`);
+  run.send(delta("b"));
+  await Promise.all([finished, run.written]);
+  assert.deepEqual([textOf(chat.lastMessage), run.signal.aborted], ["a", true]);
+  assert.match(`${chat.error}`, /cannot be read/);
+});
+
+test("a stored answer is replayed only to a page that was loading when it ended", async (t) => {
+  const advance = stopClock(t);
+  const app = new App();
+  const [loading, slow] = [app.newTransport(), app.newTransport()];
+  const { run, finished } = await app.ask();
+  await Promise.all([run.end(), finished]);
+  const shown = async (/** @type {ProglogChatTransport} */ transport) => {
+    const chat = app.open({ transport });
+    await chat.resumeStream();
+    return chat.messages.map(textOf);
+  };
+  const endedMs = Date.now();
+  const clock = t.mock.method(Date, "now", () => endedMs);
+  advance(29_000);
+  assert.deepEqual([await shown(loading), await shown(loading), await shown(app.transport), await shown(app.newTransport())], [["a"], [], [], []]);
+  clock.mock.mockImplementation(() => endedMs + 31_000);
+  advance(3_600_000);
+  assert.deepEqual(await shown(slow), []);
+});
+
+test("a long input of a tool is replayed in one piece, also beside another tool's", async () => {
+  const app = new App();
+  const { run } = await app.ask();
+  const input = { content: "x".repeat(1000) };
+  run.send(...["1", "2"].map((toolCallId) => ({ type: "tool-input-start", toolCallId, toolName: "write" })));
+  for (const inputTextDelta of JSON.stringify(input).match(/.{1,4}/g) ?? []) run.send(...["1", "2"].map((toolCallId) => ({ type: "tool-input-delta", toolCallId, inputTextDelta })));
+  run.send(delta("b"));
+  await until(async () => (await messages(run.stream)).some((/** @type {any} */ it) => it.delta === "b"));
+  const chat = app.open({ transport: app.newTransport() });
+  let updates = 0;
+  chat["~registerMessagesCallback"](() => updates++);
+  void chat.resumeStream();
+  await until(() => textOf(chat.lastMessage) === "ab");
+  assert.deepEqual(chat.lastMessage?.parts.slice(1).map((/** @type {any} */ it) => it.input), [input, input]);
+  assert.ok(updates < 20, `${updates}`);
+  await run.end();
+});
+
+test("an answer of a backend of version 0.3.0 can be resumed and stopped", async () => {
+  const app = new App();
+  const list = `answers/${await digest(JSON.stringify(["alice", app.id]))}`;
+  await ask("PUT", `stream/${list}/old`, [{ type: "start", messageId: "m" }, START, delta("a")]);
+  await ask("PUT", `stream/${list}`, [`${list}/old`]);
+  const chat = app.open();
+  const resumed = chat.resumeStream();
+  await until(() => textOf(chat.lastMessage) === "a");
+  await Promise.all([app.transport.stop(app.id), resumed]);
+  assert.deepEqual([chat.status, await app.newTransport().reconnectToStream({ chatId: app.id })], ["ready", null]);
 });
 
 test("no id reaches another user's answer, a page's token only reads, and a missing answer is not resumed", async () => {
@@ -222,15 +284,19 @@ class App {
   runs = [];
   #options;
 
-  transport = new ProglogChatTransport({
-    fetch: async (_, { method, body } = {}) => {
-      if (method === "POST") return this.write(JSON.parse(`${body}`).messages);
-      return this.answers[method === "GET" ? "resume" : "stop"]({ user: "alice", chat: this.id });
-    },
-  });
+  transport = this.newTransport();
 
   constructor(options = {}) {
     this.#options = options;
+  }
+
+  newTransport() {
+    return new ProglogChatTransport({
+      fetch: async (_, { method, body } = {}) => {
+        if (method === "POST") return this.write(JSON.parse(`${body}`).messages);
+        return this.answers[method === "GET" ? "resume" : "stop"]({ user: "alice", chat: this.id });
+      },
+    });
   }
 
   /** Each request has a new instance, as in serverless functions. */

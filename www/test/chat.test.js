@@ -6,12 +6,14 @@ import { once } from "node:events";
 import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { join } from "node:path";
+import { pipeline } from "node:stream";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
 import { build } from "esbuild";
 
+import { OUTDATED } from "../src/adapters/ai/protocol.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
 import { launch, originOf } from "./site.js";
 
@@ -58,11 +60,11 @@ async function tryChat(t, language) {
   const errors = [];
   for (const each of [page, tab, other]) each.on("pageerror", (error) => errors.push(error));
 
-  await t.test("each piece comes once, across a reload, a second tab, an expired token and a killed server", async () => {
-    await page.goto(app.url);
+  await t.test("each piece comes once, across a reload, a second tab and device, an expired token and a killed server", async () => {
+    await Promise.all([page.goto(app.url), other.goto(app.url)]);
     await ask(page, "<b>hi</b>");
     await app.release(1);
-    await shows(page, "streaming", "<b>hi</b>", "1 ");
+    for (const each of [page, other]) await shows(each, "streaming", "<b>hi</b>", "1 ");
     await Promise.all([page.reload(), tab.goto(app.url), app.release(1)]);
     for (const each of [page, tab]) await shows(each, "streaming", "<b>hi</b>", "1 2 ");
 
@@ -77,20 +79,19 @@ async function tryChat(t, language) {
     await app.release(1);
     await app.startServer();
     await app.release(1);
-    for (const each of [page, tab]) await shows(each, "ready", "<b>hi</b>", WHOLE);
+    for (const each of [page, tab, other]) await shows(each, "ready", "<b>hi</b>", WHOLE);
   });
 
   await t.test("another user neither reads nor stops an answer; another device stops it, and aborts the model's request", async () => {
     await ask(page, "more");
     await app.release(1);
-    assert.equal((await app.call("GET", "bob")).status, 204);
+    assert.deepEqual((await (await app.call("GET", "bob")).json()).messages, []);
     assert.equal((await app.call("DELETE", "bob")).status, 204);
     await app.release(1);
-    await other.goto(app.url);
     await shows(other, "streaming", "<b>hi</b>", WHOLE, "more", "1 2 ");
     await until(() => app.waiting.size === 1);
     await other.click("text=Stop");
-    for (const each of [page, other]) await shows(each, "ready", "<b>hi</b>", WHOLE, "more", "1 2 ");
+    for (const each of [page, tab, other]) await shows(each, "ready", "<b>hi</b>", WHOLE, "more", "1 2 ");
     await until(() => app.waiting.size === 0);
   });
 
@@ -100,7 +101,23 @@ async function tryChat(t, language) {
     await page.reload();
     await shows(page, "streaming", "<b>hi</b>", WHOLE, "more", "1 ");
     await app.release(5);
-    await shows(page, "ready", "<b>hi</b>", WHOLE, "more", WHOLE);
+    for (const each of [page, tab, other]) await shows(each, "ready", "<b>hi</b>", WHOLE, "more", WHOLE);
+  });
+
+  await t.test("a device that has missed a turn keeps its question, and asks it again at the chat's end", async () => {
+    await other.route("**/v1/follow", (route) => route.abort());
+    await Promise.all([page.goto(`${app.url}?chat=missed`), other.goto(`${app.url}?chat=missed`), other.waitForRequest("**/v1/follow")]);
+    await other.route("**/stream", (route) => route.abort());
+    await ask(page, "first");
+    await app.release(6);
+    await shows(page, "ready", "first", WHOLE);
+    await ask(other, "late");
+    await shows(other, "error", "late", OUTDATED);
+    await other.unrouteAll();
+    await shows(other, "error", "first", WHOLE, "late", OUTDATED);
+    await other.click("text=Try again");
+    await app.release(6);
+    for (const each of [page, other]) await shows(each, "ready", "first", WHOLE, "late", WHOLE);
   });
 
   await t.test("the model's error is shown without its details, and a token reads only its own chat", async () => {
@@ -110,42 +127,51 @@ async function tryChat(t, language) {
     await shows(page, "streaming", "fail", "1 2 ");
     await app.release(1);
     await shows(page, "error", "fail", "1 2 ", "An error occurred.");
+    await until(async () => !(await (await app.call("GET", "bob")).json()).running);
     await page.reload();
-    await shows(page, "error", "fail", "1 2 ", "An error occurred.");
+    await shows(page, "ready", "fail", "1 2 ");
     const { url } = await (await app.call("GET", "alice")).json();
     // Retry, because on a busy machine the token may expire before it is used.
     await until(async () => (await read({ ...(await (await app.call("GET", "bob")).json()), url })).status === 403);
   });
 
   if (language === "JavaScript") {
-    await t.test("the answer that continues a tool's approval survives a reload", async () => {
-      await page.goto(`${app.url}?chat=tool`);
+    await t.test("an approval in two tabs runs once, its answer survives a reload, and a deleted chat is empty everywhere", async () => {
+      for (const each of [page, tab, other]) await each.goto(`${app.url}?chat=tool`);
       await ask(page, "weather");
-      await shows(page, "ready", "weather", "weather: Allow Deny");
-      await page.click("text=Allow");
+      for (const each of [page, tab, other]) await shows(each, "ready", "weather", "weather: Allow Deny");
+      await Promise.all([page, other].map((each) => each.evaluate(() => /** @type {HTMLElement | null} */ (document.querySelector("code button"))?.click())));
       await app.release(1);
       await page.reload();
       await shows(page, "streaming", "weather", 'weather: "sunny"1 ');
       await app.release(5);
-      await shows(page, "ready", "weather", `weather: "sunny"${WHOLE}`);
+      for (const each of [page, tab, other]) await shows(each, "ready", "weather", `weather: "sunny"${WHOLE}`);
+      await tab.click("text=Delete chat");
+      for (const each of [page, tab, other]) await shows(each, "ready");
     });
   }
 
-  await t.test("a finished answer expires, and readers learn that the backend has died", async () => {
+  await t.test("a finished answer's pieces expire, and an answer whose backend has died stays as far as it came", async () => {
     await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 6, ttlSeconds: 6 });
     await page.goto(`${app.url}?user=carol`);
     await ask(page, "one");
     await app.release(1);
-    const finished = await (await app.call("GET", "carol")).json();
+    const chat = await (await app.call("GET", "carol")).json();
+    const finished = { ...chat, url: chat.url.replace(/chat$/, chat.running) };
     assert.equal((await read(finished)).status, 200);
     await app.release(5);
     await shows(page, "ready", "one", WHOLE);
+    await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 6, ttlSeconds: 3600 });
     await ask(page, "two");
     await app.release(1);
     await shows(page, "streaming", "one", WHOLE, "two", "1 ");
     app.backend?.kill("SIGKILL");
     await shows(page, "error", "one", WHOLE, "two", "1 ", "the backend has stopped in the middle of the answer; ask again");
     await until(async () => (await read(finished)).status === 404);
+    await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 6, ttlSeconds: 3600 });
+    await until(async () => !(await (await app.call("GET", "carol")).json()).running);
+    await page.reload();
+    await shows(page, "ready", "one", WHOLE, "two", "1 ");
   });
   assert.deepEqual(errors, []);
 }
@@ -172,7 +198,8 @@ class App {
     if (url === "/piece") return this.waiting.add(response.on("close", () => this.waiting.delete(response)));
     if (url === "/main.tsx") return response.setHeader("content-type", "text/javascript").end(script);
     if (!url.startsWith("/api/")) return response.setHeader("content-type", "text/html").end(source("index.html"));
-    const passed = request(this.#backendUrl + url, { method, headers, agent: false }, (it) => it.pipe(response.writeHead(it.statusCode ?? 502, it.headers)));
+    if (!this.#backendUrl) return response.writeHead(502).end();
+    const passed = request(this.#backendUrl + url, { method, headers, agent: false }, (it) => pipeline(it, response.writeHead(it.statusCode ?? 502, it.headers), () => {}));
     return asked.pipe(passed).on("error", () => response.destroy());
   });
 
@@ -185,8 +212,7 @@ class App {
     await once(this.#site.listen(0, "127.0.0.1"), "listening");
     this.url = originOf(this.#site);
     const { path } = this.#scratch;
-    const rights = ["--create", "--append", "--read"].flatMap((it) => [it, "answers/*"]);
-    this.#token = execFileSync(PROGRAM, ["token", join(path, "tokens"), "backend", ...rights], { encoding: "utf8" }).trim();
+    this.#token = execFileSync(PROGRAM, ["token", join(path, "tokens"), "backend", "--admin", "answers/*"], { encoding: "utf8" }).trim();
     writeFileSync(join(path, "package.json"), '{ "type": "module" }');
     mkdirSync(join(path, "node_modules"));
     symlinkSync(WWW, join(path, "node_modules/proglog"));
@@ -209,7 +235,7 @@ class App {
     this.#copy("backend.js", {
       ...server,
       "port: 3000": "port: 0",
-      "PROGLOG_TOKEN }": `PROGLOG_TOKEN, timeoutSeconds: ${timeoutSeconds}, ttlSeconds: ${ttlSeconds} }`,
+      "history:": `timeoutSeconds: ${timeoutSeconds}, ttlSeconds: ${ttlSeconds}, history:`,
       "const app =": `const { fetch } = globalThis;
         globalThis.fetch = (url, init) => fetch(url, { ...init, body: init.body?.replace('"ttl_seconds":600', '"ttl_seconds":${tokenSeconds}') });
         const app =`,
@@ -261,7 +287,7 @@ class App {
    * @param {string} user
    */
   call(method, user) {
-    return fetch(`${this.url}/api/chat/1/stream`, { method, headers: { "x-user": user } });
+    return fetch(`${this.url}/api/chat/1/stream`, { method, headers: { "x-user": user, accept: "application/json; follow=1" } });
   }
 
   async end() {

@@ -7,39 +7,26 @@ import { Answers } from "proglog/ai";
 
 import { model, tools } from "./model.js";
 
-const answers = new Answers({ url: "http://127.0.0.1:8080", token: process.env.PROGLOG_TOKEN });
+const answers = new Answers({ url: "http://127.0.0.1:8080", token: process.env.PROGLOG_TOKEN, history: "proglog" });
 /** Placeholder for your login, which would verify a session. @param {import("hono").Context} c */
 const userOf = (c) => c.req.header("x-user") ?? "alice";
-/** Placeholder for your database. @type {Map<string, import("ai").UIMessage[]>} */
-const histories = new Map();
 const app = new Hono();
 
 app.post("/api/chat", async (c) => {
-  const [user, { id: chat, messages }] = [userOf(c), await c.req.json()];
-  const onEnd = store(user, chat, messages);
-  return answers.write({ user, chat, messages, onEnd }, async (abortSignal) => {
-    const prompt = await convertToModelMessages(messages, { ignoreIncompleteToolCalls: true });
+  const { id: chat, messages } = await c.req.json();
+  return answers.write({ user: userOf(c), chat, messages, request: c.req.raw }, async (abortSignal, history) => {
+    const prompt = await convertToModelMessages(history, { ignoreIncompleteToolCalls: true });
     const { stream } = streamText({ model, prompt, tools, toolApproval: { weather: "user-approval" }, abortSignal });
     return toUIMessageStream({ stream });
   });
 });
-app.get("/api/chat/:id/stream", (c) => answers.resume({ user: userOf(c), chat: c.req.param("id") }));
-app.delete("/api/chat/:id/stream", (c) => answers.stop({ user: userOf(c), chat: c.req.param("id") }));
-app.get("/api/chat/:id", (c) => Response.json(histories.get(JSON.stringify([userOf(c), c.req.param("id")])) ?? []));
+app.get("/api/chat/:id/stream", (c) => answers.resume({ user: userOf(c), chat: c.req.param("id"), request: c.req.raw }));
+app.delete("/api/chat/:id/stream", (c) => answers.stop({ user: userOf(c), chat: c.req.param("id"), request: c.req.raw }));
 
-/**
- * Stores a chat up to its question. Returns a function that adds the answer, unless another question has come meanwhile.
- *
- * @param {string} user
- * @param {string} chat
- * @param {import("ai").UIMessage[]} asked
- */
-function store(user, chat, asked) {
-  const key = JSON.stringify([user, chat]);
-  histories.set(key, asked);
-  return (/** @type {{ messages: typeof asked }} */ { messages }) => {
-    if (histories.get(key) === asked) histories.set(key, messages);
-  };
-}
+app.get("/api/chat/:id", async (c) => Response.json(await answers.messages({ user: userOf(c), chat: c.req.param("id") })));
+app.delete("/api/chat/:id", async (c) => {
+  await answers.delete({ user: userOf(c), chat: c.req.param("id") });
+  return c.body(null, 204);
+});
 
 serve({ fetch: app.fetch, hostname: "127.0.0.1", port: 3000 }, ({ port }) => console.log(`The backend runs on http://127.0.0.1:${port}`));

@@ -1,10 +1,10 @@
-// A chat whose answers survive a reload. The repository's docs/ai.md says how to run it.
+// A chat that all tabs and devices share, and whose answers survive a reload. The repository's docs/ai.md says how to run it.
 // Add `?user=bob&chat=2` to its address for another chat.
 
 import { useChat } from "@ai-sdk/react";
 import { type UIMessage, getToolName, isToolUIPart, lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
 import { ProglogChatTransport } from "proglog/ai";
-import { StrictMode } from "react";
+import { StrictMode, useEffect } from "react";
 import { createRoot } from "react-dom/client";
 
 const query = new URLSearchParams(location.search);
@@ -12,9 +12,11 @@ const id = query.get("chat") || "1";
 const headers = { "x-user": encodeURIComponent(query.get("user") || "alice") }; // placeholder for your login
 const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
 const transport = new ProglogChatTransport({ headers });
+const clear = () => fetch(`/api/chat/${encodeURIComponent(id)}`, { method: "DELETE", headers }).then((it) => it.ok || alert(`The backend answers with ${it.status}.`), alert);
 
-function Chat({ messages }: { messages: UIMessage[] }) {
-  const chat = useChat({ id, messages, transport, resume: true, sendAutomaticallyWhen });
+function Chat() {
+  const chat = useChat({ id, transport, sendAutomaticallyWhen });
+  useEffect(() => transport.follow(chat), [chat.id]);
   const stop = () => transport.stop(chat.id).catch(alert);
   const isBusy = chat.status === "submitted" || chat.status === "streaming";
   return (
@@ -29,7 +31,8 @@ function Chat({ messages }: { messages: UIMessage[] }) {
         <input name="text" aria-label="Question" required autoFocus autoComplete="off" />
         <button disabled={isBusy}>Send</button>
         <button type="button" disabled={!isBusy} onClick={stop}>Stop</button>
-        <button type="button" disabled={isBusy || chat.messages.length < 2} onClick={() => chat.regenerate()}>Regenerate</button>
+        <button type="button" disabled={isBusy || chat.messages.length === 0} onClick={() => chat.regenerate()}>{chat.error ? "Try again" : "Regenerate"}</button>
+        <button type="button" onClick={clear}>Delete chat</button>
       </form>
     </main>
   );
@@ -47,6 +50,4 @@ function Part({ part, approve }: { part: UIMessage["parts"][number]; approve: (i
   );
 }
 
-const history = await fetch(`/api/chat/${encodeURIComponent(id)}`, { headers });
-const app = history.ok ? <Chat messages={await history.json()} /> : <p role="alert">The backend answers with {history.status}. Start it, and reload.</p>;
-createRoot(document.getElementById("app")!).render(<StrictMode>{app}</StrictMode>);
+createRoot(document.getElementById("app")!).render(<StrictMode><Chat /></StrictMode>);

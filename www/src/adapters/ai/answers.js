@@ -1,261 +1,323 @@
-// The backend's side: writes, finds and stops answers. The server stores them, so any instance can serve any request.
-
-import { createUIMessageStream } from "ai";
+// The backend's side: begins, finds, stops and removes a chat's turns. The server stores them, so any instance can serve any request.
 
 import { checkName, checkOptions, invalid } from "../../check.js";
 import { digest } from "../../digest.js";
-import { ProglogError } from "../../error.js";
 import { Remote } from "../../remote.js";
-import { varied, within } from "../../waiting.js";
-import { isTemporary, pause, timingOf } from "./timing.js";
+import { assemble } from "./generate.js";
+import { changeOf, checkMessages, takerOf } from "./proposal.js";
+import { OUTDATED, checkSdk, wishesOf } from "./protocol.js";
+import { Server, unlessDown } from "./server.js";
+import { TIMEOUT_SECONDS, pause } from "./timing.js";
+import { Transcript, stepOf } from "./transcript.js";
+import { Turns, abort } from "./turns.js";
+import { ALIVE, Writer } from "./writer.js";
 
 /** @typedef {{ user: string, chat: string }} Chat the ids of an authenticated user and one of that user's chats */
-/** @typedef {ReadableStream<import("ai").UIMessageChunk>} Chunks */
-/** @typedef {(abortSignal: AbortSignal) => Chunks | PromiseLike<Chunks>} Generate */
+/** @typedef {{ request?: import("./protocol.js").Incoming }} Requested the route's request, which says what the page shows and can read */
+/** @typedef {import("ai").UIMessage} UIMessage */
+/** @typedef {import("./protocol.js").Grant} Grant */
 
 const TOKEN_SECONDS = 600;
-/** A chat's list of answers is idle while an answer runs, so its time to live must exceed the longest answer. */
-const ANSWER_SECONDS_MAX = 86_400;
-const BATCH_CHARS_MAX = 32 << 10;
-const CLOSED = { "stream-closed": "true" };
 const UNCACHED = { "cache-control": "no-store" };
 
 export class Answers {
-  #url;
+  #server;
   #publicUrl;
-  #token;
+  #history;
+  #bypassWhenDown;
   #ttlSeconds;
   #timeoutSeconds;
-  /** Running answers by chat, so `stop` can abort one if the server is down. @type {Map<string, AbortController>} */
+  /** Running answers by chat, so `stop` can abort one if the server is down. @type {Map<string, { turn: string, stop: AbortController }>} */
   #running = new Map();
 
   /**
    * @param {object} options
    * @param {string} options.url the server's URL
-   * @param {string | undefined} options.token needs `create`, `append` and `read` on `answers/*`
+   * @param {string | undefined} options.token needs `create`, `append` and `read` on `answers/*`, and `admin` to remove anything
+   * @param {"proglog" | ((chat: Chat) => UIMessage[] | PromiseLike<UIMessage[]>)} [options.history] who keeps the messages: the server, or
+   *   the database that this function reads. Without it, the page's messages are trusted, and pages cannot follow a chat
+   * @param {boolean} [options.bypassWhenDown] answers questions while the server is down, for the asking page only
    * @param {string} [options.publicUrl] the server's URL or path for browsers; `url` by default
-   * @param {number} [options.ttlSeconds] how long an answer stays after its last use; 3,600 by default
+   * @param {number} [options.ttlSeconds] how long an answer's pieces stay after their last use; 3,600 by default
    * @param {number} [options.timeoutSeconds] how long readers wait for a backend that has died; 30 by default
    */
   constructor(options) {
-    checkOptions(options, "Answers", ["url", "token", "publicUrl", "ttlSeconds", "timeoutSeconds"]);
-    const { url, token, publicUrl = url, ttlSeconds = 3600, timeoutSeconds = 30 } = options;
+    checkSdk();
+    checkOptions(options, "Answers", ["url", "token", "history", "bypassWhenDown", "publicUrl", "ttlSeconds", "timeoutSeconds"]);
+    const { url, token, history, bypassWhenDown = false, publicUrl = url, ttlSeconds = 3600, timeoutSeconds = TIMEOUT_SECONDS } = options;
     if (typeof token !== "string" || !/^\s*[!-~]+\s*$/.test(token)) throw invalid("`token` is missing or invalid; make one with `proglog token`");
     if (![ttlSeconds, timeoutSeconds].every(Number.isSafeInteger) || timeoutSeconds < 1 || timeoutSeconds > Math.min(ttlSeconds, 3600)) {
       throw invalid("`timeoutSeconds` must be a whole number from 1 to 3600 (30 by default), and `ttlSeconds` a whole number that is not below it");
     }
-    this.#url = new Remote(url, {}).url;
+    if (history !== undefined && history !== "proglog" && typeof history !== "function") {
+      throw invalid('`history` must be "proglog", or a function that returns a chat\'s messages from your database');
+    }
+    if (bypassWhenDown && history === "proglog") throw invalid("`bypassWhenDown` needs a history in your own database; give `history` as a function");
+    this.#server = new Server(new Remote(url, {}).url, token.trim(), timeoutSeconds);
     this.#publicUrl = String(publicUrl).replace(/\/?$/, "/");
-    this.#token = token.trim();
+    this.#history = history;
+    this.#bypassWhenDown = bypassWhenDown;
     this.#ttlSeconds = ttlSeconds;
     this.#timeoutSeconds = timeoutSeconds;
   }
 
   /**
-   * Starts an answer and stops the previous one. Returns the response to `POST /api/chat` while writing continues.
+   * Begins a turn, and stops the previous one. Returns the response to `POST /api/chat` while writing continues. Does not
+   * call `generate` if the page has missed a turn (status 409), or if another request has taken the same step.
    *
-   * @template {import("ai").UIMessage} Message
-   * @param {Chat & {
+   * @template {UIMessage} Message
+   * @param {Chat & Requested & {
    *   messages: Message[],
    *   onEnd?: import("ai").UIMessageStreamOnEndCallback<Message>,
    *   waitUntil?: (written: Promise<void>) => void,
    * }} options `onEnd` gets the messages to store, also after a stop or an error. `waitUntil` keeps a serverless function running
-   * @param {Generate} generate asks the model
+   * @param {(abortSignal: AbortSignal, messages: Message[]) => import("./generate.js").Chunks | PromiseLike<import("./generate.js").Chunks>} generate
+   *   asks the model about these messages
    * @throws {ProglogError} "Refused" or "Unavailable", before `generate` is called
    */
   async write(options, generate) {
-    checkOptions(options, "write", ["user", "chat", "messages", "onEnd", "waitUntil"]);
-    const { user, messages, onEnd = () => {}, waitUntil } = options;
-    if (!Array.isArray(messages)) throw invalid("`messages` is not an array; give the messages that `useChat` has sent");
+    checkOptions(options, "write", ["user", "chat", "request", "messages", "onEnd", "waitUntil"]);
+    const { user, messages: sent, onEnd = () => {}, waitUntil } = options;
+    if (!Array.isArray(sent)) throw invalid("`messages` is not an array; give the messages that `useChat` has sent");
+    if (this.#history) checkMessages(sent);
     if (typeof generate !== "function") throw invalid("write needs a function that takes an AbortSignal and returns `toUIMessageStream(…)`");
-    const list = await listOf(options);
-    const answer = `${list}/${crypto.randomUUID()}`;
-    const message = messages.at(-1);
-    const first = JSON.stringify(message?.role === "assistant" ? [{ type: "continues", message }] : []);
-    const response = await this.#grant(user, list, answer);
-    await Promise.all([
-      this.#request("PUT", `stream/${answer}`, { body: first, headers: { "stream-ttl": `${this.#ttlSeconds}` } }),
-      this.#request("PUT", `stream/${list}`, { headers: { "stream-ttl": `${this.#ttlSeconds + ANSWER_SECONDS_MAX}` }, allowed: [409] }),
-    ]);
-    await this.#request("POST", `stream/${list}`, { body: JSON.stringify(answer), headers: producer(answer, 0) });
-    // Each answer stops the previous one, so only the last of several concurrent answers continues.
-    const latest = await this.#latest(list, 100);
-    await this.#abort(latest[latest.indexOf(answer) - 1]);
+    const wishes = wishesOf(options.request);
+    const mayBypass = this.#bypassWhenDown && wishes.turn !== undefined;
+    const turns = await this.#turnsOf(options, mayBypass ? this.#server.retryingFor(0) : this.#server);
+    const turn = wishes.turn ?? crypto.randomUUID();
+    const beginning = this.#begin(turns, user, turn, sent, wishes.version);
+    const { grant, messages, taker, isFirst } = (await (mayBypass ? beginning.catch(unlessDown) : beginning)) ?? (await this.#bypass(options, sent));
+    turns.server = this.#server;
 
-    const stop = new AbortController();
-    const chunks = createUIMessageStream({
-      originalMessages: messages,
-      generateId: () => crypto.randomUUID(),
-      execute: ({ writer }) => relay(generate, writer, stop.signal),
-      onEnd,
-    });
-    this.#running.set(list, stop);
-    const written = this.#append(answer, chunks, stop).finally(() => this.#running.get(list) === stop && this.#running.delete(list));
+    if (taker) {
+      // An app without `history` may have stored this request's messages already, so it needs their answer too.
+      const stored = this.#history ? undefined : this.#join(`${turns.prefix}/${taker}`, sent, onEnd).catch(console.error);
+      if (stored) waitUntil?.(stored);
+      return Response.json({ ...grant, url: this.#urlOf(`${turns.prefix}/${taker}`), isTaken: taker !== turn }, { headers: UNCACHED });
+    }
+    if (!messages) return new Response(OUTDATED, { status: 409 });
+
+    const writer = new Writer(turns, grant.url ? turn : undefined);
+    const response = wishes.turn ? writer.response({ ...grant, awaitsEnd: !mayBypass }) : Response.json(grant, { headers: UNCACHED });
+    const running = { turn, stop: writer.stop };
+    this.#running.set(turns.prefix, running);
+    const written = Promise.all([
+      writer.run(messages, (signal) => generate(signal, /** @type {Message[]} */ ([...messages])), onEnd),
+      isFirst && turns.announce().catch(console.error),
+    ]).then(() => void (this.#running.get(turns.prefix) === running && this.#running.delete(turns.prefix)));
     waitUntil?.(written);
     return response;
   }
 
-  /** Returns the response to `GET /api/chat/ID/stream`: where to read the chat's latest answer, or status 204. @param {Chat} chat */
+  /**
+   * Returns the response to `GET /api/chat/ID/stream`. A page that follows the chat gets its messages, and where to read on.
+   * Any other page learns where to read the latest answer, or gets status 204.
+   *
+   * @param {Chat & Requested} chat
+   */
   async resume(chat) {
-    const list = await listOf(chat);
-    const [answer] = await this.#latest(list, 1);
-    const exists = answer && (await this.#request("HEAD", `stream/${answer}`, { allowed: [404] })).ok;
-    return exists ? this.#grant(chat.user, list, answer) : new Response(null, { status: 204, headers: UNCACHED });
+    const turns = await this.#turnsOf(chat, this.#server.retryingFor(this.#server.timing.heartbeatMs));
+    if (!wishesOf(chat.request).follow || !this.#history) {
+      const grant = await this.#latest(turns, chat.user).catch(unlessDown);
+      return grant ? Response.json(grant, { headers: UNCACHED }) : new Response(null, { status: 204, headers: UNCACHED });
+    }
+    const place = await this.#place(turns, chat.user).catch(unlessDown);
+    if (!place && this.#history === "proglog") return new Response("The chat cannot be loaded now.", { status: 503 });
+    const { messages, version, running } = await turns.chat();
+    return Response.json({ ...(place ?? this.#noGrant()), messages, version: place && version, running: running?.turn }, { headers: UNCACHED });
   }
 
-  /** Stops the chat's answer, if one is running. Returns the response to `DELETE /api/chat/ID/stream`. @param {Chat} chat */
+  /** Stops the chat's answer, if one is running. Returns the response to `DELETE /api/chat/ID/stream`. @param {Chat & Requested} chat */
   async stop(chat) {
-    const list = await listOf(chat);
-    this.#running.get(list)?.abort();
-    const [answer] = await this.#latest(list, 1);
-    await this.#abort(answer);
+    const [turns, { turn: wanted }] = [await this.#turnsOf(chat), wishesOf(chat.request)];
+    const own = this.#running.get(turns.prefix);
+    if (own && (wanted ?? own.turn) === own.turn) own.stop.abort();
+    await turns.read();
+    const { running } = turns.recorded;
+    if (running && (wanted ?? running.turn) === running.turn) await turns.stop(running.turn);
+    const released = turns.offset ? undefined : await releasedAnswer(turns);
+    if (released) await abort(turns.server, released);
     return new Response(null, { status: 204 });
   }
 
+  /** Returns a chat's messages. They lack an answer until it has ended. @param {Chat} chat */
+  async messages(chat) {
+    if (!this.#history) throw invalid("Answers has no messages without the option `history`");
+    const turns = await this.#turnsOf(chat);
+    await turns.read();
+    return (await turns.chat()).messages;
+  }
+
   /**
-   * Appends all chunks, and closes the stream. Queues chunks so that the server cannot slow the model. Never rejects.
+   * Replaces the message that has this message's id, in all tabs, and erases the old text from the server.
+   * Returns false if the server knows of no such message.
    *
-   * @param {string} answer
-   * @param {Chunks} chunks
-   * @param {AbortController} stop
+   * @param {Chat & { message: UIMessage }} options
    */
-  async #append(answer, chunks, stop) {
-    const { heartbeatMs, outageMs } = timingOf(this.#timeoutSeconds);
-    /** @type {string[]} */
-    const queue = [];
-    const done = JSON.stringify({ type: "done" });
-    let arrival = new AbortController();
-    const push = (/** @type {string} */ json) => {
-      queue.push(json);
-      arrival.abort();
-    };
-    const queued = chunks
-      .pipeTo(new WritableStream({ write: (chunk) => push(JSON.stringify(chunk)) }))
-      .catch((error) => {
-        console.error(error);
-        stop.abort();
-        push(JSON.stringify({ type: "error", errorText: "An error occurred." }));
-      })
-      .then(() => push(done));
-    try {
-      for (let sequence = 0, isOver = false; !isOver; sequence++) {
-        if (queue.length === 0) await pause(heartbeatMs, (arrival = new AbortController()).signal);
-        const batch = queue.length > 0 ? takeBatch(queue) : [JSON.stringify({ type: "alive" })];
-        const isLast = batch.at(-1) === done;
-        const headers = { ...producer("writer", sequence), ...(isLast && CLOSED) };
-        const { ok } = await this.#request("POST", `stream/${answer}`, { body: `[${batch.join()}]`, headers, allowed: [409] }, outageMs);
-        if (!ok) stop.abort();
-        isOver = isLast || !ok;
-      }
-    } catch (error) {
-      console.error(error);
-      stop.abort();
-      // Try to close the stream, which works even if it is full. If closing fails too, readers time out.
-      await this.#request("POST", `stream/${answer}`, { headers: CLOSED }, 0).catch(() => {});
+  async replace(options) {
+    checkOptions(options, "replace", ["user", "chat", "message"]);
+    checkMessages([options.message]);
+    return (await this.#erasable(options)).replace(options.message.id, options.message);
+  }
+
+  /** Removes a message from all tabs, and erases its text from the server. Returns false if the server knows of no such message. @param {Chat & { id: string }} options */
+  async remove(options) {
+    checkOptions(options, "remove", ["user", "chat", "id"]);
+    checkName(options.id, "message's id");
+    return (await this.#erasable(options)).replace(options.id);
+  }
+
+  /** Stops a chat's answer, empties the chat in all tabs, and erases it from the server. @param {Chat} chat */
+  async delete(chat) {
+    const { server, prefix, stream } = await this.#erasable(chat);
+    // Delete the turns first, so that an answer that is stopped finds no chat to end in. The pieces' writers then stop too.
+    await server.erase(stream);
+    for (let after = ""; after !== undefined; ) {
+      const page = JSON.parse((await server.request("GET", `streams?prefix=${prefix}${after && `&after=${after}`}`)).text);
+      // The chat may have begun again meanwhile.
+      const kept = await this.#turnsOf(chat);
+      await kept.read();
+      const names = new Set([stream, ...[...kept.recorded.turns.keys()].map((turn) => `${prefix}/${turn}`)]);
+      for (const { name } of page.streams) if (!names.has(name)) await server.erase(name);
+      after = page.next ?? undefined;
     }
-    await queued;
-  }
-
-  /** @param {string | undefined} answer */
-  async #abort(answer) {
-    if (answer) await this.#request("POST", `stream/${answer}`, { body: JSON.stringify({ type: "abort" }), headers: CLOSED, allowed: [404, 409] });
   }
 
   /**
-   * @param {string} list
-   * @param {number} count
-   * @returns {Promise<string[]>}
-   */
-  async #latest(list, count) {
-    const { ok, text } = await this.#request("GET", `stream/${list}?last=${count}`, { allowed: [404] });
-    return ok ? JSON.parse(text) : [];
-  }
-
-  /**
-   * Issues a read token for all of the chat's answers, so a renewed token still covers an earlier answer.
+   * Appends a turn to the chat. Unless another turn interferes, that takes two requests in a row.
    *
+   * @param {Turns} turns
    * @param {string} user
-   * @param {string} list
-   * @param {string} answer
+   * @param {string} turn
+   * @param {UIMessage[]} sent
+   * @param {string | undefined} version
+   * @returns {Promise<{ grant: Grant, messages?: UIMessage[], taker?: string, isFirst?: boolean }>} the messages for the model, or the
+   *   turn that has answered them, or neither if the page is outdated
    */
-  async #grant(user, list, answer) {
-    const { text } = await this.#request("POST", "tokens", { body: JSON.stringify({ user, read: [`${list}/*`], ttl_seconds: TOKEN_SECONDS }) });
-    const grant = { url: `${this.#publicUrl}v1/stream/${answer}`, token: JSON.parse(text).token, timeoutSeconds: this.#timeoutSeconds };
-    return Response.json(grant, { headers: UNCACHED });
+  async #begin(turns, user, turn, sent, version) {
+    const [pieces, writer, last] = [`${turns.prefix}/${turn}`, crypto.randomUUID(), sent.at(-1)];
+    const [grant] = await Promise.all([
+      this.#grant(turns, user, pieces),
+      turns.read(),
+      turns.server.request("PUT", `stream/${pieces}`, { body: ALIVE, headers: { "stream-ttl": `${this.#ttlSeconds}` }, allowed: [409] }),
+    ]);
+    for (;;) {
+      const chat = await turns.chat();
+      const taker = chat.turns.get(turn) ?? takerOf(chat, last);
+      if (taker) return { grant, taker: taker.turn };
+      const change = this.#history ? changeOf(chat, sent, version) : { drops: [], sets: [] };
+      if (!change) return { grant };
+      if (chat.running) {
+        await turns.stop(chat.running.turn);
+        continue;
+      }
+      const isFirst = !turns.offset && this.#history !== undefined;
+      const records = recordsOf(chat, change, { type: "turn", turn, writer, ...(last?.role === "assistant" && { id: last.id, step: stepOf(last) }) });
+      await turns.append(records);
+      if (turns.recorded.turns.get(turn)?.writer !== writer) continue;
+      for (const record of records) chat.apply(record);
+      return { grant, messages: this.#history ? chat.messages : sent, isFirst };
+    }
+  }
+
+  /** Begins a turn without the server. Only the app's history can tell that the page is outdated. @param {Chat} options @param {UIMessage[]} sent */
+  async #bypass(options, sent) {
+    const turns = await this.#turnsOf(options);
+    const chat = turns.history ? await turns.chat() : new Transcript();
+    const change = turns.history && changeOf(chat, sent, undefined);
+    if (change) for (const record of recordsOf(chat, change, { type: "turn", turn: "" })) chat.apply(record);
+    return { grant: this.#noGrant(), messages: turns.history ? change && chat.messages : sent, taker: undefined, isFirst: false };
   }
 
   /**
-   * Makes a request, and repeats it after temporary failures for `retryingMs`.
+   * Waits for another request's answer, and gives it to `onEnd`. Gives up if that request's backend dies.
    *
-   * @param {string} method
-   * @param {string} route the path after `/v1/`
-   * @param {{ body?: string, headers?: Record<string, string>, allowed?: number[] }} request `allowed` statuses do not count as errors
+   * @param {string} pieces
+   * @param {UIMessage[]} messages
+   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
    */
-  async #request(method, route, { body, headers, allowed = [] }, retryingMs = timingOf(this.#timeoutSeconds).timeoutMs) {
-    const { requestMs, retryMs } = timingOf(this.#timeoutSeconds);
-    const url = new URL(`v1/${route}`, this.#url);
-    const all = { authorization: `Bearer ${this.#token}`, "content-type": "application/json", ...headers };
-    for (const startMs = performance.now(); ; await pause(varied(retryMs))) {
-      const { ok, status, text } = await within({ signals: [], ms: requestMs }, async (signal) => {
-        const response = await fetch(url, { method, headers: all, body: body ?? null, cache: "no-store", redirect: "manual", signal });
-        return { ok: response.ok, status: response.status, text: await response.text() };
-      }).catch((error) => ({ ok: false, status: 503, text: `${error.cause ?? error}` }));
-      if (ok || allowed.includes(status)) return { ok, text };
-      if (!isTemporary(status)) throw new ProglogError("Refused", `${method} ${url} is refused with ${status}: ${text.slice(0, 1000)}`);
-      if (performance.now() - startMs >= retryingMs) {
-        throw new ProglogError("Unavailable", `${method} ${url} keeps failing: ${text.slice(0, 1000)}; check that the server runs`);
-      }
+  async #join(pieces, messages, onEnd) {
+    const { heartbeatMs, timeoutMs } = this.#server.timing;
+    const pages = [];
+    for (let offset = "-1", silentMs = 0; silentMs < timeoutMs; await pause(heartbeatMs / 10)) {
+      const read = await this.#server.read(pieces, offset);
+      if (!read) return;
+      pages.push(read.messages);
+      if (read.isClosed) break;
+      [offset, silentMs] = [read.next, read.next === offset ? silentMs + heartbeatMs / 10 : 0];
     }
+    await onEnd((await assemble(pages.flat(), messages)).ended);
+  }
+
+  /** Returns a grant for the chat's latest answer, if its pieces still exist. @param {Turns} turns @param {string} user */
+  async #latest(turns, user) {
+    await turns.read();
+    const { lastTurn } = turns.recorded;
+    const pieces = lastTurn ? `${turns.prefix}/${lastTurn.turn}` : await releasedAnswer(turns);
+    const head = pieces && (await turns.server.request("HEAD", `stream/${pieces}`, { allowed: [404] }));
+    if (!head || !head.ok) return undefined;
+    const storedMs = !lastTurn ? (head.headers.has("stream-closed") ? 0 : undefined) : this.#history === "proglog" ? lastTurn.end?.ms : lastTurn.storedMs;
+    return { ...(await this.#grant(turns, user, pieces)), storedMsAgo: storedMs === undefined ? undefined : Date.now() - storedMs };
+  }
+
+  /** Reads the chat, and returns a grant with the offset at which a page follows it. @param {Turns} turns @param {string} user */
+  async #place(turns, user) {
+    const [grant, { stream, offset }] = await Promise.all([this.#grant(turns, user, turns.stream), turns.place()]);
+    return { ...grant, url: this.#urlOf(stream), offset };
+  }
+
+  /**
+   * Issues a read token for all of the chat's streams, so a renewed token still covers an earlier answer.
+   *
+   * @param {Turns} turns
+   * @param {string} user
+   * @param {string} stream
+   * @returns {Promise<Grant>}
+   */
+  async #grant({ server, prefix }, user, stream) {
+    const { text } = await server.request("POST", "tokens", { body: JSON.stringify({ user, read: [`${prefix}/*`], ttl_seconds: TOKEN_SECONDS }) });
+    return { url: this.#urlOf(stream), token: JSON.parse(text).token, timeoutSeconds: this.#timeoutSeconds };
+  }
+
+  #noGrant() {
+    return { url: "", token: "", timeoutSeconds: this.#timeoutSeconds };
+  }
+
+  /** @param {string} stream */
+  #urlOf(stream) {
+    return `${this.#publicUrl}v1/stream/${stream}`;
+  }
+
+  /** Checks the right to erase before anything is changed, so that no text is hidden but kept. @param {Chat} chat */
+  async #erasable(chat) {
+    const turns = await this.#turnsOf(chat);
+    await this.#server.request("DELETE", `stream/${turns.prefix}/none`, { allowed: [404] });
+    return turns;
+  }
+
+  /** Hashes the ids, so `..` or `*` in one cannot reach another chat. @param {Chat} chat */
+  async #turnsOf({ user, chat }, server = this.#server) {
+    checkName(user, "user's id");
+    checkName(chat, "chat's id");
+    const history = this.#history;
+    const prefix = `answers/${await digest(JSON.stringify([user, chat]))}`;
+    return new Turns(server, prefix, typeof history === "function" ? () => history({ user, chat }) : history, this.#ttlSeconds);
   }
 }
 
 /**
- * Forwards the model's chunks as one message. Returns when `stopped` aborts, even if the model or a tool ignores it.
- *
- * @param {Generate} generate
- * @param {import("ai").UIMessageStreamWriterWithOutcome<any>} writer
- * @param {AbortSignal} stopped
+ * @param {Transcript} chat
+ * @param {import("./proposal.js").Change} change
+ * @param {import("./transcript.js").TurnRecord} turn
+ * @returns {import("./transcript.js").ChatRecord[]}
  */
-async function relay(generate, writer, stopped) {
-  // The SDK adds the message id to this chunk. A replay uses that id to replace the stored message.
-  writer.write({ type: "start" });
-  try {
-    await within({ signals: [stopped] }, async () => {
-      const chunks = await generate(stopped);
-      if (!chunks?.getReader) throw invalid("the function given to write must return a stream, such as `toUIMessageStream({ stream: result.stream })`");
-      for await (const chunk of chunks) {
-        if (stopped.aborted) return;
-        if (chunk.type === "error") writer.setOutcome({ status: "failed", error: new Error(chunk.errorText) });
-        if (chunk.type === "finish") writer.setOutcome({ status: "completed" });
-        if (chunk.type !== "start") writer.write(chunk);
-        else if (chunk.messageMetadata) writer.write({ type: "message-metadata", messageMetadata: chunk.messageMetadata });
-      }
-    });
-  } catch (error) {
-    if (stopped.aborted) return writer.write({ type: "abort" });
-    console.error(error);
-    throw error;
-  }
+function recordsOf(chat, { drops, sets }, turn) {
+  const adds = sets.map((it) => it.id).filter((id) => !chat.message(id));
+  return [{ ...turn, after: chat.messages.at(-1)?.id, drops: drops.map((it) => it.id), adds }, ...sets.map((it) => chat.recordOf(it))];
 }
 
-/** Returns a chat's stream name. Hashes the ids, so `..` or `*` in one cannot reach another chat. @param {Chat} chat */
-async function listOf({ user, chat }) {
-  checkName(user, "user's id");
-  checkName(chat, "chat's id");
-  return `answers/${await digest(JSON.stringify([user, chat]))}`;
-}
-
-/**
- * @param {string} id
- * @param {number} sequence
- */
-function producer(id, sequence) {
-  return { "producer-id": id, "producer-epoch": "0", "producer-seq": `${sequence}` };
-}
-
-/** Removes the chunks for one request from the queue: at least one. @param {string[]} queue */
-function takeBatch(queue) {
-  let chars = 0;
-  const end = queue.findIndex((json) => (chars += json.length) > BATCH_CHARS_MAX);
-  return queue.splice(0, end < 0 ? queue.length : Math.max(end, 1));
+/** Finds the latest answer of a backend of version 0.3.0, which lists a chat's answers in the stream `answers/HASH`. @param {Turns} turns @returns {Promise<string | undefined>} */
+async function releasedAnswer({ server, prefix }) {
+  const { ok, text } = await server.request("GET", `stream/${prefix}?last=1`, { allowed: [404] });
+  return ok ? JSON.parse(text)[0] : undefined;
 }

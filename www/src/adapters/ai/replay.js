@@ -2,14 +2,19 @@
 
 import { getToolName, isToolUIPart } from "ai";
 
-/** Merges consecutive text deltas, because the SDK copies the whole message for each chunk. @param {any[]} chunks */
+/** Merges consecutive deltas of a text or a tool's input, because the SDK copies the whole message for each chunk. @param {any[]} chunks */
 export function joinDeltas(chunks) {
   /** @type {any[]} */
   const joined = [];
+  /** The merged delta of each part, since the last chunk that was no delta. Parallel tools interleave theirs. */
+  const open = new Map();
   for (const chunk of chunks) {
-    const last = joined.at(-1);
-    if (typeof chunk.delta === "string" && last?.type === chunk.type && last.id === chunk.id) Object.assign(last, chunk, { delta: last.delta + chunk.delta });
-    else joined.push(chunk);
+    const text = ["delta", "inputTextDelta"].find((key) => typeof chunk[key] === "string");
+    const part = `${chunk.type} ${chunk.id ?? chunk.toolCallId}`;
+    const earlier = open.get(part);
+    if (!text) open.clear();
+    if (text && earlier) Object.assign(earlier, chunk, { [text]: earlier[text] + chunk[text] });
+    else joined.push(text ? open.set(part, { ...chunk }).get(part) : chunk);
   }
   return joined;
 }

@@ -2,6 +2,8 @@
 
 import { within } from "../../waiting.js";
 
+export const TIMEOUT_SECONDS = 30;
+
 /** Derives all limits from `timeoutSeconds`, so that writer and readers agree. @param {number} timeoutSeconds */
 export function timingOf(timeoutSeconds) {
   const timeoutMs = timeoutSeconds * 1000;

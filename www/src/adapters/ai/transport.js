@@ -1,16 +1,49 @@
-// The page's side: asks the backend where an answer is, and reads it from the server.
+// The page's side: sends turns to the backend, and gives their answers to the SDK.
 
-import { HttpChatTransport } from "ai";
+import { HttpChatTransport, generateId } from "ai";
 
 import { invalid } from "../../check.js";
 import { ProglogError } from "../../error.js";
-import { Remote, STREAM_PATH } from "../../remote.js";
-import { varied, within } from "../../waiting.js";
-import { chunksOf, joinDeltas } from "./replay.js";
-import { isTemporary, pause, timingOf } from "./timing.js";
+import { within } from "../../waiting.js";
+import { Connection } from "./connection.js";
+import { Follower } from "./follower.js";
+import { OUTDATED, acceptOf, checkSdk } from "./protocol.js";
+import { Reading, grantIn } from "./reading.js";
+import { chunksOf } from "./replay.js";
+import { pause, timingOf } from "./timing.js";
 
-/** @typedef {{ url: string, token: string, timeoutSeconds: number }} Grant the backend's permission to read an answer */
+/** @typedef {import("./protocol.js").Grant} Grant */
 /** @typedef {Parameters<import("ai").ChatTransport<any>["reconnectToStream"]>[0]} ChatRequest */
+
+/** What a transport is doing for one chat. */
+class Activity {
+  /** Resolves when the backend has responded to the latest question. @type {Promise<unknown> | undefined} */
+  sending;
+  /** Resolves when the next question may be sent: it must neither overtake a stop, nor cut off an answer that is being stored. @type {Promise<unknown> | undefined} */
+  settled;
+  /** One entry for each question that is being sent, and each answer that is being read. @type {Set<{ signal?: AbortSignal | undefined }>} */
+  tasks = new Set();
+  /** The last turn that the page has read, or begun to read. @type {string | undefined} */
+  turn;
+  /** The latest answer that the page has asked for. @type {Reading | undefined} */
+  asked;
+  /** The last answer whose reading ended by itself. @type {{ url: string, isDisconnected: boolean } | undefined} */
+  last;
+  /** @type {Follower | undefined} */
+  follower;
+
+  get isBusy() {
+    return this.tasks.size > 0;
+  }
+
+  /** Returns the function that ends the task. @param {AbortSignal | undefined} signal */
+  begin(signal) {
+    const task = { signal };
+    this.tasks.add(task);
+    // Wait until the SDK has set its status, and has begun any automatic request.
+    return () => void setTimeout(() => this.tasks.delete(task) && this.follower?.show());
+  }
+}
 
 /**
  * A transport for `useChat`, with the options of the SDK's `DefaultChatTransport`.
@@ -21,41 +54,84 @@ export class ProglogChatTransport {
   /** @readonly */
   resumeStreamIsReplay = true;
   #options;
-  /** For each chat, resolves when the backend has responded to its latest question. @type {Map<string, Promise<unknown>>} */
-  #sending = new Map();
-  /**
-   * For each chat, resolves when its latest `stop` call is done. `sendMessages` waits for it, so that a late stop
-   * request cannot abort the new answer.
-   *
-   * @type {Map<string, Promise<unknown>>}
-   */
-  #stopping = new Map();
+  /** @type {Map<string, Activity>} */
+  #chats = new Map();
+  /** No history that the page has is older than this. */
+  #loadedMs = globalThis.document ? 0 : performance.now();
 
   /** @param {import("ai").HttpChatTransportInitOptions<Message>} [options] */
   constructor(options = {}) {
+    checkSdk();
     this.#options = options;
+  }
+
+  /**
+   * Loads a chat's messages, and keeps them current with the other tabs and devices. Returns the function that stops following.
+   *
+   * @param {import("./follower.js").Page<Message>} chat the result of `useChat`, or a `Chat`
+   * @returns {() => void}
+   */
+  follow(chat) {
+    if (typeof chat?.resumeStream !== "function") throw invalid("follow needs the result of `useChat`; call `useEffect(() => transport.follow(chat), [chat.id])`");
+    const [chatId, activity] = [chat.id, this.#activity(chat.id)];
+    if (activity.follower) throw invalid("this transport follows that chat already; share one `Chat` between the components, or give each its own transport");
+    // What an earlier component has read is not on this one's screen.
+    if ([...activity.tasks].every((it) => it.signal?.aborted)) activity.turn = undefined;
+    const backend = this.#backend({ accept: acceptOf("application/json", { follow: "1" }) });
+    const follower = (activity.follower = new Follower(chat, activity, (abortSignal) => backend.reconnectToStream({ chatId, abortSignal })));
+    return () => {
+      follower.end();
+      if (activity.follower === follower) activity.follower = undefined;
+    };
   }
 
   /** @param {Parameters<import("ai").ChatTransport<Message>["sendMessages"]>[0]} request */
   async sendMessages(request) {
-    const { chatId, abortSignal } = request;
+    const { chatId, abortSignal, messages } = request;
+    const [activity, reading] = [this.#activity(chatId), new Reading()];
+    activity.asked = reading;
+    const [end, fail] = [activity.begin(abortSignal), activity.follower?.sending(messages.at(-1))];
+    const backend = this.#backend({ accept: acceptOf("text/event-stream", { turn: generateId(), version: activity.follower?.version }) });
     // Omit the abort signal, so that the question is sent even if its component unmounts.
-    const send = () => new Backend(this.#options).sendMessages({ ...request, abortSignal: undefined });
-    const sent = Promise.resolve(this.#stopping.get(chatId)).then(send).then(grantIn);
-    this.#sending.set(chatId, sent.catch(() => {}));
-    return this.#read(await within({ signals: [abortSignal] }, () => sent), request, false);
+    const send = () => backend.sendMessages({ ...request, abortSignal: undefined });
+    const sent = Promise.resolve(activity.settled).then(send).then((body) => reading.fromResponse(body, abortSignal));
+    activity.sending = sent.catch((error) => {
+      fail?.(error);
+      if (error.message === OUTDATED) activity.follower?.connection.reset();
+    });
+    try {
+      const { grant, closed } = await within({ signals: [abortSignal] }, () => sent);
+      // The follower will show the other tab's results, and then read its answer.
+      if (grant.isTaken && activity.follower) throw stopped();
+      activity.turn = grant.url.replace(/.*\//, "");
+      activity.follower?.accept(activity.turn);
+      return this.#read(grant, request, reading, end, closed);
+    } catch (error) {
+      void activity.sending.then(end);
+      throw error;
+    }
   }
 
   /** @param {ChatRequest} request */
   async reconnectToStream(request) {
     const { chatId, abortSignal } = request;
-    const sending = this.#sending.get(chatId);
+    const [activity, ageMs] = [this.#activity(chatId), performance.now() - this.#loadedMs];
+    const { sending } = activity;
     await sending;
-    const grant = await this.#grant(request);
-    if (this.#sending.get(chatId) === sending) return grant && this.#read(grant, request, true);
-    // A new question was sent meanwhile. Wait for the abort: returning now would make the SDK report "ready" too early.
-    if (abortSignal) await pause(undefined, abortSignal);
-    return null;
+    const grant = activity.follower ? activity.follower.running() : await this.#grant(request);
+    if (activity.sending !== sending) {
+      // A new question was sent meanwhile. Wait for the abort: returning now would make the SDK report "ready" too early.
+      if (abortSignal) await pause(undefined, abortSignal);
+      return null;
+    }
+    if (!grant || abortSignal?.aborted) return null;
+    // Without a follower, nothing says which messages the page has. It can lack a stored answer only if it lost its
+    // connection, or if the answer ended while it loaded.
+    const { storedMsAgo, url, timeoutSeconds } = grant;
+    const mayLack = activity.last?.url === url ? activity.last.isDisconnected : Number(storedMsAgo) < Math.min(ageMs, timeoutSeconds * 1000);
+    if (storedMsAgo !== undefined && !mayLack) return null;
+    activity.turn = url.replace(/.*\//, "");
+    return this.#read(grant, request, new Reading(), activity.begin(abortSignal));
   }
 
   /**
@@ -66,47 +142,99 @@ export class ProglogChatTransport {
    */
   async stop(chatId) {
     if (typeof chatId !== "string") throw invalid("stop needs the chat's id; call `transport.stop(chat.id)`");
-    const { fetch = globalThis.fetch } = this.#options;
-    const backend = new Backend({ ...this.#options, fetch: (url, init) => fetch(url, { ...init, method: "DELETE" }) });
-    const earlier = [this.#sending.get(chatId), this.#stopping.get(chatId)];
-    const stopped = Promise.all(earlier).then(() => backend.reconnectToStream({ chatId }));
-    this.#stopping.set(chatId, stopped.catch(() => {}));
-    await stopped;
+    const activity = this.#activity(chatId);
+    const { asked } = activity;
+    const stopping = Promise.all([activity.sending, activity.settled]).then(() => this.#stop(chatId));
+    activity.settled = stopping.catch(() => {});
+    await stopping;
+    // Another instance of the backend may need a heartbeat to notice.
+    asked?.add({ type: "abort" });
+  }
+
+  /** @param {string} chatId @param {string} [turn] stops no later turn */
+  #stop(chatId, turn) {
+    return this.#backend({ accept: acceptOf("text/plain", { turn }) }, "DELETE").reconnectToStream({ chatId });
   }
 
   /** @param {ChatRequest} request */
   async #grant(request) {
-    const body = await new Backend(this.#options).reconnectToStream(request);
-    return body && grantIn(body);
+    const body = await this.#backend({}).reconnectToStream(request);
+    return body && grantIn(await new Response(body).text());
   }
 
   /**
-   * @param {Grant} grant
+   * Returns an answer's chunks for the SDK.
+   *
+   * @param {Grant & { awaitsEnd?: boolean }} grant
    * @param {Omit<ChatRequest, "abortSignal"> & { abortSignal?: AbortSignal | undefined }} request
-   * @param {boolean} isReplay
+   * @param {Reading} reading
+   * @param {() => void} end
+   * @param {Promise<unknown>} [response] the end of the response to this page's question; undefined for a replay
    * @returns {ReadableStream<import("ai").UIMessageChunk>}
    */
-  #read(grant, request, isReplay) {
-    const cancel = new AbortController();
-    const renew = (/** @type {AbortSignal} */ abortSignal) => this.#grant({ ...request, abortSignal });
-    const messages = new ReadableStream({
-      start(queue) {
-        within({ signals: [cancel.signal, request.abortSignal] }, (ended) => follow(grant, renew, (it) => queue.enqueue(it), ended))
-          // Enqueue the error as a message, because `queue.error` would drop the unread messages.
-          .catch((error) => cancel.signal.aborted || queue.enqueue({ type: "failed", error }));
-      },
-      cancel: () => cancel.abort(),
+  #read(grant, request, reading, end, response) {
+    const [activity, cancel] = [this.#activity(request.chatId), new AbortController()];
+    const { follower, turn } = activity;
+    const renew = async (/** @type {AbortSignal} */ abortSignal) =>
+      (await this.#grant({ ...request, abortSignal })) ?? Promise.reject(new ProglogError("Closed", "the answer has expired; load the chat again"));
+    within({ signals: [cancel.signal, request.abortSignal] }, async (ended) => {
+      await response;
+      if (!reading.isOver && !ended.aborted) await reading.fromServer(follower?.connection ?? new Connection(renew, grant), grant, ended, Boolean(follower && !response));
+    }).catch((error) => {
+      if (reading.isOver) return;
+      // Have a backend record how far a dead answer came, so that the chat is idle again in all tabs.
+      if (follower && (error.isGone || ["Unavailable", "Closed"].includes(error.kind))) void this.#retire(request.chatId, turn, follower);
+      reading.add({ type: "failed", error: follower && error.isGone ? stopped() : error });
     });
-    return messages.pipeThrough(new TransformStream({
-      transform(message, chunks) {
-        if (message.type === "failed") throw message.error;
-        // Throw on a stop: after a normal end, `sendAutomaticallyWhen` could ask the model again.
-        if (message.type === "abort") throw new DOMException("the answer was stopped", "AbortError");
-        if (message.type === "done") chunks.terminate();
-        else if (message.type === "continues") for (const chunk of isReplay ? chunksOf(message.message) : []) chunks.enqueue(chunk);
-        else if (message.type !== "alive") chunks.enqueue(message);
+
+    const finish = (/** @type {Error | undefined} */ error) => {
+      if (cancel.signal.aborted) return;
+      cancel.abort();
+      if (!request.abortSignal?.aborted) activity.last = { url: grant.url, isDisconnected: error instanceof TypeError };
+      const { timeoutMs, heartbeatMs } = timingOf(grant.timeoutSeconds);
+      if (response && grant.awaitsEnd && error?.name !== "AbortError") {
+        const stored = within({ signals: [], ms: error ? heartbeatMs : timeoutMs, keepsAlive: false }, () => response);
+        activity.settled = Promise.allSettled([activity.settled, stored]).then(() => {});
+      }
+      end();
+    };
+    request.abortSignal?.addEventListener("abort", () => finish(stopped()));
+    const chunks = chunksFor(reading, response ? undefined : follower, !response);
+    // Without a buffer, the SDK pulls only when it has handled the previous chunk.
+    return new ReadableStream({
+      async pull(queue) {
+        const { value, done } = await chunks.next().catch((error) => (finish(error), Promise.reject(error)));
+        if (done) finish(undefined);
+        return done ? queue.close() : queue.enqueue(value);
       },
-    }));
+      cancel: (reason) => finish(reason ?? stopped()),
+    }, { highWaterMark: 0 });
+  }
+
+  /** Stops a dead turn. Retries while the page follows the chat, because the backend may still be down. @param {string} chatId @param {string | undefined} turn @param {Follower} follower */
+  async #retire(chatId, turn, follower) {
+    while (turn && this.#activity(chatId).follower === follower) {
+      if (await this.#stop(chatId, turn).then(() => true, () => false)) return;
+      await follower.rest();
+    }
+  }
+
+  /**
+   * @param {Record<string, string>} headers
+   * @param {string} [method]
+   * @returns {{ sendMessages: (request: any) => Promise<ReadableStream>, reconnectToStream: (request: ChatRequest) => Promise<ReadableStream | null> }}
+   */
+  #backend(headers, method) {
+    /** @type {typeof globalThis.fetch} */
+    const fetch = (url, init) => (this.#options.fetch ?? globalThis.fetch)(url, { ...init, ...(method && { method }), headers: { ...init?.headers, ...headers } });
+    return new Backend({ ...this.#options, fetch });
+  }
+
+  /** @param {string} chatId */
+  #activity(chatId) {
+    const activity = this.#chats.get(chatId) ?? new Activity();
+    this.#chats.set(chatId, activity);
+    return activity;
   }
 }
 
@@ -122,90 +250,26 @@ class Backend extends HttpChatTransport {
 }
 
 /**
- * @param {ReadableStream} body
- * @returns {Promise<Grant>}
+ * @param {Reading} reading
+ * @param {Follower | undefined} follower
+ * @param {boolean} isReplay
+ * @returns {AsyncGenerator<any, void>}
  */
-async function grantIn(body) {
-  const text = await new Response(body).text();
-  const grant = text.startsWith("{") && JSON.parse(text);
-  if (STREAM_PATH.test(grant.url) && grant.token && grant.timeoutSeconds > 0) return grant;
-  throw invalid("the backend's response names no answer; return that of `answers.write` or `answers.resume` from the route");
-}
-
-/**
- * Delivers each message of an answer once, across reconnects and token renewals. Throws when no more messages can
- * arrive, even after a complete answer. The caller must ignore the error in that case.
- *
- * @param {Grant} grant
- * @param {(signal: AbortSignal) => Promise<Grant | null>} renew
- * @param {(message: unknown) => void} deliver
- * @param {AbortSignal} ended
- */
-async function follow({ url, token, timeoutSeconds }, renew, deliver, ended) {
-  const { timeoutMs, requestMs, retryMs, outageMs } = timingOf(timeoutSeconds);
-  const remote = new Remote(url, () => ({ authorization: `Bearer ${token}` }), "token");
-  const stream = STREAM_PATH.exec(url)?.[2] ?? "";
-  let offset = "-1";
-  /** When the stream last became silent, and when requests began to fail. */
-  let [silentSinceMs, failingSinceMs] = [Infinity, Infinity];
-  for (; !ended.aborted; await pause(varied(retryMs), ended)) {
-    let isHeard = false;
-    try {
-      token ||= (await within({ signals: [ended], ms: timeoutMs }, renew))?.token ?? "";
-      if (!token) throw new ProglogError("Closed", "the answer has expired; load the chat again");
-      await listen(remote, { [stream]: offset }, requestMs, ended, ({ status, kind, error, messages = [], streamNextOffset, streamClosed }) => {
-        if (error) {
-          const isOfToken = status === 401 || ["token_expired", "unauthorized"].includes(kind);
-          if (isOfToken) token = "";
-          if (isOfToken || (isTemporary(status ?? 503) && kind !== "corrupt")) throw new Error(error);
-          throw new ProglogError("Refused", `the answer cannot be read: ${error}`);
-        }
-        [isHeard, offset, failingSinceMs] = [true, streamNextOffset, Infinity];
-        for (const message of joinDeltas(messages)) deliver(message);
-        if (streamClosed) throw new ProglogError("Closed", "the backend could not store the rest of the answer; ask again");
-        // Check for a dead backend only on an event, because silence may be a network fault. A silent connection is
-        // replaced after `requestMs`, and each new connection begins with an event.
-        if (messages.length > 0 || silentSinceMs === Infinity) silentSinceMs = performance.now();
-        if (performance.now() - silentSinceMs > timeoutMs) throw new ProglogError("Unavailable", "the backend has stopped in the middle of the answer; ask again");
-      });
-    } catch (error) {
-      const { message, statusCode = 503 } = /** @type {Error & { statusCode?: number }} */ (error);
-      if (error instanceof ProglogError || !isTemporary(statusCode)) throw error;
-      if (isHeard) continue;
-      // The outage may affect the writer too, so restart its timeout.
-      silentSinceMs = Infinity;
-      failingSinceMs = Math.min(failingSinceMs, performance.now());
-      // The SDK treats this TypeError as a lost connection, and resumes when the tab becomes visible.
-      if (performance.now() - failingSinceMs > (offset === "-1" ? timeoutMs : outageMs)) throw new TypeError(`network error: ${message}`);
+async function* chunksFor(reading, follower, isReplay) {
+  for (;;) {
+    for (const piece of await reading.take()) {
+      if (piece.type === "failed") throw piece.error;
+      // Throw on a stop: after a normal end, `sendAutomaticallyWhen` could ask the model again.
+      if (piece.type === "abort" || (piece.type === "done" && follower?.sendError)) throw follower?.sendError ?? stopped();
+      if (piece.type === "done") return;
+      if (piece.type !== "continues") yield piece;
+      else if (isReplay) yield* chunksOf(piece.message);
+      if (piece.type === "start") follower?.keepUnsentLast();
     }
   }
 }
 
-/**
- * Calls `hear` with each event of one `/v1/follow` request. An HTTP error also becomes an event. Throws when the
- * response ends or `hear` throws.
- *
- * @param {Remote} remote
- * @param {Record<string, string>} streams
- * @param {number} silentMsMax
- * @param {AbortSignal} ended
- * @param {(event: any) => void} hear
- */
-async function listen(remote, streams, silentMsMax, ended, hear) {
-  const [decoder, failure] = [new TextDecoder(), new AbortController()];
-  let rest = "";
-  const take = (/** @type {Uint8Array} */ piece) => {
-    const lines = decoder.decode(piece, { stream: true }).split("\n");
-    lines[0] = rest + lines[0];
-    rest = lines.pop() ?? "";
-    try {
-      for (const line of lines) if (line.startsWith("data:")) hear(JSON.parse(line.slice(5)));
-    } catch (error) {
-      failure.abort(error);
-    }
-  };
-  const request = { method: "POST", body: JSON.stringify({ streams }) };
-  const { status, text } = await within({ signals: [ended, failure.signal] }, (signal) => remote.request("follow", request, silentMsMax, signal, take));
-  if (status >= 300) hear({ status, error: `the server answers with ${status}: ${text.slice(0, 1000)}` });
-  throw new Error("the server's events have ended; check `publicUrl`, and that no proxy holds them back");
+/** The SDK takes this error for the end of a stopped answer, and does not show it. */
+function stopped() {
+  return new DOMException("the answer was stopped", "AbortError");
 }

@@ -1,0 +1,68 @@
+// What a page and its backend say to each other, besides the SDK's requests.
+//
+// The page uses parameters of `Accept`, because that header needs no CORS preflight, and survives any
+// `prepareSendMessagesRequest`. A request without them gets the responses that released pages expect.
+
+import { DefaultChatTransport } from "ai";
+
+import { invalid } from "../../check.js";
+import { ProglogError } from "../../error.js";
+
+/**
+ * @typedef {object} Wishes
+ * @property {string | undefined} [turn] the id that the page gives a new turn, or that of the turn to stop
+ * @property {string | undefined} [version] the version of the chat that the page shows
+ * @property {string | undefined} [follow] asks for the whole chat, and for where to follow it
+ */
+
+/**
+ * The backend's permission to read a chat's streams.
+ *
+ * @typedef {object} Grant
+ * @property {string} url the stream to read; empty if the server is down
+ * @property {string} token
+ * @property {number} timeoutSeconds
+ * @property {boolean} [isTaken] whether another request has already taken the step that the page asked for
+ * @property {number | undefined} [storedMsAgo] how long the answer has been in the chat's history
+ */
+
+/** @typedef {{ headers: Headers | Record<string, unknown> }} Incoming a `Request`, or Node's `IncomingMessage` */
+
+/** The body of the response with status 409. Users see it. */
+export const OUTDATED = "This chat has changed in another tab or on another device. Check its latest messages, and send yours again.";
+
+/** @param {string} type @param {Wishes} wishes */
+export function acceptOf(type, wishes) {
+  const parameters = Object.entries(wishes).filter(([, value]) => value).map(([name, value]) => `; ${name}=${value}`);
+  return `${type}${parameters.join("")}, */*`;
+}
+
+/** @param {Incoming | undefined} request @returns {Wishes} */
+export function wishesOf(request) {
+  if (request === undefined) return {};
+  const headers = /** @type {any} */ (request?.headers);
+  if (!headers) throw invalid("`request` has no headers; give the route's Request, which in Hono is `c.req.raw`");
+  const accept = `${typeof headers.get === "function" ? headers.get("accept") : headers.accept}`;
+  const find = (/** @type {RegExp} */ parameter) => parameter.exec(accept)?.[1];
+  // A turn's id becomes a stream's name, so it must be longer than the names of the chat's other streams.
+  return { turn: find(/; ?turn=([\w-]{16,40})[;,]/), version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/) };
+}
+
+/** Returns a function that takes the bytes of server-sent events, and calls `hear` with each event's JSON. @param {(event: any) => void} hear */
+export function eventReader(hear) {
+  const decoder = new TextDecoder();
+  let rest = "";
+  return (/** @type {Uint8Array} */ bytes) => {
+    const lines = decoder.decode(bytes, { stream: true }).split("\n");
+    lines[0] = rest + lines[0];
+    rest = lines.pop() ?? "";
+    for (const line of lines) if (line.startsWith("data:")) hear(JSON.parse(line.slice(5)));
+  };
+}
+
+/** The SDK does not export its version, so this looks for the property that came with 7.0.138. */
+export function checkSdk() {
+  if (!("resumeStreamIsReplay" in new DefaultChatTransport())) {
+    throw new ProglogError("Unsupported", "proglog/ai needs the package `ai` in version 7.0.138 or a later 7; run `npm install ai@7`");
+  }
+}

@@ -1,0 +1,171 @@
+// Runs one turn: asks the model, and sends the answer to its stream, to the asking page, and to the chat's history.
+
+import { FAILED, generated } from "./generate.js";
+import { CLOSED, unlessDown } from "./server.js";
+import { pause } from "./timing.js";
+import { stepOf } from "./transcript.js";
+
+/** @typedef {import("./transcript.js").Message} Message */
+
+const BATCH_CHARS_MAX = 32 << 10;
+const DONE = JSON.stringify({ type: "done" });
+export const ALIVE = JSON.stringify({ type: "alive" });
+
+export class Writer {
+  #turns;
+  #turn;
+  /** Pieces that the stream lacks. The queue keeps the server from slowing the model. @type {string[]} */
+  #queue = [];
+  #arrival = new AbortController();
+  /** The response, while the page reads it. @type {ReadableStreamDefaultController<Uint8Array> | undefined} */
+  #page;
+  #isGenerating = true;
+  stop = new AbortController();
+
+  /**
+   * @param {import("./turns.js").Turns} turns
+   * @param {string | undefined} turn undefined for an answer that bypasses the server
+   */
+  constructor(turns, turn) {
+    this.#turns = turns;
+    this.#turn = turn;
+  }
+
+  /** Returns a response with the grant, and then the pieces. It ends with `run`, because hosts keep a process alive for an open response. @param {object} grant */
+  response(grant) {
+    const body = new ReadableStream({ start: (page) => void (this.#page = page), cancel: () => (this.#page = undefined) });
+    this.#tell(JSON.stringify(grant));
+    return new Response(body, { headers: { "content-type": "text/event-stream", "cache-control": "no-store, no-transform", "x-accel-buffering": "no" } });
+  }
+
+  /**
+   * Never rejects.
+   *
+   * @param {Message[]} messages
+   * @param {Parameters<typeof generated>[1]} generate
+   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
+   */
+  async run(messages, generate, onEnd) {
+    const heartbeat = setInterval(() => this.#tell(ALIVE), this.#turns.server.timing.heartbeatMs);
+    const appended = this.#turn && this.#appendAll();
+    const last = messages.at(-1);
+    if (last?.role === "assistant") this.#send({ type: "continues", message: last });
+    const answer = await generated(messages, generate, this.stop, (chunk) => this.#send(chunk));
+    this.#isGenerating = false;
+    if (this.stop.signal.aborted) this.#send({ type: "abort" });
+    await this.#finish(answer, onEnd).catch((error) => this.#fail(error));
+    this.#enqueue(DONE);
+    await appended;
+    clearInterval(heartbeat);
+    this.#closePage();
+  }
+
+  /**
+   * Records the answer, and gives it to the app. Readers learn of the end only afterwards, so that their next turn follows it.
+   *
+   * @param {import("./generate.js").Generated} answer
+   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
+   */
+  async #finish({ ended, message }, onEnd) {
+    const [turns, turn] = [this.#turns, this.#turn];
+    if (!turn) return this.#store(onEnd, ended).then(() => this.#tell(DONE));
+    const { server } = turns;
+    const ending = { message, retry: message && ended.outcome.status === "failed" ? stepOf(message) : undefined };
+    // Try only once at first: neither the app's history nor the asking page should wait for an outage to end.
+    turns.server = server.retryingFor(0);
+    const fits = await turns.end(turn, ending).catch(unlessDown).catch((error) => (this.#fail(error), true));
+    turns.server = server.retryingFor(server.timing.outageMs);
+    if (fits === false && turns.history === "proglog") this.#fail(new Error("the answer is too large for the chat's history; raise `proglog serve --record-bytes-max`"));
+
+    const isDeleted = !turns.recorded.turns.has(turn);
+    const isStored = !isDeleted && (await this.#store(onEnd, ended));
+    const markStored = (/** @type {import("./server.js").Server} */ server) =>
+      server.request("POST", `stream/${turns.stream}`, { body: JSON.stringify({ type: "stored", turn, ms: Date.now(), isLate: fits !== true }), allowed: [404] });
+    const needsMark = isStored && turns.history !== "proglog";
+    const isComplete = fits !== undefined && (!needsMark || (await markStored(server.retryingFor(0)).catch(unlessDown)));
+    this.#tell(DONE);
+    if (isComplete) return;
+    await turns.end(turn, ending);
+    if (needsMark) await markStored(turns.server);
+  }
+
+  /**
+   * Calls `onEnd` with the chat as it is now, so that a late call erases no later turn. Returns whether it succeeded.
+   *
+   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
+   * @param {import("./generate.js").Ended} ended
+   */
+  async #store(onEnd, ended) {
+    try {
+      const chat = this.#turn && this.#turns.history ? await this.#turns.chat() : undefined;
+      await onEnd(chat ? { ...ended, messages: chat.messages, responseMessage: chat.message(ended.responseMessage.id) ?? ended.responseMessage } : ended);
+      return true;
+    } catch (error) {
+      this.#fail(error);
+      return false;
+    }
+  }
+
+  /** Appends the queue's pieces, and closes the stream. Never rejects. */
+  async #appendAll() {
+    const { timing } = this.#turns.server;
+    const [server, route] = [this.#turns.server.retryingFor(timing.outageMs), `stream/${this.#turns.prefix}/${this.#turn}`];
+    try {
+      for (let sequence = 0, isOver = false; !isOver; sequence++) {
+        if (this.#queue.length === 0) await pause(timing.heartbeatMs, (this.#arrival = new AbortController()).signal);
+        const batch = this.#queue.length > 0 ? takeBatch(this.#queue) : [ALIVE];
+        const isLast = batch.at(-1) === DONE;
+        const headers = { "producer-id": "writer", "producer-epoch": "0", "producer-seq": `${sequence}`, ...(isLast && CLOSED) };
+        const append = () => server.request("POST", route, { body: `[${batch.join()}]`, headers, allowed: [404, 409] });
+        let appended;
+        // No outage is too long while the asking page still gets the model's output.
+        while (!appended) appended = await append().catch((error) => (this.#page && this.#isGenerating ? unlessDown(error) : Promise.reject(error)));
+        if (!appended.ok && this.#isGenerating) this.stop.abort();
+        isOver = isLast || !appended.ok;
+      }
+    } catch (error) {
+      console.error(error);
+      // The asking page turns to the stream, and learns of the failure like any reader.
+      this.#closePage();
+      this.stop.abort();
+      // Try to close the stream, which works even if it is full. If closing fails too, readers time out.
+      await server.retryingFor(0).request("POST", route, { headers: CLOSED }).catch(() => {});
+    }
+  }
+
+  /** @param {unknown} error */
+  #fail(error) {
+    console.error(error);
+    this.#send(FAILED);
+  }
+
+  /** @param {object} piece */
+  #send(piece) {
+    const json = JSON.stringify(piece);
+    this.#enqueue(json);
+    this.#tell(json);
+  }
+
+  /** @param {string} json */
+  #enqueue(json) {
+    this.#queue.push(json);
+    this.#arrival.abort();
+  }
+
+  /** @param {string} json */
+  #tell(json) {
+    this.#page?.enqueue(new TextEncoder().encode(`data: ${json}\n\n`));
+  }
+
+  #closePage() {
+    this.#page?.close();
+    this.#page = undefined;
+  }
+}
+
+/** Removes the pieces for one request from the queue: at least one. @param {string[]} queue */
+function takeBatch(queue) {
+  let chars = 0;
+  const end = queue.findIndex((json) => (chars += json.length) > BATCH_CHARS_MAX);
+  return queue.splice(0, end < 0 ? queue.length : Math.max(end, 1));
+}

@@ -1,0 +1,402 @@
+// Tests that all tabs of a chat agree: each turn happens once, at the chat's end, and what is removed stays removed.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { describe, test } from "node:test";
+
+import { serve } from "@hono/node-server";
+import { isStepCount, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
+import { transformSync } from "esbuild";
+
+import { Answers, ProglogChatTransport } from "../src/adapters/ai.js";
+import { Backend, Echo, KEEPERS, anyTool, call, finish, modelled, plain, say, show, streamOf, textOf, texts } from "./chats.js";
+import { admin, ask, filesWith, intercept, server, tokenFor, until } from "./replicas.js";
+
+/** @typedef {import("./chats.js").Tab} Tab */
+
+const OUTDATED = /has changed in another tab/;
+const question = (/** @type {string} */ text, id = text) => ({ id, role: /** @type {const} */ ("user"), parts: [{ type: /** @type {const} */ ("text"), text }] });
+/** Keeps the pages from following the chat until the returned function is called. @param {import("node:test").TestContext} t */
+const deafen = (t) => intercept(t, (url) => (url.endsWith("follow") ? new Response("", { status: 502 }) : undefined));
+
+for (const keeper of KEEPERS) {
+  describe(`when ${keeper} keeps the history`, () => {
+    /** @param {object} [options] */
+    const echoing = (options) => {
+      const model = new Echo();
+      return { model, backend: new Backend(keeper, model.generate, options) };
+    };
+
+    test("idle tabs follow questions and answers live, and a page that loads replays nothing", async () => {
+      const { model, backend } = echoing();
+      const [laptop, phone] = [backend.open(), backend.open()];
+      model.shut();
+      void laptop.sendMessage({ text: "a" });
+      await show([laptop, phone, backend.open()], "streaming", "a", "A");
+      model.open();
+      await show([laptop, phone], "ready", "a", "A!");
+      await phone.sendMessage({ text: "b" });
+      let calls = 0;
+      // Next.js gives a page its old messages again after the Back button.
+      const back = backend.open({ messages: plain(laptop.messages.slice(0, 2)), onFinish: () => calls++ });
+      await back.resumeStream();
+      await show([laptop, phone, back], "ready", "a", "A!", "b", "B!");
+      assert.deepEqual([calls, plain(back.messages)], [0, await backend.answers.messages(backend.who)]);
+      await back.sendMessage({ text: "c", messageId: `${back.messages[0]?.id}` });
+      await show([laptop, phone, back], "ready", "c", "C!");
+    });
+
+    test("a tab that has missed turns runs no model, catches up, and keeps the user's text", async (t) => {
+      deafen(t);
+      /** @type {[(tab: Tab) => Promise<void>, string[]][]} */
+      const tries = [
+        [(tab) => tab.sendMessage({ text: "d" }), ["d"]],
+        [(tab) => tab.sendMessage({ text: "d", messageId: `${tab.messages[0]?.id}` }), ["d"]],
+        [(tab) => tab.regenerate(), []],
+      ];
+      for (const [attempt, kept] of tries) {
+        const { backend } = echoing();
+        const phone = backend.open();
+        await phone.sendMessage({ text: "a" });
+        const [laptop, unaware] = [backend.open(), backend.open({ messages: plain(phone.messages) }, { follows: false })];
+        await show([laptop], "ready", "a", "A!");
+        for (const text of ["b", "c"]) await phone.sendMessage({ text });
+        await Promise.all([attempt(laptop), attempt(unaware)]);
+        await show([laptop], "error", "a", "A!", "b", "B!", "c", "C!", ...kept);
+        for (const tab of [laptop, unaware]) assert.match(`${tab.error}`, OUTDATED);
+        assert.equal(backend.asked.length, 3);
+        await laptop.regenerate();
+        assert.deepEqual(backend.asked.at(-1), ["a", "A!", "b", "B!", "c", ...(kept.length > 0 ? ["C!", "d"] : [])]);
+      }
+    });
+
+    test("of simultaneous questions one is answered, and the other tabs show it above their own", async () => {
+      const { model, backend } = echoing();
+      const tabs = ["a", "b", "c"].map((text) => ({ text, tab: backend.open() }));
+      model.shut();
+      for (const { text, tab } of tabs) void tab.sendMessage({ text });
+      await until(() => backend.asked.length > 0);
+      const won = `${backend.asked[0]}`;
+      const own = (/** @type {string} */ text) => (text === won ? [] : [text]);
+      for (const { text, tab } of tabs) await show([tab], "streaming", won, won.toUpperCase(), ...own(text));
+      model.open();
+      for (const { text, tab } of tabs) await show([tab], text === won ? "ready" : "error", won, `${won.toUpperCase()}!`, ...own(text));
+      assert.equal(backend.asked.length, 1);
+    });
+
+    test("a repeated POST joins its answer, and a page that sends only its last message can ask", async () => {
+      const { model, backend } = echoing();
+      /** @type {typeof fetch} */
+      const twice = async (url, init) => (init?.method === "POST" && (await (await backend.fetch(url, init)).body?.cancel()), backend.fetch(url, init));
+      await backend.open().sendMessage({ text: "a" });
+      const tab = backend.open({}, { fetch: twice, prepareSendMessagesRequest: ({ messages }) => ({ body: { messages: messages.slice(-1) } }) });
+      await show([tab], "ready", "a", "A!");
+      model.shut();
+      void tab.sendMessage({ text: "b" });
+      await show([tab], "streaming", "a", "A!", "b", "B");
+      model.open();
+      await show([tab], "ready", "a", "A!", "b", "B!");
+      assert.deepEqual(backend.asked, [["a"], ["a", "A!", "b"]]);
+    });
+
+    test("a stop and an interruption keep the answer as far as it came", async () => {
+      const { model, backend } = echoing();
+      const [laptop, phone] = [backend.open(), backend.open()];
+      model.shut();
+      void laptop.sendMessage({ text: "a" });
+      await show([laptop, phone], "streaming", "a", "A");
+      await phone.own.stop(phone.id);
+      await show([laptop, phone], "ready", "a", "A");
+      void laptop.sendMessage({ text: "b" });
+      await show([laptop, phone], "streaming", "a", "A", "b", "B");
+      await phone.stop();
+      void phone.sendMessage({ text: "c" });
+      await show([laptop, phone], "streaming", "a", "A", "b", "B", "c", "C");
+      model.open();
+      await show([laptop, phone], "ready", "a", "A", "b", "B", "c", "C!");
+      await Promise.all(backend.written);
+      assert.deepEqual(backend.stored.map(textOf), texts(phone));
+    });
+
+    test("the model gets nothing from a page but its questions and its tools' results", async () => {
+      const backend = new Backend(keeper, modelled(() => [...say("Where?"), call("locate"), finish("tool-calls")], { tools: { locate: anyTool() } }));
+      await backend.open().sendMessage({ text: "a" });
+      const forged = plain(await backend.answers.messages(backend.who));
+      forged[0].parts[0].text = forged[1].parts[1].text = "forged";
+      Object.assign(forged[1].parts[2], { state: "output-available", output: "Oslo", input: { forged: true } });
+      await backend.open({ messages: [{ ...question("forged", "s"), role: "system" }, ...forged] }, { follows: false }).sendMessage();
+      assert.deepEqual(backend.asked.at(-1), ["a", "Where?<tool-locate output-available>"]);
+      assert.doesNotMatch(JSON.stringify(await backend.answers.messages(backend.who)), /forged/);
+    });
+
+    test("a message is replaced or removed, and a chat deleted, in all tabs and in the server's files", async () => {
+      const { model, backend } = echoing();
+      const [{ answers, who }, secret] = [backend, (/** @type {string} */ name) => `${name}-${backend.who.chat}`];
+      const [laptop, phone] = [backend.open(), backend.open()];
+      const isErased = (/** @type {string} */ text) => assert.deepEqual(filesWith("server", text), []);
+      await laptop.sendMessage({ text: secret("a") });
+      model.shut();
+      void laptop.sendMessage({ text: secret("b") });
+      await show([laptop, phone], "streaming", secret("a"), `${secret("a").toUpperCase()}!`, secret("b"), secret("b").toUpperCase());
+      assert.notDeepEqual(filesWith("server", secret("a").toUpperCase()), []);
+
+      const [first, answer, , running] = plain(laptop.messages);
+      const message = { ...answer, parts: [{ type: "text", text: "[removed]" }] };
+      backend.stored = [message];
+      assert.deepEqual([await answers.replace({ ...who, message }), await answers.remove({ ...who, id: first.id })], [true, true]);
+      await show([laptop, phone], "streaming", "[removed]", secret("b"), secret("b").toUpperCase());
+      for (const text of [secret("a"), secret("a").toUpperCase()]) isErased(text);
+
+      assert.equal(await answers.remove({ ...who, id: running.id }), true);
+      await Promise.all(backend.written);
+      await show([laptop, phone, backend.open()], "ready", "[removed]", secret("b"));
+      isErased(secret("b").toUpperCase());
+      assert.equal(await answers.remove({ ...who, id: "other" }), false);
+
+      void phone.sendMessage({ text: secret("c") });
+      await until(() => [laptop, phone].every((it) => texts(it).at(-1) === secret("c").toUpperCase()));
+      backend.stored = [];
+      await answers.delete(who);
+      await Promise.all(backend.written);
+      await show([laptop, phone, backend.open()], "ready");
+      for (const text of [who.chat, who.chat.toUpperCase()]) isErased(text);
+      model.open();
+      await laptop.sendMessage({ text: "d" });
+      await show([laptop, phone], "ready", "d", "D!");
+    });
+
+    test("while the server is down, the asking tab gets its answer, and a page that loads shows no error", async (t) => {
+      const { model, backend } = echoing();
+      const laptop = backend.open();
+      model.shut();
+      const asked = laptop.sendMessage({ text: "a" });
+      await show([laptop], "streaming", "a", "A");
+      const heal = intercept(t, () => Promise.reject(new TypeError("fetch failed")));
+      model.open();
+      await asked;
+      await show([laptop], "ready", "a", "A!");
+      const [phone, unaware] = [backend.open({ onError: assert.ifError }), backend.open({}, { follows: false })];
+      await unaware.resumeStream();
+      assert.equal(unaware.error, undefined);
+      if (keeper === "the app") await show([phone], "ready", "a", "A!");
+      const next = laptop.sendMessage({ text: "b" });
+      heal();
+      await next;
+      await show([laptop, phone], "ready", "a", "A!", "b", "B!");
+    });
+
+    test("an answer goes on from the server when its response breaks, and ends as far as it came when its backend dies", async (t) => {
+      t.mock.method(console, "error", () => {});
+      const { model, backend } = echoing({ timeoutSeconds: 6 });
+      const cut = new AbortController();
+      /** @type {typeof fetch} */
+      const breaking = async (url, init) => {
+        const response = await backend.fetch(url, init);
+        return init?.method === "POST" ? new Response(response.body?.pipeThrough(new TransformStream(), { signal: cut.signal })) : response;
+      };
+      const laptop = backend.open({}, { fetch: breaking });
+      model.shut();
+      void laptop.sendMessage({ text: "a" });
+      await show([laptop], "streaming", "a", "A");
+      cut.abort(new TypeError("network error"));
+      model.open();
+      await show([laptop], "ready", "a", "A!");
+
+      // Leave behind what a dead backend would: a turn whose pieces never end.
+      const { url } = await (await backend.answers.resume(backend.who)).json();
+      const prefix = url.replace(/.*v1\/stream\/(.*)\/.*/, "$1");
+      await ask("PUT", `stream/${prefix}/dead-backends-turn`, [{ type: "start", messageId: "m" }, ...say("B").slice(0, 2)]);
+      const turn = { type: "turn", turn: "dead-backends-turn", after: laptop.lastMessage?.id, adds: ["b"] };
+      await ask("POST", `stream/${prefix}/${keeper === "proglog" ? "chat" : "turns"}`, [turn, { type: "message", message: question("b") }]);
+      await show([laptop], "error", "a", "A!", "b", "B");
+      assert.match(`${laptop.error}`, /backend has stopped/);
+      await until(async () => (await backend.answers.messages(backend.who)).length === 4);
+      await show([backend.open()], "ready", "a", "A!", "b", "B");
+    });
+
+    test("a chat of 400 messages loads with three requests, and a question waits for two in a row", async (t) => {
+      const { model, backend } = echoing();
+      const earlier = Array.from({ length: 398 }, (_, n) => question(`${n}`));
+      await backend.open({ messages: earlier }, { follows: false }).sendMessage({ text: "a" });
+      await Promise.all(backend.written);
+      /** For each request, how many had to end one after the other before it began. @type {number[]} */
+      let depths = [];
+      let [depth, follows] = [0, 0];
+      intercept(t, async (url, _, real) => {
+        if (url.endsWith("follow")) return void follows++;
+        const own = depth;
+        depths.push(own);
+        return real().finally(() => (depth = Math.max(depth, own + 1)));
+      });
+      const tab = backend.open();
+      await until(() => tab.messages.length === 400 && follows > 0);
+      assert.deepEqual(depths, [0, 0]);
+      [depths, depth] = [[], 0];
+      backend.generate = (signal, messages) => (assert.deepEqual(depths, [0, 0, 0, 1]), model.generate(signal, messages));
+      await tab.sendMessage({ text: "b" });
+      assert.deepEqual([tab.error, tab.messages.length], [undefined, 402]);
+    });
+
+    test("a released page gets a grant, and a wrong call says what to do", async () => {
+      const { backend } = echoing();
+      const { answers, who } = backend;
+      const grant = await (await backend.fetch("", { method: "POST", body: JSON.stringify({ messages: [question("a")] }) })).json();
+      await Promise.all(backend.written);
+      assert.deepEqual([Object.keys(grant), (await (await backend.fetch("")).json()).url], [["url", "token", "timeoutSeconds"], grant.url]);
+
+      for (const messages of [[], [null], [{ role: "user" }], [{ ...question("a"), role: "system" }]]) {
+        await assert.rejects(answers.write({ ...who, messages: /** @type {any} */ (messages) }, () => assert.fail()), /must end with a question/);
+      }
+      await assert.rejects(answers.resume({ ...who, request: /** @type {any} */ ({}) }), /c\.req\.raw/);
+      backend.options = { token: await tokenFor({ read: ["answers/*"], append: ["answers/*"] }) };
+      await assert.rejects(backend.answers.remove({ ...who, id: "a" }), /admin/);
+      assert.equal((await backend.answers.messages(who)).length, 2);
+      const forgetful = backend.open({}, { fetch: () => answers.resume(who) });
+      await until(() => forgetful.error);
+      assert.match(`${forgetful.error}`, /`answers.resume` the `request`/);
+      assert.throws(() => forgetful.own.follow(forgetful), /follows that chat already/);
+    });
+  });
+}
+
+for (const keeper of [...KEEPERS, undefined]) {
+  test(`two tabs give a tool's result and an approval, and each step runs once, with the history in ${keeper ?? "the page"}`, async () => {
+    let [steps, payments] = [0, 0];
+    /** @type {(value?: unknown) => void} */
+    let open = () => {};
+    const gate = new Promise((opened) => (open = opened));
+    const generate = modelled(async function* (prompt) {
+      steps++;
+      const results = prompt.flatMap((it) => (it.role === "tool" ? it.content : [])).filter((it) => it.type === "tool-result").length;
+      if (results === 0) yield* say("Hm.");
+      await gate;
+      yield* results < 2 ? [call(results === 0 ? "locate" : "pay"), finish("tool-calls")] : [...say("Paid."), finish()];
+    }, { tools: { locate: anyTool(), pay: anyTool(() => ++payments) }, toolApproval: { pay: "user-approval" }, stopWhen: isStepCount(5) });
+    const backend = new Backend(keeper, generate);
+    const openTab = (/** @type {unknown[]} */ messages) => {
+      /** @type {Tab} */
+      const tab = backend.open({
+        messages,
+        sendAutomaticallyWhen: (/** @type {any} */ it) => lastAssistantMessageIsCompleteWithToolCalls(it) || lastAssistantMessageIsCompleteWithApprovalResponses(it),
+        onToolCall: (/** @type {any} */ { toolCall }) => void (toolCall.toolName === "locate" && tab.addToolOutput({ tool: "locate", toolCallId: "locate", output: "Oslo" })),
+      }, { follows: keeper !== undefined });
+      return tab;
+    };
+    const laptop = openTab([]);
+    void laptop.sendMessage({ text: "q" });
+    await show([laptop], "streaming", "q", "Hm.");
+    const phone = openTab(plain(laptop.messages.slice(0, 1)));
+    if (!keeper) void phone.resumeStream();
+    await show([phone], "streaming", "q", "Hm.");
+    open();
+    await show([laptop, phone], "ready", "q", "Hm.<tool-locate output-available><tool-pay approval-requested>");
+    const { id } = /** @type {any} */ (laptop.lastMessage?.parts.at(-1)).approval;
+    for (const tab of [laptop, phone]) void tab.addToolApprovalResponse({ id, approved: true });
+    const whole = ["q", "Hm.<tool-locate output-available><tool-pay output-available>Paid."];
+    await show([laptop, phone], "ready", ...whole);
+    await Promise.all(backend.written);
+    assert.deepEqual([steps, payments], [3, 1]);
+    if (keeper) assert.deepEqual(backend.stored.map(textOf), whole);
+  });
+
+  test(`a step that has failed can be tried again, with the history in ${keeper ?? "the page"}`, async () => {
+    const replies = [[{ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} }], [{ type: "error", errorText: "busy" }], say("Oslo")];
+    const tab = new Backend(keeper, () => streamOf(replies.shift() ?? [])).open({}, { follows: keeper !== undefined });
+    await tab.sendMessage({ text: "q" });
+    await tab.addToolOutput({ tool: "locate", toolCallId: "c", output: 1 });
+    await tab.sendMessage();
+    assert.equal(tab.error?.message, "busy");
+    await tab.sendMessage();
+    await show([tab], "ready", "q", "<tool-locate output-available>Oslo");
+  });
+}
+
+test("the app's own history wins over a finished answer, even if it tells proglog nothing", async () => {
+  const backend = new Backend("the app", new Echo().generate);
+  const laptop = backend.open();
+  await laptop.sendMessage({ text: "a" });
+  backend.stored = [question("old", ""), question("older", ""), question("moderated")];
+  const phone = backend.open();
+  await show([phone], "ready", "old", "older", "moderated");
+  await phone.sendMessage({ text: "b" });
+  await show([laptop, phone], "ready", "old", "older", "moderated", "b", "B!");
+  backend.stored = [];
+  await show([backend.open()], "ready");
+});
+
+test("tabs follow a removal in a chat whose stream has expired", async () => {
+  const backend = new Backend("the app", () => assert.fail());
+  backend.stored = [question("a"), question("b")];
+  const tab = backend.open();
+  await show([tab], "ready", "a", "b");
+  backend.stored.pop();
+  await backend.answers.remove({ ...backend.who, id: "b" });
+  await show([tab], "ready", "a");
+});
+
+test("while the server is down, a question fails unless the app bypasses the server", async (t) => {
+  const backend = new Backend("the app", new Echo().generate, { timeoutSeconds: 1 });
+  const heal = intercept(t, () => Promise.reject(new TypeError("fetch failed")));
+  const tab = backend.open();
+  await tab.sendMessage({ text: "a" });
+  assert.deepEqual([/** @type {any} */ (tab.error)?.kind, backend.asked], ["Unavailable", []]);
+  backend.options = { bypassWhenDown: true };
+  await tab.regenerate();
+  await tab.sendMessage({ text: "b" });
+  await show([tab], "ready", "a", "A!", "b", "B!");
+  heal();
+  await tab.sendMessage({ text: "c" });
+  await show([tab, backend.open()], "ready", "a", "A!", "b", "B!", "c", "C!");
+  assert.throws(() => new Answers({ url: server.url, token: admin, history: "proglog", bypassWhenDown: true }), /your own database/);
+});
+
+test("an answer that is too large for the history fails visibly, and does not block its chat", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const backend = new Backend("proglog", (_, messages) => streamOf(messages.length > 1 ? say("B") : Array.from({ length: 4 }, () => say("x".repeat(30_000))).flat()));
+  const tab = backend.open();
+  await tab.sendMessage({ text: "a" });
+  await show([tab], "error", "a");
+  await tab.sendMessage({ text: "b" });
+  await show([tab], "ready", "a", "b", "B");
+});
+
+test("a backend that stops gracefully finishes the answer that a page is reading", async (t) => {
+  const model = new Echo();
+  const backend = new Backend("proglog", model.generate);
+  const fetch = async (/** @type {Request} */ it) => backend.fetch("", { method: it.method, headers: it.headers, body: await it.text() });
+  const host = /** @type {import("node:http").Server} */ (serve({ fetch, hostname: "127.0.0.1", port: 0, overrideGlobalObjects: false }));
+  t.after(() => host.close().closeAllConnections());
+  await once(host, "listening");
+  const api = `http://127.0.0.1:${/** @type {import("node:net").AddressInfo} */ (host.address()).port}/`;
+  const tab = backend.open({ transport: new ProglogChatTransport({ api }) }, { follows: false });
+  model.shut();
+  void tab.sendMessage({ text: "a" });
+  await show([tab], "streaming", "a", "A");
+  const atExit = new Promise((exit) => host.close(() => exit(backend.stored.map(textOf))));
+  model.open();
+  await show([tab], "ready", "a", "A!");
+  assert.deepEqual(await atExit, ["a", "A!"]);
+});
+
+test("the manual's routes for Next.js work, and so does its code for the app's database", async () => {
+  const manual = readFileSync(new URL("../../docs/ai.md", import.meta.url), "utf8");
+  const [routes = "", stored = ""] = [...manual.matchAll(/^```ts\n(.*?)^```/gms)].map(([, block = ""]) => transformSync(block, { loader: "ts", format: "cjs" }).code);
+  const run = (/** @type {string} */ code, /** @type {object} */ scope) => new Function(...Object.keys(scope), code)(...Object.values(scope));
+  const model = new Echo();
+  const [backend, module] = [new Backend("proglog", model.generate), /** @type {any} */ ({})];
+  const { user, chat } = backend.who;
+  run(routes, { module, answers: backend.answers, userOf: () => user, generate: model.generate, after: (/** @type {Promise<void>} */ it) => backend.written.push(it) });
+  backend.fetch = (_, init) => module.exports[`${init?.method}`](new Request("http://app.invalid/", init), { params: Promise.resolve({ id: chat }) });
+  const [laptop, phone] = [backend.open(), backend.open()];
+  model.shut();
+  void laptop.sendMessage({ text: "a" });
+  await show([laptop, phone], "streaming", "a", "A");
+  await laptop.own.stop(chat);
+  await show([laptop, phone], "ready", "a", "A");
+  model.open();
+
+  const database = { load: () => [], save: (/** @type {any[]} */ ...args) => backend.store(args[2]) };
+  run(stored, { Answers, url: server.url, token: admin, database, user, chat, messages: [question("b")], request: undefined, generate: model.generate });
+  await until(() => `${backend.stored.map(textOf)}` === "b,B!");
+});
