@@ -845,7 +845,7 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Seals the last segment and releases the directory for another writer. Reads may continue.
-    fn close(&self) -> Result<(), BoxedError> {
+    fn close(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.read_only {
             self.closed.store(true, Release);
             self.subscribers.wake_anyway();
@@ -861,7 +861,7 @@ impl<B: Backend> Shared<B> {
     /// Ends all changes of a writable log, makes the `last` one, and releases the directory. Returns `None` if the log
     /// was closed already.
     fn close_with(
-        &self,
+        self: &Arc<Self>,
         last: impl FnOnce(&Leading<'_, B>, &mut Writer<B>) -> Result<(), BoxedError>,
     ) -> Option<Result<(), BoxedError>> {
         // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.

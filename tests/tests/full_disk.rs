@@ -314,6 +314,20 @@ mod linux {
                 .unwrap();
             engine.append_batch(&["fits".into()]).unwrap();
             assert_eq!(engine.generation(), 0);
+
+            // A cut across several segments makes its own room.
+            let disk = Disk::new(self.disk);
+            let open = || self.open_with(&disk, Options::new().segment_bytes_max(200 << 10));
+            let (log, mut next) = (open(), 0);
+            while log.engine().segments().unwrap().len() < 6 {
+                next = self.append(&log, next).unwrap();
+            }
+            let kept = log.engine().segments().unwrap()[1].base.0 - 1;
+            log.close();
+            let log = open();
+            disk.fill();
+            log.engine().truncate_after(Offset(kept - 1)).unwrap();
+            self.check(&log, 0..kept);
         }
 
         fn go_on_after(self, log: Opened, told: u64, disk: &Disk) {

@@ -159,7 +159,7 @@ impl Drop for Queued {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Gives an append to the sealer thread. Appends at once if there is no such thread.
+    /// Gives an append to the sealer thread. Appends at once if no such thread can be started.
     fn queue(self: &Arc<Self>, records: &[NewRecord<'_>], options: AppendOptions) -> Arc<Outcome> {
         let outcome = Arc::<Outcome>::default();
         let mut append = Some(Queued {
@@ -168,7 +168,14 @@ impl<B: Backend> Shared<B> {
             outcome: Some(Arc::clone(&outcome)),
         });
         self.wake_sealer(|wanted| wanted.appends.extend(append.take()));
-        self.append_queued(Vec::from_iter(append));
+        match append {
+            // The log is closing. Appending here would overtake the appends that the sealer still has.
+            Some(mut append) if self.sealer.is_stopped() => {
+                let poison = self.check_poisoned().err();
+                append.complete(Err(poison.map_or(Error::Closed, Error::from)));
+            }
+            append => self.append_queued(Vec::from_iter(append)),
+        }
         outcome
     }
 

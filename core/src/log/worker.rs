@@ -105,6 +105,10 @@ impl<B: Backend> Worker<B> {
         self.start.get().is_some()
     }
 
+    pub(super) fn is_stopped(&self) -> bool {
+        self.wanted().stop
+    }
+
     /// Stops the thread, and waits until it has finished its current task.
     fn stop(&self) {
         self.wanted().stop = true;
@@ -144,9 +148,15 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Stops both threads, and waits until they have finished their current tasks.
-    pub(super) fn stop_workers(&self) {
+    pub(super) fn stop_workers(self: &Arc<Self>) {
         self.worker.stop();
         self.sealer.stop();
+        // Appends are left only if this is the sealer's own thread.
+        #[cfg(not(target_family = "wasm"))]
+        {
+            let appends = std::mem::take(&mut self.sealer.wanted().appends);
+            self.append_queued(appends);
+        }
     }
 
     fn wake(self: &Arc<Self>, worker: &Worker<B>, want: impl FnOnce(&mut Wanted<B>)) -> bool {

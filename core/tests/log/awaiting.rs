@@ -81,7 +81,9 @@ struct Task(Mutex<Option<Log>>, mpsc::Sender<()>, bool);
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
         let Self(log, woken, panics) = &*self;
-        drop(log.lock().unwrap().take());
+        let log = log.lock().unwrap().take();
+        drop(log.as_ref().map(|it| it.append_async("last")));
+        drop(log);
         woken.send(()).unwrap();
         assert!(!panics, "this waker panics on purpose");
     }
@@ -108,7 +110,30 @@ fn wake_task(log: Log, panics: bool) -> Option<Log> {
 fn a_waker_may_drop_the_last_clone() -> Result<()> {
     let directory = tempdir().unwrap();
     wake_task(Log::open(&directory, Options::new())?, false);
-    Log::open(&directory, Options::new()).map(drop)
+    let log = Log::open(&directory, Options::new())?;
+    assert_eq!(log.read(Offset(log.next_offset().0 - 1))?.value(), b"last");
+    Ok(())
+}
+
+#[test]
+fn appends_keep_their_order_while_a_clone_closes_the_log() -> Result<()> {
+    for _ in 0..20 {
+        let directory = tempdir().unwrap();
+        let log = Log::open(&directory, Options::new())?;
+        let (closing, mut appends) = (log.clone(), vec![log.append_async("event")]);
+        let closer = std::thread::spawn(|| closing.close());
+        while !closer.is_finished() && appends.len() < 2000 {
+            appends.push(log.append_async("event"));
+        }
+        closer.join().unwrap()?;
+        for (n, append) in (0..).zip(appends) {
+            match block_on(append) {
+                Err(Error::Closed) => assert!(log.next_offset() <= Offset(n)),
+                appended => assert_eq!(appended?, Offset(n)),
+            }
+        }
+    }
+    Ok(())
 }
 
 #[test]

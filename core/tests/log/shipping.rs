@@ -259,6 +259,44 @@ fn a_thousand_openings_with_and_without_shipping_deliver_each_event_once() -> Re
 }
 
 #[test]
+fn resending_doubles_nothing_after_many_openings() -> Result<()> {
+    let (files, orders) = (MemoryBackend::new(), new());
+    let open = || Log::open_on(files.clone(), Options::new());
+    let events = Vec::from_iter((0..400).map(|n| n.to_string()));
+    for pair in events.chunks(2) {
+        let outbox = open()?;
+        outbox.append(&pair[0])?;
+        outbox.append(&pair[1])?;
+        outbox.ship_to(&orders)?;
+        if pair[1] == "399" {
+            orders.truncate_after(Offset(398))?;
+            assert!(outbox.ship_to(&orders).is_err());
+        }
+    }
+    open()?.ship_to(&orders)?;
+    assert_eq!(values(&orders), events);
+    Ok(())
+}
+
+#[test]
+fn a_refused_event_is_named_and_those_before_it_arrive() -> Result<()> {
+    let outbox = new();
+    let orders = Log::open_on(MemoryBackend::new(), Options::new().record_bytes_max(200))?;
+    for event in ["a", &"b".repeat(300), "c"] {
+        outbox.append(event)?;
+    }
+    let refusal = outbox.ship_to(&orders).unwrap_err().to_string();
+    assert!(refusal.contains("refuses offset 1 "), "{refusal}");
+    assert_eq!(values(&orders), ["a"]);
+    outbox.redact(Offset(1))?;
+    let refusal = outbox.ship_to(&outbox).unwrap_err().to_string();
+    assert!(refusal.contains("to itself"), "{refusal}");
+    outbox.ship_to(&orders)?;
+    assert_eq!(values(&orders), ["a", "c"]);
+    Ok(())
+}
+
+#[test]
 fn a_snapshot_keeps_the_cursor_and_removing_the_log_removes_it() -> Result<()> {
     let (root, orders) = (tempfile::tempdir().unwrap(), new());
     let (path, copy) = (root.path().join("outbox"), root.path().join("copy"));

@@ -91,6 +91,11 @@ impl<B: Backend> Destination for Log<B> {
     type Error = Error;
 
     fn deliver(&self, shipment: &Shipment<'_>) -> Result<Delivery> {
+        if (self.shared.outbox().as_ref()).is_some_and(|it| it.has(shipment.source)) {
+            let advice =
+                "a log cannot be shipped to itself, or to a copy of itself; give another log";
+            return Err(Error::InvalidArgument(advice.to_owned()));
+        }
         let mut last = self.producer_last(shipment.source.0)?;
         if let Some(after) = shipment.after {
             if !self.has(after)? {
@@ -98,7 +103,7 @@ impl<B: Backend> Destination for Log<B> {
             }
             last = last.or(Some(after.last).filter(|_| after.source == shipment.source));
         }
-        let mut unsynced = Vec::new();
+        let (mut unsynced, mut failure) = (Vec::new(), None);
         for batch in shipment.batches {
             let is_known = |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
             let new = &batch[batch.partition_point(is_known)..];
@@ -113,7 +118,14 @@ impl<B: Backend> Destination for Log<B> {
                     .producer(&shipment.source.0, record.offset().0)
             });
             let records = Vec::from_iter(records);
-            let appended = (self.shared).append_unsynced(&records, Durability::Synced.into())?;
+            let appended = match (self.shared).append_unsynced(&records, Durability::Synced.into())
+            {
+                Ok(appended) => appended,
+                Err(e) => {
+                    failure = Some(with_offsets(e.into(), new[0].offset(), newest.offset()));
+                    break;
+                }
+            };
             let offset = Offset(appended.offsets.end.0 - 1);
             last = Some(ProducerLast::new(newest.offset().0, offset));
             unsynced.push(appended);
@@ -123,7 +135,21 @@ impl<B: Backend> Destination for Log<B> {
         for appended in unsynced {
             self.shared.finish_append(appended)?;
         }
-        Ok(last.map_or(Delivery::Lost, Delivery::Stored))
+        failure.map_or(Ok(last.map_or(Delivery::Lost, Delivery::Stored)), Err)
+    }
+}
+
+/// Says which records of the outbox an error is about, if they can never be appended.
+fn with_offsets(error: Error, first: Offset, last: Offset) -> Error {
+    let offsets = match first == last {
+        true => format!("offset {first}"),
+        false => format!("the batch at offsets {first} to {last}"),
+    };
+    match error {
+        Error::TooLarge { .. } | Error::InvalidArgument(_) => Error::InvalidArgument(format!(
+            "the destination refuses {offsets} of the outbox: {error}"
+        )),
+        error => error,
     }
 }
 

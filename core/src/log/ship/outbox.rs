@@ -72,6 +72,10 @@ impl Outbox {
         self.cursor
     }
 
+    pub(super) fn has(&self, source: SourceId) -> bool {
+        self.sources.iter().any(|it| it.1 == source)
+    }
+
     /// Returns the source at the cursor, and its offsets from there on.
     pub(super) fn undelivered(&self) -> (SourceId, Range<Offset>) {
         let after = self.sources.partition_point(|it| it.0 <= self.cursor);
@@ -94,6 +98,10 @@ impl Outbox {
     /// Moves the cursor back to the first record that the log has and whose source is known. Returns the cursor.
     pub(super) fn rewind(&mut self, lowest: Offset) -> Offset {
         self.receipt = None;
+        // Keep the last place for a source that was never shipped, which `renew` may give another id.
+        if self.sources.len() == SOURCES_MAX && self.sources[1].0 <= self.cursor {
+            self.sources.remove(0);
+        }
         self.cursor = lowest.max(self.sources[0].0).min(self.cursor);
         self.cursor
     }
