@@ -104,7 +104,8 @@ export class TestProgram {
       const failure = await execute([this.executable, "--test-threads=1", "--color=never", "--exact", ...others], how, read);
       const untold = chosen.filter((test) => !tests.some((it) => it.name === test));
       const [unfinished, ...left] = untold;
-      if (!failure && output.some((line) => line.startsWith("test result: ok."))) {
+      const [, passed, ignored] = output.flatMap((line) => /^test result: ok\. (\d+) passed; 0 failed; (\d+) ignored/.exec(line) ?? []).slice(-3);
+      if (!failure && Number(passed) + Number(ignored) === chosen.length) {
         // A child process has written into the line of these results.
         for (const name of untold) tests.push({ name, outcome: "passed", ms: 0 });
       } else if (unfinished) {

@@ -57,7 +57,7 @@ for (const [name, append] of Object.entries(HOSTS)) {
   test(`${name} syncs its directory, shares a log with the program, and is kept out by a server`, async () => {
     const cwd = newDirectory(name);
     const syncs = syncsOf(cwd, append("first"));
-    for (const synced of [cwd, `${cwd}/orders`, `${cwd}/orders/0.store`]) assert.ok(syncs.includes(`<${synced}>)`), `${synced}: ${syncs}`);
+    for (const synced of [cwd, `${cwd}/orders`, `${cwd}/orders/0.store`]) assert.ok(syncs.includes(`<${synced}>`), `${synced}: ${syncs}`);
     run(cwd, [PROGRAM, "append", "orders", "--engine", "native"], "native\n");
     const server = await Server.start(join(cwd, "orders"));
     const refused = run(cwd, append("refused"));
