@@ -88,8 +88,9 @@ impl Rules {
 fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
     let (mut parts, mut rest) = (Vec::new(), rule);
     while let Some((name, value, after)) = condition(rest) {
-        if name.is_empty() || value.is_empty() {
-            return Err("has a condition without a claim or a value");
+        let is_padded = name.trim() != name || value.trim() != value;
+        if name.is_empty() || value.is_empty() || is_padded || name.ends_with(['!', '*']) {
+            return Err("has a condition that is not like {role=editor}");
         }
         parts.push(Term::Condition(name.to_owned(), value.to_owned()));
         rest = after;
@@ -98,6 +99,12 @@ fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
         let (claim, after) = after.split_once('}').ok_or("lacks a `}`")?;
         if claim.is_empty() || claim.contains('{') || text.contains('}') {
             return Err("has braces without a claim's name");
+        }
+        // A claim's name can have `=` only as a part of a URL.
+        if claim.contains('=') && !claim.contains("://") {
+            return Err(
+                "has a condition that does not directly precede its names, as in {role=editor}docs/*",
+            );
         }
         // Require a `/` before `*` or another claim: `user/{sub}*` would give the user `al` the streams of `alice`.
         if (after.split('/').next()).is_some_and(|it| it.contains(['*', '{'])) {
@@ -113,7 +120,7 @@ fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
     Ok(parts)
 }
 
-/// Splits a condition off the start of a rule. In `{a=b}/c`, the braces stand for a name's first part, so `a=b` is a
+/// Splits a condition off the start of a rule. Braces before a `/` stand for a name's first part, so they have a
 /// claim.
 fn condition(rule: &str) -> Option<(&str, &str, &str)> {
     let (term, after) = rule.strip_prefix('{')?.split_once('}')?;
@@ -199,7 +206,7 @@ mod tests {
             "sub": "al", "id": 7, "org": ["a", "", "b/c", "*", 1.5, ["d"], "e"], "empty": "", "null": null, "yes": true,
             "star": "a*", "slash": "/", "braces": "{sub}", "app": {"team": "t"}, "https://x.example/org": "o",
             "https://x.example/app": {"a.b": {"c": "d"}}, "none": [], "orgs": {"a": {}, "b/c": {}, "*": {}},
-            "a=b": "c", "path": "/al", "groups": ["/a", "/b/c", "d", "/", "//", "/e/", "/f*", "g/h"],
+            "https://x.example?a=b": "c", "path": "/al", "groups": ["/a", "/b/c", "d", "/", "//", "/e/", "/f*", "g/h"],
             "many": Vec::from_iter(0..101),
         });
         let apply = |rule| rules(rule).unwrap().apply(claims.as_object().unwrap());
@@ -217,7 +224,7 @@ mod tests {
             ("{yes=true}{app.team=t}user/{sub}/*", &["user/al/*"]),
             ("{org=e}{id=7}*", &["*"]),
             ("{yes=true}{sub}/x", &["al/x"]),
-            ("{a=b}/x", &["c/x"]),
+            ("{https://x.example?a=b}/x", &["c/x"]),
             ("{yes=false}news", &[]),
             ("{missing=false}news", &[]),
             ("{null=null}news", &[]),
@@ -261,6 +268,11 @@ mod tests {
             "}{sub}",
             "{role=}news",
             "{=a}news",
+            "{role=a}/news",
+            "{role=a}",
+            "{role!=a}news",
+            "{role = a}news",
+            "{orgs.*=a}news",
             "news/{role=a}*",
         ] {
             assert!(rules(rule).is_err(), "{rule}");
