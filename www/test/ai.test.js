@@ -202,6 +202,17 @@ test("a stored answer is replayed only to a page that was loading when it ended"
   assert.deepEqual(await shown(slow), []);
 });
 
+test("an answer that no onEnd has stored is replayed", async () => {
+  const app = new App();
+  let written;
+  const chunks = () => /** @type {any} */ (ReadableStream).from([START, delta("a")]);
+  await app.answers.write({ user: "alice", chat: app.id, messages: [], waitUntil: (it) => (written = it) }, chunks);
+  await written;
+  const chat = app.open({ transport: app.newTransport() });
+  await chat.resumeStream();
+  assert.equal(textOf(chat.lastMessage), "a");
+});
+
 test("a long input of a tool is replayed in one piece, also beside another tool's", async () => {
   const app = new App();
   const { run } = await app.ask();

@@ -70,6 +70,8 @@ export class Backend {
     this.keeper = keeper;
     this.generate = generate;
     this.options = options;
+    // A writer that outlived the server would retry for minutes.
+    opened.push({ close: () => Promise.all(this.written).then(() => {}) });
   }
 
   get answers() {
@@ -77,7 +79,7 @@ export class Backend {
     return new Answers({ url: server.url, token: admin, ...(history && { history }), ...this.options });
   }
 
-  /** @param {Message[]} messages */
+  /** @param {Message[]} messages @returns {void | Promise<void>} */
   store(messages) {
     this.stored = plain(messages);
   }
@@ -119,6 +121,7 @@ export class Echo {
 
   shut() {
     this.#gate = new Promise((open) => (this.open = open));
+    opened.push({ close: async () => this.open() });
   }
 
   /** @type {Generate} */

@@ -1,6 +1,7 @@
 // A seeded search: three tabs and two backends use one chat, while the network fails and processes are killed.
 //
-// The seed fixes the actions, but not their timing. PROGLOG_SEED is the first seed, and PROGLOG_SEEDS their number.
+// The seed fixes the actions, but neither their timing nor which requests are lost, so a failure prints its story.
+// PROGLOG_SEED is the first seed, and PROGLOG_SEEDS their number.
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
@@ -154,8 +155,8 @@ class World extends Backend {
   }
 
   async #delete() {
-    this.stored = [];
     await until(() => this.answers.delete(this.who).then(() => true, () => false));
+    this.stored = [];
     for (const text of this.#typed) this.#excused.add(text);
   }
 
@@ -183,8 +184,8 @@ class World extends Backend {
 
     // After one more turn, no exception is left.
     const last = this.open({ messages: chat }, { follows: false });
-    await last.sendMessage({ text: "last" });
-    chat = plain(await this.answers.messages(this.who));
+    await until(async () => (await last.sendMessage({ text: "last" }), (last.messages = await this.answers.messages(this.who)), !last.error)).catch(() => assert.ifError(last.error));
+    await Promise.all(this.written);
     const agree = () => this.#tabs.forEach((tab) => assert.deepEqual(shown(tab), [true, ...comparable(chat)]));
     await until(async () => (chat = plain(await this.answers.messages(this.who))) && Promise.resolve().then(agree).then(() => true, () => sleep(50, false))).catch(agree);
 

@@ -10,6 +10,7 @@ import { isStepCount, lastAssistantMessageIsCompleteWithApprovalResponses, lastA
 import { transformSync } from "esbuild";
 
 import { Answers, ProglogChatTransport } from "../src/adapters/ai.js";
+import { digest } from "../src/digest.js";
 import { Backend, Echo, KEEPERS, anyTool, call, finish, modelled, plain, say, show, streamOf, textOf, texts } from "./chats.js";
 import { admin, ask, filesWith, intercept, server, tokenFor, until } from "./replicas.js";
 
@@ -143,23 +144,23 @@ for (const keeper of KEEPERS) {
 
       const [first, answer, , running] = plain(laptop.messages);
       const message = { ...answer, parts: [{ type: "text", text: "[removed]" }] };
+      await answers.replace({ ...who, message });
+      await answers.remove({ ...who, id: first.id });
       backend.stored = [message];
-      assert.deepEqual([await answers.replace({ ...who, message }), await answers.remove({ ...who, id: first.id })], [true, true]);
       await show([laptop, phone], "streaming", "[removed]", secret("b"), secret("b").toUpperCase());
       for (const text of [secret("a"), secret("a").toUpperCase()]) isErased(text);
 
-      assert.equal(await answers.remove({ ...who, id: running.id }), true);
+      await answers.remove({ ...who, id: running.id });
       await Promise.all(backend.written);
       await show([laptop, phone, backend.open()], "ready", "[removed]", secret("b"));
       isErased(secret("b").toUpperCase());
-      assert.equal(await answers.remove({ ...who, id: "other" }), false);
 
       void phone.sendMessage({ text: secret("c") });
       await until(() => [laptop, phone].every((it) => texts(it).at(-1) === secret("c").toUpperCase()));
-      backend.stored = [];
       await answers.delete(who);
       await Promise.all(backend.written);
       await show([laptop, phone, backend.open()], "ready");
+      backend.stored = [];
       for (const text of [who.chat, who.chat.toUpperCase()]) isErased(text);
       model.open();
       await laptop.sendMessage({ text: "d" });
@@ -176,7 +177,8 @@ for (const keeper of KEEPERS) {
       model.open();
       await asked;
       await show([laptop], "ready", "a", "A!");
-      const [phone, unaware] = [backend.open({ onError: assert.ifError }), backend.open({}, { follows: false })];
+      const impatient = new Backend(keeper, model.generate, { timeoutSeconds: 1 });
+      const [phone, unaware] = [backend.open({ onError: assert.ifError }), impatient.open({}, { follows: false })];
       await unaware.resumeStream();
       assert.equal(unaware.error, undefined);
       if (keeper === "the app") await show([phone], "ready", "a", "A!");
@@ -184,6 +186,38 @@ for (const keeper of KEEPERS) {
       heal();
       await next;
       await show([laptop, phone], "ready", "a", "A!", "b", "B!");
+    });
+
+    test("an answer that ended during an outage stays whole, although another tab asks before its backend is back", async (t) => {
+      const { model, backend } = echoing();
+      const [laptop, phone] = [backend.open(), backend.open()];
+      model.shut();
+      const asked = laptop.sendMessage({ text: "a" });
+      await show([laptop, phone], "streaming", "a", "A");
+      // Fail only the requests that have the answer's end.
+      const heal = intercept(t, (_, { body }) => (/"A?!"/.test(`${body}`) ? new Response("", { status: 502 }) : undefined));
+      model.open();
+      await Promise.all([asked, phone.stop()]);
+      void phone.sendMessage({ text: "b" });
+      await until(() => backend.asked.length === 2);
+      heal();
+      await show([laptop, phone], "ready", "a", "A!", "b", "B!");
+      assert.deepEqual((await backend.answers.messages(backend.who)).map(textOf), texts(phone));
+    });
+
+    test("a question that is too large, or an edit that failed, neither blocks nor vanishes behind the next question", async () => {
+      const { backend } = echoing();
+      let isOffline = false;
+      const tab = backend.open({}, { fetch: (url, init) => (isOffline ? Promise.reject(new TypeError("fetch failed")) : backend.fetch(url, init)) });
+      await tab.sendMessage({ text: "x".repeat(110_000) });
+      assert.match(`${tab.error}`, /too large/);
+      await tab.sendMessage({ text: "a" });
+      await show([tab], "ready", "a", "A!");
+      isOffline = true;
+      await tab.sendMessage({ text: "b", messageId: `${tab.messages[0]?.id}` });
+      isOffline = false;
+      await tab.sendMessage({ text: "c" });
+      await show([tab], "error", "a", "A!", "b", "c");
     });
 
     test("an answer goes on from the server when its response breaks, and ends as far as it came when its backend dies", async (t) => {
@@ -204,8 +238,7 @@ for (const keeper of KEEPERS) {
       await show([laptop], "ready", "a", "A!");
 
       // Leave behind what a dead backend would: a turn whose pieces never end.
-      const { url } = await (await backend.answers.resume(backend.who)).json();
-      const prefix = url.replace(/.*v1\/stream\/(.*)\/.*/, "$1");
+      const prefix = `answers/${await digest(JSON.stringify(Object.values(backend.who)))}`;
       await ask("PUT", `stream/${prefix}/dead-backends-turn`, [{ type: "start", messageId: "m" }, ...say("B").slice(0, 2)]);
       const turn = { type: "turn", turn: "dead-backends-turn", after: laptop.lastMessage?.id, adds: ["b"] };
       await ask("POST", `stream/${prefix}/${keeper === "proglog" ? "chat" : "turns"}`, [turn, { type: "message", message: question("b") }]);
@@ -248,6 +281,7 @@ for (const keeper of KEEPERS) {
       for (const messages of [[], [null], [{ role: "user" }], [{ ...question("a"), role: "system" }]]) {
         await assert.rejects(answers.write({ ...who, messages: /** @type {any} */ (messages) }, () => assert.fail()), /must end with a question/);
       }
+      await assert.rejects(answers.write({ ...who, messages: [question("a"), question("b", "a")] }, () => assert.fail()), /unique ids/);
       await assert.rejects(answers.resume({ ...who, request: /** @type {any} */ ({}) }), /c\.req\.raw/);
       backend.options = { token: await tokenFor({ read: ["answers/*"], append: ["answers/*"] }) };
       await assert.rejects(backend.answers.remove({ ...who, id: "a" }), /admin/);
@@ -300,13 +334,14 @@ for (const keeper of [...KEEPERS, undefined]) {
     if (keeper) assert.deepEqual(backend.stored.map(textOf), whole);
   });
 
-  test(`a step that has failed can be tried again, with the history in ${keeper ?? "the page"}`, async () => {
-    const replies = [[{ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} }], [{ type: "error", errorText: "busy" }], say("Oslo")];
+  test(`a step that has added nothing can be tried again, with the history in ${keeper ?? "the page"}`, async () => {
+    const replies = [[{ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} }], [{ type: "error", errorText: "busy" }], [{ type: "abort" }], say("Oslo")];
     const tab = new Backend(keeper, () => streamOf(replies.shift() ?? [])).open({}, { follows: keeper !== undefined });
     await tab.sendMessage({ text: "q" });
     await tab.addToolOutput({ tool: "locate", toolCallId: "c", output: 1 });
     await tab.sendMessage();
     assert.equal(tab.error?.message, "busy");
+    await tab.sendMessage();
     await tab.sendMessage();
     await show([tab], "ready", "q", "<tool-locate output-available>Oslo");
   });
@@ -325,12 +360,72 @@ test("the app's own history wins over a finished answer, even if it tells proglo
   await show([backend.open()], "ready");
 });
 
+/** Asks "a", and returns the function that lets its `onEnd` store it. @param {Backend} backend */
+async function askAndHoldOnEnd(backend) {
+  const store = backend.store.bind(backend);
+  /** @type {(() => void) | undefined} */
+  let release;
+  backend.store = (messages) => (release ? store(messages) : new Promise((stored) => (release = () => stored(store(messages)))));
+  void backend.open().sendMessage(question("a"));
+  await until(() => release);
+  return () => (release?.(), Promise.all(backend.written));
+}
+
+test("a slow onEnd does not erase the next turn", async () => {
+  const backend = new Backend("the app", new Echo().generate);
+  const release = await askAndHoldOnEnd(backend);
+  const phone = backend.open();
+  await show([phone], "ready", "a", "A!");
+  void phone.sendMessage({ text: "b" });
+  await until(async () => (await backend.answers.messages(backend.who)).length === 4);
+  await release();
+  assert.deepEqual((await backend.answers.messages(backend.who)).map(textOf), ["a", "A!", "b", "B!"]);
+});
+
+test("a slow onEnd does not bring back what was removed or deleted meanwhile", async () => {
+  for (const kept of [["A!"], []]) {
+    const backend = new Backend("the app", new Echo().generate);
+    const release = await askAndHoldOnEnd(backend);
+    await (kept.length > 0 ? backend.answers.remove({ ...backend.who, id: "a" }) : backend.answers.delete(backend.who));
+    await release();
+    assert.deepEqual(backend.stored.map(textOf), kept);
+  }
+});
+
+test("a question may follow a stop at once, and brings along a tool's result", async () => {
+  const model = new Echo();
+  const locate = { type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} };
+  const backend = new Backend("proglog", (signal, messages) => (messages.length === 1 ? streamOf([locate]) : model.generate(signal, messages)));
+  const tab = backend.open();
+  await tab.sendMessage({ text: "a" });
+  await tab.addToolOutput({ tool: "locate", toolCallId: "c", output: "Oslo" });
+  model.shut();
+  void tab.sendMessage({ text: "b" });
+  await until(() => tab.status !== "ready");
+  await tab.stop();
+  void tab.own.stop(tab.id);
+  void tab.sendMessage({ text: "c" });
+  await until(() => (assert.ifError(tab.error), backend.asked.length === 3));
+  assert.deepEqual(backend.asked[1], ["a", "<tool-locate output-available>", "b"]);
+});
+
+test("a step that was stopped before it added anything can be asked for again", async () => {
+  const locate = { type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} };
+  const replies = [streamOf([locate]), new ReadableStream(), streamOf(say("Oslo"))];
+  const backend = new Backend("proglog", () => replies.shift());
+  const tab = backend.open();
+  await tab.sendMessage({ text: "a" });
+  await tab.addToolOutput({ tool: "locate", toolCallId: "c", output: 1 });
+  await Promise.all([tab.sendMessage(), tab.own.stop(tab.id)]);
+  await tab.sendMessage();
+  await show([tab], "ready", "a", "<tool-locate output-available>Oslo");
+});
+
 test("tabs follow a removal in a chat whose stream has expired", async () => {
   const backend = new Backend("the app", () => assert.fail());
   backend.stored = [question("a"), question("b")];
   const tab = backend.open();
   await show([tab], "ready", "a", "b");
-  backend.stored.pop();
   await backend.answers.remove({ ...backend.who, id: "b" });
   await show([tab], "ready", "a");
 });
@@ -397,6 +492,12 @@ test("the manual's routes for Next.js work, and so does its code for the app's d
   model.open();
 
   const database = { load: () => [], save: (/** @type {any[]} */ ...args) => backend.store(args[2]) };
-  run(stored, { Answers, url: server.url, token: admin, database, user, chat, messages: [question("b")], request: undefined, generate: model.generate });
+  class Awaited extends Answers {
+    /** @override @type {Answers["write"]} */
+    write(options, generate) {
+      return super.write({ ...options, waitUntil: (it) => backend.written.push(it) }, generate);
+    }
+  }
+  run(stored, { Answers: Awaited, url: server.url, token: admin, database, user, chat, messages: [question("b")], request: undefined, generate: model.generate });
   await until(() => `${backend.stored.map(textOf)}` === "b,B!");
 });

@@ -29,4 +29,5 @@ app.delete("/api/chat/:id", async (c) => {
   return c.body(null, 204);
 });
 
-serve({ fetch: app.fetch, hostname: "127.0.0.1", port: 3000 }, ({ port }) => console.log(`The backend runs on http://127.0.0.1:${port}`));
+const server = serve({ fetch: app.fetch, hostname: "127.0.0.1", port: 3000 }, ({ port }) => console.log(`The backend runs on http://127.0.0.1:${port}`));
+process.on("SIGTERM", () => server.close()); // lets the running answers end

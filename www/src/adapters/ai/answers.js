@@ -1,11 +1,13 @@
 // The backend's side: begins, finds, stops and removes a chat's turns. The server stores them, so any instance can serve any request.
 
+import * as sdk from "ai";
+
 import { checkName, checkOptions, invalid } from "../../check.js";
 import { digest } from "../../digest.js";
 import { Remote } from "../../remote.js";
 import { assemble } from "./generate.js";
 import { changeOf, checkMessages, takerOf } from "./proposal.js";
-import { OUTDATED, checkSdk, wishesOf } from "./protocol.js";
+import { OUTDATED, TOO_LARGE, checkSdk, wishesOf } from "./protocol.js";
 import { Server, unlessDown } from "./server.js";
 import { TIMEOUT_SECONDS, pause } from "./timing.js";
 import { Transcript, stepOf } from "./transcript.js";
@@ -16,6 +18,11 @@ import { ALIVE, Writer } from "./writer.js";
 /** @typedef {{ request?: import("./protocol.js").Incoming }} Requested the route's request, which says what the page shows and can read */
 /** @typedef {import("ai").UIMessage} UIMessage */
 /** @typedef {import("./protocol.js").Grant} Grant */
+/**
+ * The messages for the model, or the turn that has answered them already. With neither, the turn is refused.
+ *
+ * @typedef {{ grant: Grant, messages?: UIMessage[] | undefined, taker?: string, isFirst?: boolean, isTooLarge?: boolean }} Begun
+ */
 
 const TOKEN_SECONDS = 600;
 const UNCACHED = { "cache-control": "no-store" };
@@ -42,7 +49,7 @@ export class Answers {
    * @param {number} [options.timeoutSeconds] how long readers wait for a backend that has died; 30 by default
    */
   constructor(options) {
-    checkSdk();
+    checkSdk("toUIMessageStream" in sdk);
     checkOptions(options, "Answers", ["url", "token", "history", "bypassWhenDown", "publicUrl", "ttlSeconds", "timeoutSeconds"]);
     const { url, token, history, bypassWhenDown = false, publicUrl = url, ttlSeconds = 3600, timeoutSeconds = TIMEOUT_SECONDS } = options;
     if (typeof token !== "string" || !/^\s*[!-~]+\s*$/.test(token)) throw invalid("`token` is missing or invalid; make one with `proglog token`");
@@ -77,7 +84,7 @@ export class Answers {
    */
   async write(options, generate) {
     checkOptions(options, "write", ["user", "chat", "request", "messages", "onEnd", "waitUntil"]);
-    const { user, messages: sent, onEnd = () => {}, waitUntil } = options;
+    const { user, messages: sent, onEnd, waitUntil } = options;
     if (!Array.isArray(sent)) throw invalid("`messages` is not an array; give the messages that `useChat` has sent");
     if (this.#history) checkMessages(sent);
     if (typeof generate !== "function") throw invalid("write needs a function that takes an AbortSignal and returns `toUIMessageStream(…)`");
@@ -86,16 +93,16 @@ export class Answers {
     const turns = await this.#turnsOf(options, mayBypass ? this.#server.retryingFor(0) : this.#server);
     const turn = wishes.turn ?? crypto.randomUUID();
     const beginning = this.#begin(turns, user, turn, sent, wishes.version);
-    const { grant, messages, taker, isFirst } = (await (mayBypass ? beginning.catch(unlessDown) : beginning)) ?? (await this.#bypass(options, sent));
+    const { grant, messages, taker, isFirst, isTooLarge } = (await (mayBypass ? beginning.catch(unlessDown) : beginning)) ?? (await this.#bypass(options, sent));
     turns.server = this.#server;
 
     if (taker) {
       // An app without `history` may have stored this request's messages already, so it needs their answer too.
-      const stored = this.#history ? undefined : this.#join(`${turns.prefix}/${taker}`, sent, onEnd).catch(console.error);
+      const stored = this.#history || !onEnd ? undefined : this.#join(`${turns.prefix}/${taker}`, sent, onEnd).catch(console.error);
       if (stored) waitUntil?.(stored);
-      return Response.json({ ...grant, url: this.#urlOf(`${turns.prefix}/${taker}`), isTaken: taker !== turn }, { headers: UNCACHED });
+      return Response.json({ ...grant, url: this.#urlOf(`${turns.prefix}/${taker}`) }, { headers: UNCACHED });
     }
-    if (!messages) return new Response(OUTDATED, { status: 409 });
+    if (!messages) return isTooLarge ? new Response(TOO_LARGE, { status: 413 }) : new Response(OUTDATED, { status: 409 });
 
     const writer = new Writer(turns, grant.url ? turn : undefined);
     const response = wishes.turn ? writer.response({ ...grant, awaitsEnd: !mayBypass }) : Response.json(grant, { headers: UNCACHED });
@@ -116,8 +123,10 @@ export class Answers {
    * @param {Chat & Requested} chat
    */
   async resume(chat) {
-    const turns = await this.#turnsOf(chat, this.#server.retryingFor(this.#server.timing.heartbeatMs));
-    if (!wishesOf(chat.request).follow || !this.#history) {
+    const [follows, { heartbeatMs, requestMs }] = [this.#history && wishesOf(chat.request).follow, this.#server.timing];
+    // Only a page that follows asks again by itself.
+    const turns = await this.#turnsOf(chat, this.#server.retryingFor(follows ? heartbeatMs : requestMs));
+    if (!follows) {
       const grant = await this.#latest(turns, chat.user).catch(unlessDown);
       return grant ? Response.json(grant, { headers: UNCACHED }) : new Response(null, { status: 204, headers: UNCACHED });
     }
@@ -150,37 +159,25 @@ export class Answers {
 
   /**
    * Replaces the message that has this message's id, in all tabs, and erases the old text from the server.
-   * Returns false if the server knows of no such message.
    *
    * @param {Chat & { message: UIMessage }} options
    */
   async replace(options) {
     checkOptions(options, "replace", ["user", "chat", "message"]);
     checkMessages([options.message]);
-    return (await this.#erasable(options)).replace(options.message.id, options.message);
+    await (await this.#erasable(options)).replace(options.message.id, options.message);
   }
 
-  /** Removes a message from all tabs, and erases its text from the server. Returns false if the server knows of no such message. @param {Chat & { id: string }} options */
+  /** Removes a message from all tabs, and erases its text from the server. @param {Chat & { id: string }} options */
   async remove(options) {
     checkOptions(options, "remove", ["user", "chat", "id"]);
     checkName(options.id, "message's id");
-    return (await this.#erasable(options)).replace(options.id);
+    await (await this.#erasable(options)).replace(options.id);
   }
 
   /** Stops a chat's answer, empties the chat in all tabs, and erases it from the server. @param {Chat} chat */
   async delete(chat) {
-    const { server, prefix, stream } = await this.#erasable(chat);
-    // Delete the turns first, so that an answer that is stopped finds no chat to end in. The pieces' writers then stop too.
-    await server.erase(stream);
-    for (let after = ""; after !== undefined; ) {
-      const page = JSON.parse((await server.request("GET", `streams?prefix=${prefix}${after && `&after=${after}`}`)).text);
-      // The chat may have begun again meanwhile.
-      const kept = await this.#turnsOf(chat);
-      await kept.read();
-      const names = new Set([stream, ...[...kept.recorded.turns.keys()].map((turn) => `${prefix}/${turn}`)]);
-      for (const { name } of page.streams) if (!names.has(name)) await server.erase(name);
-      after = page.next ?? undefined;
-    }
+    await (await this.#erasable(chat)).delete();
   }
 
   /**
@@ -191,8 +188,7 @@ export class Answers {
    * @param {string} turn
    * @param {UIMessage[]} sent
    * @param {string | undefined} version
-   * @returns {Promise<{ grant: Grant, messages?: UIMessage[], taker?: string, isFirst?: boolean }>} the messages for the model, or the
-   *   turn that has answered them, or neither if the page is outdated
+   * @returns {Promise<Begun>}
    */
   async #begin(turns, user, turn, sent, version) {
     const [pieces, writer, last] = [`${turns.prefix}/${turn}`, crypto.randomUUID(), sent.at(-1)];
@@ -201,32 +197,37 @@ export class Answers {
       turns.read(),
       turns.server.request("PUT", `stream/${pieces}`, { body: ALIVE, headers: { "stream-ttl": `${this.#ttlSeconds}` }, allowed: [409] }),
     ]);
-    for (;;) {
+    for (let isAlone = false; ; ) {
       const chat = await turns.chat();
-      const taker = chat.turns.get(turn) ?? takerOf(chat, last);
+      const taker = chat.turns.get(turn) ?? takerOf(chat, last, version);
       if (taker) return { grant, taker: taker.turn };
       const change = this.#history ? changeOf(chat, sent, version) : { drops: [], sets: [] };
       if (!change) return { grant };
+      if (isAlone) change.sets = change.sets.slice(-1);
       if (chat.running) {
         await turns.stop(chat.running.turn);
         continue;
       }
       const isFirst = !turns.offset && this.#history !== undefined;
       const records = recordsOf(chat, change, { type: "turn", turn, writer, ...(last?.role === "assistant" && { id: last.id, step: stepOf(last) }) });
-      await turns.append(records);
+      if ((await turns.append(records, [413])).status === 413) {
+        if (change.sets.length <= 1) return { grant, isTooLarge: true };
+        // An earlier question that was too large must not block the later ones.
+        isAlone = true;
+      }
       if (turns.recorded.turns.get(turn)?.writer !== writer) continue;
       for (const record of records) chat.apply(record);
       return { grant, messages: this.#history ? chat.messages : sent, isFirst };
     }
   }
 
-  /** Begins a turn without the server. Only the app's history can tell that the page is outdated. @param {Chat} options @param {UIMessage[]} sent */
+  /** Begins a turn without the server. Only the app's history can tell that the page is outdated. @param {Chat} options @param {UIMessage[]} sent @returns {Promise<Begun>} */
   async #bypass(options, sent) {
     const turns = await this.#turnsOf(options);
     const chat = turns.history ? await turns.chat() : new Transcript();
     const change = turns.history && changeOf(chat, sent, undefined);
     if (change) for (const record of recordsOf(chat, change, { type: "turn", turn: "" })) chat.apply(record);
-    return { grant: this.#noGrant(), messages: turns.history ? change && chat.messages : sent, taker: undefined, isFirst: false };
+    return { grant: this.#noGrant(), messages: turns.history ? change && chat.messages : sent };
   }
 
   /**

@@ -10,7 +10,7 @@ import { STREAM_PATH } from "../../remote.js";
 import { varied } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
 import { TIMEOUT_SECONDS, pause, timingOf } from "./timing.js";
-import { Transcript, withResults } from "./transcript.js";
+import { Transcript, isSame, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 /** @typedef {import("./protocol.js").Grant} Grant */
@@ -181,9 +181,4 @@ export class Follower {
     if (page.setMessages) page.setMessages(change);
     else page.messages = change(page.messages);
   }
-}
-
-/** @param {Message} message @param {Message | undefined} other */
-function isSame(message, other) {
-  return JSON.stringify(message.parts) === JSON.stringify(other?.parts);
 }

@@ -1,7 +1,7 @@
 // Decides whether the messages that a page has sent make the chat's next turn.
 
 import { invalid } from "../../check.js";
-import { progressOf, stepOf, withResults } from "./transcript.js";
+import { isSame, progressOf, stepOf, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 /** @typedef {import("./transcript.js").Transcript} Transcript */
@@ -13,6 +13,8 @@ export function checkMessages(sent) {
   if (!sent.every(isMessage) || !["user", "assistant"].includes(sent.at(-1)?.role)) {
     throw invalid("`messages` must end with a question or an answer, and each needs `id` and `parts`; give the messages that `useChat` has sent");
   }
+  // The chat would take a new question with an old id for an edit.
+  if (sent.findIndex((it) => it.id === sent.at(-1).id) < sent.length - 1) throw invalid("the last message has the id of an earlier one; let `generateId` return unique ids");
 }
 
 /**
@@ -20,13 +22,17 @@ export function checkMessages(sent) {
  *
  * @param {Transcript} chat
  * @param {Message | undefined} last
+ * @param {string | undefined} version the chat's version on the page, if the page follows the chat
  */
-export function takerOf(chat, last) {
+export function takerOf(chat, last, version) {
   if (last?.role !== "assistant") return undefined;
   const step = stepOf(last);
   // Look no further than the turn that began the message, because an app may reuse its id after a regeneration.
   const turn = [...chat.turns.values()].findLast((it) => it.step === step || (!it.step && it.id === last.id));
-  return turn?.step && turn.end?.retry !== step ? turn : undefined;
+  if (!turn?.step || turn.end?.retry === step) return undefined;
+  // A page that has seen the step stop may ask for it again, but an approved tool may have run unseen.
+  const mayHaveRun = last.parts.some((it) => "approval" in it && it.state === "approval-responded" && it.approval.approved);
+  return turn.end && version === turn.turn && !mayHaveRun ? undefined : turn;
 }
 
 /**
@@ -34,7 +40,7 @@ export function takerOf(chat, last) {
  *
  * @param {Transcript} chat
  * @param {Message[]} sent
- * @param {string | undefined} version the chat's version on the page, if the page follows the chat
+ * @param {string | undefined} version
  * @returns {Change | undefined}
  */
 export function changeOf(chat, sent, version) {
@@ -59,7 +65,14 @@ export function changeOf(chat, sent, version) {
   if (hasMissed && (sent.length > 1 || version === undefined)) return undefined;
   const gone = new Set([...chat.turns.values()].flatMap(({ id, adds = [] }) => [id, ...adds]));
   const unknown = sent.slice(known + 1);
-  if (unknown.some((it) => gone.has(it.id))) return undefined;
-  // Earlier questions may have failed, and come along now.
-  return { drops: [], sets: unknown.slice(unknown.findLastIndex((it) => it.role !== "user") + 1) };
+  // The page may have an edit that failed. It must see the chat's own text before it goes on.
+  const previous = sent[known];
+  const isAltered = previous?.role === "user" && later.length > 0 && !isSame(previous, chat.message(previous.id));
+  if (isAltered || unknown.some((it) => gone.has(it.id))) return undefined;
+  // Tools' results that were not sent on their own, and earlier questions that have failed, come along now.
+  const answered = sent.flatMap((it) => {
+    const answer = chat.message(it.id);
+    return answer?.role === "assistant" ? [withResults(answer, it)].filter((it) => progressOf(it) > progressOf(answer)) : [];
+  });
+  return { drops: [], sets: [...answered, ...unknown.slice(unknown.findLastIndex((it) => it.role !== "user") + 1)] };
 }

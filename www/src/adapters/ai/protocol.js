@@ -22,7 +22,6 @@ import { ProglogError } from "../../error.js";
  * @property {string} url the stream to read; empty if the server is down
  * @property {string} token
  * @property {number} timeoutSeconds
- * @property {boolean} [isTaken] whether another request has already taken the step that the page asked for
  * @property {number | undefined} [storedMsAgo] how long the answer has been in the chat's history
  */
 
@@ -30,6 +29,9 @@ import { ProglogError } from "../../error.js";
 
 /** The body of the response with status 409. Users see it. */
 export const OUTDATED = "This chat has changed in another tab or on another device. Check its latest messages, and send yours again.";
+
+/** The body of the response with status 413. */
+export const TOO_LARGE = "This message is too large. Send a shorter one, or smaller files.";
 
 /** @param {string} type @param {Wishes} wishes */
 export function acceptOf(type, wishes) {
@@ -60,9 +62,9 @@ export function eventReader(hear) {
   };
 }
 
-/** The SDK does not export its version, so this looks for the property that came with 7.0.138. */
-export function checkSdk() {
-  if (!("resumeStreamIsReplay" in new DefaultChatTransport())) {
+/** The SDK does not export its version, so this looks for the property that came with 7.0.138, and with a late 6. @param {boolean} [isSeven] */
+export function checkSdk(isSeven = true) {
+  if (!isSeven || !("resumeStreamIsReplay" in new DefaultChatTransport())) {
     throw new ProglogError("Unsupported", "proglog/ai needs the package `ai` in version 7.0.138 or a later 7; run `npm install ai@7`");
   }
 }

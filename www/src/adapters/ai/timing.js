@@ -24,5 +24,5 @@ export async function pause(ms, signal) {
 
 /** Returns whether a request with this status may succeed later. @param {number} status */
 export function isTemporary(status) {
-  return status === 408 || status === 429 || (status >= 500 && status !== 507);
+  return status === 408 || status === 429 || (status >= 500 && status !== 501 && status !== 507);
 }

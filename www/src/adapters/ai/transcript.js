@@ -20,7 +20,7 @@ import { isToolUIPart } from "ai";
  * @property {string | undefined} [step] what it continues from; see {@link stepOf}
  */
 /** @typedef {{ type: "message", message: Message, from?: number, isPartial?: boolean }} MessageRecord omits the first `from` parts, which have not changed */
-/** @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, ms: number }} EndRecord `id` is the answer's. The step `retry` has failed, and may run again */
+/** @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, ms: number }} EndRecord `id` is the answer's. The step `retry` may run again, because it has added nothing */
 /** @typedef {{ type: "stored", turn: string, ms: number, isLate?: boolean }} StoredRecord the app's own history has the turn. A late one may differ from the stream's */
 /** @typedef {{ type: "remove", id: string, version: string }} RemoveRecord a `message` record may follow with a replacement */
 /** @typedef {TurnRecord | MessageRecord | EndRecord | StoredRecord | RemoveRecord} ChatRecord */
@@ -89,6 +89,11 @@ export class Transcript {
     const from = changed < 0 ? message.parts.length : changed;
     return { type: "message", message: { ...message, parts: message.parts.slice(from) }, from };
   }
+}
+
+/** @param {Message} message @param {Message | undefined} other */
+export function isSame(message, other) {
+  return JSON.stringify(message.parts) === JSON.stringify(other?.parts);
 }
 
 /** Returns a number that grows as an answer gets parts, and as its tools get approvals and results. @param {Message} message */

@@ -5,7 +5,7 @@ import { HttpChatTransport, generateId } from "ai";
 import { invalid } from "../../check.js";
 import { ProglogError } from "../../error.js";
 import { within } from "../../waiting.js";
-import { Connection } from "./connection.js";
+import { Connection, isLasting } from "./connection.js";
 import { Follower } from "./follower.js";
 import { OUTDATED, acceptOf, checkSdk } from "./protocol.js";
 import { Reading, grantIn } from "./reading.js";
@@ -90,21 +90,18 @@ export class ProglogChatTransport {
     const { chatId, abortSignal, messages } = request;
     const [activity, reading] = [this.#activity(chatId), new Reading()];
     activity.asked = reading;
-    const [end, fail] = [activity.begin(abortSignal), activity.follower?.sending(messages.at(-1))];
-    const backend = this.#backend({ accept: acceptOf("text/event-stream", { turn: generateId(), version: activity.follower?.version }) });
+    const { follower } = activity;
+    const [end, fail] = [activity.begin(abortSignal), follower?.sending(messages.at(-1))];
     // Omit the abort signal, so that the question is sent even if its component unmounts.
-    const send = () => backend.sendMessages({ ...request, abortSignal: undefined });
-    const sent = Promise.resolve(activity.settled).then(send).then((body) => reading.fromResponse(body, abortSignal));
-    activity.sending = sent.catch((error) => {
+    const send = () => this.#backend({ accept: acceptOf("text/event-stream", { turn: generateId(), version: follower?.version }) }).sendMessages({ ...request, abortSignal: undefined });
+    const sent = Promise.all([activity.sending, activity.settled]).then(send).then((body) => reading.fromResponse(body, abortSignal));
+    activity.sending = sent.then(({ grant }) => follower?.accept(turnOf(grant)), (error) => {
       fail?.(error);
-      if (error.message === OUTDATED) activity.follower?.connection.reset();
+      if (error.message === OUTDATED) follower?.connection.reset();
     });
     try {
       const { grant, closed } = await within({ signals: [abortSignal] }, () => sent);
-      // The follower will show the other tab's results, and then read its answer.
-      if (grant.isTaken && activity.follower) throw stopped();
-      activity.turn = grant.url.replace(/.*\//, "");
-      activity.follower?.accept(activity.turn);
+      activity.turn = turnOf(grant);
       return this.#read(grant, request, reading, end, closed);
     } catch (error) {
       void activity.sending.then(end);
@@ -130,7 +127,7 @@ export class ProglogChatTransport {
     const { storedMsAgo, url, timeoutSeconds } = grant;
     const mayLack = activity.last?.url === url ? activity.last.isDisconnected : Number(storedMsAgo) < Math.min(ageMs, timeoutSeconds * 1000);
     if (storedMsAgo !== undefined && !mayLack) return null;
-    activity.turn = url.replace(/.*\//, "");
+    activity.turn = turnOf(grant);
     return this.#read(grant, request, new Reading(), activity.begin(abortSignal));
   }
 
@@ -214,7 +211,7 @@ export class ProglogChatTransport {
   /** Stops a dead turn. Retries while the page follows the chat, because the backend may still be down. @param {string} chatId @param {string | undefined} turn @param {Follower} follower */
   async #retire(chatId, turn, follower) {
     while (turn && this.#activity(chatId).follower === follower) {
-      if (await this.#stop(chatId, turn).then(() => true, () => false)) return;
+      if (await this.#stop(chatId, turn).then(() => true, isLasting)) return;
       await follower.rest();
     }
   }
@@ -267,6 +264,11 @@ async function* chunksFor(reading, follower, isReplay) {
       if (piece.type === "start") follower?.keepUnsentLast();
     }
   }
+}
+
+/** @param {Grant} grant */
+function turnOf({ url }) {
+  return url.slice(url.lastIndexOf("/") + 1);
 }
 
 /** The SDK takes this error for the end of a stopped answer, and does not show it. */

@@ -5,7 +5,8 @@ import { invalid } from "../../check.js";
 import { digest } from "../../digest.js";
 import { assemble } from "./generate.js";
 import { CLOSED } from "./server.js";
-import { Transcript } from "./transcript.js";
+import { pause } from "./timing.js";
+import { Transcript, isSame } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 /** @typedef {import("./transcript.js").ChatRecord} ChatRecord */
@@ -77,9 +78,10 @@ export class Turns {
     const { history } = this;
     let first = 0;
     if (typeof history === "function") {
-      const stored = new Set(records.map((it) => it.type === "stored" && it.turn));
-      const last = records.findLastIndex((it) => it.type === "turn" && stored.has(it.turn));
-      first = records.findIndex((it, n) => n > last && it.type === "turn");
+      // The last `onEnd` decides what the history has, even if it is that of an earlier turn. A late one saw no later record.
+      const stored = records.findLast((it) => it.type === "stored");
+      const own = records.findIndex((it) => it.type === "turn" && it.turn === stored?.turn);
+      first = records.findIndex((it, n) => ["turn", "remove"].includes(it.type) && (n > own || (n === own && stored?.isLate)));
       if (first < 0) first = records.length;
       for (const record of records.slice(0, first)) chat.apply(record);
       // Load this after reading the stream, so that it has every turn that the stream calls stored.
@@ -100,7 +102,8 @@ export class Turns {
    * @param {number[]} [allowed] further statuses that are no error
    */
   async append(records, allowed = []) {
-    const body = JSON.stringify(this.history ? records : records.filter((it) => it.type !== "message"));
+    // Erasing a stream leaves its first record for a moment, so that must say nothing.
+    const body = JSON.stringify([...(this.offset ? [] : [{ type: "first" }]), ...records.filter((it) => this.history || it.type !== "message")]);
     const expiry = this.history !== "proglog" && { "stream-ttl": `${this.#ttlSeconds + ANSWER_SECONDS_MAX}` };
     const [method, headers] = this.offset ? ["POST", { "if-match": this.offset }] : ["PUT", { "if-none-match": "*", ...expiry }];
     const answer = await this.server.request(method, `stream/${this.stream}`, { body, headers, allowed: [404, 409, 412, ...allowed] });
@@ -110,7 +113,8 @@ export class Turns {
   }
 
   /**
-   * Records the end of a turn, unless it has ended or its chat was deleted. Returns false if the message is too large.
+   * Records the end of a turn, unless its chat was deleted. If another request has ended it with fewer pieces, completes
+   * the message, which the asking page has shown. Returns false if the message is too large.
    *
    * @param {string} turn
    * @param {{ message: Message | undefined, isPartial?: boolean, retry?: string | undefined }} answer
@@ -120,12 +124,36 @@ export class Turns {
     const end = { type: "end", turn, id: message?.id, retry, ms: Date.now() };
     this.#unrecorded = message ? [end, { type: "message", message }] : [];
     let fits = true;
-    for (let chat; (chat = this.recorded).running?.turn === turn; ) {
-      const { status } = await this.append(message && fits ? [end, { ...chat.recordOf(message), isPartial }] : [end], fits ? [413] : []);
+    for (;;) {
+      const chat = this.recorded;
+      /** @type {ChatRecord[]} */
+      const records = chat.running?.turn === turn ? [end] : [];
+      const isWanted = message && fits && (records.length > 0 || (!isPartial && this.#isCutShort(chat, message)));
+      if (isWanted) records.push({ ...chat.recordOf(message), isPartial });
+      if (records.length === 0) break;
+      const { status } = await this.append(records, fits ? [413] : []);
       fits &&= status !== 413;
     }
     if (fits) this.#unrecorded = [];
     return fits;
+  }
+
+  /** @param {Transcript} chat @param {Message} whole */
+  #isCutShort(chat, whole) {
+    const [latest, message] = [this.#records.findLast((it) => it.type === "message" && it.message.id === whole.id), chat.message(whole.id)];
+    return latest?.type === "message" && latest.isPartial && message && !isSame(whole, message);
+  }
+
+  /** Waits a while for the previous turn's `onEnd`, which would erase this turn if it came later. @param {string} turn */
+  async awaitPrevious(turn) {
+    const { requestMs, retryMs } = this.server.timing;
+    for (let waitedMs = 0; waitedMs < requestMs; waitedMs += retryMs / 4) {
+      const turns = [...this.recorded.turns.values()];
+      const { end, storedMs } = turns[turns.findIndex((it) => it.turn === turn) - 1] ?? {};
+      if (!end || storedMs !== undefined || Date.now() - end.ms > requestMs) return;
+      await pause(retryMs / 4);
+      await this.read();
+    }
   }
 
   /** Stops a turn's answer, whether its backend runs or has died, and records how far it came. @param {string} turn */
@@ -137,7 +165,7 @@ export class Turns {
   }
 
   /**
-   * Removes or replaces a message, and erases its old text. Returns whether the stream knew of the message.
+   * Removes or replaces a message, and erases its old text.
    *
    * @param {string} id
    * @param {Message} [message]
@@ -145,21 +173,51 @@ export class Turns {
   async replace(id, message) {
     const version = crypto.randomUUID();
     await this.read();
-    while (this.offset && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
+    // The app's history may have the message although the stream has expired. The record hides it until the app has changed it.
+    const isNew = !this.offset && typeof this.history === "function";
+    while ((this.offset || isNew) && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
       const { running } = this.recorded;
       // The id of a new answer is only in its pieces until it ends.
       const pieces = running && (await this.server.read(`${this.prefix}/${running.turn}`, "-1"));
       if (running && (running.id === id || pieces?.messages.some((it) => it.messageId === id))) await this.stop(running.turn);
       else await this.append([{ type: "remove", id, version }, ...(message ? [/** @type {const} */ ({ type: "message", message })] : [])]);
     }
-    if (!this.offset) await this.announce();
-    const turns = [...this.recorded.turns.values()].filter((turn) => turn.id === id || turn.adds?.includes(id));
-    for (const { turn } of turns.filter((it) => it.id === id)) await this.server.erase(`${this.prefix}/${turn}`);
+    if (isNew) await this.announce();
+    for (const { turn } of [...this.recorded.turns.values()].filter((it) => it.id === id)) await this.server.erase(`${this.prefix}/${turn}`);
     for await (const { offset, record } of this.#numbered()) {
       if (record.type === "remove" && record.version === version) break;
       if (record.type === "message" && record.message.id === id) await this.server.request("DELETE", `records/${this.stream}?offset=${offset}`, { allowed: [404, 410] });
     }
-    return turns.length > 0;
+  }
+
+  /** Erases all of the chat's streams. */
+  async delete() {
+    const { server, prefix } = this;
+    await this.read();
+    const { running } = this.recorded;
+    if (running) await this.stop(running.turn);
+    const stored = typeof this.history === "function" ? (await this.chat()).messages : [];
+    await server.erase(this.stream);
+    await this.read();
+    // Hide what the app's history has until the app has deleted it, and what an `onEnd` that is under way may store.
+    const version = crypto.randomUUID();
+    while (stored.length > 0 && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
+      await this.append(stored.map(({ id }) => ({ type: "remove", id, version })));
+    }
+    for (let after = ""; after !== undefined; ) {
+      const page = JSON.parse((await server.request("GET", `streams?prefix=${prefix}${after && `&after=${after}`}`)).text);
+      // The chat may have begun again meanwhile.
+      await this.read();
+      const kept = new Set([this.stream, ...[...this.recorded.turns.keys()].map((turn) => `${prefix}/${turn}`)]);
+      for (const { name } of page.streams) if (!kept.has(name)) await server.erase(name);
+      after = page.next ?? undefined;
+    }
+    await this.announce();
+  }
+
+  /** Identifies the latest removal. */
+  get removal() {
+    return this.#records.findLast((it) => it.type === "remove")?.version;
   }
 
   /** Reads the records with their numeric offsets. @returns {AsyncGenerator<{ offset: number, record: ChatRecord }>} */

@@ -6,8 +6,11 @@ import { pause } from "./timing.js";
 import { stepOf } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
+/** @typedef {((ended: import("./generate.js").Ended) => unknown) | undefined} OnEnd */
 
 const BATCH_CHARS_MAX = 32 << 10;
+/** Bounds the calls of an `onEnd` that itself replaces a message each time. */
+const REPAIRS_MAX = 2;
 const DONE = JSON.stringify({ type: "done" });
 export const ALIVE = JSON.stringify({ type: "alive" });
 
@@ -43,7 +46,7 @@ export class Writer {
    *
    * @param {Message[]} messages
    * @param {Parameters<typeof generated>[1]} generate
-   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
+   * @param {OnEnd} onEnd
    */
   async run(messages, generate, onEnd) {
     const heartbeat = setInterval(() => this.#tell(ALIVE), this.#turns.server.timing.heartbeatMs);
@@ -64,41 +67,49 @@ export class Writer {
    * Records the answer, and gives it to the app. Readers learn of the end only afterwards, so that their next turn follows it.
    *
    * @param {import("./generate.js").Generated} answer
-   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
+   * @param {OnEnd} onEnd
    */
   async #finish({ ended, message }, onEnd) {
     const [turns, turn] = [this.#turns, this.#turn];
     if (!turn) return this.#store(onEnd, ended).then(() => this.#tell(DONE));
-    const { server } = turns;
-    const ending = { message, retry: message && ended.outcome.status === "failed" ? stepOf(message) : undefined };
-    // Try only once at first: neither the app's history nor the asking page should wait for an outage to end.
-    turns.server = server.retryingFor(0);
+    const { server, history } = turns;
+    const isStopped = this.stop.signal.aborted;
+    const ending = { message, retry: message && !isStopped ? stepOf(message) : undefined };
+    // Neither the app's history nor the asking page should wait for an outage to end. But a stop may stem from a removal.
+    turns.server = server.retryingFor(!history ? 0 : isStopped ? server.timing.timeoutMs : server.timing.heartbeatMs);
     const fits = await turns.end(turn, ending).catch(unlessDown).catch((error) => (this.#fail(error), true));
-    turns.server = server.retryingFor(server.timing.outageMs);
-    if (fits === false && turns.history === "proglog") this.#fail(new Error("the answer is too large for the chat's history; raise `proglog serve --record-bytes-max`"));
+    if (fits === false && history === "proglog") this.#fail(new Error("the answer is too large for the chat's history; raise `proglog serve --record-bytes-max`"));
+    if (fits !== undefined && typeof history === "function") await turns.awaitPrevious(turn).catch(unlessDown);
 
-    const isDeleted = !turns.recorded.turns.has(turn);
-    const isStored = !isDeleted && (await this.#store(onEnd, ended));
-    const markStored = (/** @type {import("./server.js").Server} */ server) =>
-      server.request("POST", `stream/${turns.stream}`, { body: JSON.stringify({ type: "stored", turn, ms: Date.now(), isLate: fits !== true }), allowed: [404] });
-    const needsMark = isStored && turns.history !== "proglog";
-    const isComplete = fits !== undefined && (!needsMark || (await markStored(server.retryingFor(0)).catch(unlessDown)));
+    const [isDeleted, { removal }] = [!turns.recorded.turns.has(turn), turns];
+    const needsMark = !isDeleted && (await this.#store(onEnd, ended)) && (history ? history !== "proglog" : onEnd);
+    const mark = (/** @type {boolean} */ isLate) =>
+      turns.server.request("POST", `stream/${turns.stream}`, { body: JSON.stringify({ type: "stored", turn, ms: Date.now(), isLate }), allowed: [404] });
+    const isComplete = fits !== undefined && (!needsMark || (await mark(false).catch(unlessDown)));
     this.#tell(DONE);
-    if (isComplete) return;
-    await turns.end(turn, ending);
-    if (needsMark) await markStored(turns.server);
+    turns.server = server.retryingFor(server.timing.outageMs);
+    if (!isComplete) await turns.end(turn, ending);
+    if (!isComplete && needsMark) await mark(fits === undefined);
+    if (!needsMark || !onEnd || typeof history !== "function") return;
+
+    // `onEnd` may have stored a message that was removed meanwhile.
+    for (let [seen, repairs] = [removal, 0]; repairs < REPAIRS_MAX; [seen, repairs] = [turns.removal, repairs + 1]) {
+      await turns.read();
+      if (turns.removal === seen || JSON.stringify((await turns.chat()).messages) === JSON.stringify(await history())) return;
+      if (await this.#store(onEnd, ended)) await mark(false);
+    }
   }
 
   /**
    * Calls `onEnd` with the chat as it is now, so that a late call erases no later turn. Returns whether it succeeded.
    *
-   * @param {(ended: import("./generate.js").Ended) => unknown} onEnd
+   * @param {OnEnd} onEnd
    * @param {import("./generate.js").Ended} ended
    */
   async #store(onEnd, ended) {
     try {
-      const chat = this.#turn && this.#turns.history ? await this.#turns.chat() : undefined;
-      await onEnd(chat ? { ...ended, messages: chat.messages, responseMessage: chat.message(ended.responseMessage.id) ?? ended.responseMessage } : ended);
+      const chat = onEnd && this.#turn && this.#turns.history ? await this.#turns.chat() : undefined;
+      await onEnd?.(chat ? { ...ended, messages: chat.messages, responseMessage: chat.message(ended.responseMessage.id) ?? ended.responseMessage } : ended);
       return true;
     } catch (error) {
       this.#fail(error);
