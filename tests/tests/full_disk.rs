@@ -317,7 +317,7 @@ mod linux {
 
             // A cut across several segments makes its own room.
             let disk = Disk::new(self.disk);
-            let open = || self.open_with(&disk, Options::new().segment_bytes_max(200 << 10));
+            let open = || self.open_with(&disk, Options::new().segment_bytes_max(64 << 10));
             let (log, mut next) = (open(), 0);
             while log.engine().segments().unwrap().len() < 6 {
                 next = self.append(&log, next).unwrap();

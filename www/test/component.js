@@ -110,9 +110,11 @@ class ComponentLog {
 
   /** @param {{ from: bigint, to: bigint }} range */
   async *scan({ from, to }) {
-    const { lowest, next } = (await this.call("offsets")).result;
-    for (let start = from > lowest ? from : lowest; start < to && start < next; ) {
-      const { records, next } = (await this.call("scan", start, 100)).result;
+    const { next } = (await this.call("offsets")).result;
+    for (let start = from; start < to && start < next; ) {
+      // The vectors' runner goes on after the package's name for damage.
+      const page = this.call("scan", start, 100).catch((error) => Promise.reject(error.kind === "corrupt" ? Object.assign(error, { kind: "Corrupt" }) : error));
+      const { records, next } = (await page).result;
       yield* records.map(stored).filter((/** @type {any} */ it) => it.offset < to);
       start = next;
     }

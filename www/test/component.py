@@ -1,6 +1,5 @@
 """Runs the component's example, and then lets component.js make more calls through it: one line of JSON each."""
 import json, runpy, sys
-from types import SimpleNamespace
 from wasmtime.component import Record, ResourceAny
 
 # The example prints its log, and ends with a closed one.
@@ -12,7 +11,9 @@ def from_json(fields):
     if "hex" in fields: return bytes.fromhex(fields["hex"])
     if "number" in fields: return int(fields["number"])
     if "log" in fields: return logs[fields["log"]]
-    return SimpleNamespace(**fields)
+    record = Record()
+    record.__dict__ = fields
+    return record
 
 def to_json(value):
     if isinstance(value, bytes): return {"hex": value.hex()}

@@ -174,8 +174,10 @@ impl Round<'_> {
                 let is_told = told.contains(&offset);
                 match log.read(Offset(offset)) {
                     Ok(read) => {
-                        assert!(!is_told && !frame.is_gap, "{what}");
-                        if read.frame() != frame.bytes {
+                        assert!(!is_told, "{what}");
+                        if read.frame() == frame.bytes {
+                            assert!(!frame.is_gap, "{what}");
+                        } else {
                             assert!(stands.is_none(), "{what}");
                             let store = &self.before[&format!("{}.store", frame.base)];
                             assert!(
@@ -258,7 +260,10 @@ impl Round<'_> {
             other.is_some_and(|f| f.base == frames[n].base && self.position_of(f).is_some())
         };
         // If the previous record has no checksum and has lost or gained bytes, it can appear to end inside this frame.
-        let before = frames[..n].iter().rfind(|f| f.base == frames[n].base);
+        // If it has lost many, it reaches over further frames, and the bad bytes begin after them.
+        let is_before = |f: &&Frame| position >= from || f.last < stretch.first.0;
+        let mut earlier = frames[..n].iter().filter(|f| f.base == frames[n].base);
+        let before = earlier.rfind(is_before);
         let follows_unchecked =
             before.is_some_and(|f| !f.is_checked && self.position_of(f).is_none());
         // Check whether the damaged bytes before this frame are too few for the lost records, at 8 bytes each.
@@ -310,7 +315,9 @@ impl Round<'_> {
             .clone()
             .find(|frame| self.position_of(frame).is_none())
             .unwrap_or_else(|| panic!("records are missing, but no frame is damaged: {what}"));
-        assert!(next >= first_bad.batch_first, "{what}");
+        // But the book's empty record at offset 0 is eight zeros, and counts only if the next record follows it.
+        let follows_zeros = first_bad.batch_first == 1 && frames[0].bytes == [0; 8];
+        assert!(next >= first_bad.batch_first || follows_zeros, "{what}");
         // Frames from the damaged batch on may be missing only if no correct index confirms them.
         let mut of_last = of_last;
         let moved = of_last.any(|frame| {
