@@ -366,7 +366,7 @@ async function askAndHoldOnEnd(backend) {
   /** @type {(() => void) | undefined} */
   let release;
   backend.store = (messages) => (release ? store(messages) : new Promise((stored) => (release = () => stored(store(messages)))));
-  void backend.open().sendMessage(question("a"));
+  void backend.open({ messages: plain(backend.stored) }).sendMessage(question("a"));
   await until(() => release);
   return () => (release?.(), Promise.all(backend.written));
 }
@@ -383,9 +383,11 @@ test("a slow onEnd does not erase the next turn", async () => {
 });
 
 test("a slow onEnd does not bring back what was removed or deleted meanwhile", async () => {
-  for (const kept of [["A!"], []]) {
+  for (const kept of [["old", "OLD!", "A!"], []]) {
     const backend = new Backend("the app", new Echo().generate);
+    await backend.open().sendMessage({ text: "old" });
     const release = await askAndHoldOnEnd(backend);
+    if (kept.length === 0) backend.stored = [];
     await (kept.length > 0 ? backend.answers.remove({ ...backend.who, id: "a" }) : backend.answers.delete(backend.who));
     await release();
     assert.deepEqual(backend.stored.map(textOf), kept);
@@ -407,6 +409,15 @@ test("a question may follow a stop at once, and brings along a tool's result", a
   void tab.sendMessage({ text: "c" });
   await until(() => (assert.ifError(tab.error), backend.asked.length === 3));
   assert.deepEqual(backend.asked[1], ["a", "<tool-locate output-available>", "b"]);
+});
+
+test("an approved tool without a result does not make the later questions fail", async () => {
+  const parts = (/** @type {any[]} */ prompt) => (prompt.length === 1 ? [call("pay"), finish("tool-calls")] : [...say("B"), finish()]);
+  const tab = new Backend("proglog", modelled(parts, { tools: { pay: anyTool(assert.fail) }, toolApproval: { pay: "user-approval" } })).open();
+  await tab.sendMessage({ text: "a" });
+  await tab.addToolApprovalResponse({ id: /** @type {any} */ (tab.lastMessage?.parts.at(-1)).approval.id, approved: true });
+  await tab.sendMessage({ text: "b" });
+  await show([tab], "ready", "a", "<tool-pay output-error>", "b", "B");
 });
 
 test("a step that was stopped before it added anything can be asked for again", async () => {

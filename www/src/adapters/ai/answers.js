@@ -203,7 +203,7 @@ export class Answers {
       if (taker) return { grant, taker: taker.turn };
       const change = this.#history ? changeOf(chat, sent, version) : { drops: [], sets: [] };
       if (!change) return { grant };
-      if (isAlone) change.sets = change.sets.slice(-1);
+      if (isAlone) change.sets = change.sets.filter((it) => it === last || it.role !== "user");
       if (chat.running) {
         await turns.stop(chat.running.turn);
         continue;
@@ -211,7 +211,7 @@ export class Answers {
       const isFirst = !turns.offset && this.#history !== undefined;
       const records = recordsOf(chat, change, { type: "turn", turn, writer, ...(last?.role === "assistant" && { id: last.id, step: stepOf(last) }) });
       if ((await turns.append(records, [413])).status === 413) {
-        if (change.sets.length <= 1) return { grant, isTooLarge: true };
+        if (isAlone) return { grant, isTooLarge: true };
         // An earlier question that was too large must not block the later ones.
         isAlone = true;
       }

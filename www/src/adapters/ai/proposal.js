@@ -9,12 +9,15 @@ import { isSame, progressOf, stepOf, withResults } from "./transcript.js";
 
 /** @param {any[]} sent */
 export function checkMessages(sent) {
-  const isMessage = (/** @type {any} */ it) => typeof it?.id === "string" && Array.isArray(it.parts) && it.parts.every((/** @type {any} */ part) => typeof part?.type === "string");
+  const isPart = (/** @type {any} */ it) => typeof it?.type === "string";
+  const isMessage = (/** @type {any} */ it) => typeof it?.id === "string" && Array.isArray(it.parts) && it.parts.every(isPart);
   if (!sent.every(isMessage) || !["user", "assistant"].includes(sent.at(-1)?.role)) {
     throw invalid("`messages` must end with a question or an answer, and each needs `id` and `parts`; give the messages that `useChat` has sent");
   }
   // The chat would take a new question with an old id for an edit.
-  if (sent.findIndex((it) => it.id === sent.at(-1).id) < sent.length - 1) throw invalid("the last message has the id of an earlier one; let `generateId` return unique ids");
+  if (sent.findIndex((it) => it.id === sent.at(-1).id) < sent.length - 1) {
+    throw invalid("the last message has the id of an earlier one; let `generateId` return unique ids");
+  }
 }
 
 /**
@@ -31,8 +34,7 @@ export function takerOf(chat, last, version) {
   const turn = [...chat.turns.values()].findLast((it) => it.step === step || (!it.step && it.id === last.id));
   if (!turn?.step || turn.end?.retry === step) return undefined;
   // A page that has seen the step stop may ask for it again, but an approved tool may have run unseen.
-  const mayHaveRun = last.parts.some((it) => "approval" in it && it.state === "approval-responded" && it.approval.approved);
-  return turn.end && version === turn.turn && !mayHaveRun ? undefined : turn;
+  return turn.end && version === turn.turn && !last.parts.some(isApproved) ? undefined : turn;
 }
 
 /**
@@ -63,16 +65,27 @@ export function changeOf(chat, sent, version) {
   }
   // A new question drops nothing. If the page sends only that question, its version says what it follows.
   if (hasMissed && (sent.length > 1 || version === undefined)) return undefined;
-  const gone = new Set([...chat.turns.values()].flatMap(({ id, adds = [] }) => [id, ...adds]));
-  const unknown = sent.slice(known + 1);
+  const [unknown, { addedIds }] = [sent.slice(known + 1), chat];
   // The page may have an edit that failed. It must see the chat's own text before it goes on.
   const previous = sent[known];
   const isAltered = previous?.role === "user" && later.length > 0 && !isSame(previous, chat.message(previous.id));
-  if (isAltered || unknown.some((it) => gone.has(it.id))) return undefined;
+  if (isAltered || unknown.some((it) => addedIds.has(it.id))) return undefined;
   // Tools' results that were not sent on their own, and earlier questions that have failed, come along now.
-  const answered = sent.flatMap((it) => {
-    const answer = chat.message(it.id);
-    return answer?.role === "assistant" ? [withResults(answer, it)].filter((it) => progressOf(it) > progressOf(answer)) : [];
+  const ofPage = new Map(sent.map((it) => [it.id, it]));
+  const answered = messages.flatMap((answer) => {
+    const left = answer.role === "assistant" ? withoutApproved(withResults(answer, ofPage.get(answer.id) ?? answer)) : answer;
+    return progressOf(left) > progressOf(answer) ? [left] : [];
   });
   return { drops: [], sets: [...answered, ...unknown.slice(unknown.findLastIndex((it) => it.role !== "user") + 1)] };
+}
+
+/** Fails the approved tools that have no result. Otherwise the SDK would refuse every later prompt. @param {Message} answer @returns {Message} */
+function withoutApproved(answer) {
+  const failed = { state: "output-error", errorText: "The chat went on without this tool's result. The tool may or may not have run." };
+  return { ...answer, parts: answer.parts.map((/** @type {any} */ part) => (isApproved(part) ? { ...part, ...failed } : part)) };
+}
+
+/** @param {Message["parts"][number]} part */
+function isApproved(part) {
+  return "approval" in part && part.state === "approval-responded" && part.approval.approved;
 }

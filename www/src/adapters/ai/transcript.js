@@ -20,7 +20,11 @@ import { isToolUIPart } from "ai";
  * @property {string | undefined} [step] what it continues from; see {@link stepOf}
  */
 /** @typedef {{ type: "message", message: Message, from?: number, isPartial?: boolean }} MessageRecord omits the first `from` parts, which have not changed */
-/** @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, ms: number }} EndRecord `id` is the answer's. The step `retry` may run again, because it has added nothing */
+/**
+ * Ends a turn. `id` is the answer's. `retry` is the step that may follow, even if it is the turn's own because that has added nothing.
+ *
+ * @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, ms: number }} EndRecord
+ */
 /** @typedef {{ type: "stored", turn: string, ms: number, isLate?: boolean }} StoredRecord the app's own history has the turn. A late one may differ from the stream's */
 /** @typedef {{ type: "remove", id: string, version: string }} RemoveRecord a `message` record may follow with a replacement */
 /** @typedef {TurnRecord | MessageRecord | EndRecord | StoredRecord | RemoveRecord} ChatRecord */
@@ -51,6 +55,11 @@ export class Transcript {
 
   get running() {
     return this.lastTurn?.end ? undefined : this.lastTurn;
+  }
+
+  /** The ids of all messages that the turns have added, also those that are gone again. */
+  get addedIds() {
+    return new Set([...this.turns.values()].flatMap(({ id, adds = [] }) => (id === undefined ? adds : [...adds, id])));
   }
 
   /** @param {string} id */

@@ -93,7 +93,10 @@ export class ProglogChatTransport {
     const { follower } = activity;
     const [end, fail] = [activity.begin(abortSignal), follower?.sending(messages.at(-1))];
     // Omit the abort signal, so that the question is sent even if its component unmounts.
-    const send = () => this.#backend({ accept: acceptOf("text/event-stream", { turn: generateId(), version: follower?.version }) }).sendMessages({ ...request, abortSignal: undefined });
+    const send = () => {
+      const accept = acceptOf("text/event-stream", { turn: generateId(), version: follower?.version });
+      return this.#backend({ accept }).sendMessages({ ...request, abortSignal: undefined });
+    };
     const sent = Promise.all([activity.sending, activity.settled]).then(send).then((body) => reading.fromResponse(body, abortSignal));
     activity.sending = sent.then(({ grant }) => follower?.accept(turnOf(grant)), (error) => {
       fail?.(error);
@@ -176,7 +179,8 @@ export class ProglogChatTransport {
       (await this.#grant({ ...request, abortSignal })) ?? Promise.reject(new ProglogError("Closed", "the answer has expired; load the chat again"));
     within({ signals: [cancel.signal, request.abortSignal] }, async (ended) => {
       await response;
-      if (!reading.isOver && !ended.aborted) await reading.fromServer(follower?.connection ?? new Connection(renew, grant), grant, ended, Boolean(follower && !response));
+      if (reading.isOver || ended.aborted) return;
+      await reading.fromServer(follower?.connection ?? new Connection(renew, grant), grant, ended, Boolean(follower && !response));
     }).catch((error) => {
       if (reading.isOver) return;
       // Have a backend record how far a dead answer came, so that the chat is idle again in all tabs.
@@ -208,7 +212,13 @@ export class ProglogChatTransport {
     }, { highWaterMark: 0 });
   }
 
-  /** Stops a dead turn. Retries while the page follows the chat, because the backend may still be down. @param {string} chatId @param {string | undefined} turn @param {Follower} follower */
+  /**
+   * Stops a dead turn. Retries while the page follows the chat, because the backend may still be down.
+   *
+   * @param {string} chatId
+   * @param {string | undefined} turn
+   * @param {Follower} follower
+   */
   async #retire(chatId, turn, follower) {
     while (turn && this.#activity(chatId).follower === follower) {
       if (await this.#stop(chatId, turn).then(() => true, isLasting)) return;

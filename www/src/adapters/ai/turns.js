@@ -186,7 +186,8 @@ export class Turns {
     for (const { turn } of [...this.recorded.turns.values()].filter((it) => it.id === id)) await this.server.erase(`${this.prefix}/${turn}`);
     for await (const { offset, record } of this.#numbered()) {
       if (record.type === "remove" && record.version === version) break;
-      if (record.type === "message" && record.message.id === id) await this.server.request("DELETE", `records/${this.stream}?offset=${offset}`, { allowed: [404, 410] });
+      if (record.type !== "message" || record.message.id !== id) continue;
+      await this.server.request("DELETE", `records/${this.stream}?offset=${offset}`, { allowed: [404, 410] });
     }
   }
 
@@ -196,13 +197,14 @@ export class Turns {
     await this.read();
     const { running } = this.recorded;
     if (running) await this.stop(running.turn);
-    const stored = typeof this.history === "function" ? (await this.chat()).messages : [];
+    const chat = typeof this.history === "function" ? await this.chat() : new Transcript();
+    const ids = [...new Set([...chat.messages.map((it) => it.id), ...chat.addedIds])];
     await server.erase(this.stream);
     await this.read();
     // Hide what the app's history has until the app has deleted it, and what an `onEnd` that is under way may store.
     const version = crypto.randomUUID();
-    while (stored.length > 0 && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
-      await this.append(stored.map(({ id }) => ({ type: "remove", id, version })));
+    while (ids.length > 0 && !this.#records.some((it) => it.type === "remove" && it.version === version)) {
+      await this.append(ids.map((id) => ({ type: "remove", id, version })));
     }
     for (let after = ""; after !== undefined; ) {
       const page = JSON.parse((await server.request("GET", `streams?prefix=${prefix}${after && `&after=${after}`}`)).text);
@@ -223,7 +225,8 @@ export class Turns {
   /** Reads the records with their numeric offsets. @returns {AsyncGenerator<{ offset: number, record: ChatRecord }>} */
   async *#numbered() {
     for (let from = "0"; ; ) {
-      const { ok, text, headers } = await this.server.request("GET", `records/${this.stream}?from=${from}`, { headers: { accept: "application/x-ndjson" }, allowed: [404] });
+      const request = { headers: { accept: "application/x-ndjson" }, allowed: [404] };
+      const { ok, text, headers } = await this.server.request("GET", `records/${this.stream}?from=${from}`, request);
       if (!ok || headers.get("next-offset") === from) return;
       for (const { offset, value } of text.split("\n").filter(Boolean).map((line) => JSON.parse(line))) {
         if (value) yield { offset, record: JSON.parse(new TextDecoder().decode(fromBase64(value))) };
