@@ -169,8 +169,9 @@ class World extends Backend {
 
     /** @type {import("ai").UIMessage[]} */
     let chat = [];
-    // A tab may also show its own unsent questions and approvals.
-    const comparable = (/** @type {import("ai").UIMessage[]} */ messages) => messages.map((it) => `${it.id} ${textOf(it).replace("responded", "requested")}`);
+    // A tab may also show its unsent questions. In the last message, it may have an unsent approval, or a result that a killed backend told only it.
+    const comparable = (/** @type {import("ai").UIMessage[]} */ messages) =>
+      messages.map((it) => `${it.id} ${it === messages.at(-1) ? textOf(it).replace(/<tool-pay [^>]*>$/, "<tool-pay>") : textOf(it)}`);
     const shown = (/** @type {Tab} */ tab) => {
       const unsent = tab.messages.slice(chat.length).every((it) => it.role === "user");
       return [["ready", "error"].includes(tab.status), ...comparable(unsent ? tab.messages.slice(0, chat.length) : tab.messages)];
