@@ -105,6 +105,7 @@ impl<B: Backend> Worker<B> {
         self.start.get().is_some()
     }
 
+    #[cfg(not(target_family = "wasm"))]
     pub(super) fn is_stopped(&self) -> bool {
         self.wanted().stop
     }
