@@ -18,6 +18,7 @@ import { admin, ask, filesWith, intercept, server, tokenFor, until } from "./rep
 
 const OUTDATED = /has changed in another tab/;
 const question = (/** @type {string} */ text, id = text) => ({ id, role: /** @type {const} */ ("user"), parts: [{ type: /** @type {const} */ ("text"), text }] });
+const prefixOf = async (/** @type {Backend} */ { who }) => `answers/${await digest(JSON.stringify([who.user, who.chat]))}`;
 /** Keeps the pages from following the chat until the returned function is called. @param {import("node:test").TestContext} t */
 const deafen = (t) => intercept(t, (url) => (url.endsWith("follow") ? new Response("", { status: 502 }) : undefined));
 
@@ -238,7 +239,7 @@ for (const keeper of KEEPERS) {
       await show([laptop], "ready", "a", "A!");
 
       // Leave behind what a dead backend would: a turn whose pieces never end.
-      const prefix = `answers/${await digest(JSON.stringify(Object.values(backend.who)))}`;
+      const prefix = await prefixOf(backend);
       await ask("PUT", `stream/${prefix}/dead-backends-turn`, [{ type: "start", messageId: "m" }, ...say("B").slice(0, 2)]);
       const turn = { type: "turn", turn: "dead-backends-turn", after: laptop.lastMessage?.id, adds: ["b"] };
       await ask("POST", `stream/${prefix}/${keeper === "proglog" ? "chat" : "turns"}`, [turn, { type: "message", message: question("b") }]);
@@ -455,6 +456,15 @@ test("while the server is down, a question fails unless the app bypasses the ser
   await tab.sendMessage({ text: "c" });
   await show([tab, backend.open()], "ready", "a", "A!", "b", "B!", "c", "C!");
   assert.throws(() => new Answers({ url: server.url, token: admin, history: "proglog", bypassWhenDown: true }), /your own database/);
+});
+
+test("a chat whose stream was closed refuses a question at once", async () => {
+  const backend = new Backend("proglog", new Echo().generate);
+  const tab = backend.open({}, { follows: false });
+  await tab.sendMessage({ text: "a" });
+  await ask("POST", `stream/${await prefixOf(backend)}/chat`, undefined, { "stream-closed": "true" });
+  await tab.sendMessage({ text: "b" });
+  assert.match(`${tab.error}`, /takes no turn/);
 });
 
 test("an answer that is too large for the history fails visibly, and does not block its chat", async (t) => {

@@ -3,6 +3,7 @@
 import { fromBase64 } from "../../base64.js";
 import { invalid } from "../../check.js";
 import { digest } from "../../digest.js";
+import { ProglogError } from "../../error.js";
 import { assemble } from "./generate.js";
 import { CLOSED } from "./server.js";
 import { pause } from "./timing.js";
@@ -107,8 +108,11 @@ export class Turns {
     const expiry = this.history !== "proglog" && { "stream-ttl": `${this.#ttlSeconds + ANSWER_SECONDS_MAX}` };
     const [method, headers] = this.offset ? ["POST", { "if-match": this.offset }] : ["PUT", { "if-none-match": "*", ...expiry }];
     const answer = await this.server.request(method, `stream/${this.stream}`, { body, headers, allowed: [404, 409, 412, ...allowed] });
+    const { offset } = this;
     if (answer.ok) [this.#records, this.offset] = [this.#records.concat(records), answer.next];
     else await this.read();
+    // Another try would fail again, as when somebody has closed the stream.
+    if (answer.status === 409 && this.offset === offset) throw new ProglogError("Refused", `${this.stream} takes no turn: ${answer.text}`);
     return answer;
   }
 
