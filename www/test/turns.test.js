@@ -22,6 +22,16 @@ const prefixOf = async (/** @type {Backend} */ { who }) => `answers/${await dige
 /** Keeps the pages from following the chat until the returned function is called. @param {import("node:test").TestContext} t */
 const deafen = (t) => intercept(t, (url) => (url.endsWith("follow") ? new Response("", { status: 502 }) : undefined));
 
+/** Searches again if the server renames a file meanwhile. @param {string} text @returns {string[]} */
+function serverFilesWith(text) {
+  try {
+    return filesWith("server", text);
+  } catch (error) {
+    if (/** @type {NodeJS.ErrnoException} */ (error).code !== "ENOENT") throw error;
+    return serverFilesWith(text);
+  }
+}
+
 for (const keeper of KEEPERS) {
   describe(`when ${keeper} keeps the history`, () => {
     /** @param {object} [options] */
@@ -136,12 +146,12 @@ for (const keeper of KEEPERS) {
       const { model, backend } = echoing();
       const [{ answers, who }, secret] = [backend, (/** @type {string} */ name) => `${name}-${backend.who.chat}`];
       const [laptop, phone] = [backend.open(), backend.open()];
-      const isErased = (/** @type {string} */ text) => assert.deepEqual(filesWith("server", text), []);
+      const isErased = (/** @type {string} */ text) => assert.deepEqual(serverFilesWith(text), []);
       await laptop.sendMessage({ text: secret("a") });
       model.shut();
       void laptop.sendMessage({ text: secret("b") });
       await show([laptop, phone], "streaming", secret("a"), `${secret("a").toUpperCase()}!`, secret("b"), secret("b").toUpperCase());
-      assert.notDeepEqual(filesWith("server", secret("a").toUpperCase()), []);
+      assert.notDeepEqual(serverFilesWith(secret("a").toUpperCase()), []);
 
       const [first, answer, , running] = plain(laptop.messages);
       const message = { ...answer, parts: [{ type: "text", text: "[removed]" }] };
@@ -337,11 +347,13 @@ for (const keeper of [...KEEPERS, undefined]) {
 
   test(`a step that has added nothing can be tried again, with the history in ${keeper ?? "the page"}`, async () => {
     const replies = [[{ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} }], [{ type: "error", errorText: "busy" }], [{ type: "abort" }], say("Oslo")];
-    const tab = new Backend(keeper, () => streamOf(replies.shift() ?? [])).open({}, { follows: keeper !== undefined });
+    const backend = new Backend(keeper, () => streamOf(replies.shift() ?? []));
+    const tab = backend.open({}, { follows: keeper !== undefined });
     await tab.sendMessage({ text: "q" });
     await tab.addToolOutput({ tool: "locate", toolCallId: "c", output: 1 });
     await tab.sendMessage();
     assert.equal(tab.error?.message, "busy");
+    await Promise.all(backend.written);
     await tab.sendMessage();
     await tab.sendMessage();
     await show([tab], "ready", "q", "<tool-locate output-available>Oslo");

@@ -128,7 +128,8 @@ export class Follower {
 
   /** @param {AbortSignal} signal @param {() => void} progress */
   async #load(signal, progress) {
-    const [activity, { turn }] = [this.#activity, this.#activity];
+    const activity = this.#activity;
+    const turn = activity.isBusy ? undefined : activity.turn;
     const body = await this.#request(signal);
     const text = await new Response(body?.pipeThrough(new TransformStream({ transform: (bytes, all) => (progress(), all.enqueue(bytes)) }))).text();
     signal.throwIfAborted();
@@ -140,7 +141,7 @@ export class Follower {
     [chat.messages, chat.version, this.#grant, this.#isChanged] = [messages, version, grant, true];
     for (const { id } of messages) this.#ids.add(id);
     Object.assign(this.#reader, { stream: STREAM_PATH.exec(grant.url)?.[2] ?? "", offset });
-    // The response has every turn that the page had read before the request.
+    // The response has every turn that the page had finished reading before the request, even if the server is down.
     if (activity.turn === turn && turn !== running) activity.turn = undefined;
     const hadFailed = this.#loadError;
     this.#loadError = undefined;

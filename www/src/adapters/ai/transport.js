@@ -104,7 +104,8 @@ export class ProglogChatTransport {
     });
     try {
       const { grant, closed } = await within({ signals: [abortSignal] }, () => sent);
-      activity.turn = turnOf(grant);
+      // An answer that bypasses the server has no turn.
+      activity.turn = turnOf(grant) || generateId();
       return this.#read(grant, request, reading, end, closed);
     } catch (error) {
       void activity.sending.then(end);
