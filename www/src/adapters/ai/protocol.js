@@ -1,4 +1,4 @@
-// What a page and its backend say to each other, besides the SDK's requests.
+// Defines the headers and responses that proglog adds to the SDK's requests between a page and its backend.
 //
 // The page uses parameters of `Accept`, because that header needs no CORS preflight, and survives any
 // `prepareSendMessagesRequest`. A request without them gets the responses that released pages expect.

@@ -75,7 +75,7 @@ export class ProglogChatTransport {
     if (typeof chat?.resumeStream !== "function") throw invalid("follow needs the result of `useChat`; call `useEffect(() => transport.follow(chat), [chat.id])`");
     const [chatId, activity] = [chat.id, this.#activity(chat.id)];
     if (activity.follower) throw invalid("this transport follows that chat already; share one `Chat` between the components, or give each its own transport");
-    // What an earlier component has read is not on this one's screen.
+    // A new component does not show the answer that an unmounted one has read, so it must read that answer again.
     if ([...activity.tasks].every((it) => it.signal?.aborted)) activity.turn = undefined;
     const backend = this.#backend({ accept: acceptOf("application/json", { follow: "1" }) });
     const follower = (activity.follower = new Follower(chat, activity, (abortSignal) => backend.reconnectToStream({ chatId, abortSignal })));
