@@ -1,12 +1,15 @@
-//! The keys and intervals of a [`Catalog`]. It answers queries over all streams, so a joined server need not load
-//! every stream.
+//! The [`Catalog`] answers queries over all streams, so that a server need not load every stream.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    ops::Range,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
-use serde::{Deserialize, de::IgnoredAny};
+use proglog::Offset;
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 
-pub use crate::home::{Catalog, Entry, LogState, RemovedName, Totals};
-use crate::wire::time_of;
+use crate::{Error, ErrorKind, Result, home::HomeBackend, wire::time_of};
 
 /// The metadata file that lists the forks of a stream.
 pub const FORKS_FILE: &str = "forks.json";
@@ -18,6 +21,167 @@ pub const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
 pub const CHECK_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Upper bound on the life number that a server assigns to a stream whose configuration lists no lives.
 const DERIVED_LIFE_MAX: u64 = 1_000_000_000;
+
+/// An index of a server's streams: by name, by owner, by their last change, and by the time of their next *check* for
+/// expiry and retention. Storage that servers share derives it from each stream's configuration file, whichever program
+/// writes that file. A single server keeps its own.
+pub trait Catalog: Sync {
+    /// Updates any cached copy of the catalog, so that [`Catalog::list`] shows all creations and deletions so far.
+    fn refresh(&self) -> Result<()> {
+        Ok(())
+    }
+    /// Returns the first `count` streams whose names are in `names`, in bytewise order.
+    fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>>;
+    /// Returns up to `count` of the streams in `names` that were created, appended to, rewritten or removed after `since`.
+    /// The ranges are sorted, do not overlap, and are the same in all calls that pass a cursor on. The cost should depend on
+    /// the streams in them, not on others.
+    fn changes(
+        &self,
+        _names: &[Range<Vec<u8>>],
+        _since: Since<'_>,
+        _count: usize,
+    ) -> Result<Changes> {
+        let message = "this storage does not record changes; use a directory or PostgreSQL, or compare lists of the streams";
+        Err(Error::new(ErrorKind::Unsupported, message))
+    }
+    /// Returns the homes of all streams that are forks.
+    fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
+    /// Returns some streams whose checks are due, preferably different ones for each server. A stream keeps being
+    /// returned until it is erased or postponed.
+    fn take_due(&self) -> Result<Vec<Entry>>;
+    /// Schedules the next check of each entry from [`Catalog::take_due`]. A delay of `None` means never. Skips a stream
+    /// whose configuration has changed since its entry was read.
+    fn postpone(&self, checked: &[(Entry, Option<Duration>)]) -> Result<()>;
+    /// Erases streams from [`Catalog::take_due`] in bulk, if their logs have not changed and they have no
+    /// [`FORKS_FILE`]. Returns the streams that the caller must remove one by one.
+    fn erase_unchanged(&self, expired: Vec<Entry>) -> Result<Vec<Entry>> {
+        Ok(expired)
+    }
+    /// Returns what is known about removed streams called `name`. Always `None` if the storage does not track removals.
+    fn removed(&self, _name: &str) -> Result<Option<RemovedName>> {
+        Ok(None)
+    }
+    /// Erases the leftovers of abandoned creations and removals. May be slow.
+    fn erase_abandoned(&self) -> Result<()>;
+    /// Returns the recent times at which the streams became available again, oldest first.
+    fn recoveries(&self) -> Result<Vec<Recovery>> {
+        Ok(Vec::new())
+    }
+    /// Returns whether no client uses the server and nothing is due. Work that can wait should then leave the storage alone.
+    fn is_resting(&self) -> bool {
+        false
+    }
+    /// Returns the number of all streams.
+    fn count(&self) -> Result<u64>;
+    /// Returns the total usage of this owner's streams.
+    fn totals(&self, owner: &str) -> Result<Totals>;
+    /// Schedules a size measurement for each stream of `owner` that has no [noted
+    /// size](crate::home::JoinedHome::note_size). If `is_at_limit`, also remeasures streams that may have shrunk.
+    /// Returns whether this call may have changed the result of [`Catalog::totals`].
+    fn measure(&self, _owner: &str, _is_at_limit: bool) -> Result<bool> {
+        Ok(false)
+    }
+}
+
+/// Distinguishes a removed stream from a stream whose creation the storage has lost.
+pub struct RemovedName {
+    /// No removed stream of this name had a higher [`Keys::life`].
+    pub life: u64,
+    /// Whether the last stream of this name is known to have been deleted on request.
+    pub was_deleted: bool,
+}
+
+/// A stream in the catalog.
+pub struct Entry {
+    pub home: Arc<dyn HomeBackend>,
+    /// The [`Keys::name`].
+    pub name: String,
+    pub config: Vec<u8>,
+    /// An opaque value that lets the storage detect a configuration change since this entry was read.
+    pub ticket: u64,
+    pub is_due: bool,
+    /// `None` if the state is unknown without opening the log.
+    pub log: Option<LogState>,
+    /// `None` if the end is unknown without opening the log.
+    pub end: Option<End>,
+}
+
+/// How far a stream reaches, as its readers see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    pub lowest: Offset,
+    /// The offset after the last message.
+    pub next: Offset,
+    /// The life of the record before `next`.
+    pub life: u64,
+    pub revision: u64,
+    pub is_closed: bool,
+}
+
+/// Where [`Catalog::changes`] begins.
+#[derive(Clone, Copy)]
+pub enum Since<'a> {
+    /// Resets: names every stream.
+    Beginning,
+    Now,
+    /// A [`Changes::cursor`]. It comes from a client, so it can be any text. An unusable one counts as `Beginning`.
+    Cursor(&'a str),
+}
+
+/// One page of changes.
+pub struct Changes {
+    /// Each name at most once, in any order.
+    pub streams: Vec<Change>,
+    /// Made of ASCII letters, digits and `.-_`.
+    pub cursor: String,
+    /// Whether this page and the next ones name every stream, up to the first page that `is_up_to_date`.
+    pub is_reset: bool,
+    /// Whether all changes that were acknowledged before the call are named now.
+    pub is_up_to_date: bool,
+}
+
+pub enum Change {
+    /// The stream as it is now. It may have ended, and await its removal.
+    Present(Entry),
+    /// A name that has no stream any more.
+    Removed(String, Option<Removal>),
+}
+
+/// Why a stream was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Removal {
+    Deleted,
+    Expired,
+}
+
+/// The end of a time in which clients could not use the streams.
+#[derive(Clone, Copy, Debug)]
+pub struct Recovery {
+    /// The time since then.
+    pub age: Duration,
+    /// How long the streams were unavailable. [`Duration::MAX`] if that is unknown, or if uses of streams may have been lost.
+    pub outage: Duration,
+}
+
+/// A log's [identity](crate::joined::JoinedLog::identity), and a summary of its [`Tip`](crate::joined::Tip).
+#[derive(Clone, Copy)]
+pub struct LogState {
+    pub identity: u64,
+    pub version: u64,
+    pub idle: Duration,
+    pub now_ms: u64,
+    pub is_empty: bool,
+    pub has_ended: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+pub struct Totals {
+    /// Includes the forks.
+    pub streams: u64,
+    pub forks: u64,
+    pub bytes: u64,
+}
 
 /// The values under which a catalog indexes a stream.
 pub struct Keys {

@@ -1,10 +1,10 @@
 //! A server's storage (its home), which holds its log, its metadata files and its streams.
 
-use std::{fmt, ops::Range, path::Path, sync::Arc, time::Duration};
+use std::{fmt, path::Path, sync::Arc};
 
 use proglog::{Frame, Options};
 
-use crate::{Engine, Mode, Result, outage::OutageReporter};
+use crate::{Engine, Mode, Result, catalog::Catalog, outage::OutageReporter};
 
 /// The subdirectory, or name prefix, of a server's streams.
 pub const STREAMS: &str = "streams";
@@ -172,95 +172,6 @@ pub trait JoinedHome {
     fn catalog(&self) -> &dyn Catalog;
     /// Records this stream's size, for a catalog that cannot query sizes from the storage. Must not block.
     fn note_size(&self, _bytes: u64) {}
-}
-
-/// An index of a server's streams: by name, by owner, and by the time of their next *check* for expiry and retention.
-/// The storage derives it from each [`CONFIG_FILE`], whichever program writes the file.
-pub trait Catalog: Sync {
-    /// Updates any cached copy of the catalog, so that [`Catalog::list`] shows all creations and deletions so far.
-    fn refresh(&self) -> Result<()> {
-        Ok(())
-    }
-    /// Returns the first `count` streams whose names are in `names`, in bytewise order.
-    fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>>;
-    /// Returns the homes of all streams that are forks.
-    fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
-    /// Returns some streams whose checks are due, preferably different ones for each server. A stream keeps being
-    /// returned until it is erased or postponed.
-    fn take_due(&self) -> Result<Vec<Entry>>;
-    /// Schedules the next check of each entry from [`Catalog::take_due`]. A delay of `None` means never. Skips a stream
-    /// whose configuration has changed since its entry was read.
-    fn postpone(&self, checked: &[(Entry, Option<Duration>)]) -> Result<()>;
-    /// Erases streams from [`Catalog::take_due`] in bulk, if their logs have not changed and they have no
-    /// [`FORKS_FILE`](crate::catalog::FORKS_FILE). Returns the streams that the caller must remove one by one.
-    fn erase_unchanged(&self, expired: Vec<Entry>) -> Result<Vec<Entry>> {
-        Ok(expired)
-    }
-    /// Returns what is known about removed streams called `name`. Always `None` if the storage does not track removals.
-    fn removed(&self, _name: &str) -> Result<Option<RemovedName>> {
-        Ok(None)
-    }
-    /// Erases the leftovers of abandoned creations and removals. May be slow.
-    fn erase_abandoned(&self) -> Result<()>;
-    /// Returns the time since the storage was restarted, promoted or restored, if it can tell: since the first time
-    /// `within` this long, or else since the last time.
-    fn time_since_recovery(&self, _within: Duration) -> Result<Duration> {
-        Ok(Duration::MAX)
-    }
-    /// Returns whether no client uses the server and nothing is due. Work that can wait should then leave the storage alone.
-    fn is_resting(&self) -> bool {
-        false
-    }
-    /// Returns the number of all streams.
-    fn count(&self) -> Result<u64>;
-    /// Returns the total usage of this owner's streams.
-    fn totals(&self, owner: &str) -> Result<Totals>;
-    /// Schedules a size measurement for each stream of `owner` that has no [noted
-    /// size](JoinedHome::note_size). If `is_at_limit`, also remeasures streams that may have shrunk.
-    /// Returns whether this call may have changed the result of [`Catalog::totals`].
-    fn measure(&self, _owner: &str, _is_at_limit: bool) -> Result<bool> {
-        Ok(false)
-    }
-}
-
-/// Distinguishes a removed stream from a stream whose creation the storage has lost.
-pub struct RemovedName {
-    /// No removed stream of this name had a higher [`Keys::life`](crate::catalog::Keys::life).
-    pub life: u64,
-    /// Whether the last stream of this name is known to have been deleted on request.
-    pub was_deleted: bool,
-}
-
-/// A stream in the catalog.
-pub struct Entry {
-    pub home: Arc<dyn HomeBackend>,
-    /// The [`Keys::name`](crate::catalog::Keys::name).
-    pub name: String,
-    pub config: Vec<u8>,
-    /// An opaque value that lets the storage detect a configuration change since this entry was read.
-    pub ticket: u64,
-    pub is_due: bool,
-    /// `None` if the state is unknown without opening the log.
-    pub log: Option<LogState>,
-}
-
-/// A log's [identity](crate::joined::JoinedLog::identity), and a summary of its [`Tip`](crate::joined::Tip).
-#[derive(Clone, Copy)]
-pub struct LogState {
-    pub identity: u64,
-    pub version: u64,
-    pub idle: Duration,
-    pub now_ms: u64,
-    pub is_empty: bool,
-    pub has_ended: bool,
-}
-
-#[derive(Clone, Copy, Default)]
-pub struct Totals {
-    /// Includes the forks.
-    pub streams: u64,
-    pub forks: u64,
-    pub bytes: u64,
 }
 
 /// Returns the error for an append to a closed stream.

@@ -12,7 +12,9 @@ use std::{
 
 use proglog_engine::{
     ErrorKind, Result,
-    catalog::{ABANDONED_AFTER, Catalog, Entry, FORKS_FILE, LogState, RemovedName, Totals},
+    catalog::{
+        ABANDONED_AFTER, Catalog, Entry, FORKS_FILE, LogState, Recovery, RemovedName, Totals,
+    },
     home::HomeBackend,
     lock,
 };
@@ -73,7 +75,7 @@ impl Catalog for PostgresHome {
         }
         // The first call stores when a new epoch was first seen.
         let (server, for_ms) = (self.place.path(), milliseconds(ABANDONED_AFTER));
-        let taken = (self.recoveries())
+        let taken = (self.epoch_ages())
             .and_then(|_| self.database.query(SQL, &[&server, &TAKEN_MAX, &for_ms]));
         let rows = match taken {
             // Expiry frees space, so go on without postponing the streams.
@@ -154,12 +156,13 @@ impl Catalog for PostgresHome {
             .map_or_else(|| self.database.sweep(), |_| Ok(()))
     }
 
-    fn time_since_recovery(&self, within: Duration) -> Result<Duration> {
-        let (ages, read) = self.recoveries()?;
-        let passed = read.elapsed();
-        let mut ages = ages.iter().map(|it| *it + passed);
-        let latest = ages.clone().next_back().unwrap_or(Duration::MAX);
-        Ok(ages.find(|it| *it <= within).unwrap_or(latest))
+    fn recoveries(&self) -> Result<Vec<Recovery>> {
+        let (ages, read) = self.epoch_ages()?;
+        let recovery = |age: &Duration| Recovery {
+            age: *age + read.elapsed(),
+            outage: Duration::MAX,
+        };
+        Ok(ages.iter().map(recovery).collect())
     }
 
     fn is_resting(&self) -> bool {
@@ -189,7 +192,7 @@ impl Catalog for PostgresHome {
 
 impl PostgresHome {
     /// Returns the ages of the recent epochs, oldest first, and when they were read. Stores when a new one was first seen.
-    fn recoveries(&self) -> Result<(Arc<[Duration]>, Instant)> {
+    fn epoch_ages(&self) -> Result<(Arc<[Duration]>, Instant)> {
         const NOTE: &str = "
             UPDATE proglog.epoch SET epoch = $1, began_ms = CASE WHEN epoch <> $1 THEN proglog.now_ms() ELSE began_ms END,
                 earlier_ms = earlier_ms[cardinality(earlier_ms) - 998:] || began_ms
@@ -258,6 +261,7 @@ impl PostgresHome {
                 is_empty: row.get("is_empty")?,
                 has_ended: row.get("has_ended")?,
             }),
+            end: None,
         })
     }
 }

@@ -23,7 +23,7 @@ use crate::{
     value::{Param, Row},
 };
 
-/// The cache of `Catalog::time_since_recovery`: the epoch, the ages of the recent ones, and when they were read.
+/// The cache of `Catalog::recoveries`: the epoch, the ages of the recent ones, and when they were read.
 type Recovery = Mutex<Option<(u64, Arc<[Duration]>, Instant)>>;
 
 /// The connections to a PostgreSQL database. Clones share them.

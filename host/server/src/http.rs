@@ -91,6 +91,8 @@ const CALLS_MAX: usize = 64;
 const JOINED_CALLS_MAX: usize = 256;
 /// The limit on concurrent searches, each of which keeps a processor busy.
 const SEARCHES_MAX: usize = 4;
+/// The limit on concurrent queries for changes, which may wait for the catalog.
+const FEEDS_MAX: usize = 16;
 
 /// Options of the REST server.
 #[derive(Clone, Debug)]
@@ -161,6 +163,7 @@ struct Server {
     tenants: Tenants,
     calls: Arc<Semaphore>,
     searches: Arc<Semaphore>,
+    feeds: Arc<Semaphore>,
     groups: durable::Groups,
     /// See [`App::with_cache_seconds`].
     cache_seconds: AtomicU32,
@@ -202,6 +205,7 @@ impl Server {
             tenants: Tenants::default(),
             calls: Arc::new(Semaphore::new(calls_max)),
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
+            feeds: Arc::new(Semaphore::new(FEEDS_MAX)),
             groups: durable::Groups::default(),
             cache_seconds: AtomicU32::new(0),
             catch_up_bytes_max: AtomicUsize::new(16 << 20),

@@ -2,6 +2,7 @@
 
 mod accounts;
 pub(crate) mod backlog;
+mod changes;
 pub(crate) mod checkpoint;
 mod claims;
 pub(crate) mod clock;
@@ -14,6 +15,7 @@ mod create;
 pub(crate) mod direct;
 mod erasure;
 mod files;
+mod followers;
 mod forks;
 pub(crate) mod gaps;
 pub(crate) mod joined;
@@ -62,16 +64,18 @@ use self::{
     stream::Origin,
 };
 pub(crate) use self::{
+    changes::{ChangePage, Changed},
     conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
     configure::{Changeable, SettingsChange},
     create::{Create, ForkFrom, without_state},
     erasure::erase_copy,
     files::METADATA_FILES,
+    followers::Follower,
     gaps::{FILE as GAPS_FILE, Gap},
     joined::Pin,
     kept::Kept,
-    list::Selection,
+    list::{Selection, readable},
     remnants::Remnants,
     removed_effects::{adopt_effects, removed_effects},
     settings::for_full_batches,
@@ -219,6 +223,7 @@ impl Streams {
                 clock,
                 journal,
                 forks: Default::default(),
+                followers: Default::default(),
                 is_closed: AtomicBool::new(false),
                 state_bytes_max: AtomicU64::new(0),
             }),

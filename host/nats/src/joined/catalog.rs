@@ -140,6 +140,7 @@ impl Joined {
             ticket: indexed.sequence,
             is_due: indexed.is_due(),
             log: None,
+            end: None,
         }
     }
 }

@@ -5,6 +5,7 @@
 mod append;
 mod broadcast;
 mod cache;
+mod changes;
 mod events;
 mod follow;
 mod formats;
@@ -25,6 +26,7 @@ pub(super) use self::{
     append::append,
     broadcast::Groups,
     cache::expected_ends,
+    changes::changes,
     follow::{follow, follow_listed},
     list::list,
     read::read,

@@ -72,6 +72,7 @@ const REST: &[Route] = routes! {
     GET    "/v1/token"                       ANY_TOKEN      Any      tokens::describe,  "Get the name and the rights of the request's token";
     POST   "/v1/tokens"                      ANY_TOKEN      Any      tokens::issue,     "Make a short-lived token";
     GET    "/v1/streams"                     ANY_TOKEN      Any      durable::list,     "List the streams that the token may read";
+    GET    "/v1/changes"                     ANY_TOKEN      Any      durable::changes,  "Name the streams that have changed since a cursor";
     PUT    "/v1/stream/{*name}"              CREATE         Any      durable::create,   "Create a stream";
     POST   "/v1/stream/{*name}"              APPEND         Any      durable::append,   "Append messages";
     GET    "/v1/stream/{*name}"              READ           Log      durable::read,     "Read messages";
@@ -277,7 +278,7 @@ impl Route {
         let headers = response.headers_mut();
         if self.path.starts_with("/v1/stream")
             || self.path.starts_with("/v1/summary")
-            || self.path == "/v1/follow"
+            || matches!(self.path, "/v1/follow" | "/v1/changes")
         {
             durable::add_security_headers(headers, is_empty);
         }

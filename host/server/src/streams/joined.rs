@@ -226,12 +226,16 @@ impl Streams {
         if let Some((ttl, catalog)) = config.expiry.ttl_seconds.zip(self.catalog())
             && by_ttl.is_zero()
         {
+            let ttl = Duration::from_secs(ttl);
+            let (grace_max, overdue) = (ttl.min(GRACE_MAX), idle.saturating_sub(ttl));
             // If the storage does not answer, assume that it has just recovered, so that the stream does not expire.
-            let overdue = idle.saturating_sub(Duration::from_secs(ttl));
-            let passed = catalog.time_since_recovery(overdue).unwrap_or_default();
-            by_ttl = Duration::from_secs(ttl)
-                .min(GRACE_MAX)
-                .saturating_sub(passed);
+            by_ttl = catalog.recoveries().map_or(grace_max, |all| {
+                let counted = all
+                    .iter()
+                    .take(all.partition_point(|it| it.age > overdue) + 1);
+                let graces = counted.map(|it| it.outage.min(grace_max).saturating_sub(it.age));
+                graces.max().unwrap_or_default()
+            });
         }
         by_ttl.min(by_time)
     }

@@ -47,7 +47,7 @@ impl Streams {
             // Include the empty name, under which a catalog lists damaged streams.
             from.clear();
         }
-        for names in selection.ranges() {
+        for names in readable(&selection.prefix, selection.caller.as_deref()) {
             from = from.max(names.start);
             while from < names.end && page.len() <= limit {
                 let count = match selection.delimiter {
@@ -180,21 +180,24 @@ impl Selection {
     fn past(&self, name: &str) -> Vec<u8> {
         (self.group_of(name)).map_or_else(|| followed_by(name, 0), |it| starting_with(it).end)
     }
+}
 
-    /// Returns the ranges of names that match the prefix and that the caller may read, sorted by start.
-    fn ranges(&self) -> Vec<Range<Vec<u8>>> {
-        let all = starting_with(&self.prefix);
-        let Some(caller) = &self.caller else {
-            return vec![all];
-        };
-        let mut ranges = Vec::from_iter(caller.readable().map(|pattern| {
-            let exact = || pattern.into()..followed_by(pattern, 0);
-            let names = pattern.strip_suffix('*').map_or_else(exact, starting_with);
-            names.start.max(all.start.clone())..names.end.min(all.end.clone())
-        }));
-        ranges.sort_by(|a, b| a.start.cmp(&b.start));
-        ranges
-    }
+/// Returns the ranges of the names that have the prefix and that the caller may read. They are sorted, and do not overlap.
+pub(crate) fn readable(prefix: &str, caller: Option<&Caller>) -> Vec<Range<Vec<u8>>> {
+    let all = starting_with(prefix);
+    let Some(caller) = caller else {
+        return vec![all];
+    };
+    let mut ranges = Vec::from_iter(caller.readable().map(|pattern| {
+        let exact = || pattern.into()..followed_by(pattern, 0);
+        let names = pattern.strip_suffix('*').map_or_else(exact, starting_with);
+        names.start.max(all.start.clone())..names.end.min(all.end.clone())
+    }));
+    ranges.retain(|it| !it.is_empty());
+    // Two patterns never overlap in part, so sort the wider one first, and drop those inside it.
+    ranges.sort_by(|a, b| (&a.start, &b.end).cmp(&(&b.start, &a.end)));
+    ranges.dedup_by(|later, wider| later.start < wider.end);
+    ranges
 }
 
 fn starting_with(prefix: &str) -> Range<Vec<u8>> {

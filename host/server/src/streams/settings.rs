@@ -10,7 +10,9 @@ use std::{
 
 use proglog::{Offset, Options};
 
-use super::{accounts::Accounts, clock::ServerClock, config::Config, forks::Forks};
+use super::{
+    accounts::Accounts, clock::ServerClock, config::Config, followers::Followers, forks::Forks,
+};
 use crate::{
     Engine, Home, Mode, Outcome, Result, ServerError,
     budget::RECORDS_MAX,
@@ -42,6 +44,7 @@ pub(super) struct Settings {
     pub(super) reserve: Arc<Reserve>,
     pub(super) accounts: Accounts,
     pub(super) forks: Forks,
+    pub(super) followers: Arc<Followers>,
     pub(super) clock: ServerClock,
     /// `None` on NATS.
     pub(super) journal: Option<Arc<Journal>>,

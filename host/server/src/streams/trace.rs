@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+pub(super) use proglog_engine::catalog::Removal as Cause;
 use serde::{Deserialize, Serialize};
 
 use crate::sha256;
@@ -20,13 +21,6 @@ pub(super) struct Trace {
     removals: VecDeque<(u64, u64, Cause)>,
     #[serde(skip)]
     pub(super) is_unstored: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Cause {
-    Deleted,
-    Expired,
 }
 
 /// Tells a client whether a missing stream was removed or lost.

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
-const LONG_POLL: Duration = Duration::from_secs(20);
+pub(super) const LONG_POLL: Duration = Duration::from_secs(20);
 /// How long a timed-out long poll may be cached: just long enough to answer the requests waiting in the cache.
 const TIMEOUT_CACHE_SECONDS: u32 = 2;
 pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {

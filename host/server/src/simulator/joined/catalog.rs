@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use proglog_engine::{
-    catalog::{ABANDONED_AFTER, Catalog, Entry, LogState, Totals},
+    catalog::{ABANDONED_AFTER, Catalog, Entry, LogState, Recovery, Totals},
     home::{CONFIG_FILE, HomeBackend},
 };
 
@@ -27,6 +27,7 @@ impl MemoryHome {
                     is_empty: row.frames.is_empty(),
                     has_ended: row.has_ended,
                 }),
+                end: None,
             })
         })
     }
@@ -81,8 +82,11 @@ impl Catalog for MemoryHome {
         })
     }
 
-    fn time_since_recovery(&self, _: Duration) -> Result<Duration> {
-        (self.connection).query("recovery", |it| Ok(it.since(it.recovered_ms)))
+    fn recoveries(&self) -> Result<Vec<Recovery>> {
+        self.connection.query("recovery", |it| {
+            let (age, outage) = (it.since(it.recovered_ms), Duration::MAX);
+            Ok(vec![Recovery { age, outage }])
+        })
     }
 
     fn count(&self) -> Result<u64> {
