@@ -53,6 +53,16 @@ fn sha256(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
 
+/// Returns the first 64 bits of the SHA-256. Unlike the standard library's hashes, it stays the same in later releases.
+fn hash(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(
+        Sha256::digest(bytes)
+            .first_chunk()
+            .copied()
+            .unwrap_or_default(),
+    )
+}
+
 /// Returns a random id. The simulator seeds these, because an id's length affects byte positions in the journal.
 fn random() -> u64 {
     #[cfg(test)]

@@ -244,7 +244,12 @@ pub fn has_summary(directory: &Path) -> bool {
 #[doc(hidden)]
 pub fn is_metadata_name(name: &str) -> bool {
     let copied = METADATA_FILES.iter().map(|it| it.name);
-    let files = copied.chain([GAPS_FILE, SIGNING_KEY_FILE, reserve::FILE]);
+    let files = copied.chain([
+        GAPS_FILE,
+        SIGNING_KEY_FILE,
+        reserve::FILE,
+        crate::streams::catalog::FILE,
+    ]);
     let mut ends = files.filter_map(|file| name.strip_prefix(file));
     ends.any(|it| matches!(it, "" | ".new") || it.starts_with(".damaged-"))
 }

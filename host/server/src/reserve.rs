@@ -4,12 +4,17 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 pub(crate) use proglog_engine::home::{DiskSpace, Space};
 
-use crate::{Home, Result};
+use crate::{Home, Result, home::SPARE_INODES};
 
 /// One inode each for a stream's directory, `stream.json`, store and index.
 pub(crate) const INODES_PER_STREAM: u64 = 4;
 /// The file in a server's directory that has the reserve in bytes, so that a snapshot can leave it free.
 pub(crate) const FILE: &str = "streams.reserve";
+/// With less free than this, the disk has little more than the spare space that is kept for removals.
+pub(crate) const LITTLE_SPACE: Space = Space {
+    bytes: 2 << 20,
+    inodes: 2 * SPARE_INODES,
+};
 /// Caps the inode reserve, which is otherwise 2 % of the disk's inodes.
 const INODES_MAX: u64 = 10_000;
 

@@ -219,16 +219,14 @@ impl ServedLog {
             policy,
             open,
             generation: None,
-            is_settled: resting.is_settled,
+            is_settled: resting.is_settled(),
             is_deleted: false,
             failure: None,
             staging: None,
         };
         let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();
-        if let Some(bounds) = resting.bounds {
-            (view.bounds, view.is_current) = (*bounds, true);
-        }
+        view.bounds.next = resting.settled_end.unwrap_or_default();
         view.open.clone_from(&writer.open);
         let calls_max = if is_shared {
             SHARED_CALLS_MAX

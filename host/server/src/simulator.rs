@@ -11,7 +11,7 @@
 //! |---|---|
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
-//! | [`simulation`], [`audit`], [`reading`], [`removals`] | compare the two |
+//! | [`simulation`], [`audit`], [`reading`], [`removals`], [`changes`] | compare the two |
 //! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`losses`], [`removed`], [`operator`] | choose what happens |
 //! | [`cases`] | sequences that the random runs do not reach |
 //! | [`checks`] | runs of their own, with users and a backend |
@@ -21,6 +21,7 @@
 
 mod audit;
 mod cases;
+mod changes;
 mod checks;
 mod client;
 mod clock;
@@ -73,6 +74,7 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut run = Self::without_operator(seed);
         (run.plan).draw_operator(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x69));
+        (run.plan).draw_catalog(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x71));
         run
     }
 

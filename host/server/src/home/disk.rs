@@ -5,7 +5,7 @@ use std::{
     io::{self, Read, Write},
     path::{Path, PathBuf},
     thread,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use proglog::{
@@ -19,7 +19,7 @@ use proglog_engine::{
 };
 
 use super::SharedStores;
-use crate::{Engine, EngineKind, Mode, Result};
+use crate::{Engine, EngineKind, Mode, Result, hash};
 
 /// The device and inode numbers of a directory.
 pub(crate) type Identity = (u64, u64);
@@ -65,6 +65,12 @@ pub(crate) trait Disk: Send + Sync {
     fn salvage(&self, file: &Path) -> Vec<u8>;
     /// Returns the names in a directory.
     fn names(&self, path: &Path) -> io::Result<Vec<String>>;
+    /// Returns whether a directory has more than `count` names, without reading them all.
+    fn has_more_than(&self, path: &Path, count: usize) -> bool;
+    /// Returns a hash of the names, sizes and modification times of the files in a directory.
+    fn stamp(&self, path: &Path) -> io::Result<u64>;
+    /// Returns when a file was created, or else its inode. Unlike the modification time, neither survives a copy.
+    fn birth(&self, file: &Path) -> u64;
     /// Creates or overwrites a file, and syncs its content.
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()>;
     /// Like [`Disk::write`], for a file that only its owner may read.
@@ -185,6 +191,29 @@ impl Disk for FileSystem {
     fn names(&self, path: &Path) -> io::Result<Vec<String>> {
         let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
         fs::read_dir(path)?.map(|it| it.map(name)).collect()
+    }
+
+    fn has_more_than(&self, path: &Path, count: usize) -> bool {
+        fs::read_dir(path).is_ok_and(|mut it| it.nth(count).is_some())
+    }
+
+    fn stamp(&self, path: &Path) -> io::Result<u64> {
+        let mut stamp = 0_u64;
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            let (name, found) = (entry.file_name(), entry.metadata()?);
+            let numbers = [found.len(), nanoseconds(found.modified()?)].map(u64::to_be_bytes);
+            // A sum does not depend on the order of the names.
+            stamp = stamp.wrapping_add(hash(
+                &[name.as_encoded_bytes(), numbers.as_flattened()].concat(),
+            ));
+        }
+        Ok(stamp)
+    }
+
+    fn birth(&self, file: &Path) -> u64 {
+        let created = fs::metadata(file).and_then(|it| it.created());
+        created.map_or_else(|_| self.identity(file).map_or(0, |it| it.1), nanoseconds)
     }
 
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {
@@ -371,6 +400,13 @@ impl Disk for FileSystem {
         }
         Ok(Box::new(DirectoryLock::acquire(path)?))
     }
+}
+
+fn nanoseconds(time: SystemTime) -> u64 {
+    let since = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    since.as_nanos().try_into().unwrap_or(u64::MAX)
 }
 
 /// Creates a file with the same owner as its directory, or truncates the existing file.

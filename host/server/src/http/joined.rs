@@ -1,4 +1,5 @@
-//! Brings a joined server up to date for a request, so that the request sees what other servers have acknowledged.
+//! Loads a request's stream before its handler runs. A joined server also brings it up to date, so that the request sees what
+//! other servers have acknowledged.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use super::{
     call::{Answer, Call},
 };
 use crate::{
-    ErrorKind, Outcome, blocking,
+    ErrorKind, Outcome, Streams, blocking,
     served::{Need, ServedLog},
 };
 
@@ -30,9 +31,9 @@ pub(super) enum Fresh {
 
 /// Confirms the log that the request's path names, and then calls `handler`.
 pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> Answer {
-    if !call.server.is_joined
-        || fresh == Fresh::Any
+    if fresh == Fresh::Any
         || fresh == Fresh::Stream && call.name().is_empty()
+        || is_current(&call.server, call.name(), fresh != Fresh::Peek)
     {
         return handler(call);
     }
@@ -70,15 +71,22 @@ pub(super) async fn load(server: &Server, name: &str) -> Outcome<()> {
     blocking::run(&server.calls, load).await
 }
 
-/// Confirms a stream, or the log at `/` if `name` is empty. Does nothing on a single server.
+/// Returns whether a log needs no confirmation. A single server only has to have the stream in memory.
+fn is_current(server: &Server, name: &str, is_use: bool) -> bool {
+    let must_load = |it: &Arc<Streams>| !name.is_empty() && it.must_load(name, is_use);
+    !server.is_joined && !server.streams.as_ref().is_some_and(must_load)
+}
+
+/// Confirms a stream, or the log at `/` if `name` is empty.
 pub(super) fn confirm(
     server: &Arc<Server>,
     name: &str,
     need: Need,
 ) -> impl Future<Output = Outcome<()>> + use<> {
-    let joined = (server.is_joined).then(|| (Arc::clone(server), name.to_owned()));
+    let outdated =
+        (!is_current(server, name, need.is_use)).then(|| (Arc::clone(server), name.to_owned()));
     async move {
-        let Some((server, name)) = joined else {
+        let Some((server, name)) = outdated else {
             return Ok(());
         };
         if name.is_empty() {
@@ -89,12 +97,12 @@ pub(super) fn confirm(
         }
         let streams = Arc::clone(server.streams()?);
         // Use the stream's own thread, so that waiting for one stream's NATS leader cannot exhaust the shared pool.
-        match streams.get(&name) {
-            Ok(stream) => {
+        match server.is_joined.then(|| streams.get(&name)) {
+            Some(Ok(stream)) => {
                 let confirm = move |_: &_, need| streams.confirm(&name, need);
                 stream.log().share_confirmation(need, confirm).await
             }
-            Err(_) => blocking::run(&server.calls, move || streams.confirm(&name, need)).await,
+            _ => blocking::run(&server.calls, move || streams.confirm(&name, need)).await,
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
             (caller.as_ref())
                 .is_none_or(|it| it.require(Right::Admin, LogName::Stream(name)).is_ok())
         };
-        let (kept, has_more) = streams.list_kept((&prefix, &after, limit), is_admin);
+        let (kept, has_more) = streams.list_kept((&prefix, &after, limit), is_admin)?;
         json(&Page {
             streams: &kept,
             next: kept.last().filter(|_| has_more).map(|it| &*it.name),

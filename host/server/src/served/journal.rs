@@ -44,13 +44,10 @@ use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
     blocking::{self, SecondThread},
     budget::BUDGET,
-    home::{
-        SPARE_INODES,
-        disk::{Disk, Guard, failed},
-    },
+    home::disk::{Disk, Guard, failed},
     lock,
     metrics::METRICS,
-    reserve::{Reserve, Space},
+    reserve::{LITTLE_SPACE, Reserve},
 };
 
 /// How many bytes a part preallocates with zeros at a time. Larger steps delay more than 1 % of commits.
@@ -337,10 +334,7 @@ impl Journal {
 
     /// Returns whether the disk is nearly full: little more is free than the spare space kept for removals.
     pub(crate) fn is_out_of_space(&self) -> bool {
-        !self.server.backend.space().free.covers(Space {
-            bytes: 2 << 20,
-            inodes: 2 * SPARE_INODES,
-        })
+        !self.server.backend.space().free.covers(LITTLE_SPACE)
     }
 
     /// Appends entries durably, if there are any. After an error they may or may not be replayed.

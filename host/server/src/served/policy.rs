@@ -90,6 +90,8 @@ pub(crate) trait Policy: Send {
         0
     }
 
+    /// Called after the bounds were published or withdrawn.
+    fn note_view(&self) {}
     /// Fills in the fields of `bounds` that depend on the policy. The caller has already set `lowest` and `next`.
     fn describe(&self, _bounds: &mut Bounds) {}
 

@@ -1,52 +1,56 @@
-//! The state of a served log that is kept while the log is idle.
+//! The state of a served log that is kept while the log is not in memory.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use proglog::Offset;
 use tokio::time::Instant;
 
-use super::{Bounds, ServedLog};
+use super::ServedLog;
 use crate::lock;
 
-/// A served log without its queue, its locks and its policy's state, which take most of its memory.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 pub(crate) struct Resting {
-    /// `None` until the log is first used.
-    pub(crate) bounds: Option<Box<Bounds>>,
     /// The time of the last use.
     pub(crate) used: Instant,
-    pub(super) is_settled: bool,
+    /// Set if no client has seen a later offset, so that the next append needs no new life unless the log is shorter.
+    pub(super) settled_end: Option<Offset>,
 }
 
 impl Resting {
     /// Set `is_new` if no client has seen any offset of the log yet.
     pub(crate) fn new(is_new: bool) -> Self {
-        Self {
-            bounds: None,
-            used: Instant::now(),
-            is_settled: is_new,
-        }
+        Self::after(Duration::ZERO, is_new.then_some(Offset(0)))
+    }
+
+    pub(crate) fn after(idle: Duration, settled_end: Option<Offset>) -> Self {
+        let used = Instant::now()
+            .checked_sub(idle)
+            .unwrap_or_else(Instant::now);
+        Self { used, settled_end }
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled_end.is_some()
     }
 }
 
 impl ServedLog {
-    /// Returns the state to keep when the log is evicted from memory, or `None` if it cannot be evicted now. The caller
-    /// must ensure that the `Arc` is not cloned meanwhile.
-    pub(crate) fn resting(self: &Arc<Self>) -> Option<Resting> {
+    /// Returns whether the next append needs no new life, or `None` if the log cannot leave memory now. The caller must
+    /// ensure that the `Arc` is not cloned meanwhile.
+    pub(crate) fn is_settled_at_rest(self: &Arc<Self>) -> Option<bool> {
         if Arc::strong_count(self) > 1 {
             return None;
         }
-        let (writer, view) = (lock(&self.writer), self.view.borrow());
+        let writer = lock(&self.writer);
         let is_plain = writer.open.is_none()
             && writer.failure.is_none()
-            && !writer.is_deleted
-            && view.tail.is_empty()
-            // A settled log must remember its end, to notice if its files become shorter.
-            && (view.is_current || !writer.is_settled)
+            && !self.has_tail()
             && self.readers.are_stored();
-        is_plain.then(|| Resting {
-            bounds: view.is_current.then(|| Box::new(view.bounds.clone())),
-            used: Instant::now() - self.idle(),
-            is_settled: writer.is_settled,
-        })
+        is_plain.then_some(writer.is_settled)
+    }
+
+    /// Returns whether all published records are in the log's own files.
+    pub(crate) fn is_stored(&self) -> bool {
+        !self.has_tail() && self.known_bounds().is_some()
     }
 }

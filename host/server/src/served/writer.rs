@@ -350,6 +350,7 @@ impl ServedLog {
             // Notify only if readers are subscribed. Later subscribers read the new view anyway.
             (has_changed || revision != view.bounds.revision) && self.view.receiver_count() > 0
         });
+        writer.policy.note_view();
         Ok(())
     }
 
@@ -361,6 +362,7 @@ impl ServedLog {
             (view.open, view.is_current) = (None, false);
             view.bounds.cuts += 1;
         });
+        writer.policy.note_view();
     }
 
     /// Returns the lowest offset, and the offset after the last record that is visible to readers.

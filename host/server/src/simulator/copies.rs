@@ -150,6 +150,7 @@ impl Simulation {
         self.disk.remove_directory(SNAPSHOT.as_ref()).unwrap();
         self.disk.sync_directory("/".as_ref()).unwrap();
         self.former.clear();
+        self.backend.may_reset = true;
         self.time.pass(self.time.until_tick_ms(1));
         // To the restored server, the time since the snapshot may look like a jump.
         self.time.has_jumped = true;

@@ -1,7 +1,9 @@
 //! A [`Volume`] as the server's [`Disk`], and as the [`Backend`] of its logs.
 
 use std::{
-    fmt, io,
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+    io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, Weak},
     time::{Duration, Instant},
@@ -36,6 +38,7 @@ impl SimulatedDisk {
     pub(super) fn new(plan: &Plan) -> Self {
         let mut volume = Volume::new(plan.has_shared_sync);
         volume.inodes = plan.has_inodes.then_some(100_000);
+        volume.seems_large = plan.seems_large;
         Self(Arc::new(Mutex::new(volume)))
     }
 
@@ -173,6 +176,23 @@ impl Disk for SimulatedDisk {
 
     fn names(&self, path: &Path) -> io::Result<Vec<String>> {
         self.directory(path)?.list()
+    }
+
+    fn has_more_than(&self, _: &Path, _: usize) -> bool {
+        self.volume().seems_large
+    }
+
+    /// A hash of the contents, since these files have no times. Unlike on a real disk, it also reveals flipped bits.
+    fn stamp(&self, path: &Path) -> io::Result<u64> {
+        let (files, mut hasher) = (self.volume().files(path)?, DefaultHasher::new());
+        for name in files.list()? {
+            (files.get(&name), name).hash(&mut hasher);
+        }
+        Ok(hasher.finish())
+    }
+
+    fn birth(&self, _: &Path) -> u64 {
+        0
     }
 
     fn write(&self, file: &Path, mut content: &[u8]) -> io::Result<()> {

@@ -63,6 +63,9 @@ pub(super) enum Action {
     Configure,
     /// Lets the time pass for which removed streams are kept.
     Outlast,
+    /// Lets the backend handle some pages of changes.
+    FollowChanges,
+    SpoilCatalog,
 }
 
 /// The relative frequency of each action, in runs that include the action.
@@ -156,6 +159,8 @@ pub(super) struct Plan {
     pub(super) has_shared_sync: bool,
     /// Whether the disk has a limit of inodes.
     pub(super) has_inodes: bool,
+    pub(super) seems_large: bool,
+    pub(super) has_backend: bool,
     actions: Vec<Action>,
 }
 
@@ -177,6 +182,8 @@ impl Plan {
             journal: None,
             has_shared_sync: false,
             has_inodes: false,
+            seems_large: false,
+            has_backend: false,
             actions,
         }
     }
@@ -232,6 +239,16 @@ impl Plan {
         if one_in(random, 3) {
             self.actions.extend(draw_actions(random, &OPERATOR_WEIGHTS));
         }
+    }
+
+    /// Gives half of the plans a follower of changes, and lets a third load their catalogs late.
+    pub(super) fn draw_catalog(&mut self, random: &mut Rng) {
+        (self.has_backend, self.seems_large) = (random.bool(), one_in(random, 3));
+        let weights = [
+            (Action::FollowChanges, 12 * usize::from(self.has_backend)),
+            (Action::SpoilCatalog, pick(random, &[0, 3])),
+        ];
+        self.actions.extend(draw_actions(random, &weights));
     }
 
     pub(super) fn action(&self, random: &mut Rng) -> Action {

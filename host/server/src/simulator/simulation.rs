@@ -6,6 +6,7 @@ use proglog::Durability;
 
 use super::{
     audit::Depth,
+    changes::Backend,
     client::{Answer, Call},
     clock::Time,
     disk::SimulatedDisk,
@@ -47,6 +48,7 @@ pub(super) struct Simulation {
     /// The states that replicas have seen, oldest first.
     pub(super) sights: [Vec<Sight>; NAMES],
     pub(super) readers: Vec<Reader>,
+    pub(super) backend: Backend,
     /// When the directory of each removed stream was first seen.
     pub(super) removed: BTreeMap<PathBuf, u64>,
     /// The records of each stream that has existed, by its id, and when it was first seen to be removed.
@@ -80,6 +82,7 @@ impl Simulation {
             bookmarks: Default::default(),
             sights: Default::default(),
             readers: Vec::new(),
+            backend: Backend::default(),
             removed: BTreeMap::new(),
             former: BTreeMap::new(),
             number: 0,

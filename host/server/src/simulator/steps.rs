@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{
     audit::Depth,
+    changes::PAGES_MAX,
     client::{Answer, Call},
     clock::{DAY_MS, HOUR_MS, TICK_MS},
     faults::{Fault, Outage},
@@ -88,6 +89,11 @@ impl Simulation {
             Action::Undelete => self.undelete(random, name)?,
             Action::Configure => self.configure(name)?,
             Action::Outlast => self.pass(random, 14 * ROUND_TICKS, fault)?,
+            Action::FollowChanges => {
+                let pages = pick(random, &[1, 2, PAGES_MAX, PAGES_MAX]);
+                self.follow_changes(random, pages)?;
+            }
+            Action::SpoilCatalog => self.spoil_catalog(random)?,
             Action::CloseLogs => self.close_logs(),
             Action::Checkpoint => self.checkpoint(random, name)?,
             Action::BreakDirectory => self.break_directory(random)?,
@@ -108,6 +114,9 @@ impl Simulation {
         self.settle(None, |_, _| Depth::Records)?;
         self.server().check_accounts(true)?;
         self.crash(Outage::PowerCut(seed >> 32), None)?;
+        if self.plan.has_backend {
+            self.follow_changes(&mut Rng::with_seed(seed), PAGES_MAX)?;
+        }
         self.server().check_accounts(true)?;
         self.settle(None, |_, _| Depth::Records)?;
         (0..NAMES).try_for_each(|name| self.check_settings(name))?;

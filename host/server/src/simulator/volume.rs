@@ -59,6 +59,8 @@ pub(super) struct Volume {
     /// The number of inodes that other programs use.
     foreign_inodes: u64,
     pub(super) is_crashed: bool,
+    /// Whether the server finds too many streams to compare them with its catalog at the start.
+    pub(super) seems_large: bool,
     /// Whether an operation has failed since [`Volume::heal`].
     pub(super) has_failed: bool,
     /// Extra time on the engines' clock only. Used to skip the pause before a failed log is reopened.

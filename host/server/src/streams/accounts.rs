@@ -1,31 +1,37 @@
 //! Counts each tenant's streams, forks and bytes. A stream is charged to its *owner*, the tenant that created it.
 //!
-//! Only the owner is stored, in `stream.json`. Startup counts the streams but opens no log, so an account's bytes are
-//! measured at its first quota check. For joined servers, the storage keeps the totals.
+//! A single server's catalog holds the [`Usage`] of every stream, so its accounts are exact. A joined server copies the
+//! totals from the storage, more often near a limit.
 
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, OnceLock, Weak,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
 };
 
-use proglog_engine::catalog::Totals;
+use proglog_engine::catalog::{Catalog, Totals};
 use tokio::{sync::Mutex as AsyncMutex, time::Instant};
 
-use super::{Config, OwnerKey};
+use super::{
+    Config, OwnerKey,
+    review::{GROWTH_MAX, Wanted},
+};
 use crate::{
     Outcome, Quota, Quotas, lock,
     quota::{exceeded, noun, raise},
 };
 
-/// The least time between two searches for the expired streams of an account that is at a limit.
-const REVIEW_EVERY: Duration = Duration::from_secs(1);
+/// An append accepts copied totals up to `remaining quota / BYTES_PER_SECOND` seconds old, clamped to `AGE_SECONDS`.
+const BYTES_PER_SECOND: u64 = 128 << 20;
+const AGE_SECONDS: (u64, u64) = (1, 30);
+/// Within this many streams or forks of an owner's limit, a joined server runs that owner's creations one at a time.
+const FEW_STREAMS: u64 = 256;
 /// Sentinel values of [`Usage::bytes`]. Both are charged as 0 bytes.
 pub(super) const UNMEASURED: u64 = u64::MAX - 1;
-pub(super) const RELEASED: u64 = u64::MAX;
+const RELEASED: u64 = u64::MAX;
 
 #[derive(Default)]
 pub(super) struct Accounts {
@@ -40,38 +46,29 @@ pub(super) struct Account {
     pub(super) bytes: AtomicU64,
     /// The number of streams whose sizes `bytes` does not include yet.
     pub(super) unmeasured: AtomicUsize,
-    pub(super) slots: Mutex<Slots>,
-    /// When the account was last updated by a review (see `review.rs`). Held during a review.
-    pub(super) reviewed: Mutex<Option<Instant>>,
-    /// The totals copied from the storage. Set only on a joined server, whose `slots` cover just the cached streams.
-    pub(super) copy: Option<Box<Mutex<CopiedTotals>>>,
+    /// The numbers of streams and of forks, including those that are being created.
+    pub(super) counts: Mutex<(u64, u64)>,
+    /// When expired streams were last searched for. Held during that search.
+    pub(super) searched: Mutex<Option<Instant>>,
+    /// Set only on a joined server, whose `counts` cover just the cached streams.
+    copy: Option<Box<Mutex<CopiedTotals>>>,
 }
 
 #[derive(Default)]
-pub(super) struct CopiedTotals {
-    pub(super) totals: Totals,
+struct CopiedTotals {
+    totals: Totals,
     /// When the totals were last requested from the storage.
-    pub(super) asked: Option<std::time::Instant>,
+    asked: Option<std::time::Instant>,
     /// The size of this server's appends since then.
-    pub(super) appended_bytes: u64,
-    pub(super) creating: Arc<AsyncMutex<()>>,
-}
-
-/// The streams of an account, including those that are being created.
-#[derive(Default)]
-pub(super) struct Slots {
-    pub(super) streams: Vec<Weak<Config>>,
-    /// The unused indexes of `streams`.
-    free: Vec<u32>,
-    pub(super) forks: u64,
+    appended_bytes: u64,
+    creating: Arc<AsyncMutex<()>>,
 }
 
 /// A stream's entry in its owner's account. The stream is charged until the entry is released or dropped.
 pub(super) struct Usage {
     pub(super) account: Arc<Account>,
-    slot: u32,
     is_fork: bool,
-    /// The size of `positions.json` in KiB, or 0 until this server writes it. Changed under the account's `slots`.
+    /// The size of `positions.json` in KiB, or 0 until this server writes it. Changed under the account's `counts`.
     positions_kib: AtomicU16,
     pub(super) bytes: AtomicU64,
 }
@@ -88,25 +85,31 @@ impl Accounts {
         self.quotas.get().unwrap_or(&Quotas::DEFAULT)
     }
 
-    /// Charges an existing stream to its owner, without checking the limits.
-    pub(super) fn count(&self, config: &mut Config) -> Option<Usage> {
-        let account = self.of(config.owner.as_mut()?);
-        account.unmeasured.fetch_add(1, SeqCst);
-        let slots = &mut lock(&account.slots);
-        Some(Usage::new(&account, slots, config, UNMEASURED))
+    /// Charges an existing stream to its owner, without checking the limits. `bytes` may be a sentinel.
+    pub(super) fn count(&self, owner: &mut OwnerKey, is_fork: bool, bytes: u64) -> Arc<Usage> {
+        let account = self.of(owner);
+        let usage = Usage::new(
+            &account,
+            &mut lock(&account.counts),
+            is_fork,
+            bytes.min(UNMEASURED),
+        );
+        if bytes == RELEASED {
+            usage.release();
+        }
+        usage
     }
 
     /// Charges a new stream of size `bytes` to its owner. Fails if that would exceed a limit.
-    pub(super) fn reserve(&self, config: &mut Config, bytes: u64) -> Outcome<Option<Usage>> {
+    pub(super) fn reserve(&self, config: &mut Config, bytes: u64) -> Outcome<Option<Arc<Usage>>> {
         let Some(account) = config.owner.as_mut().map(|it| self.of(it)) else {
             return Ok(None);
         };
         let (quota, is_fork) = (self.quotas().of(&account.owner), config.fork.is_some());
-        let slots = &mut lock(&account.slots);
-        account.check_slots(slots, quota, is_fork)?;
+        let counts = &mut lock(&account.counts);
+        account.check_slots(account.totals_with(**counts), quota, is_fork)?;
         account.check_bytes(quota, bytes)?;
-        account.replace(0, bytes);
-        Ok(Some(Usage::new(&account, slots, config, bytes)))
+        Ok(Some(Usage::new(&account, counts, is_fork, bytes)))
     }
 
     /// Fails if adding `bytes` would exceed the quota of the stream's owner.
@@ -138,10 +141,23 @@ impl Accounts {
 }
 
 impl Account {
-    pub(super) fn check_slots(&self, slots: &Slots, quota: &Quota, is_fork: bool) -> Outcome<()> {
-        let totals = self.copy.as_ref().map(|it| lock(it).totals);
-        let (streams, forks) =
-            totals.map_or((slots.count(), slots.forks), |it| (it.streams, it.forks));
+    pub(super) fn totals(&self) -> Totals {
+        self.totals_with(*lock(&self.counts))
+    }
+
+    fn totals_with(&self, counts: (u64, u64)) -> Totals {
+        let copied = self.copy.as_ref().map(|it| lock(it).totals);
+        let (streams, forks) = copied.map_or(counts, |it| (it.streams, it.forks));
+        let bytes = self.bytes.load(SeqCst);
+        Totals {
+            streams,
+            forks,
+            bytes,
+        }
+    }
+
+    pub(super) fn check_slots(&self, totals: Totals, quota: &Quota, is_fork: bool) -> Outcome<()> {
+        let Totals { streams, forks, .. } = totals;
         let (what, count_max) = if streams >= quota.streams_max {
             ("streams", quota.streams_max)
         } else if is_fork && forks >= quota.forks_max {
@@ -168,14 +184,58 @@ impl Account {
         )))
     }
 
-    pub(super) fn must_be_measured(&self, quota: &Quota) -> bool {
-        quota.bytes_max < u64::MAX && self.unmeasured.load(SeqCst) > 0
+    pub(super) fn has_unmeasured(&self) -> bool {
+        self.unmeasured.load(SeqCst) > 0
     }
 
-    /// Returns whether a request must wait for a review. Set `is_short` if the request would exceed a limit.
-    pub(super) fn needs_review(&self, quota: &Quota, is_short: bool) -> bool {
-        self.must_be_measured(quota)
-            || is_short && self.reviewed.try_lock().ok().is_none_or(|it| is_due(*it))
+    /// Copies the totals from the storage, if the account has a copy.
+    pub(super) fn refresh(&self, catalog: &dyn Catalog) -> Outcome<()> {
+        let Some(copy) = &self.copy else {
+            return Ok(());
+        };
+        let (asked, totals) = (
+            Some(std::time::Instant::now()),
+            catalog.totals(&self.owner)?,
+        );
+        let copy = &mut *lock(copy);
+        if asked >= copy.asked {
+            (copy.totals, copy.asked, copy.appended_bytes) = (totals, asked, 0);
+            self.bytes.store(totals.bytes, SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the copied totals are too old for a request, or `None` if the account is exact.
+    pub(super) fn is_outdated(&self, quota: &Quota, wanted: Wanted) -> Option<bool> {
+        let copy = lock(self.copy.as_ref()?);
+        let room = quota.bytes_max.saturating_sub(copy.totals.bytes);
+        let age_max =
+            Duration::from_secs((room / BYTES_PER_SECOND).clamp(AGE_SECONDS.0, AGE_SECONDS.1));
+        let is_recent = copy.asked.is_some_and(|it| it.elapsed() < age_max);
+        Some(
+            wanted.is_fork.is_some()
+                || !is_recent
+                || copy.appended_bytes + wanted.bytes >= room / GROWTH_MAX,
+        )
+    }
+
+    pub(super) fn note_append(&self, bytes: u64) {
+        self.copy
+            .iter()
+            .for_each(|it| lock(it).appended_bytes += bytes);
+    }
+
+    /// Returns the lock for a creation, if the totals are a copy and are near a limit.
+    pub(super) fn turn_to_create(
+        &self,
+        quota: &Quota,
+        wanted: Wanted,
+    ) -> Option<Arc<AsyncMutex<()>>> {
+        let copy = lock(self.copy.as_ref()?);
+        let Totals { streams, forks, .. } = copy.totals;
+        let is_near = streams + FEW_STREAMS > quota.streams_max
+            || wanted.is_fork == Some(true) && forks + FEW_STREAMS > quota.forks_max;
+        is_near.then(|| Arc::clone(&copy.creating))
     }
 
     /// Updates the account's totals after a [`Usage::bytes`] changed from `old` to `new`.
@@ -188,42 +248,40 @@ impl Account {
             // needed at once.
             let _ = (self.bytes).fetch_update(SeqCst, SeqCst, |it| Some(it.saturating_sub(freed)));
         }
-        if old == UNMEASURED {
-            self.unmeasured.fetch_sub(1, SeqCst);
+        let change = usize::from(new == UNMEASURED).wrapping_sub((old == UNMEASURED).into());
+        if change != 0 {
+            self.unmeasured.fetch_add(change, SeqCst);
         }
-    }
-}
-
-pub(super) fn is_due(reviewed: Option<Instant>) -> bool {
-    reviewed.is_none_or(|it| it.elapsed() >= REVIEW_EVERY)
-}
-
-impl Slots {
-    pub(super) fn count(&self) -> u64 {
-        (self.streams.len() - self.free.len()) as u64
     }
 }
 
 impl Usage {
-    fn new(account: &Arc<Account>, slots: &mut Slots, config: &Config, bytes: u64) -> Self {
-        let is_fork = config.fork.is_some();
-        let slot = slots.free.pop().unwrap_or_else(|| {
-            slots.streams.push(Weak::new());
-            u32::try_from(slots.streams.len() - 1).unwrap_or(u32::MAX)
-        });
-        slots.forks += u64::from(is_fork);
-        Self {
+    fn new(
+        account: &Arc<Account>,
+        counts: &mut (u64, u64),
+        is_fork: bool,
+        bytes: u64,
+    ) -> Arc<Self> {
+        *counts = (counts.0 + 1, counts.1 + u64::from(is_fork));
+        account.replace(0, bytes);
+        Arc::new(Self {
             account: Arc::clone(account),
-            slot,
             is_fork,
             positions_kib: AtomicU16::new(0),
             bytes: AtomicU64::new(bytes),
-        }
+        })
     }
 
-    /// Stores the stream in its account slot, so that quota reviews can find it.
-    pub(super) fn link(&self, stream: &Arc<Config>) {
-        lock(&self.account.slots).streams[self.slot as usize] = Arc::downgrade(stream);
+    pub(super) fn is_unmeasured(&self) -> bool {
+        self.bytes.load(SeqCst) == UNMEASURED
+    }
+
+    pub(super) fn is_released(&self) -> bool {
+        self.bytes.load(SeqCst) == RELEASED
+    }
+
+    pub(super) fn forget_size(&self) {
+        self.set(UNMEASURED);
     }
 
     /// Updates the stream's size, unless it was released.
@@ -234,10 +292,8 @@ impl Usage {
     /// Stops charging the stream to its owner, even if requests still hold references to it.
     pub(super) fn release(&self) {
         if self.set_if(RELEASED, |old| old != RELEASED) {
-            let slots = &mut *lock(&self.account.slots);
-            slots.streams[self.slot as usize] = Weak::new();
-            slots.free.push(self.slot);
-            slots.forks -= u64::from(self.is_fork);
+            let counts = &mut *lock(&self.account.counts);
+            *counts = (counts.0 - 1, counts.1 - u64::from(self.is_fork));
             self.set_positions(0);
         }
     }

@@ -1,18 +1,21 @@
 //! Finds one page of the streams that have changed since a cursor.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
+use tokio::time::Instant;
 
-use super::{Streams, followers::Follower};
+use super::{Streams, catalog::Stage, followers::Follower};
 use crate::{
-    Error, ErrorKind, Outcome, ServerError, blocking,
+    ErrorKind, Outcome, ServerError, blocking,
     served::{Bounds, Need},
     sha256,
 };
 
 /// How many logs are read in parallel, if the catalog lacks their ends.
 const READ_AT_ONCE: usize = 8;
+/// How long a page waits for the comparison after a start. It is not up to date until that has ended.
+const COMPARING_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct ChangePage {
     pub(crate) streams: Vec<(String, Changed)>,
@@ -44,15 +47,17 @@ impl Streams {
             Some(text) => (text.strip_prefix(&scope)).map_or(Since::Beginning, Since::Cursor),
             None => Since::Beginning,
         };
-        let catalog = self
-            .catalog()
-            .ok_or(Error::new(ErrorKind::Unsupported, "no catalog"))?;
+        let began = Instant::now();
+        self.load_catalog(Stage::Read)?;
+        self.load_catalog_while(Stage::Compared, || {
+            began.elapsed() < COMPARING_MAX && !self.is_stopping()
+        })?;
         let Changes {
             streams,
             cursor,
             is_reset,
             is_up_to_date,
-        } = catalog.changes(names, since, count)?;
+        } = self.catalog().changes(names, since, count)?;
         let lacks_end = |it: &Change| matches!(it, Change::Present(Entry { end: None, .. }));
         let threads = streams.iter().filter(|it| lacks_end(it)).count();
         let described = blocking::map(streams, threads.clamp(1, READ_AT_ONCE), |it| match it {
@@ -77,11 +82,28 @@ impl Streams {
         } else if let Some(end) = entry.end {
             return Ok(Changed::Present(end));
         }
-        let stream = self.get_confirmed(&entry.name, Need::metadata());
-        match stream.and_then(|it| it.log().current_bounds()) {
+        let (name, was_cached) = (&entry.name, self.cached(&entry.name).is_some());
+        let _pin = self.pin(name);
+        let found = self.confirm(name, Need::metadata()).and_then(|()| {
+            let stream = self.try_to_find(name)?.filter(|it| !it.is_deleted());
+            let stream = stream.ok_or(ServerError::NoSuchStream)?;
+            let bounds = stream.log().current_bounds()?;
+            if !was_cached {
+                self.evict(&stream);
+            }
+            Ok(bounds)
+        });
+        match found {
             Ok(bounds) => Ok(Changed::Present(end_of(&bounds))),
             Err(ServerError::NoSuchStream | ServerError::Deleted) => Ok(Changed::Removed(None)),
-            Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => Ok(Changed::Unreadable),
+            Err(ServerError::Log(error)) if error.kind() == ErrorKind::Corrupt => {
+                Ok(Changed::Unreadable)
+            }
+            // One stream must not hold up the others.
+            Err(ServerError::Log(_)) if let Some(own) = self.own_catalog() => {
+                own.read_again(name);
+                Ok(Changed::Unreadable)
+            }
             Err(error) => Err(error),
         }
     }

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use proglog_engine::catalog::Catalog;
 use tokio::time::Instant;
 
 use super::{Stream, Streams};
@@ -125,7 +126,7 @@ impl Streams {
         let home = self.home();
         (count > 0).then(|| {
             format!(
-                "{count} of the streams in {home} cannot be read; the server's first lines, and the answers to \
+                "{count} of the streams in {home} cannot be read; the server's standard error, and the answers to \
                  requests for them, say why and what to do"
             )
         })
@@ -153,8 +154,8 @@ impl Streams {
         for (name, _) in CONDITIONS {
             METRICS.set_condition(name, holding.contains(&name));
         }
-        if !self.is_joined() {
-            METRICS.streams.set(self.named().len() as u64);
+        if let Some(Ok(count)) = self.own_catalog().map(Catalog::count) {
+            METRICS.streams.set(count);
         }
         METRICS.streams_removed.set(self.remains.count() as u64);
         self.update_disk_metrics();

@@ -224,6 +224,27 @@ impl Config {
         home.write_json(CONFIG_FILE, self).map(drop)
     }
 
+    /// Returns the JSON of the fields that a catalog needs. It lacks the name and the id, so many streams can share it.
+    pub(super) fn template(&self) -> String {
+        let template = Self {
+            name: String::new(),
+            id: 0,
+            created_retention: None,
+            own_start: None,
+            cutting: None,
+            binding: None,
+            lives: Lives::default(),
+            ..self.clone()
+        };
+        serde_json::to_string(&template).unwrap_or_default()
+    }
+
+    /// Returns the content of a configuration with the settings of a [template](Config::template).
+    pub(super) fn from_template(template: &str, name: &str, id: u64) -> Vec<u8> {
+        let own = format!(r#""name":{},"id":{id},"#, serde_json::Value::from(name));
+        template.replacen(r#""name":"","id":0,"#, &own, 1).into()
+    }
+
     /// Starts a new life (a generation of offsets) at the end of the log, completing any pending truncation.
     pub(super) fn begin_life(&mut self, clock: &ServerClock, end: Offset) {
         self.lives.begin(clock.next_life(self.lives.latest()), end);
@@ -266,6 +287,11 @@ impl Config {
 }
 
 impl Expiry {
+    pub(super) const NEVER: Self = Self {
+        ttl_seconds: None,
+        expires_at: None,
+    };
+
     /// Returns `expires_at` in milliseconds since 1970.
     pub(super) fn at_ms(&self) -> Option<u64> {
         time_of(self.expires_at.as_ref()?).map(milliseconds)

@@ -4,14 +4,15 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        Arc, Mutex, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::SeqCst},
     },
 };
 
 use super::{
-    Config,
+    Config, Stream,
     accounts::{UNMEASURED, Usage},
+    catalog::Updates,
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
@@ -23,7 +24,7 @@ use crate::{
 pub(super) struct ConfigFile {
     pub(super) home: Home,
     /// The stream's entry in its owner's account.
-    pub(super) usage: Option<Usage>,
+    pub(super) usage: Option<Arc<Usage>>,
     /// Never held during I/O, because each request reads it.
     stored: Mutex<Arc<Config>>,
     /// Held while `stored` is changed, or the file is written.
@@ -38,6 +39,26 @@ pub(super) struct ConfigFile {
     pub(super) may_lack_log: AtomicBool,
     /// Whether the stream had no store when that was last checked.
     pub(super) is_log_lost: AtomicBool,
+    /// Whether the log has been opened for writing, which may have changed its files.
+    pub(super) was_opened: AtomicBool,
+    /// Where a single server's stream reports its changes.
+    catalog: OnceLock<(Arc<Updates>, Weak<Stream>)>,
+    unreported: AtomicU8,
+}
+
+/// The kinds of changes to a stream that its row in the catalog lacks.
+#[derive(Clone, Copy)]
+pub(super) struct Unreported(u8);
+
+impl Unreported {
+    pub(super) const RECORDS: Self = Self(1);
+    pub(super) const CONFIG: Self = Self(2);
+    /// Copied records, for which retention may be due already.
+    pub(super) const OLD_RECORDS: Self = Self(4);
+
+    pub(super) fn has(self, kind: Self) -> bool {
+        self.0 & kind.0 != 0
+    }
 }
 
 impl ConfigFile {
@@ -45,7 +66,7 @@ impl ConfigFile {
         home: Home,
         config: Arc<Config>,
         is_behind: bool,
-        usage: Option<Usage>,
+        usage: Option<Arc<Usage>>,
     ) -> Self {
         let stored = Mutex::new(config);
         Self {
@@ -58,6 +79,9 @@ impl ConfigFile {
             is_behind: AtomicBool::new(is_behind),
             is_in_doubt: AtomicBool::new(false),
             open_inode: AtomicU64::new(0),
+            was_opened: AtomicBool::new(false),
+            catalog: OnceLock::new(),
+            unreported: AtomicU8::new(0),
         }
     }
 
@@ -83,6 +107,35 @@ impl ConfigFile {
     /// Replaces the in-memory configuration with one that is already in the file.
     pub(super) fn set(&self, config: Config) {
         *lock(&self.stored) = Arc::new(config);
+        self.report(Unreported::CONFIG);
+    }
+
+    pub(super) fn report_to(&self, updates: &Arc<Updates>, stream: &Arc<Stream>) {
+        (self.catalog).get_or_init(|| (Arc::clone(updates), Arc::downgrade(stream)));
+    }
+
+    /// Queues the stream for the catalog, unless it is queued.
+    pub(super) fn report(&self, kind: Unreported) {
+        if let Some((updates, stream)) = self.catalog.get()
+            && !Unreported(self.unreported.load(SeqCst)).has(kind)
+            && self.unreported.fetch_or(kind.0, SeqCst) == 0
+        {
+            updates.push(stream, &self.get().name);
+        }
+    }
+
+    pub(super) fn take_unreported(&self) -> Unreported {
+        Unreported(self.unreported.swap(0, SeqCst))
+    }
+
+    /// Stops charging the stream to its owner.
+    pub(super) fn release_usage(&self) {
+        self.usage.iter().for_each(|it| it.release());
+    }
+
+    /// Returns whether the file may differ from the configuration in memory.
+    pub(super) fn may_differ(&self) -> bool {
+        self.is_behind.load(SeqCst) || self.is_in_doubt.load(SeqCst)
     }
 
     /// Changes the in-memory configuration by what `read` finds in the file. Runs one at a time, so that a slow read
@@ -178,6 +231,7 @@ impl ConfigFile {
 
     /// Remembers the directory's inode when the log is opened, and clears it when the log is closed.
     pub(super) fn set_open(&self, is_open: bool) {
+        self.was_opened.fetch_or(is_open, SeqCst);
         let inode = is_open.then(|| self.inode()).flatten();
         self.open_inode.store(inode.unwrap_or(0), SeqCst);
     }

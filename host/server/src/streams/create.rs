@@ -18,7 +18,6 @@ use tokio::sync::Semaphore;
 
 use super::{
     Config, Expiry, OwnerKey, Stream, StreamRetention, Streams,
-    accounts::Usage,
     checkpoint::Checkpoint,
     config::{Fork, home_of, media_type},
     joined::{add_fork, binding},
@@ -133,7 +132,9 @@ impl Streams {
             || create.objection.is_some()
             || create.messages.bytes() > COPIED_BYTES_MAX
             || self.settings.journal.is_none()
-            || self.named().contains_key(name)
+            || self.cached(name).is_some()
+            || self.named().building(name).is_some()
+            || self.own_catalog().and_then(|it| it.with_row(name, |_| ())).is_some()
             // The directory of a damaged stream may be in the middle of its removal.
             || self.damaged_count() > 0 && self.damage_of(name).is_some()
             || self.remains.is_in_doubt()
@@ -150,30 +151,49 @@ impl Streams {
         let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
             return Ok(None);
         };
-        let stream = Stream::new(config, home, &self.settings, Origin::NewInJournal, usage);
+        let stream = Stream::new(
+            config,
+            home,
+            &self.settings,
+            Origin::NewInJournal,
+            (usage, None),
+        );
         let log = stream.log();
         if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
             return Ok(None);
         }
-        let created = log
-            .create(stream.config.content(&stream.file.home)?, request)
-            .await;
-        if created.is_err() {
+        let description = stream.config.content(&stream.file.home)?;
+        {
+            let mut named = self.named();
+            // A request may have loaded a stream that the catalog did not have.
+            if named.contains_key(name) {
+                return Ok(None);
+            }
+            named.set_building(name, Some(stream.config.id));
+        }
+        let created = log.create(description, request).await;
+        if let Err(error) = &created {
+            if !error
+                .log_kind()
+                .is_some_and(ErrorKind::leaves_outcome_unknown)
+            {
+                self.named().set_building(name, None);
+            }
             // Release the quota now, not on drop: the journal's thread may briefly keep a reference.
-            stream.file.usage.iter().for_each(Usage::release);
+            stream.file.release_usage();
         }
         match created {
             Err(ServerError::Busy) => return Ok(None),
             Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
                 stream.is_leaving.store(true, SeqCst);
-                self.named().insert(name.to_owned(), stream);
+                self.named().insert(&stream);
                 return Err(error.into());
             }
             created => created?,
         };
         log.touch();
         let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
-        self.named().insert(name.to_owned(), Arc::clone(&stream));
+        self.register(&stream);
         Ok(Some((stream, bounds, true)))
     }
 
@@ -186,7 +206,11 @@ impl Streams {
             Some(stream) => bounds_if_like(&stream, &create).map(|_| (stream, false))?,
             None => {
                 let stream = self.build(name, home, create)?;
-                self.named().insert(name.to_owned(), Arc::clone(&stream));
+                self.register(&stream);
+                // A deletion of the source trusts the catalog's forks, also after a kill.
+                if stream.config.fork.is_some() {
+                    self.store_catalog();
+                }
                 (stream, true)
             }
         };
@@ -256,15 +280,15 @@ impl Streams {
     /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
     /// Fails if such a stream still has forks.
     fn existing(&self, name: &str, home: &Home) -> Outcome<Option<Arc<Stream>>> {
-        if !self.named().contains_key(name)
-            && let Some(config) = self.adopt(home)?
-        {
-            // Finish an earlier creation, which may have failed before the stream's name became durable.
-            home.backend
-                .finish(config.id)
-                .inspect_err(|_| drop(self.named().remove(name)))?;
+        let failed = self.named().building(name);
+        if let Some(id) = failed {
+            // Finish an earlier creation, which has failed before the stream's name became durable.
+            if Config::read(home)?.is_some() {
+                home.backend.finish(id)?;
+            }
+            self.named().set_building(name, None);
         }
-        let Some(stream) = self.find(name) else {
+        let Some(stream) = self.load_stream(name)? else {
             return Ok(None);
         };
         if !stream.is_ending() {
@@ -323,26 +347,33 @@ impl Streams {
         // Void any journal entries left by an earlier, failed creation.
         self.void_entries(&[name])?;
         let unfinished = Home::of(home.backend.begin(config.id)?);
+        let set_building = |id| {
+            self.own_catalog()
+                .map(|_| self.named().set_building(name, id))
+        };
+        set_building(Some(config.id));
         let filled = self.fill(
             &unfinished,
             &config,
             source.as_deref().zip(edition),
             &requests,
         );
-        let built = filled.and_then(|()| {
-            self.store_precautions();
-            home.backend.finish(config.id).map_err(|error| {
-                // The rename may have happened despite the error, so discard the stream. If that fails too, the next
-                // request to create the stream finds it.
-                if home.backend.path().is_some()
-                    && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
-                {
-                    let discarded = self.remains.add(&home, Some(&config), self.wall_ms());
-                    let _ = discarded.and_then(|()| self.remains.sync());
-                }
-                error.into()
-            })
-        });
+        let built = filled
+            .inspect_err(|_| _ = set_building(None))
+            .and_then(|()| {
+                self.store_precautions();
+                home.backend.finish(config.id).map_err(|error| {
+                    // The rename may have happened despite the error, so discard the stream. If that fails too, the next
+                    // request to create the stream finds it.
+                    if home.backend.path().is_some()
+                        && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
+                    {
+                        let discarded = self.remains.add(&home, Some(&config), self.wall_ms());
+                        let _ = discarded.and_then(|()| self.remains.sync());
+                    }
+                    error.into()
+                })
+            });
         if built.is_err() && unfinished.backend.delete().is_err() {
             // Remember the leftover files, so that a redaction can delete the records copied into them.
             self.remains.adopt(&unfinished);
@@ -353,7 +384,7 @@ impl Streams {
             home,
             &self.settings,
             Origin::New,
-            usage,
+            (usage, None),
         ))
     }
 

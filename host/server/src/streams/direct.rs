@@ -1,7 +1,7 @@
 //! Lets the command line manage streams directly in the storage. It acts as one more joined server, or as the server of
 //! a directory that has none.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use proglog::Options;
@@ -14,7 +14,7 @@ use crate::{
     reserve::Reserve,
     served::Need,
     streams::{
-        Changeable, Config, Create, Expiry, ForkFrom, Selection, SettingsChange, StreamRetention,
+        Changeable, Create, Expiry, ForkFrom, Listed, Selection, SettingsChange, StreamRetention,
         is_reserved,
     },
 };
@@ -54,6 +54,10 @@ impl DirectStreams {
             disk_reserve_bytes: Reserve::stored_bytes(&server),
         };
         let streams = Streams::open_in(server.clone(), Options::new(), limits)?;
+        streams
+            .own_catalog()
+            .inspect(|it| it.is_command.store(true, SeqCst));
+        streams.load_forks()?;
         Ok(Self {
             server,
             streams,
@@ -97,7 +101,7 @@ impl DirectStreams {
             }
         };
         let (streams, has_more): (Vec<_>, _) = if listing == Listing::Removed {
-            let (kept, has_more) = self.streams.list_kept((prefix, after, limit), |_| true);
+            let (kept, has_more) = plain(self.streams.list_kept((prefix, after, limit), |_| true))?;
             (
                 kept.iter().map(|it| listed(&it.name, json!(it))).collect(),
                 has_more,
@@ -110,7 +114,8 @@ impl DirectStreams {
                 limit,
                 caller: None,
             }))?;
-            let describe = |config: &Arc<Config>| {
+            let describe = |found: &Listed| {
+                let config = &found.0;
                 let mut details = json!(config.expiry);
                 details["content_type"] = json!(config.content_type);
                 if let Some(Ok(bytes)) =

@@ -25,7 +25,7 @@ impl Streams {
             !is_kept || self.is_kept_enough(removed_ms) || is_oldest() && self.is_disk_low()
         };
         let deleted = (streams.iter()).filter(|it| it.is_deleted() && !it.is_empty.load(SeqCst));
-        for stream in deleted.filter(|_| !self.is_joined()).filter(is_due) {
+        for stream in deleted.filter(is_due) {
             let _no_stop = self.removing.read().unwrap_or_else(PoisonError::into_inner);
             if let Some(_claim) = self.claims.try_claim(&[&stream.config.name])
                 && !self.is_stopping()

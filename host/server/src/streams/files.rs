@@ -1,6 +1,6 @@
 //! The table of metadata files that a server keeps beside its logs. Used for copying, `verify` and `repair`.
 //!
-//! It omits the files that are never copied. The server recreates `gaps.json` and the spare space, and
+//! It omits the files that are never copied. The server recreates `gaps.json`, its catalog and the spare space, and
 //! `signing-key.json` is left out so that a backup cannot sign tokens. Only joined servers use `forks.json` and
 //! `removed.json`. The first to start on a copy rebuilds them, from the forks' configurations and the server's clock.
 
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 
-use super::{Config, checkpoint, clock, removal, summary};
+use super::{Config, catalog, checkpoint, clock, summary};
 use crate::{
     Home, Result,
     home::CONFIG_FILE,
@@ -66,10 +66,10 @@ pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
         loses: "the names of the latest removed streams, and the last trusted time; at its next start, the server recovers it from the streams' last records",
     },
     MetadataFile {
-        name: removal::FILE,
+        name: catalog::SEAL_FILE,
         is_of_server: true,
-        check: parses::<removal::Expired>,
-        loses: "the list of streams that had expired at the last stop; their time to live begins again",
+        check: parses::<catalog::Seal>,
+        loses: "when the streams were last used; every time to live begins again",
     },
 ];
 

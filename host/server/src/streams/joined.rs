@@ -4,11 +4,8 @@
 //! A deletion or an expiry happens when [`Mark::End`] is stored in the stream's log, so it is ordered among the appends.
 //! Whichever server sees that mark erases the stream, or records it as deleted while it has forks.
 
-mod cache;
-mod checks;
 mod forks;
 pub(super) mod inherited_trace;
-mod totals;
 
 use std::{
     num::NonZero,
@@ -19,14 +16,9 @@ use std::{
 
 use proglog_engine::joined::{Mark, Tip, lost_race};
 
-pub(crate) use self::cache::Pin;
-pub(super) use self::{
-    cache::Cache,
-    forks::{add_fork, finished_forks},
-};
+pub(super) use self::forks::{add_fork, finished_forks};
 use super::{
-    Config, Stream, Streams, accounts::Usage, clock::ServerClock, config_file::ConfigFile, home_of,
-    policy::use_step, stream::Origin,
+    Config, Stream, Streams, clock::ServerClock, config_file::ConfigFile, home_of, stream::Origin,
 };
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
@@ -38,9 +30,6 @@ use crate::{
 /// How long a stream's log must be absent to count as lost. NATS may list a new log late, and a concurrent request may
 /// put an erased stream back into the cache.
 const MISSING_AFTER: Duration = Duration::from_secs(2);
-/// Caps the extra time to live granted after a storage recovery, so that regular restarts cannot keep a stream for
-/// ever.
-const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 const FAR_FROM_EXPIRY: Duration = Duration::from_secs(30);
 
 impl Streams {
@@ -48,17 +37,19 @@ impl Streams {
         self.cache.is_some()
     }
 
-    /// Like [`Streams::get`]. A joined server first confirms the stream.
+    /// Like [`Streams::get`], but first confirms the stream.
     pub(crate) fn get_confirmed(&self, name: &str, need: Need) -> Outcome<Arc<Stream>> {
         let _pin = self.pin(name);
-        if self.is_joined() {
-            self.confirm(name, need)?;
-        }
+        self.confirm(name, need)?;
         self.get(name)
     }
 
-    /// Refreshes the cached stream and its bounds from the shared storage. Removes the stream if it has expired.
+    /// Refreshes the cached stream and its bounds from the shared storage. Removes the stream if it has expired. A
+    /// single server only loads the stream.
     pub(crate) fn confirm(&self, name: &str, mut need: Need) -> Outcome<()> {
+        if !self.is_joined() {
+            return self.load(name, need.is_use);
+        }
         let mut without_log: Option<(u64, Instant)> = None;
         until_won(|| {
             let cached = self.find(name);
@@ -97,11 +88,7 @@ impl Streams {
         let log = stream.log();
         let tip = log.confirm(need.since, need.with_metadata)?;
         if !tip.has_ended {
-            let has_time = || {
-                !self
-                    .time_left(&stream.current(), tip.idle, tip.now_ms)
-                    .is_zero()
-            };
+            let has_time = || !stream.time_left(Some(&tip)).is_zero();
             // Read the settings again before an expiry: another server may have just changed them.
             let has_changed = || stream.file.follow_settings().map(|()| has_time());
             if has_time() || has_changed().map_err(|it| log.unless_erased(it.into()))? {
@@ -214,30 +201,9 @@ impl Streams {
     }
 
     /// Stops charging a cached, deleted stream to its owner once that owner has no forks of it.
-    fn recount(&self, name: &str) -> Outcome<()> {
+    pub(super) fn recount(&self, name: &str) -> Outcome<()> {
         let deleted = self.find(name).filter(|it| it.is_deleted());
         deleted.map_or(Ok(()), |it| self.finish_removal(&it, true, None))
-    }
-
-    /// Like [`time_left`], but restarts the time to live after a storage recovery, which may lose last-use times.
-    /// Of the recoveries after the stream was due, only the first counts, since a database that sleeps has many.
-    fn time_left(&self, config: &Config, idle: Duration, now_ms: u64) -> Duration {
-        let (mut by_ttl, by_time) = time_left(config, &self.settings.clock, idle, now_ms);
-        if let Some((ttl, catalog)) = config.expiry.ttl_seconds.zip(self.catalog())
-            && by_ttl.is_zero()
-        {
-            let ttl = Duration::from_secs(ttl);
-            let (grace_max, overdue) = (ttl.min(GRACE_MAX), idle.saturating_sub(ttl));
-            // If the storage does not answer, assume that it has just recovered, so that the stream does not expire.
-            by_ttl = catalog.recoveries().map_or(grace_max, |all| {
-                let counted = all
-                    .iter()
-                    .take(all.partition_point(|it| it.age > overdue) + 1);
-                let graces = counted.map(|it| it.outage.min(grace_max).saturating_sub(it.age));
-                graces.max().unwrap_or_default()
-            });
-        }
-        by_ttl.min(by_time)
     }
 
     /// Reads and caches the stream that has this name now.
@@ -246,21 +212,10 @@ impl Streams {
             return Ok(None);
         };
         let config = self.note_damage(&home, Config::read(&home))?;
-        Ok(config.map(|it| self.register(it, home)))
+        Ok(config.map(|it| self.cache_stored(it, home)))
     }
 
-    fn note_damage<T>(&self, home: &Home, read: Result<T>) -> Result<T> {
-        let mut damaged = lock(&self.damaged);
-        match &read {
-            Ok(_) if damaged.is_empty() => {}
-            Ok(_) => drop(damaged.remove(&home.to_string())),
-            Err(error) if error.kind() == ErrorKind::Unavailable => {}
-            Err(error) => drop(damaged.insert(home.to_string(), error.clone())),
-        }
-        read
-    }
-
-    fn register(&self, config: Config, home: Home) -> Arc<Stream> {
+    fn cache_stored(&self, config: Config, home: Home) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
         self.find(&config.name)
             .unwrap_or_else(|| self.cache(self.stored_stream(config, home, Origin::Files)))
@@ -269,7 +224,7 @@ impl Streams {
     /// Drops an erased stream from the cache.
     fn forget(&self, stream: &Arc<Stream>) {
         let mut named = self.named();
-        if (named.get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream)) {
+        if named.has(stream) {
             named.remove(&stream.config.name);
         }
         drop(named);
@@ -277,7 +232,7 @@ impl Streams {
         log.mark_deleted();
         // Ignore errors: the records are gone.
         let _ = log.close();
-        stream.file.usage.iter().for_each(Usage::release);
+        stream.file.release_usage();
     }
 }
 
@@ -304,7 +259,9 @@ impl Stream {
     pub(crate) fn is_far_from_expiry(&self) -> bool {
         let config = self.current();
         let is_far = |tip: Tip| {
-            let (by_ttl, by_time) = time_left(&config, &self.settings.clock, tip.idle, tip.now_ms);
+            let (by_ttl, by_time) = self
+                .settings
+                .times_left(&config.expiry, tip.idle, tip.now_ms);
             by_ttl.min(by_time) > FAR_FROM_EXPIRY
         };
         config.expiry == Default::default() || self.log().aged_tip().is_some_and(is_far)
@@ -319,24 +276,6 @@ pub(super) fn join(server: &Home) -> Result<()> {
             inherited_trace::store(server, it.catalog())
         })
     })
-}
-
-/// Returns the time left under `ttl_seconds` and under `expires_at`, or [`Duration::MAX`] for an unset limit. `idle`
-/// and `now_ms` come from the storage's clock.
-fn time_left(
-    config: &Config,
-    clock: &ServerClock,
-    idle: Duration,
-    now_ms: u64,
-) -> (Duration, Duration) {
-    // Add a margin: other servers may learn of a use up to two `use_step` intervals late.
-    let lasts = |ttl| Duration::from_secs(ttl).saturating_add(2 * use_step(ttl));
-    let until =
-        |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(clock.now_ms().min(now_ms)));
-    (
-        (config.expiry.ttl_seconds).map_or(Duration::MAX, |ttl| lasts(ttl).saturating_sub(idle)),
-        config.expiry.at_ms().map_or(Duration::MAX, until),
-    )
 }
 
 /// Returns the [`Config::binding`] to the log with this identity. `None` on a single server.

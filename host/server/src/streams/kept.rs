@@ -10,8 +10,9 @@ use tokio::sync::Semaphore;
 
 use super::{
     Config, Stream, Streams,
-    accounts::Usage,
+    accounts::{UNMEASURED, Usage},
     remains::{Held, RemovedStream},
+    review::stored_bytes,
     stream::Origin,
 };
 use crate::{Copies, Error, ErrorKind, Home, Outcome, ServerError, blocking, served::ServedLog};
@@ -46,7 +47,8 @@ impl Streams {
         &self,
         (prefix, after, limit): (&str, &str, usize),
         visible: impl Fn(&str) -> bool,
-    ) -> (Vec<Kept>, bool) {
+    ) -> Outcome<(Vec<Kept>, bool)> {
+        self.load_forks()?;
         let is_wanted = |name: &str| name.starts_with(prefix) && name > after && visible(name);
         let mut found: Vec<(String, u64, Home)> = Vec::new();
         self.remains.visit_from(prefix.max(after), |name, removed| {
@@ -72,12 +74,12 @@ impl Streams {
         let describe = |(name, removed_ms, home)| Kept {
             name,
             removed_ms,
-            bytes: self.stored_bytes(&home).ok(),
+            bytes: stored_bytes(self.home(), &home).ok(),
         };
-        (
+        Ok((
             found.into_iter().take(count).map(describe).collect(),
             has_more,
-        )
+        ))
     }
 
     /// Claims a name, and then runs `work` with one of `threads`.
@@ -134,8 +136,10 @@ impl Streams {
         }
         // Without this, a replay could repeat a deletion that is in the journal.
         self.void_entries(&[name])?;
+        self.named().set_building(name, Some(config.id));
         let moved = held.move_to(&home);
         if moved.is_err() && Config::read(&home).ok().flatten().is_none() {
+            self.named().set_building(name, None);
             moved.clone()?;
         }
         let stream = self.register_again(config, home, usage);
@@ -144,7 +148,7 @@ impl Streams {
 
     fn undelete_in_place(&self, old: &Stream) -> Outcome<Arc<Stream>> {
         let (mut config, home) = (Config::clone(&old.current()), old.file.home.clone());
-        let is_charged = old.file.usage.is_some() && !old.is_released();
+        let is_charged = old.file.usage.as_ref().is_some_and(|it| !it.is_released());
         let mut usage = match is_charged {
             true => None,
             false => self.reserve_again(&mut config, &home)?,
@@ -153,17 +157,20 @@ impl Streams {
         old.file.update(|it| it.clone_from(&config))?;
         // Ignore errors: the next opening recovers the log.
         let _ = old.log().close();
-        self.settings.forks.remove(&old.config);
         if is_charged {
-            old.file.usage.iter().for_each(Usage::release);
-            usage = self.settings.accounts.count(&mut config);
+            old.file.release_usage();
+            let (accounts, is_fork) = (&self.settings.accounts, config.fork.is_some());
+            usage = config
+                .owner
+                .as_mut()
+                .map(|it| accounts.count(it, is_fork, UNMEASURED));
         }
         Ok(self.register_again(config, home, usage))
     }
 
     /// Charges a removed stream to its owner. Fails if that would exceed a limit.
-    fn reserve_again(&self, config: &mut Config, home: &Home) -> Outcome<Option<Usage>> {
-        (self.settings.accounts).reserve(config, self.stored_bytes(home).unwrap_or(0))
+    fn reserve_again(&self, config: &mut Config, home: &Home) -> Outcome<Option<Arc<Usage>>> {
+        (self.settings.accounts).reserve(config, stored_bytes(self.home(), home).unwrap_or(0))
     }
 
     /// Clears all that would remove a stream again at once. Returns whether there was any.
@@ -176,10 +183,11 @@ impl Streams {
         *config != before
     }
 
-    fn register_again(&self, config: Config, home: Home, usage: Option<Usage>) -> Arc<Stream> {
+    fn register_again(&self, config: Config, home: Home, usage: Option<Arc<Usage>>) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
-        let stream = Stream::new(config, home, &self.settings, Origin::Files, usage);
-        (self.named()).insert(stream.config.name.clone(), Arc::clone(&stream));
+        let stream = Stream::new(config, home, &self.settings, Origin::Files, (usage, None));
+        self.register(&stream);
+        self.store_catalog();
         stream
     }
 
@@ -227,9 +235,13 @@ impl Streams {
             let removed = this.remains.named(name).pop().ok_or(error.clone())?;
             let home = this.remains.home_of(removed);
             let config = Config::read(&home)?.ok_or(error)?;
-            let stream = Stream::new(config, home, &this.settings, Origin::Files, None);
-            this.settings.forks.remove(&stream.config);
-            Ok(stream)
+            Ok(Stream::new(
+                config,
+                home,
+                &this.settings,
+                Origin::Files,
+                (None, None),
+            ))
         };
         let stream = Arc::clone(&self).with_claim(name, threads, find).await?;
         self.redact(stream, offset, visible).await
@@ -248,8 +260,9 @@ impl Streams {
     /// Returns the stream of this name, after removing it if it has expired or its deletion has begun. A stream with
     /// forks stays.
     fn without_ending(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
+        self.load_forks()?;
         let ending = self
-            .find(name)
+            .try_to_find(name)?
             .filter(|it| it.is_ending() && !self.is_joined());
         ending.map_or(Ok(()), |it| self.with_space(|| self.remove(&it)))?;
         Ok(self.find(name))

@@ -1,11 +1,13 @@
-//! Finds one page of the list of streams: in memory, or on a joined server in the storage's catalog.
+//! Finds one page of the list of streams in the catalog.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use proglog::Offset;
-use proglog_engine::catalog::Entry;
+use proglog_engine::catalog::{End, Entry};
 
-use super::{Config, Expiry, Stream, Streams, stream::Details};
+use super::{
+    Config, Expiry, Stream, Streams, catalog::Stage, review::stored_bytes, stream::Details,
+};
 use crate::{
     Outcome, ServerError,
     access::Caller,
@@ -30,18 +32,19 @@ pub(crate) struct Selection {
     pub(crate) caller: Option<Arc<Caller>>,
 }
 
-/// The configuration of each stream, and `None` for each group.
-type Page = BTreeMap<String, Option<Arc<Config>>>;
+/// A stream's configuration, and its end if the catalog knows that.
+pub(crate) type Listed = Arc<(Config, Option<End>)>;
+/// Has `None` for each group.
+type Page = BTreeMap<String, Option<Listed>>;
 /// A name, with its configuration if clients can use the stream.
-type Candidate = (String, Option<Arc<Config>>);
+type Candidate = (String, Option<Listed>);
 
 impl Streams {
     /// Returns the first selected streams that clients can use, and whether there are more.
     pub(crate) fn list(&self, selection: &Selection) -> Outcome<(Page, bool)> {
         let (mut page, limit, mut opened) = (Page::new(), selection.limit, 0);
-        if let Some(catalog) = self.catalog() {
-            catalog.refresh()?;
-        }
+        self.load_catalog(Stage::Listed)?;
+        self.catalog().refresh()?;
         let mut from = selection.past(&selection.after);
         if selection.after.is_empty() {
             // Include the empty name, under which a catalog lists damaged streams.
@@ -82,22 +85,14 @@ impl Streams {
         count: usize,
         opened: &mut usize,
     ) -> Outcome<Vec<Candidate>> {
-        let Some(catalog) = self.catalog() else {
-            let streams = self.named().range(names, count);
-            let config = |it: &Stream| (!it.is_ending()).then(|| it.current());
-            return Ok(Vec::from_iter(
-                streams
-                    .iter()
-                    .map(|it| (it.config.name.clone(), config(it))),
-            ));
-        };
         let candidate = |entry: Entry| {
             let config = self
                 .config_in(&entry)
                 .filter(|it| !self.has_ended(&entry, it, opened));
-            (entry.name, config.map(Arc::new))
+            (entry.name, config.map(|it| Arc::new((it, entry.end))))
         };
-        Ok(catalog
+        Ok(self
+            .catalog()
             .list(names, count)?
             .into_iter()
             .map(candidate)
@@ -155,7 +150,7 @@ impl Streams {
         let bounds = match stream.known_bounds() {
             Some(bounds) => bounds,
             None if stream.awake_log().is_none() && !self.is_joined() => {
-                return Ok(self.stored_bytes(&stream.file.home)?);
+                return Ok(stored_bytes(self.home(), &stream.file.home)?);
             }
             None => stream.log().current_bounds()?,
         };

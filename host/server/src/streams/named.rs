@@ -1,12 +1,9 @@
 //! The streams in a server's memory, by their names.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    ops::{Bound, Deref, Range},
-    sync::Arc,
-};
+use std::{collections::HashMap, hash::BuildHasher, ops::Deref, sync::Arc};
 
 use super::Stream;
+use crate::Home;
 
 #[cfg(not(test))]
 type NameHasher = std::hash::RandomState;
@@ -14,35 +11,74 @@ type NameHasher = std::hash::RandomState;
 #[cfg(test)]
 type NameHasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 
-/// Streams by name: a hash table for fast lookups, and sorted names for listings.
-#[derive(Default)]
+const TICKETS: usize = 256;
+
 pub(super) struct Named {
     streams: HashMap<String, Arc<Stream>, NameHasher>,
-    sorted: BTreeSet<Box<[u8]>>,
+    /// The ids of the streams that are being created or brought back. Their files may exist, but are not durable yet.
+    building: HashMap<String, u64>,
+    /// Counters of the changes to both maps, each for a share of the names.
+    tickets: [u32; TICKETS],
 }
 
 impl Named {
-    pub(super) fn insert(&mut self, name: String, stream: Arc<Stream>) -> Option<Arc<Stream>> {
-        self.sorted.insert(name.as_bytes().into());
-        self.streams.insert(name, stream)
+    pub(super) fn new() -> Self {
+        Self {
+            streams: HashMap::default(),
+            building: HashMap::new(),
+            tickets: [0; TICKETS],
+        }
     }
 
-    pub(super) fn get_or_insert(&mut self, name: String, stream: Arc<Stream>) -> &Arc<Stream> {
-        self.sorted.insert(name.as_bytes().into());
-        self.streams.entry(name).or_insert(stream)
+    pub(super) fn insert(&mut self, stream: &Arc<Stream>) {
+        let name = &stream.config.name;
+        self.set_building(name, None);
+        self.streams.insert(name.clone(), Arc::clone(stream));
     }
 
     pub(super) fn remove(&mut self, name: &str) -> Option<Arc<Stream>> {
-        self.sorted.remove(name.as_bytes());
+        self.set_building(name, None);
         self.streams.remove(name)
     }
 
-    /// Returns the first `count` streams whose names are in a range, which must not be empty.
-    pub(super) fn range(&self, names: Range<&[u8]>, count: usize) -> Vec<Arc<Stream>> {
-        let names = (Bound::Included(names.start), Bound::Excluded(names.end));
-        let names = self.sorted.range::<[u8], _>(names).take(count);
-        Vec::from_iter(names.filter_map(|it| self.streams.get(str::from_utf8(it).ok()?).cloned()))
+    pub(super) fn has(&self, stream: &Arc<Stream>) -> bool {
+        (self.get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream))
     }
+
+    /// Hides a name's files from requests while it has an id, until its stream is inserted.
+    pub(super) fn set_building(&mut self, name: &str, id: Option<u64>) {
+        let ticket = &mut self.tickets[share(self.streams.hasher(), name)];
+        *ticket = ticket.wrapping_add(1);
+        match id {
+            Some(id) => self.building.insert(name.to_owned(), id),
+            None => self.building.remove(name),
+        };
+    }
+
+    pub(super) fn building(&self, name: &str) -> Option<u64> {
+        self.building.get(name).copied()
+    }
+
+    /// Returns whether a stream is being built in this temporary home.
+    pub(super) fn is_building(&self, home: &Home) -> bool {
+        let place = home.to_string();
+        (self.building.values())
+            .any(|id| place.ends_with(&format!("{}{id:016x}", crate::home::UNFINISHED)))
+    }
+
+    /// Returns a number that changes when a stream of this name is built, inserted or removed.
+    pub(super) fn ticket(&self, name: &str) -> u32 {
+        self.tickets[share(self.streams.hasher(), name)]
+    }
+
+    /// Frees the memory of a table that many streams have left.
+    pub(super) fn shrink(&mut self) {
+        self.streams.shrink_to(4 * self.streams.len());
+    }
+}
+
+fn share(hasher: &NameHasher, name: &str) -> usize {
+    usize::from(hasher.hash_one(name).to_le_bytes()[0])
 }
 
 impl Deref for Named {

@@ -18,7 +18,7 @@ use super::{
     Settings,
     checkpoint::Checkpoint,
     config::{Config, Intent},
-    config_file::ConfigFile,
+    config_file::{ConfigFile, Unreported},
     lost, summary,
 };
 use crate::{
@@ -185,7 +185,7 @@ impl StreamPolicy {
 
     /// Fails if adding `bytes` would exceed the owner's quota.
     fn check_owner(&self, bytes: u64) -> Outcome<()> {
-        (self.settings.accounts).check_room(self.file.usage.as_ref(), bytes)
+        (self.settings.accounts).check_room(self.file.usage.as_deref(), bytes)
     }
 
     /// Returns whether `bytes` more would exceed the owner's quota, and retention might free some space.
@@ -450,6 +450,9 @@ impl Policy for StreamPolicy {
         let effect = last_effect(append.records, last);
         // Skip a retry that only the engine recognized. Its `offsets` are those of the first attempt, already applied.
         if offsets.end > self.checkpoint.next {
+            if append.options.copied || append.records.iter().any(|it| it.appended_ms.is_some()) {
+                self.file.report(Unreported::OLD_RECORDS);
+            }
             self.checkpoint.apply(append, offsets.clone());
             self.count(append.bytes());
         }
@@ -557,6 +560,10 @@ impl Policy for StreamPolicy {
             self.store_checkpoint(engine)?;
         }
         Ok(())
+    }
+
+    fn note_view(&self) {
+        self.file.report(Unreported::RECORDS);
     }
 
     fn describe(&self, bounds: &mut Bounds) {

@@ -46,11 +46,15 @@ impl Streams {
                 if this.is_joined() {
                     return this.redact_joined(&stream, offset, &*visible).map(Ok);
                 }
+                this.load_forks()?;
                 let _none_returns = this
                     .redacting
                     .read()
                     .unwrap_or_else(PoisonError::into_inner);
-                let family = match this.claim_family(&stream, &mut claim) {
+                let family = match this
+                    .claim_family(&stream, &mut claim)
+                    .map_err(of_another_stream)?
+                {
                     Ok(family) => family,
                     Err(names) => return Ok(Err(names)),
                 };
@@ -77,18 +81,18 @@ impl Streams {
         &self,
         stream: &Arc<Stream>,
         claim: &mut Claim,
-    ) -> Result<Vec<Arc<Stream>>, Vec<String>> {
-        let mut family = self.family(stream);
+    ) -> Outcome<Result<Vec<Arc<Stream>>, Vec<String>>> {
+        let mut family = self.family(stream)?;
         while !family.iter().all(|it| claim.has(&it.config.name)) {
             let names = Vec::from_iter(family.iter().map(|it| it.config.name.clone()));
             if !claim.try_extend(&names) {
-                return Err(names);
+                return Ok(Err(names));
             }
             // Search again for streams created meanwhile. Among those, only forks can have the record.
-            family = self.family(stream);
+            family = self.family(stream)?;
             family.retain(|it| it.config.fork.is_some() || claim.has(&it.config.name));
         }
-        Ok(family)
+        Ok(Ok(family))
     }
 
     /// Redacts a record of `family[0]`.
@@ -235,7 +239,7 @@ impl Streams {
     pub(super) fn try_to_finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
         if self.is_joined() {
             return self.try_to_finish_joined(stream);
-        } else if stream.file.get().redacting.is_none() {
+        } else if stream.file.get().redacting.is_none() || !self.knows_forks() {
             return Ok(());
         }
         let _none_returns = self
@@ -244,7 +248,10 @@ impl Streams {
             .unwrap_or_else(PoisonError::into_inner);
         let mut claim = self.claims.try_claim(&[&stream.config.name]);
         let claimed = claim.as_mut().filter(|_| self.is_named(stream));
-        match claimed.map(|it| self.claim_family(stream, it)) {
+        match claimed
+            .map(|it| self.claim_family(stream, it))
+            .transpose()?
+        {
             Some(Ok(family)) => self.finish_redaction(&family),
             _ => Ok(()),
         }
@@ -336,28 +343,39 @@ impl Streams {
     }
 
     /// Returns a stream, followed by all streams that may share records with it through forks.
-    fn family(&self, stream: &Arc<Stream>) -> Vec<Arc<Stream>> {
-        let mut family: Vec<_> = self.lineage(stream).collect();
+    fn family(&self, stream: &Arc<Stream>) -> Outcome<Vec<Arc<Stream>>> {
+        let (own, mut family) = (
+            self.own_catalog().ok_or(ServerError::Bug)?,
+            Vec::from_iter(self.lineage(stream)),
+        );
         // A repair may have lost the link between a fork and its source. Treat a repaired stream, or a fork whose
         // source is missing, as related to every stream.
-        let is_unlinked = |it: &Arc<Stream>| {
-            it.config.was_repaired || it.config.fork.is_some() && self.source_of(it).is_none()
-        };
-        let may_be_any = family.iter().any(is_unlinked);
-        let mut ids: HashSet<_> = family.iter().map(|it| it.config.id).collect();
-        family.extend(
-            self.all()
-                .into_iter()
-                .filter(|it| (may_be_any || is_unlinked(it)) && ids.insert(it.config.id)),
+        let may_be_any = family.iter().any(|it| it.config.was_repaired)
+            || family.last().is_some_and(|it| it.config.fork.is_some());
+        let mut names = own.select(|row, index| {
+            let lacks = |(name, id): &(String, u64)| {
+                index
+                    .get(name)
+                    .is_none_or(|it| it.id != *id || it.is_damaged)
+            };
+            may_be_any || row.facts.was_repaired || row.facts.source.as_ref().is_some_and(lacks)
+        });
+        let (mut ids, mut at) = (
+            HashSet::<u64>::from_iter(family.iter().map(|it| it.config.id)),
+            0,
         );
-        let mut at = 0;
         while let Some(member) = family.get(at) {
-            let mut forks = self.forks_of(member);
-            forks.retain(|fork| ids.insert(fork.config.id));
-            family.append(&mut forks);
+            names.extend(own.forks_of(member.config.id));
+            for name in names.drain(..) {
+                match self.try_to_find(&name) {
+                    // The damage is noted, so the answer will say that copies may be left.
+                    Err(error) if error.kind() == ErrorKind::Corrupt => {}
+                    found => family.extend(found?.filter(|it| ids.insert(it.config.id))),
+                }
+            }
             at += 1;
         }
-        family
+        Ok(family)
     }
 
     /// Returns the error for a record that is missing in `family[0]`. The error names the forks that still have a

@@ -4,41 +4,31 @@
 //! batch's entries, the directories are renamed, and one sync makes the renames durable.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::BTreeMap,
     sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
 };
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
     Stream, Streams,
-    accounts::Usage,
+    catalog::Stage,
     claims::Claim,
     home_of,
     joined::inherited_trace,
     trace::{Absence, Cause},
 };
 use crate::{
-    ErrorKind, Home, Outcome, Result, ServerError, blocking, lock,
+    ErrorKind, Outcome, Result, ServerError, blocking, lock,
     served::{Cursor, Queue, Worker, submit},
 };
 
-/// Lists the streams that had expired at shutdown. A restart resets the time to live of all other streams.
-pub(crate) const FILE: &str = "expired.json";
 /// How many expired streams are removed per batch. Shutdown waits for the running batch.
 const BATCH_STREAMS: usize = 512;
 /// On NATS, each removal takes several requests, and batching saves nothing.
 const BATCH_STREAMS_ON_NATS: usize = 8;
 /// How many streams of a batch are closed in parallel.
 const CLOSED_AT_ONCE: usize = 8;
-
-/// The content of [`FILE`].
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Expired {
-    /// Each stream's id and last life. An append by another program begins a new life, which invalidates the entry.
-    streams: HashSet<(u64, u64)>,
-}
 
 /// A delete request that is queued for the next batch.
 pub(crate) struct Deletion {
@@ -99,7 +89,8 @@ impl Streams {
 
     /// Starts deleting a stream. Returns it if its files must still be moved aside, or `None` if the deletion is done.
     fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
-        let found = self.find(name);
+        // Ignore errors: damage is noted, and `get` meets any other error again.
+        let found = self.load_stream(name).ok().flatten();
         match (self.get(name), found) {
             (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
                 if ends.is_some() && !stream.is_leaving() {
@@ -118,6 +109,7 @@ impl Streams {
                     self.remains.add(&home, None, self.wall_ms())?;
                     Ok(self.remains.sync()?)
                 })?;
+                self.unregister(name, Cause::Deleted);
                 lock(&self.damaged).remove(&home.to_string());
                 Ok(None)
             }
@@ -145,6 +137,7 @@ impl Streams {
 
     /// Removes a stream whose name the caller has claimed.
     pub(super) fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
+        self.load_forks()?;
         if self.begin_removal(stream)? {
             (self.finish_removals(&[stream]).into_iter()).collect::<Result<()>>()?;
             self.remove_due(Vec::from_iter(self.source_of(stream)));
@@ -168,7 +161,11 @@ impl Streams {
     }
 
     fn is_due(&self, stream: &Arc<Stream>) -> bool {
-        stream.is_ending() && !(stream.is_deleted() && self.has_forks(stream)) && !self.is_joined()
+        stream.is_ending() && !(stream.is_deleted() && self.may_have_forks(stream))
+    }
+
+    fn may_have_forks(&self, stream: &Stream) -> bool {
+        !self.knows_forks() || self.has_forks(stream)
     }
 
     /// Removes the streams in `batch` that are due and not busy. Returns the first error.
@@ -189,7 +186,7 @@ impl Streams {
         Ok(finished.into_iter().collect::<Result<()>>()?)
     }
 
-    /// Refuses further requests, stores the stream's tail and closes it. Returns `false` if the stream has forks: it is
+    /// Refuses further requests, stores the stream's tail and closes it. Returns `false` if the stream may have forks: it is
     /// then only marked as deleted.
     fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
@@ -198,7 +195,7 @@ impl Streams {
         lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion(None)?;
-        let has_forks = self.has_forks(stream);
+        let has_forks = self.may_have_forks(stream);
         log.store_own_tail(!has_forks)?;
         if !has_forks {
             // Ignore errors: the records are being deleted.
@@ -244,9 +241,8 @@ impl Streams {
         let mut sources = BTreeMap::new();
         for (stream, _) in streams.iter().zip(&results).filter(|it| it.1.is_ok()) {
             stream.log().mark_deleted();
-            self.named().remove(&stream.config.name);
-            stream.file.usage.iter().for_each(Usage::release);
-            self.settings.forks.remove(&stream.config);
+            self.unregister(&stream.config.name, cause_of(stream));
+            stream.file.release_usage();
             if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
                 sources.insert(source.config.id, source);
             }
@@ -257,10 +253,12 @@ impl Streams {
         results
     }
 
-    /// Returns the removal history of a name that has no stream. On a joined server, blocks on the storage.
+    /// Returns the removal history of a name that has no stream. May block.
     pub(crate) fn absence(&self, name: &str) -> Outcome<Option<Absence>> {
+        // Until its trace is stored, only a removed stream's directory tells of the removal.
+        self.load_catalog(Stage::Listed)?;
         Ok(match self.find(name) {
-            _ if let Some(catalog) = self.catalog() => match catalog.removed(name)? {
+            _ if self.is_joined() => match self.catalog().removed(name)? {
                 Some(removed) => Some(Absence {
                     removed_life: removed.life.max(inherited_trace::last_life(self.home())?),
                     removal: removed.was_deleted.then_some(Cause::Deleted),
@@ -290,42 +288,6 @@ impl Streams {
     pub(super) fn void_entries(&self, names: &[&str]) -> Result<()> {
         (self.settings.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
     }
-
-    /// Lists the expired streams in [`FILE`] at shutdown, which is much faster than removing them.
-    pub(super) fn store_expired(&self) -> Outcome<()> {
-        let mut streams = self.all();
-        streams.retain(|it| it.is_ending() && !it.is_deleted());
-        if streams.is_empty() || self.is_joined() {
-            return Ok(self.forget_expired_if(|| true)?);
-        }
-        let streams = streams.iter().map(|it| it.id_and_life()).collect();
-        let has_file = &mut *lock(&self.has_expired_file);
-        *has_file = true;
-        self.with_space(|| Ok(self.home().write_json(FILE, &Expired { streams })?))
-            .map(drop)
-    }
-
-    /// Marks the streams in [`FILE`] as expired.
-    pub(super) fn load_expired(&self) {
-        // If the file cannot be read, the streams' time to live begins again.
-        let Some(expired) = self.home().read_json::<Expired>(FILE).transpose() else {
-            return;
-        };
-        *lock(&self.has_expired_file) = true;
-        let (expired, named) = (expired.unwrap_or_default(), self.named());
-        let is_listed = |it: &&Arc<Stream>| expired.streams.contains(&it.id_and_life());
-        named.values().filter(is_listed).for_each(|it| it.expire());
-    }
-
-    /// Removes [`FILE`] once its streams are gone. Otherwise a stream that an operator restores would expire again.
-    pub(super) fn forget_expired_if(&self, are_gone: impl Fn() -> bool) -> Result<()> {
-        let has_file = &mut *lock(&self.has_expired_file);
-        if *has_file && are_gone() {
-            self.home().backend.remove(FILE)?;
-            *has_file = false;
-        }
-        Ok(())
-    }
 }
 
 impl Worker for Streams {
@@ -348,16 +310,6 @@ impl Worker for Streams {
             let _ = answer.send(result.map_err(Into::into));
         }
     }
-}
-
-/// Removes the stream with this id from the [`FILE`] of a stopped server.
-pub(super) fn unlist_expired(server: &Home, id: u64) -> Result<()> {
-    // The server ignores a file that it cannot read.
-    if let Ok(Some(mut expired)) = server.read_json::<Expired>(FILE) {
-        expired.streams.retain(|it| it.0 != id);
-        server.write_json(FILE, &expired)?;
-    }
-    Ok(())
 }
 
 fn cause_of(stream: &Stream) -> Cause {

@@ -1,9 +1,6 @@
 //! Restores the streams' records and configurations from the journal of the previous server run.
 
-use std::{
-    collections::HashSet,
-    sync::{Arc, atomic::Ordering::SeqCst},
-};
+use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use proglog::Offset;
 
@@ -15,11 +12,11 @@ use crate::{
 
 impl Streams {
     /// Registers the streams that have entries in the journal, each with its tail. Their files are written by the next
-    /// checkpoint. Returns the display names of their homes.
-    pub(super) fn replay(&mut self, unreadable: Unreadable) -> Result<HashSet<String>> {
-        let (mut homes, mut tails) = (HashSet::new(), Vec::new());
+    /// checkpoint. Returns their number.
+    pub(super) fn replay(&mut self, unreadable: Unreadable) -> Result<usize> {
+        let (mut count, mut tails) = (0, Vec::new());
         let Some(journal) = self.settings.journal.clone() else {
-            return Ok(homes);
+            return Ok(count);
         };
         let replay = journal.replay(unreadable)?;
         for (name, id) in replay.deleted {
@@ -27,7 +24,7 @@ impl Streams {
             if let Err(error) = self.finish_deletion(&home, id) {
                 let why = format!("{error}; the stream was deleted, and the next start removes it");
                 journal.keep_deletion(self.hold_back(&home, journal.member(id, &name), why));
-                homes.insert(home.to_string());
+                count += 1;
             }
         }
         let mut logs = Vec::from_iter(replay.logs);
@@ -40,7 +37,10 @@ impl Streams {
             let (stream, name, home, ReplayedLog { id, tail }) = restored?;
             let log = match stream {
                 Ok(None) => continue,
-                Ok(Some(stream)) => self.named().get_or_insert(name, stream).log(),
+                Ok(Some(stream)) => {
+                    self.register(&stream);
+                    stream.log()
+                }
                 Err(error) => {
                     let message = format!(
                         "{error}; the journal keeps the stream's newest records until the next start"
@@ -48,11 +48,11 @@ impl Streams {
                     self.hold_back(&home, journal.member(id, &name), message)
                 }
             };
-            homes.insert(home.to_string());
+            count += 1;
             tails.push((log, tail));
         }
         journal.resume(tails)?;
-        Ok(homes)
+        Ok(count)
     }
 
     /// Refuses requests for a stream until a restart. Returns a placeholder log that keeps its entries in the journal.

@@ -18,9 +18,8 @@ use proglog_engine::home::STREAMS;
 use super::{
     Config, DirectoryCopy, Streams,
     backlog::check_server,
-    clock, home_of, lost,
+    catalog, clock, home_of, lost,
     remains::Remains,
-    removal,
     snapshot::{can_link, space_freed_by, space_of},
 };
 use crate::{
@@ -176,7 +175,7 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
     DirectoryCopy::copy_stream(Arc::clone(disk), source, &built)?;
     own(&built)?;
     // Otherwise the server would remove the stream again, if it had expired when the server stopped.
-    removal::unlist_expired(to, config.id)?;
+    catalog::unlist_expired(to, config.id)?;
     let remains = Remains::new(to.clone());
     let now_ms = proglog::Clock::default().now_ms().unwrap_or_default();
     remains.add(

@@ -76,14 +76,14 @@ impl Streams {
         let Some(root) = root.filter(|_| self.root_retention != Retention::new()) else {
             return;
         };
-        if self.catalog().is_some_and(|it| it.is_resting()) {
+        if self.catalog().is_resting() {
             // Let the storage sleep. Records may then stay an eighth of their age longer.
             let pause =
                 (self.root_retention.age_max).map_or(Duration::MAX, |it| (it / 8).min(PAUSE_MAX));
-            if lock(&self.retained).elapsed() < pause {
+            if lock(&self.root_retained).elapsed() < pause {
                 return;
             }
-            *lock(&self.retained) = Instant::now();
+            *lock(&self.root_retained) = Instant::now();
         }
         self.maintain(&root);
     }

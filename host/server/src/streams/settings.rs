@@ -9,9 +9,11 @@ use std::{
 };
 
 use proglog::{Offset, Options};
+use proglog_engine::catalog::Catalog;
 
 use super::{
-    accounts::Accounts, clock::ServerClock, config::Config, followers::Followers, forks::Forks,
+    accounts::Accounts, catalog::OwnCatalog, clock::ServerClock, config::Config,
+    followers::Followers,
 };
 use crate::{
     Engine, Home, Mode, Outcome, Result, ServerError,
@@ -42,10 +44,11 @@ pub(super) struct Settings {
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
     pub(super) reserve: Arc<Reserve>,
-    pub(super) accounts: Accounts,
-    pub(super) forks: Forks,
+    pub(super) accounts: Arc<Accounts>,
+    /// `None` on a joined server, whose storage has the catalog.
+    pub(super) catalog: Option<OwnCatalog>,
     pub(super) followers: Arc<Followers>,
-    pub(super) clock: ServerClock,
+    pub(super) clock: Arc<ServerClock>,
     /// `None` on NATS.
     pub(super) journal: Option<Arc<Journal>>,
     /// Set on a joined server.
@@ -56,6 +59,15 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    pub(super) fn catalog(&self) -> &dyn Catalog {
+        match (&self.catalog, self.home.joined()) {
+            (Some(own), _) => own,
+            (None, joined) => joined
+                .expect("only a joined server has no catalog of its own")
+                .catalog(),
+        }
+    }
+
     /// Opens a stream's log. A missing log is created, starting at `initial_offset`.
     pub(super) fn open(
         &self,

@@ -2,19 +2,21 @@
 
 use std::{
     ops::Range,
+    path::Path,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::Duration,
 };
 
 use proglog::Offset;
+use proglog_engine::joined::Tip;
 
 use super::{
     Settings,
     accounts::Usage,
-    config::Config,
+    config::{Config, Expiry},
     config_file::ConfigFile,
     gaps::{self, Gaps},
     policy::{StreamPolicy, use_step},
@@ -41,7 +43,11 @@ pub(crate) struct Stream {
     /// the expiry and the retention, use [`Stream::current`].
     pub(crate) config: Arc<Config>,
     pub(crate) is_json: bool,
-    log: Mutex<Served>,
+    /// Whether this run has created the stream.
+    pub(super) is_new: bool,
+    log: OnceLock<Arc<ServedLog>>,
+    /// The state in which `log` begins.
+    resting: Resting,
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
@@ -54,11 +60,6 @@ pub(crate) struct Stream {
     gaps: Mutex<Option<Arc<Gaps>>>,
     /// The cached details from the last listing.
     pub(super) details: Mutex<Option<Box<Details>>>,
-}
-
-enum Served {
-    Awake(Arc<ServedLog>),
-    Resting(Resting),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,19 +80,17 @@ impl Stream {
         home: Home,
         settings: &Arc<Settings>,
         origin: Origin,
-        usage: Option<Usage>,
+        (usage, resting): (Option<Arc<Usage>>, Option<Resting>),
     ) -> Arc<Self> {
         let config = Arc::new(config);
-        usage.iter().for_each(|it| it.link(&config));
-        if !home.is_joined() {
-            settings.forks.add(&config);
-        }
         let is_behind = matches!(origin, Origin::Journal | Origin::NewInJournal);
         let home = home.pinned(config.id);
-        let resting = Resting::new(matches!(origin, Origin::New | Origin::NewInJournal));
+        let is_new = matches!(origin, Origin::New | Origin::NewInJournal);
         let stream = Arc::new(Self {
             is_json: config.is_json(),
-            log: Mutex::new(Served::Resting(resting)),
+            is_new,
+            log: OnceLock::new(),
+            resting: resting.unwrap_or_else(|| Resting::new(is_new)),
             file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind, usage)),
             is_leaving: AtomicBool::new(config.is_deleted),
             is_empty: AtomicBool::new(false),
@@ -107,31 +106,31 @@ impl Stream {
         stream
     }
 
-    /// Returns the stream's served log, and recreates it if it was dropped while idle. Touches no files.
+    /// Returns the stream's served log, and constructs it at the first call. Touches no files.
     pub(crate) fn log(&self) -> Arc<ServedLog> {
-        let served = &mut *lock(&self.log);
-        let log = match served {
-            Served::Awake(log) => return Arc::clone(log),
-            Served::Resting(resting) => {
-                let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
-                let policy = Box::new(StreamPolicy::new(settings, &self.file));
-                let home = self.file.home.clone();
-                // Use the journal only if the directory is named after the stream: a replay looks nowhere else.
-                let directory = home.backend.path().and_then(|it| it.file_name()?.to_str());
-                let is_in_place = directory == directory_name(name).as_deref();
-                let journal = settings.journal.as_ref().filter(|_| is_in_place);
-                let member = journal.map(|it| it.member(*id, name));
-                let (label, resting) = (format!("stream {name:?}"), resting.clone());
-                let peers = settings.groups.as_ref().map(|groups| {
-                    let file = Arc::clone(&self.file);
-                    let step = move || file.with(|it| it.expiry.ttl_seconds).map(use_step);
-                    Peers::new(Some(groups.seat()), step)
-                });
-                ServedLog::new(label, policy, None, Some(home), member, resting, peers)
-            }
+        Arc::clone(self.log.get_or_init(|| {
+            let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
+            let policy = Box::new(StreamPolicy::new(settings, &self.file));
+            // Use the journal only if the directory is named after the stream: a replay looks nowhere else.
+            let journal = settings.journal.as_ref().filter(|_| self.is_in_place());
+            let member = journal.map(|it| it.member(*id, name));
+            let peers = settings.groups.as_ref().map(|groups| {
+                let file = Arc::clone(&self.file);
+                let step = move || file.with(|it| it.expiry.ttl_seconds).map(use_step);
+                Peers::new(Some(groups.seat()), step)
+            });
+            let (label, home) = (format!("stream {name:?}"), Some(self.file.home.clone()));
+            ServedLog::new(label, policy, None, home, member, self.resting, peers)
+        }))
+    }
+
+    /// Returns whether the stream's name leads to its files.
+    pub(super) fn is_in_place(&self) -> bool {
+        let is_named = |path: &Path| {
+            path.file_name().and_then(|it| it.to_str())
+                == directory_name(&self.config.name).as_deref()
         };
-        *served = Served::Awake(Arc::clone(&log));
-        log
+        self.file.home.backend.path().is_none_or(is_named)
     }
 
     /// Returns the configuration as it is now.
@@ -144,7 +143,7 @@ impl Stream {
         if more > 0 {
             self.settings.check_size(stored + more)?;
         }
-        (self.settings.accounts).check_room(self.file.usage.as_ref(), more)
+        (self.settings.accounts).check_room(self.file.usage.as_deref(), more)
     }
 
     /// Returns how many records fit into an index, and so into a batch.
@@ -152,21 +151,14 @@ impl Stream {
         usize::try_from(self.settings.options.index_bytes_max / ENTRY_BYTES).unwrap_or(usize::MAX)
     }
 
-    /// Returns the stream's served log, or `None` if it is not in memory.
-    pub(crate) fn awake_log(&self) -> Option<Arc<ServedLog>> {
-        match &*lock(&self.log) {
-            Served::Awake(log) => Some(Arc::clone(log)),
-            Served::Resting(_) => None,
-        }
+    /// Returns the stream's served log, or `None` if nothing has needed it yet.
+    pub(crate) fn awake_log(&self) -> Option<&Arc<ServedLog>> {
+        self.log.get()
     }
 
     /// Returns the bounds if they are known without asking the engine or other servers.
     pub(crate) fn known_bounds(&self) -> Option<Bounds> {
-        match &*lock(&self.log) {
-            _ if self.file.home.is_joined() => None,
-            Served::Awake(log) => log.known_bounds(),
-            Served::Resting(resting) => resting.bounds.as_deref().cloned(),
-        }
+        self.log.get().filter(|it| !it.is_joined())?.known_bounds()
     }
 
     /// Returns the gaps for `bounds.revision` if they are known without reading a file.
@@ -201,31 +193,19 @@ impl Stream {
         Ok((bounds, gaps))
     }
 
-    /// Closes the stream's log and frees its memory, if no request has used it for this long.
-    pub(super) fn rest_after(&self, idle: Duration) {
-        let Some(log) = self.awake_log().filter(|it| it.idle() > idle) else {
-            return;
-        };
-        *lock(&self.gaps) = None;
-        log.close_if_unused();
-        drop(log);
-        let served = &mut *lock(&self.log);
-        if let Served::Awake(log) = served
-            && let Some(resting) = log.resting()
-        {
-            *served = Served::Resting(resting);
-        }
-    }
-
     /// Returns the time since the last request, or `None` while a request is using the stream.
     pub(super) fn unused_for(&self) -> Option<Duration> {
-        match &*lock(&self.log) {
-            Served::Awake(log) => log.unused_for(),
-            Served::Resting(resting) => Some(resting.used.elapsed()),
-        }
+        (self.log.get()).map_or_else(|| Some(self.resting.used.elapsed()), |it| it.unused_for())
     }
 
-    pub(super) fn is_leaving(&self) -> bool {
+    /// Returns whether the next append needs no new life. `None` if the log has state that is nowhere else.
+    pub(super) fn is_settled_at_rest(&self) -> Option<bool> {
+        (self.log.get()).map_or(Some(self.resting.is_settled()), |it| {
+            it.is_settled_at_rest()
+        })
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
         self.is_leaving.load(SeqCst)
     }
 
@@ -258,10 +238,25 @@ impl Stream {
 
     /// Always `false` on a joined server, where `Streams::confirm` detects expiry and removes the stream.
     pub(super) fn is_expired(&self) -> bool {
-        let (ttl, at_ms) = (self.file).with(|it| (it.expiry.ttl_seconds, it.expiry.at_ms()));
-        let is_unused = |ttl| self.unused_for().is_some_and(|it| it.as_secs() >= ttl);
-        let is_past = |at_ms| at_ms <= self.settings.clock.now_ms();
-        let is_due = ttl.is_some_and(is_unused) || at_ms.is_some_and(is_past);
-        (is_due || self.is_marked_expired()) && !self.file.home.is_joined()
+        let has_expiry = self.file.with(|it| it.expiry != Expiry::NEVER);
+        self.is_marked_expired()
+            || has_expiry && self.settings.catalog.is_some() && self.time_left(None).is_zero()
+    }
+
+    /// Returns the time until the stream expires. A joined server passes the `tip` that it has confirmed.
+    pub(super) fn time_left(&self, tip: Option<&Tip>) -> Duration {
+        let own = || (self.unused_for().unwrap_or_default(), u64::MAX);
+        let (idle, now_ms) = tip.map_or_else(own, |it| (it.idle, it.now_ms));
+        let left = self
+            .settings
+            .time_left(&self.current().expiry, idle, now_ms);
+        // A time to live of 0 ends with the last request.
+        match tip.is_none()
+            && self.unused_for().is_none()
+            && self.file.with(|it| it.expiry.ttl_seconds.is_some())
+        {
+            true => left.max(Duration::from_millis(1)),
+            false => left,
+        }
     }
 }

@@ -6,21 +6,20 @@ use std::{
     time::Duration,
 };
 
-use proglog_engine::catalog::RETAIN_EVERY;
+use proglog_engine::catalog::Entry;
 use tokio::time::Instant;
 
-use super::{Stream, Streams};
-use crate::{
-    Result, ServerError, blocking, lock,
-    served::{ServedLog, limit_senders},
+use super::{
+    Stream, Streams,
+    catalog::{Occasion, Stage},
+    named::Named,
 };
+use crate::{Result, ServerError, blocking, served::ServedLog};
 
-/// A stream's log is closed and dropped after this time without use.
+/// A stream leaves memory after this time without use.
 const IDLE: Duration = Duration::from_secs(30);
-/// The pause between scans for expired streams grows by this much per stream, to keep their share of time small.
-const PAUSE_PER_STREAM: Duration = Duration::from_micros(25);
-/// How long a backlog of removed streams' files may delay the other background work.
-const DELETING_MAX: Duration = Duration::from_secs(1);
+/// How long a backlog, such as removed streams' files, may delay the other background work.
+const STEP_MAX: Duration = Duration::from_secs(1);
 /// How many streams are closed in parallel when the server stops, so that their syncs can share disk flushes.
 const CLOSED_AT_ONCE: usize = 32;
 
@@ -31,47 +30,54 @@ impl Streams {
         self.watch();
         self.retain_root();
         self.settings.journal.iter().for_each(|it| it.tidy());
+        self.continue_loading();
         let streams = self.all();
         self.finish_operations(&streams);
-        self.remove_expired(&streams);
-        self.sweep_files();
-        self.settings.accounts.tidy();
+        self.remove_ended(&streams);
         self.count_lost_logs(&streams);
-        // Skip this on joined servers: the catalog schedules their retention.
-        let must_retain = !self.is_joined() && lock(&self.retained).elapsed() > RETAIN_EVERY;
-        if must_retain {
-            *lock(&self.retained) = Instant::now();
-        }
-        let has_streams = !streams.is_empty();
-        // Hold one stream at a time, so that a joined server can evict the others.
+        // Hold one stream at a time, so that the others can be evicted.
         let streams = Vec::from_iter(streams.into_iter().map(|it| Arc::downgrade(&it)));
+        self.tidy_catalog()
+            .unwrap_or_else(|error| self.note_failure(&error));
+        self.sweep_files();
+        let has_streams = !streams.is_empty() || self.has_any();
         for stream in streams
             .iter()
             .take_while(|_| !self.is_stopping())
             .filter_map(Weak::upgrade)
         {
             self.stop_if_replaced(&stream);
-            if must_retain
-                && stream.current().retention.retain_seconds.is_some()
-                && !stream.is_leaving()
-            {
-                self.maintain(&stream.log());
-                limit_senders();
-            }
             if let Err(ServerError::Log(error)) = stream.compact_if_due() {
                 tracing::warn!("stream {:?}: {error}", stream.config.name);
             }
-            stream.rest_after(IDLE);
+            self.own_catalog().inspect(|it| it.note_use(&stream));
+            if stream.unused_for() > Some(IDLE) && !self.evict(&stream) {
+                stream.awake_log().inspect(|it| it.close_if_unused());
+            }
         }
-        self.tidy_joined()
-            .unwrap_or_else(|error| self.note_failure(&error));
-        self.evict_unused(IDLE);
+        self.shrink_cache();
+        self.settings.accounts.tidy();
         // Keep `clock.json` current even without streams, or the next start would suspect a clock jump.
         let has_state = self.settings.state_bytes_max.load(SeqCst) > 0;
-        let is_resting = self.catalog().is_some_and(|it| it.is_resting());
-        if (has_streams || has_state || self.settings.clock.is_stored()) && !is_resting {
+        if (has_streams || has_state || self.settings.clock.is_stored())
+            && !self.catalog().is_resting()
+        {
             self.store_precautions();
         }
+        self.store_catalog();
+    }
+
+    /// Loads the catalog for at most [`STEP_MAX`]. Returns `false` if that time was too short.
+    fn continue_loading(&self) -> bool {
+        let began = Instant::now();
+        let has_time = || began.elapsed() < STEP_MAX;
+        let loaded = self.load_catalog_while(Stage::Compared, || has_time() && !self.is_stopping());
+        loaded.is_err() || has_time()
+    }
+
+    pub(super) fn store_catalog(&self) {
+        // Ignore errors: the streams work without it, and their own writes report a failing disk.
+        let _ = self.own_catalog().map(|it| it.store(Occasion::Routine));
     }
 
     /// Stops a stream whose own directory was replaced. Its appends would otherwise go to the old files.
@@ -92,38 +98,34 @@ impl Streams {
         });
     }
 
-    /// Removes expired streams. Deletes the files of removed streams when their [time](Streams::with_removed_kept) is
+    /// Loads and stores the catalog, and checks the streams that are due for expiry or retention. Deletes the files of removed streams when their [time](Streams::with_removed_kept) is
     /// over, or oldest first if the disk runs low on bytes or inodes. Call this every second on a thread of its own, so
     /// that no compaction in [`Streams::tidy`] delays it.
     pub fn sweep(&self) {
-        while let Ok(true) = self.check_due().inspect_err(|it| self.note_failure(it)) {}
         loop {
-            let count = u32::try_from(self.named().len()).unwrap_or(u32::MAX);
-            if lock(&self.swept).elapsed() >= PAUSE_PER_STREAM * count {
-                self.remove_expired(&self.all());
-            }
-            if self.sweep_files() {
+            let is_loaded = self.continue_loading();
+            let has_checked = self.check_due().inspect_err(|it| self.note_failure(it));
+            let is_swept = self.sweep_files();
+            self.store_catalog();
+            if is_loaded && is_swept && !has_checked.unwrap_or(false) {
                 return;
             }
         }
     }
 
-    fn remove_expired(&self, streams: &[Arc<Stream>]) {
-        *lock(&self.swept) = Instant::now();
-        let due = Vec::from_iter(streams.iter().filter(|it| it.is_ending()).cloned());
-        let listed = Vec::from_iter(due.iter().filter(|it| it.is_marked_expired()).cloned());
-        self.remove_due(due.clone());
-        self.erase_due(&due);
-        let is_gone = |it: &Arc<Stream>| it.is_deleted() || !self.is_named(it);
-        let forgotten =
-            self.forget_expired_if(|| !self.is_stopping() && listed.iter().all(is_gone));
-        forgotten.unwrap_or_else(|error| self.note_failure(&error.into()));
+    /// Removes those of a single server's streams that have expired or are being deleted.
+    pub(super) fn remove_ended(&self, streams: &[Arc<Stream>]) {
+        let ended = Vec::from_iter(streams.iter().filter(|it| it.is_ending()).cloned());
+        if !self.is_joined() && self.knows_forks() {
+            self.remove_due(ended.clone());
+            self.erase_due(&ended);
+        }
     }
 
-    /// Deletes the files of removed streams for at most [`DELETING_MAX`]. Returns `false` if that time was too short.
+    /// Deletes the files of removed streams for at most [`STEP_MAX`]. Returns `false` if that time was too short.
     fn sweep_files(&self) -> bool {
         let began = Instant::now();
-        let has_time = || began.elapsed() < DELETING_MAX;
+        let has_time = || began.elapsed() < STEP_MAX;
         let delete = |()| Ok(self.delete_remains(|| has_time() && !self.is_stopping())?);
         let deleted = self.check_not_replaced().and_then(delete);
         deleted.inspect_err(|it| self.note_failure(it)).is_err() || has_time()
@@ -138,9 +140,7 @@ impl Streams {
     pub fn close(&self) -> Result<()> {
         self.stop();
         if !self.settings.is_closed.load(SeqCst) {
-            if let Err(error) = self.store_expired() {
-                tracing::warn!("{error}; expired streams may come back for another time to live");
-            }
+            self.list_expired();
             self.finish_operations(&self.all());
             self.store_trace();
         }
@@ -148,7 +148,39 @@ impl Streams {
             .removing
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        self.close_logs()
+        let closed = self.close_logs();
+        let store = || {
+            Ok(self
+                .own_catalog()
+                .map_or(Ok(()), |it| it.store(Occasion::Stop))?)
+        };
+        if let Some(Err(error)) = self
+            .has_any()
+            .then(|| self.with_space(store))
+            .or_else(|| Some(store()))
+        {
+            tracing::warn!("{error}; every stream's time to live begins again");
+        }
+        closed
+    }
+
+    /// Tells the catalog which streams have expired. Listing them is much faster than removing them.
+    fn list_expired(&self) {
+        let (Some(own), Ok(())) = (self.own_catalog(), self.load_catalog(Stage::Read)) else {
+            return;
+        };
+        for stream in self.all().iter().filter(|it| it.is_ending()) {
+            own.expire(&stream.config.name);
+        }
+        while let Ok(due @ [_, ..]) = self.catalog().take_due().as_deref() {
+            let has_expired = |entry: &&Entry| {
+                let time_left = |(config, log)| self.known_time_left(&config, log);
+                self.config_in(entry).zip(entry.log).and_then(time_left) == Some(Duration::ZERO)
+            };
+            due.iter()
+                .filter(has_expired)
+                .for_each(|it| own.expire(&it.name));
+        }
     }
 
     /// Returns a number that rises while [`Streams::close`] closes the streams' logs.
@@ -160,11 +192,14 @@ impl Streams {
     pub(super) fn close_logs(&self) -> Result<()> {
         let emptied = self.settings.journal.iter().try_for_each(|it| it.close());
         self.settings.is_closed.store(true, SeqCst);
-        let named = mem::take(&mut *self.named());
-        let streams: Vec<_> = named.values().filter_map(|it| it.awake_log()).collect();
-        let closed = blocking::map(streams, CLOSED_AT_ONCE, |log| {
+        let named = mem::replace(&mut *self.named(), Named::new());
+        let closed = blocking::map(named.values().collect(), CLOSED_AT_ONCE, |stream| {
             self.closed_logs.fetch_add(1, SeqCst);
-            log.close()
+            let closed = stream.awake_log().map_or(Ok(()), |it| it.close());
+            if let Some(own) = self.own_catalog() {
+                own.release(stream, false, self.final_stamp(own, stream));
+            }
+            closed
         });
         iter::once(emptied).chain(closed).collect()
     }

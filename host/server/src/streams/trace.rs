@@ -6,8 +6,6 @@ use std::collections::VecDeque;
 pub(super) use proglog_engine::catalog::Removal as Cause;
 use serde::{Deserialize, Serialize};
 
-use crate::sha256;
-
 /// How many removals are remembered by name.
 const REMOVALS_MAX: usize = 1000;
 
@@ -76,7 +74,7 @@ impl Trace {
 
 /// Names are stored as hashes, because a name may be private and must not outlast its stream.
 fn hash(name: &str) -> u64 {
-    u64::from_str_radix(&sha256(name.as_bytes())[..16], 16).unwrap_or_default()
+    crate::hash(name.as_bytes())
 }
 
 #[cfg(test)]

@@ -41,10 +41,19 @@ const SEQ_MAX: u64 = (1 << 53) - 1;
 pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
-    match call.server.is_joined {
-        true => Box::pin(append_joined(call, body)).await,
-        false => append_body(&mut call, body).await,
+    if call.server.is_joined {
+        return Box::pin(append_joined(call, body)).await;
     }
+    // The catalog need not store this use: after a kill, the records show it.
+    if call
+        .server
+        .streams()?
+        .cached(call.name())
+        .is_none_or(|it| it.is_leaving())
+    {
+        Box::pin(joined::confirm(&call.server, call.name(), Need::end())).await?;
+    }
+    append_body(&mut call, body).await
 }
 
 /// Appends on a joined server, optimistically using the cached stream. The storage itself rejects an append to a

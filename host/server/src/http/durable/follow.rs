@@ -232,9 +232,7 @@ async fn answer(
     let (server, caller) = (&call.server, call.caller.as_deref());
     let refusals = verify_all(server, &mut streams).await;
     let turns = first_turns(&mut streams, form)?;
-    if server.is_joined {
-        confirm_all(server, caller, &mut streams).await?;
-    }
+    confirm_all(server, caller, &mut streams).await?;
     // Resolve each `now` before responding, because the client may then append and expect to see its message.
     for followed in &mut streams {
         // Ignore errors: the stream's first turn reports them.
@@ -317,7 +315,7 @@ fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered
     Ok(turns.collect())
 }
 
-/// On a joined server, refreshes the streams that their callers may read. Damage is reported in a stream's first turn.
+/// Loads or refreshes the streams that their callers may read. Damage is reported in a stream's first turn.
 async fn confirm_all(
     server: &Arc<Server>,
     caller: Option<&Caller>,
@@ -342,7 +340,9 @@ async fn confirm_all(
     let mut confirmed = stream::iter(waiting).buffer_unordered(CONFIRMED_AT_ONCE);
     while let Some(outcome) = confirmed.next().await {
         match outcome {
-            Err(error) if error.log_kind() != Some(ErrorKind::Corrupt) => return Err(error),
+            Err(error) if server.is_joined && error.log_kind() != Some(ErrorKind::Corrupt) => {
+                return Err(error);
+            }
             _ => {}
         }
     }
@@ -351,10 +351,7 @@ async fn confirm_all(
 
 async fn absence(server: &Server, name: String) -> Outcome<Option<streams::Absence>> {
     let streams = Arc::clone(server.streams()?);
-    match server.is_joined {
-        true => Box::pin(blocking::run(&server.calls, move || streams.absence(&name))).await,
-        false => streams.absence(&name),
-    }
+    Box::pin(blocking::run(&server.calls, move || streams.absence(&name))).await
 }
 
 /// One stream of a request.

@@ -10,12 +10,13 @@ use std::{
 
 use axum::response::Response;
 use proglog::Offset;
+use proglog_engine::catalog::End;
 use serde::Serialize;
 
 use crate::{
     ErrorKind, Outcome, ServerError, Streams, blocking,
     http::{call::Call, json, query::Query},
-    served::{Bounds, Need},
+    served::Need,
     streams::{Config, Expiry, Selection},
     tenant::Work,
 };
@@ -43,7 +44,7 @@ struct List<'a> {
 struct Listed<'a> {
     name: &'a str,
     content_type: &'a str,
-    /// `None` if the stream has not been used yet, unless the request has `details=true`.
+    /// `None` if the catalog does not know it, unless the request has `details=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_offset: Option<Offset>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -123,25 +124,26 @@ fn read_if<T>(is_wanted: &AtomicBool, read: impl FnOnce() -> Outcome<T>) -> Opti
 
 fn describe<'a>(
     streams: &Streams,
-    config: &'a Config,
+    (config, end): &'a (Config, Option<End>),
     with_details: &AtomicBool,
     with_sizes: &AtomicBool,
 ) -> Listed<'a> {
     let stream = streams
-        .get(&config.name)
-        .ok()
+        .cached(&config.name)
         .filter(|it| it.config.id == config.id);
     let read = || streams.get_confirmed(&config.name, Need::end())?.details();
-    let (bounds, details) = match with_details.load(Relaxed) {
-        true => read_if(with_details, read).unzip(),
-        false => (stream.as_ref().and_then(|it| it.known_bounds()), None),
-    };
+    let (bounds, details) = read_if(with_details, read).unzip();
+    let known = end.map(|it| (it.next, it.is_closed));
+    let (next_offset, is_closed) = bounds
+        .map(|it| (it.end(), it.closed_at.is_some()))
+        .or(known)
+        .unzip();
     let size = read_if(with_sizes, || streams.bytes_of(&config.name));
     Listed {
         name: &config.name,
         content_type: &config.content_type,
-        next_offset: bounds.as_ref().map(Bounds::end),
-        is_closed: bounds.as_ref().map(|it| it.closed_at.is_some()),
+        next_offset,
+        is_closed,
         waiting: (stream.as_ref().and_then(|it| it.awake_log())).map_or(0, |it| it.waiting()),
         expiry: &config.expiry,
         bytes: details.as_ref().map(|it| it.bytes).or(size),

@@ -1,17 +1,16 @@
-//! Background checks of streams, independent of requests. The storage's [`Catalog`] lists the streams that are due.
+//! Background checks of streams, independent of requests. The catalog lists the streams that are due.
 
 use std::{sync::OnceLock, time::Duration};
 
-use proglog_engine::catalog::{
-    ABANDONED_AFTER, CHECK_WITHIN, Catalog, Entry, LogState, RETAIN_EVERY,
-};
+use proglog::Offset;
+use proglog_engine::catalog::{ABANDONED_AFTER, CHECK_WITHIN, Entry, LogState, RETAIN_EVERY};
 
 use crate::{
     Engine, ErrorKind, Home, Outcome, ServerError, Streams, blocking,
     home::{CONFIG_FILE, Racing},
     lock,
     metrics::METRICS,
-    served::Need,
+    served::{Need, limit_senders},
     sound::past_gaps,
     streams::{Config, Stream},
 };
@@ -25,16 +24,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const RARELY: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Streams {
-    /// Returns `None` on a single server.
-    pub(in crate::streams) fn catalog(&self) -> Option<&dyn Catalog> {
-        Some(self.home().joined()?.catalog())
-    }
-
-    /// The part of [`Streams::tidy`] that asks the storage. Stops at the first sign of an outage.
-    pub(in crate::streams) fn tidy_joined(&self) -> Outcome<()> {
-        let Some(catalog) = self.catalog() else {
-            return Ok(());
-        };
+    /// The part of [`Streams::tidy`] that asks the catalog. Stops at the first sign of an outage.
+    pub(super) fn tidy_catalog(&self) -> Outcome<()> {
+        let catalog = self.catalog();
         self.check_due()?;
         // Update the count in the background, so that a metrics request never blocks during an outage.
         METRICS.streams.set(catalog.count()?);
@@ -51,7 +43,9 @@ impl Streams {
 
     /// Forgets the damaged streams that another program has deleted.
     fn forget_erased_damage(&self) -> Outcome<()> {
-        let homes = Vec::from_iter(lock(&self.damaged).keys().cloned());
+        let mut homes = Vec::from_iter(lock(&self.damaged).keys().cloned());
+        // For a single server, a missing configuration is damage.
+        homes.retain(|_| self.is_joined());
         for home in homes.iter().take_while(|_| !self.is_stopping()) {
             let stream = self
                 .home()
@@ -67,11 +61,12 @@ impl Streams {
     }
 
     /// Checks one batch of the streams that are due. Returns whether there were any.
-    pub(in crate::streams) fn check_due(&self) -> Outcome<bool> {
-        let Some(catalog) = self.catalog().filter(|_| !self.is_stopping()) else {
-            return Ok(false);
-        };
-        let due = catalog.take_due()?;
+    pub(super) fn check_due(&self) -> Outcome<bool> {
+        let catalog = self.catalog();
+        let due = (!self.is_stopping())
+            .then(|| catalog.take_due())
+            .transpose()?
+            .unwrap_or_default();
         if due.is_empty() {
             return Ok(false);
         }
@@ -96,8 +91,10 @@ impl Streams {
             });
             (entry, next_check(time.unwrap_or(RETAIN_EVERY)))
         });
+        let streams = Vec::from_iter(opened.iter().filter_map(|it| self.cached(&it.0.name)));
         checked.extend(opened);
         catalog.postpone(&checked)?;
+        self.remove_ended(&streams);
         outage.into_inner().map_or(Ok(true), Err)
     }
 
@@ -119,26 +116,38 @@ impl Streams {
     /// Removes a stream if it has expired, and otherwise enforces its retention. Returns the time until its next check.
     fn check_stream(&self, name: &str) -> Outcome<Duration> {
         let (_pin, need) = (self.pin(name), Need::metadata());
-        if let Some(cached) = self.find(name) {
+        if let Some(cached) = self.cached(name).filter(|_| self.is_joined()) {
             // Ignore errors: the confirmation meets them too.
             let _ = cached.file.follow_settings();
         }
         self.confirm(name, need)?;
-        let Some(stream) = self.find(name) else {
+        let Some(stream) = self.cached(name) else {
             return Ok(Duration::MAX);
         };
         self.try_to_finish_redaction(&stream)?;
-        if stream.is_leaving() {
-            self.recount(name)?;
+        if stream.is_expired() {
+            stream.expire();
+        }
+        if stream.is_ending() {
+            match self.is_joined() {
+                true => self.recount(name)?,
+                false => self.release_if_pinned(&stream),
+            }
             return Ok(if stream.is_erased() {
                 RARELY
             } else {
                 ABANDONED_AFTER
             });
         }
-        let tip = stream.log().confirm(need.since, false)?;
-        let left = self.time_left(&stream.current(), tip.idle, tip.now_ms);
-        Ok(left.min(self.retain_by_age(&stream)?))
+        let log = stream.log();
+        let tip = log
+            .is_joined()
+            .then(|| log.confirm(need.since, false))
+            .transpose()?;
+        log.current_bounds()?;
+        Ok(stream
+            .time_left(tip.as_ref())
+            .min(self.retain_by_age(&stream)?))
     }
 
     /// Enforces retention by age, and returns the time until it should run again.
@@ -147,19 +156,42 @@ impl Streams {
             return Ok(Duration::MAX);
         };
         self.maintain(&stream.log());
-        let oldest_ms =
-            |log: &dyn Engine, lowest| log.read(past_gaps(log, lowest)).ok()?.appended_ms();
-        let oldest_ms = (stream.log()).inspect(|log, bounds| Ok(oldest_ms(log, bounds.lowest)))?;
-        let age = oldest_ms.map(|it| Duration::from_millis(self.wall_ms().saturating_sub(it)));
-        Ok(age.map_or(RETAIN_EVERY, |it| {
-            age_max.saturating_sub(it).max(RETAIN_EVERY)
-        }))
+        limit_senders();
+        let (now_ms, has_segments) = (self.settings.clock.now_ms(), self.home().disk.is_some());
+        let find = |log: &dyn Engine, lowest| {
+            let until = |offset: Offset, age_max: Duration| {
+                let appended_ms = log.read(past_gaps(log, offset)).ok()?.appended_ms()?;
+                Some(
+                    age_max
+                        .saturating_sub(Duration::from_millis(now_ms.saturating_sub(appended_ms))),
+                )
+            };
+            let mut segments = has_segments
+                .then(|| log.segments().ok())
+                .flatten()
+                .unwrap_or_default();
+            // A directory removes a segment when its last record is old, and ends the active one at a quarter of that age.
+            let ending = segments.last().and_then(|it| until(it.base, age_max / 4));
+            segments.retain(|it| it.base < it.next);
+            let last = segments
+                .first()
+                .and_then(|it| until(Offset(it.next.0 - 1), age_max));
+            (last
+                .or_else(|| until(lowest, age_max))
+                .into_iter()
+                .chain(ending))
+            .min()
+        };
+        let time = (stream.log()).inspect(|log, bounds| Ok(find(log, bounds.lowest)))?;
+        Ok(time.unwrap_or(age_max.min(RARELY)).max(RETAIN_EVERY))
     }
 
     /// Returns `None`, and notes the damage, if the configuration cannot be read.
-    pub(in crate::streams) fn config_in(&self, entry: &Entry) -> Option<Config> {
+    pub(super) fn config_in(&self, entry: &Entry) -> Option<Config> {
         let home = Home::of(entry.home.clone());
         let config = match Config::parse(&entry.config, &home) {
+            // A single server's own catalog says nothing about the file.
+            parsed if !self.is_joined() => return parsed.ok()?,
             Ok(Some(config)) => Ok(Some(config)),
             _ => Config::read(&home),
         };
@@ -167,13 +199,12 @@ impl Streams {
     }
 
     /// Returns the time until a stream expires, or `None` if the next opening of its log will restart its time to live.
-    pub(in crate::streams) fn known_time_left(
-        &self,
-        config: &Config,
-        log: LogState,
-    ) -> Option<Duration> {
-        let left = self.time_left(config, log.idle, log.now_ms);
-        let may_restart = config.binding.is_none() && config.expiry.ttl_seconds.is_some();
+    pub(super) fn known_time_left(&self, config: &Config, log: LogState) -> Option<Duration> {
+        let left = self
+            .settings
+            .time_left(&config.expiry, log.idle, log.now_ms);
+        let may_restart =
+            self.is_joined() && config.binding.is_none() && config.expiry.ttl_seconds.is_some();
         Some(left).filter(|it| !(may_restart && it.is_zero()))
     }
 }
