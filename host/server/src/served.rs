@@ -22,6 +22,7 @@ mod policy;
 mod queue;
 mod read;
 mod readers;
+mod reading;
 mod redacted;
 mod request;
 mod resting;
@@ -223,6 +224,7 @@ impl ServedLog {
             is_deleted: false,
             failure: None,
             staging: None,
+            reading: None,
         };
         let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();

@@ -19,6 +19,7 @@ pub(crate) mod direct;
 mod erasure;
 mod expiry;
 mod files;
+mod first_files;
 mod followers;
 pub(crate) mod gaps;
 pub(crate) mod joined;

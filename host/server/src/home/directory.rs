@@ -46,6 +46,8 @@ struct ServerDirectory {
     was_missing: AtomicBool,
     /// The device and inode numbers of `streams/`. Set by the first check that finds the directory.
     streams: OnceLock<Identity>,
+    /// Whether that directory is known to be durable.
+    has_streams: AtomicBool,
 }
 
 impl Home {
@@ -63,6 +65,7 @@ impl Home {
             identity: OnceLock::new(),
             was_missing: AtomicBool::new(false),
             streams: OnceLock::new(),
+            has_streams: AtomicBool::new(false),
         });
         Self {
             disk: Some(Arc::clone(&disk)),
@@ -294,7 +297,11 @@ impl HomeBackend for Directory {
     }
 
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
-        self.create_directory(&self.server.path.join(STREAMS))?;
+        match self.server.has_streams.load(SeqCst) {
+            true => self.check_in_charge()?,
+            false => self.create_directory(&self.server.path.join(STREAMS))?,
+        }
+        (self.server.has_streams).store(self.server.streams.get().is_some(), SeqCst);
         Ok(self.at(self.sibling(UNFINISHED, id)))
     }
 

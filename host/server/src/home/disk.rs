@@ -119,6 +119,8 @@ pub(crate) trait Disk: Send + Sync {
     /// Lets this process open the logs in `streams` even though their journal exists.
     fn own_journal(&self, streams: &Path) -> io::Result<Guard>;
     fn lock_directory(&self, path: &Path) -> Result<Guard>;
+    /// Keeps writers out of a closed log. Returns `None` at once if one has it open.
+    fn lock_log(&self, path: &Path) -> Option<Guard>;
 }
 
 /// The real file system. Logs on it are opened with the given engine.
@@ -389,6 +391,10 @@ impl Disk for FileSystem {
 
     fn own_journal(&self, streams: &Path) -> io::Result<Guard> {
         Ok(Box::new(JournalOwner::new(streams)?))
+    }
+
+    fn lock_log(&self, path: &Path) -> Option<Guard> {
+        Some(Box::new(DirectoryLock::acquire(path).ok()?))
     }
 
     fn lock_directory(&self, path: &Path) -> Result<Guard> {

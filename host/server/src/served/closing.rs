@@ -42,6 +42,7 @@ impl ServedLog {
 
     /// Returns whether the log is closed now.
     fn close_unless_read(&self, mut writer: MutexGuard<'_, Writer>) -> bool {
+        self.stop_reading(&mut writer);
         if writer.staging.is_some()
             && (writer.open.is_some() || writer.policy.files().is_ok_and(|it| it.is_slow_to_load()))
         {
@@ -68,6 +69,7 @@ impl ServedLog {
             // Ignore errors: the journal keeps the tail.
             let _ = self.ready(writer);
         }
+        self.stop_reading(writer);
         let closed = self.close_engine(writer);
         writer.staging = None;
         writer.policy = Box::new(NoPolicy);
@@ -136,7 +138,7 @@ impl ServedLog {
     /// Drops the engine because its open files no longer belong to the log. Returns `false` if the log was not open.
     pub(crate) fn abandon(&self, error: &Error) -> bool {
         let writer = &mut *lock(&self.writer);
-        let is_open = writer.open.is_some();
+        let is_open = writer.open.is_some() || writer.reading.is_some();
         if is_open {
             writer.fail(error);
             self.drop_engine(writer);

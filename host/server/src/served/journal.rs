@@ -104,7 +104,7 @@ pub(crate) struct Journal {
     /// The journal's directory.
     path: PathBuf,
     /// Encodes records with the options of the streams.
-    pub(super) sequencer: Sequencer,
+    pub(crate) sequencer: Sequencer,
     limits: JournalLimits,
     reserve: Arc<Reserve>,
     /// Why the last checkpoint has left entries in the journal.

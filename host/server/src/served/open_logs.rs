@@ -24,8 +24,8 @@ use crate::{
 
 /// The file descriptors reserved for each open log. A sandbox needs the most: four each for its directory, the active
 /// segment and one sealed segment, and two for a new segment or a metadata file.
-const DESCRIPTORS: usize = 14;
-/// The file descriptors reserved for a log that is opened read-only for one call.
+pub(super) const DESCRIPTORS: usize = 14;
+/// The file descriptors reserved for a log that is opened read-only.
 pub(super) const READING_DESCRIPTORS: usize = 10;
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 /// The memory of senders is counted in these steps, so that the many logs with only a few need no bookkeeping.
@@ -62,11 +62,10 @@ impl OpenLog {
 
     pub(super) fn open(
         log: &Weak<ServedLog>,
+        descriptors: usize,
         open: impl FnOnce() -> Outcome<Box<dyn Engine>>,
     ) -> Outcome<Arc<Self>> {
-        // A joined log needs no descriptors: it has no files, and the stream cache limits how many are open.
-        let is_joined = log.upgrade().is_some_and(|it| it.is_joined());
-        let descriptors = take_descriptors(if is_joined { 0 } else { DESCRIPTORS })?;
+        let descriptors = take_descriptors(descriptors)?;
         let engine = Arc::new(open()?);
         lock(&OPEN).insert(log.as_ptr().addr(), log.clone());
         METRICS.streams_open.inc();

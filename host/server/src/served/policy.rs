@@ -167,6 +167,10 @@ pub(crate) trait StreamFiles {
     fn follow_metadata(&mut self, engine: &dyn Engine) -> Outcome<()>;
     /// Fails if the log is no longer at its storage location.
     fn check_in_place(&self) -> Outcome<()>;
+    /// Fails if the log has lost all its stores.
+    fn check_stores(&self) -> Outcome<()>;
+    /// Called when the log is opened read-only for more than one call, and when it is closed again.
+    fn set_reading(&self, is_open: bool);
     fn options(&self) -> Options;
     /// Returns where the log will end once [`Policy::recover`] has finished an interrupted cut.
     fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>>;

@@ -1,13 +1,16 @@
 //! The writer of a served log: opens and recovers the log, removes records, and publishes the result to readers.
 
-use std::sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst};
+use std::{
+    ops::Range,
+    sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst},
+};
 
 use proglog::{Durability, Extension, LogEnd, Offset, ProducerLast};
 
-use super::{Change, Policy, ServedLog, edition_of, open_logs::OpenLog};
+use super::{Change, Policy, ServedLog, edition_of, open_logs::{DESCRIPTORS, OpenLog}};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    home::{Racing, until_won},
+    home::{Racing, disk::Guard, until_won},
     lock,
     state::{State, record_sender},
 };
@@ -25,6 +28,8 @@ pub(super) struct Writer {
     pub(super) failure: Option<Error>,
     /// Set while appends can go to the tail.
     pub(super) staging: Option<Staging>,
+    /// The lock of the log's directory, while the view has a read-only engine.
+    pub(super) reading: Option<Guard>,
 }
 
 /// The state of a log that is appending to its tail. The policy's state includes the tail, and all earlier records are
@@ -276,8 +281,11 @@ impl ServedLog {
             }
             Some(open) => Arc::clone(open),
             None => {
+                self.stop_reading(writer);
                 self.make_directory()?;
-                let open = match OpenLog::open(&self.this, || writer.policy.files()?.open()) {
+                // A joined log needs no descriptors: it has no files, and the stream cache limits how many are open.
+                let descriptors = if self.is_joined() { 0 } else { DESCRIPTORS };
+                let open = match OpenLog::open(&self.this, descriptors, || writer.policy.files()?.open()) {
                     Err(ServerError::NoSuchStream) => return Err(self.gone()),
                     opened => opened?,
                 };
@@ -329,6 +337,12 @@ impl ServedLog {
             }
             _ => return Ok(()),
         };
+        self.publish_offsets(writer, lowest..next);
+        Ok(())
+    }
+
+    pub(super) fn publish_offsets(&self, writer: &Writer, offsets: Range<Offset>) {
+        let (lowest, next) = (offsets.start, offsets.end);
         self.count_senders(writer);
         let edition = writer.open.as_ref().map(|it| edition_of(it.engine()));
         let edition = edition.unwrap_or_default();
@@ -351,12 +365,12 @@ impl ServedLog {
             (has_changed || revision != view.bounds.revision) && self.view.receiver_count() > 0
         });
         writer.policy.note_view();
-        Ok(())
     }
 
     /// Invalidates the readers' view. Running reads restart, and the next read takes the writer's lock and recovers the
     /// log.
     pub(super) fn unpublish(&self, writer: &mut Writer) {
+        self.stop_reading(writer);
         writer.generation = None;
         self.view.send_modify(|view| {
             (view.open, view.is_current) = (None, false);

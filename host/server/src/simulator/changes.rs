@@ -111,7 +111,10 @@ impl Simulation {
         let is_named = |&it: &Name| {
             path("stream", it) == format!("/v1/stream/{}", change["stream"].as_str().unwrap())
         };
-        let name = (0..NAMES).find(is_named).unwrap();
+        let Some(name) = (0..NAMES).find(is_named) else {
+            // `churn` has made and deleted it.
+            return assert!(change["removal"].is_string());
+        };
         self.backend.unnamed.retain(|&it| it != name);
         let copy = self.backend.copies.remove(&name);
         if change["removal"].is_null() {

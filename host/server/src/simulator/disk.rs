@@ -348,6 +348,14 @@ impl Disk for SimulatedDisk {
         Ok(Box::new(()))
     }
 
+    fn lock_log(&self, path: &Path) -> Option<Guard> {
+        let (mut volume, reader) = (self.volume(), Arc::new(()));
+        let number = volume.find(path).ok()?;
+        let writer = &mut volume.directories[number].writer;
+        (writer.strong_count() == 0).then(|| *writer = Arc::downgrade(&reader))?;
+        Some(Box::new(reader))
+    }
+
     fn lock_directory(&self, _: &Path) -> Result<Guard> {
         Ok(Box::new(()))
     }

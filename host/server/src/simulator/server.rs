@@ -23,6 +23,7 @@ use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams, WriteRules,
     http::{App, Guards, HttpOptions},
     served::{Journal, JournalLimits, Unreadable},
+    streams::catalog::Stage,
     tenant::{self, tests::admitted},
 };
 
@@ -118,6 +119,13 @@ impl Server {
 
     pub(super) fn tidy(&self) {
         self.runtime.block_on(async { self.streams.tidy() });
+    }
+
+    /// Does what the background work does soon after a start.
+    pub(super) fn load_catalog(&self) {
+        let _entered = self.runtime.enter();
+        // Ignore errors: the disk may be failing.
+        let _ = self.streams.load_catalog(Stage::Compared);
     }
 
     pub(super) fn sweep(&self) {

@@ -194,6 +194,9 @@ impl Simulation {
 
     /// Runs the server until it is idle, and advances both its clock and the model's by `ms`.
     pub(super) fn advance(&mut self, ms: u64) {
+        if ms > 1 {
+            self.server().load_catalog();
+        }
         self.server().pass(ms);
         self.time.pass(ms);
     }

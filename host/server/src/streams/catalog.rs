@@ -25,12 +25,13 @@ use proglog_engine::{
 };
 
 pub(super) use self::{
-    comparison::{Comparison, Stage},
+    comparison::Comparison,
     file::Occasion,
     row::Row,
     seal::unlist_expired,
 };
 pub(crate) use self::{
+    comparison::Stage,
     file::FILE,
     seal::{FILE as SEAL_FILE, Seal},
 };
@@ -305,7 +306,7 @@ impl OwnCatalog {
                 version: row.position,
                 idle: idle.unwrap_or_else(|| state.idle(row)),
                 now_ms: u64::MAX,
-                is_empty: row.end.is_some_and(|it| it.lowest >= it.next),
+                is_empty: row.end.is_some_and(|it| it.lowest >= it.next && !it.is_closed),
                 has_ended: state.expired.contains(&(row.id, row.life))
                     || stream.is_some_and(|it| it.is_leaving() || it.is_marked_expired()),
             }),

@@ -231,7 +231,6 @@ impl ConfigFile {
 
     /// Remembers the directory's inode when the log is opened, and clears it when the log is closed.
     pub(super) fn set_open(&self, is_open: bool) {
-        self.was_opened.fetch_or(is_open, SeqCst);
         let inode = is_open.then(|| self.inode()).flatten();
         self.open_inode.store(inode.unwrap_or(0), SeqCst);
     }

@@ -415,6 +415,12 @@ impl Streams {
                 return Err(lost_race().into());
             }
         }
+        if let (None, [_, messages]) = (source, requests)
+            && messages.bytes() <= COPIED_BYTES_MAX
+            && self.write_first_segment(home, config, messages)?
+        {
+            return Ok(config.write(home)?);
+        }
         let engine = self.settings.open(home, config, Offset(0))?;
         for request in requests.iter().filter(|it| it.count() > 0) {
             let records = Vec::from_iter(request.records());

@@ -595,9 +595,10 @@ impl StreamFiles for StreamPolicy {
         }
         self.file.check_in_place()?;
         self.file.catch_up()?;
-        self.file.check_stores(self.settings.home.disk.as_deref())?;
+        self.check_stores()?;
         let engine = (self.settings).open(&self.file.home, &self.config, Offset(0))?;
         self.file.set_open(true);
+        self.file.was_opened.store(true, Relaxed);
         self.file.may_lack_log.store(false, Relaxed);
         Ok(engine)
     }
@@ -626,6 +627,14 @@ impl StreamFiles for StreamPolicy {
 
     fn check_in_place(&self) -> Outcome<()> {
         Ok(self.file.check_in_place()?)
+    }
+
+    fn check_stores(&self) -> Outcome<()> {
+        Ok(self.file.check_stores(self.settings.home.disk.as_deref())?)
+    }
+
+    fn set_reading(&self, is_open: bool) {
+        self.file.set_open(is_open);
     }
 
     fn load(&mut self, engine: &dyn Engine, tail: &Tail) -> Outcome<bool> {

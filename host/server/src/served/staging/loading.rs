@@ -85,6 +85,7 @@ impl ServedLog {
         if writer.failure.is_some() || self.is_apart(member, path) {
             return Ok(false);
         }
+        self.stop_reading(writer);
         let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
         let (disk, mut tail) = (&*member.journal.disk, self.view.borrow().tail.clone());
         writer.policy.files()?.check_in_place()?;
@@ -149,12 +150,15 @@ impl ServedLog {
         let checked_in = view.is_current.then_some(view.opening);
         drop(view);
         let opening = member.opening_to_read();
-        if opening == 0 || checked_in == Some(opening) {
-            return opening != 0;
+        if opening != 0 && checked_in == Some(opening) {
+            return true;
         }
         let writer = &mut *lock(&self.writer);
         // Ignore errors: opening the log for writing then reports them or recovers.
-        writer.open.is_none() && self.load(writer, opening).unwrap_or(false)
+        match opening {
+            0 => self.open_to_read(writer).unwrap_or(false),
+            _ => writer.open.is_none() && self.load(writer, opening).unwrap_or(false),
+        }
     }
 
     /// Runs `call` on an engine that has the records below the tail, and passes it the tail's first offset. A closed

@@ -84,6 +84,7 @@ impl ServedLog {
                         || tail.end_from(it.min(overlay.start)) != Some(next)
                 });
             });
+            writer.policy.note_view();
         }
         Ok(Some((overlay, self.view.borrow().bounds.clone())))
     }

@@ -22,7 +22,7 @@ const COMPARED_PER_STEP: usize = 1024;
 
 /// How far the catalog is loaded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::streams) enum Stage {
+pub(crate) enum Stage {
     Unread,
     /// It has the rows from its file.
     Read,
@@ -67,7 +67,7 @@ impl Streams {
         Ok(())
     }
 
-    pub(in crate::streams) fn load_catalog(&self, wanted: Stage) -> Result<()> {
+    pub(crate) fn load_catalog(&self, wanted: Stage) -> Result<()> {
         self.load_catalog_while(wanted, || !self.settings.is_closed.load(SeqCst))
     }
 

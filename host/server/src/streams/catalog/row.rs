@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use proglog::Offset;
 use proglog_engine::catalog::{CHECK_WITHIN, End, RETAIN_EVERY};
 
 use super::{CatalogState, Event};
@@ -206,7 +207,7 @@ impl CatalogState {
         let Some(row) = self.index.get(name).filter(is_own) else {
             return;
         };
-        let (unreported, next) = (stream.file.take_unreported(), row.end.map(|it| it.next));
+        let (unreported, next) = (stream.file.take_unreported(), row.end.map(reach));
         let (idle, before) = (
             stream.unused_for().unwrap_or_default(),
             Arc::clone(&row.facts),
@@ -216,7 +217,7 @@ impl CatalogState {
         let facts = facts.filter(|it| !Arc::ptr_eq(it, &before));
         let end = (unreported.has(Unreported::RECORDS))
             .then(|| stream.known_bounds().as_ref().map(end_of));
-        let has_grown = end.is_some_and(|it| it.map(|it| it.next) != next);
+        let has_grown = end.is_some_and(|it| it.map(reach) != next);
         let has_old_records = facts.is_some() || unreported.has(Unreported::OLD_RECORDS);
         if facts.as_ref().is_some_and(|it| it.is_deleted) {
             self.expired.remove(&stream.id_and_life());
@@ -288,6 +289,11 @@ impl CatalogState {
         let by_time = (row.facts.expires_ms).map(|it| self.time.until(it));
         by_ttl.into_iter().chain(by_time).min()
     }
+}
+
+/// Returns a value that every append changes.
+fn reach(end: End) -> (Offset, bool) {
+    (end.next, end.is_closed)
 }
 
 pub(super) fn milliseconds(time: Duration) -> u64 {
