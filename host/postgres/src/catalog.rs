@@ -13,7 +13,8 @@ use std::{
 use proglog_engine::{
     ErrorKind, Result,
     catalog::{
-        ABANDONED_AFTER, Catalog, Entry, FORKS_FILE, LogState, Recovery, RemovedName, Totals,
+        ABANDONED_AFTER, Catalog, Entry, FORKS_FILE, LogState, Recovery, RemovedName,
+        Totals,
     },
     home::HomeBackend,
     lock,
@@ -73,10 +74,9 @@ impl Catalog for PostgresHome {
         if self.rest().is_some() {
             return Ok(Vec::new());
         }
-        // The first call stores when a new epoch was first seen.
         let (server, for_ms) = (self.place.path(), milliseconds(ABANDONED_AFTER));
-        let taken = (self.epoch_ages())
-            .and_then(|_| self.database.query(SQL, &[&server, &TAKEN_MAX, &for_ms]));
+        let taken = (self.note_presence(Duration::ZERO))
+            .and_then(|()| self.database.query(SQL, &[&server, &TAKEN_MAX, &for_ms]));
         let rows = match taken {
             // Expiry frees space, so go on without postponing the streams.
             Err(error) if error.kind() == ErrorKind::Full => {
@@ -152,17 +152,14 @@ impl Catalog for PostgresHome {
     }
 
     fn erase_abandoned(&self) -> Result<()> {
-        self.rest()
-            .map_or_else(|| self.database.sweep(), |_| Ok(()))
+        if self.is_resting() {
+            return Ok(());
+        }
+        self.database.sweep()
     }
 
     fn recoveries(&self) -> Result<Vec<Recovery>> {
-        let (ages, read) = self.epoch_ages()?;
-        let recovery = |age: &Duration| Recovery {
-            age: *age + read.elapsed(),
-            outage: Duration::MAX,
-        };
-        Ok(ages.iter().map(recovery).collect())
+        self.recent_recoveries()
     }
 
     fn is_resting(&self) -> bool {
@@ -191,34 +188,6 @@ impl Catalog for PostgresHome {
 }
 
 impl PostgresHome {
-    /// Returns the ages of the recent epochs, oldest first, and when they were read. Stores when a new one was first seen.
-    fn epoch_ages(&self) -> Result<(Arc<[Duration]>, Instant)> {
-        const NOTE: &str = "
-            UPDATE proglog.epoch SET epoch = $1, began_ms = CASE WHEN epoch <> $1 THEN proglog.now_ms() ELSE began_ms END,
-                earlier_ms = earlier_ms[cardinality(earlier_ms) - 998:] || began_ms
-            WHERE epoch IS DISTINCT FROM $1";
-        const AGES: &str = "
-            SELECT greatest(proglog.now_ms() - time_ms, 0) AS age_ms FROM proglog.epoch, unnest(earlier_ms || began_ms) time_ms
-            ORDER BY time_ms";
-        let database = &self.database;
-        if let Some((epoch, ages, read)) = &*lock(&database.recovery)
-            && *epoch == database.pool.epoch()
-        {
-            return Ok((Arc::clone(ages), *read));
-        }
-        let (epoch, rows) = database.transaction(|it| {
-            let epoch = it.epoch();
-            it.query(NOTE, &[&epoch])?;
-            Ok((epoch, it.query(AGES, &[])?))
-        })?;
-        let ages = rows
-            .iter()
-            .map(|it| it.get("age_ms").map(Duration::from_millis));
-        let (ages, read): (Arc<[_]>, _) = (ages.collect::<Result<_>>()?, Instant::now());
-        *lock(&database.recovery) = Some((epoch, Arc::clone(&ages), read));
-        Ok((ages, read))
-    }
-
     fn rest(&self) -> Option<Rest> {
         let rest = *lock(&self.database.rests).get(&self.place.server)?;
         let is_unused = self.database.pool.unused_since() == Some(rest.last_use);
@@ -236,6 +205,8 @@ impl PostgresHome {
         let rows = (self.database).query(SQL, &[&self.place.path(), &abandoned_ms, &max_ms])?;
         let time = Duration::from_millis(rows.first().map_or(Ok(0), |it| it.get("time_ms"))?);
         let until = Instant::now() + time;
+        // Ignore errors: the rest may then count as an outage, which only delays expiry.
+        let _ = self.note_presence(time);
         let rest = Rest {
             last_use,
             until,
@@ -245,7 +216,7 @@ impl PostgresHome {
         Ok(())
     }
 
-    fn entry(&self, row: &Row) -> Result<Entry> {
+    pub(crate) fn entry(&self, row: &Row) -> Result<Entry> {
         let (now_ms, check_ms): (u64, Option<u64>) = (row.get("now_ms")?, row.get("check_ms")?);
         Ok(Entry {
             home: self.stream(&row.get::<String>("home")?),

@@ -5,7 +5,7 @@ use std::{
     fmt,
     marker::PhantomData,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use proglog_engine::{Error, ErrorKind, Result};
@@ -18,13 +18,11 @@ use crate::{
     lookup::Lookups,
     notices::Notices,
     pool::Pool,
+    recoveries::Recoveries,
     schema,
     transaction::Transaction,
     value::{Param, Row},
 };
-
-/// The cache of `Catalog::recoveries`: the epoch, the ages of the recent ones, and when they were read.
-type Recovery = Mutex<Option<(u64, Arc<[Duration]>, Instant)>>;
 
 /// The connections to a PostgreSQL database. Clones share them.
 #[derive(Clone)]
@@ -33,7 +31,7 @@ pub struct PostgresDatabase {
     pub(crate) commits: Arc<Commits>,
     pub(crate) lookups: Arc<Lookups>,
     pub(crate) notices: Arc<Notices>,
-    pub(crate) recovery: Arc<Recovery>,
+    pub(crate) recoveries: Arc<Mutex<HashMap<Arc<str>, Recoveries>>>,
     /// The last rest of each server's catalog.
     pub(crate) rests: Arc<Mutex<HashMap<Arc<str>, Rest>>>,
     /// Keeps `UnwindSafe` out of the public API, so that the other fields stay free to change.
@@ -80,7 +78,7 @@ impl PostgresDatabase {
         Ok(Self {
             commits: Arc::new(Commits::new(Arc::clone(&pool), Arc::clone(&notices))),
             lookups: Arc::new(Lookups::new(Arc::clone(&pool))),
-            recovery: Arc::default(),
+            recoveries: Arc::default(),
             rests: Arc::default(),
             _not_unwind_safe: PhantomData,
             notices,

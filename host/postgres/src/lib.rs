@@ -26,6 +26,7 @@ mod parameters;
 mod password;
 mod pool;
 mod primary;
+mod recoveries;
 mod schema;
 mod servers;
 mod tls;

@@ -17,3 +17,13 @@ END $$;
 
 -- This stops the calls of that function that have already begun, since they name the index.
 ALTER INDEX proglog.logs_server_name_key RENAME TO logs_by_name;
+
+CREATE TABLE proglog.presence (
+    server text COLLATE "C" PRIMARY KEY,
+    -- When a server last reported, and by when it will report again.
+    seen_ms bigint NOT NULL,
+    until_ms bigint NOT NULL,
+    -- The last 100 times in which no server ran.
+    outage_ends_ms bigint[] NOT NULL DEFAULT '{}',
+    outage_lengths_ms bigint[] NOT NULL DEFAULT '{}'
+) WITH (fillfactor = 50, vacuum_truncate = false);

@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, thread};
 
 use proglog::Options;
-use proglog_harness::wait_until;
+use proglog_harness::{Server, wait_until};
 use proglog_host::Mirror;
 
 use super::Postgres;
@@ -225,6 +225,58 @@ fn a_restore_of_an_old_dump_expires_no_stream() {
         "s"
     );
     assert_eq!(server.ok("GET /v1/stream/s", ""), "[1]");
+}
+
+#[test]
+fn a_stop_of_all_servers_postpones_expiry_but_a_restart_or_a_command_does_not() {
+    let postgres = Postgres::shared();
+    let start = || {
+        let (server, now_ms) = (
+            serve(&postgres, "--dir shop"),
+            postgres.sql("SELECT proglog.now_ms()"),
+        );
+        let noted = format!("SELECT count(*) FROM proglog.presence WHERE seen_ms > {now_ms}");
+        wait_until("the server has noted its presence", || {
+            postgres.sql(&noted) == "1"
+        });
+        server
+    };
+    let create = |server: Server| {
+        assert_eq!(
+            server
+                .ask("PUT /v1/stream/s", &[("stream-ttl", "3600")], "1")
+                .0,
+            201
+        );
+        drop(server);
+        postgres.age();
+    };
+    let outages = "SELECT unnest(outage_lengths_ms) / 3600000 FROM proglog.presence";
+    create(start());
+    // Stand in for another server, which has rested for two hours.
+    postgres.sql(
+        "UPDATE proglog.presence SET seen_ms = seen_ms - 7200000, until_ms = until_ms + 600000",
+    );
+    let server = start();
+    assert_eq!(server.status("HEAD /v1/stream/s"), 404);
+    create(server);
+
+    postgres.sql(
+        "UPDATE proglog.presence SET seen_ms = seen_ms - 7200000, until_ms = until_ms - 7200000",
+    );
+    let output = postgres.on_engine("list shop").output().unwrap();
+    assert_eq!(output.stdout.trim_ascii(), b"s", "{output:?}");
+    assert_eq!(postgres.sql(outages), "");
+    let servers = [start(), serve(&postgres, "--dir shop")];
+    assert_eq!(postgres.sql(outages), "2");
+    for server in &servers {
+        assert_eq!(server.status("HEAD /v1/stream/s"), 200);
+    }
+    postgres.age();
+    postgres.sql("UPDATE proglog.presence SET outage_ends_ms[1] = outage_ends_ms[1] - 7200000");
+    wait_until("the grace is over", || {
+        servers[1].status("HEAD /v1/stream/s") == 404
+    });
 }
 
 #[test]

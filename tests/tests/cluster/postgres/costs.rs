@@ -6,10 +6,12 @@ use super::{Postgres, relay::Relay};
 use crate::store::{Store, serve};
 
 /// Parts of the statements that a server sends without a request.
-const BACKGROUND: [&str; 4] = [
+const BACKGROUND: [&str; 6] = [
     "take_due",
     "proglog.epoch",
     "proglog.totals",
+    "note_presence",
+    "forget_changes",
     "is_pending AND used_ms",
 ];
 

@@ -156,6 +156,9 @@ fn an_idle_server_lets_the_database_sleep_until_something_is_due() {
             .any(|it| it.contains("upToDate"))
     );
     wait_for_rest(&relay, &server);
+    // Other servers must not take the rest for an outage.
+    let presence = "SELECT until_ms - seen_ms > 3600000 FROM proglog.presence";
+    assert_eq!(postgres.sql(presence), "t");
     let connections = "SELECT count(*) <= 1 FROM pg_stat_activity WHERE application_name = 'proglog' AND datname = current_database()";
     wait_until("only one connection is left", || {
         postgres.sql(connections) == "t"
@@ -169,6 +172,10 @@ fn an_idle_server_lets_the_database_sleep_until_something_is_due() {
         201
     );
     wait_until("the stream is erased", || postgres.log_count() == 33);
+    assert_eq!(
+        postgres.sql("SELECT outage_ends_ms FROM proglog.presence"),
+        "{}"
+    );
 }
 
 #[test]

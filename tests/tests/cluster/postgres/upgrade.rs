@@ -66,7 +66,8 @@ fn an_upgrade_survives_a_kill_rewrites_no_table_and_stops_old_programs() {
     );
     assert_eq!(server.ok("GET /v1/stream/chat", ""), "[1,2,3,4]");
     assert_eq!(server.ok("GET /v1/stream/fork", ""), "[1,2,3]");
-    assert_eq!(postgres.sql(files), before);
+    let after = postgres.sql(files);
+    assert!(before.lines().all(|it| after.lines().any(|own| own == it)));
     assert_eq!(
         postgres.sql(OLD_CALL),
         "PL002 a newer proglog has upgraded its schema; upgrade this program"
