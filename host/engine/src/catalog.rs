@@ -6,10 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use proglog::Offset;
+use proglog::{Frame, Offset};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
-use crate::{Error, ErrorKind, Result, home::HomeBackend, wire::time_of};
+use crate::{Error, ErrorKind, Result, home::HomeBackend, joined::Edition, wire::time_of};
 
 /// The metadata file that lists the forks of a stream.
 pub const FORKS_FILE: &str = "forks.json";
@@ -41,8 +41,12 @@ pub trait Catalog: Sync {
         _since: Since<'_>,
         _count: usize,
     ) -> Result<Changes> {
-        let message = "this storage does not record changes; use a directory or PostgreSQL, or compare lists of the streams";
-        Err(Error::new(ErrorKind::Unsupported, message))
+        Err(no_changes())
+    }
+    /// Returns the names of all streams that have changed since the last call with this `cursor`, which is empty at first.
+    /// Returns `None` if any stream may have changed. Joined servers use this only to wake their followers.
+    fn poll_changes(&self, _cursor: &mut String) -> Result<Option<Vec<String>>> {
+        Err(no_changes())
     }
     /// Returns the homes of all streams that are forks.
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
@@ -81,6 +85,11 @@ pub trait Catalog: Sync {
     fn measure(&self, _owner: &str, _is_at_limit: bool) -> Result<bool> {
         Ok(false)
     }
+}
+
+fn no_changes() -> Error {
+    let message = "this storage does not record changes; use a directory or PostgreSQL, or compare lists of the streams";
+    Error::new(ErrorKind::Unsupported, message)
 }
 
 /// Distinguishes a removed stream from a stream whose creation the storage has lost.
@@ -143,8 +152,24 @@ pub struct Changes {
 pub enum Change {
     /// The stream as it is now. It may have ended, and await its removal.
     Present(Entry),
+    /// Like `Present`, from storage that leaves it to the server to derive [`Entry::end`].
+    Stored(Entry, Box<EndParts>),
     /// A name that has no stream any more.
     Removed(String, Option<Removal>),
+}
+
+/// The stored data that determines a stream's [`End`], read at the same instant as its configuration.
+pub struct EndParts {
+    pub lowest: Offset,
+    /// The offset after the last frame.
+    pub next: Offset,
+    pub edition: Edition,
+    /// `None` if the log is empty, or its last frame cannot be read.
+    pub last: Option<Frame>,
+    /// The content of `state.json`.
+    pub checkpoint: Option<Vec<u8>>,
+    /// The summary's file, at least up to the end of its first line.
+    pub summary: Option<Vec<u8>>,
 }
 
 /// Why a stream was removed.

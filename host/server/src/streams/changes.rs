@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
 
-use super::{Streams, followers::Follower};
+use super::{Streams, followers::Follower, joined::changes::with_end};
 use crate::{
     Error, ErrorKind, Outcome, ServerError, blocking,
     served::{Bounds, Need},
@@ -53,10 +53,13 @@ impl Streams {
             is_reset,
             is_up_to_date,
         } = catalog.changes(names, since, count)?;
+        let streams = Vec::from_iter(streams.into_iter().map(with_end));
         let lacks_end = |it: &Change| matches!(it, Change::Present(Entry { end: None, .. }));
         let threads = streams.iter().filter(|it| lacks_end(it)).count();
         let described = blocking::map(streams, threads.clamp(1, READ_AT_ONCE), |it| match it {
-            Change::Present(entry) => self.describe(&entry).map(|it| (entry.name, it)),
+            Change::Present(entry) | Change::Stored(entry, _) => {
+                self.describe(&entry).map(|it| (entry.name, it))
+            }
             Change::Removed(name, cause) => Ok((name, Changed::Removed(cause))),
         });
         Ok(ChangePage {
@@ -88,7 +91,9 @@ impl Streams {
 
     /// Starts to note the changes in `names`. Call this before [`Streams::changes`], so that none falls between the two.
     pub(crate) fn follow_changes(&self, names: &[Range<Vec<u8>>]) -> Follower {
-        self.settings.followers.add(names)
+        let follower = self.settings.followers.add(names);
+        self.poll_for_followers();
+        follower
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
 };
 
@@ -20,6 +20,8 @@ pub(crate) struct Followers {
     /// The followers of each prefix. A follower of one name counts as a follower of that prefix.
     by_prefix: Mutex<HashMap<Vec<u8>, ByAddress>>,
     count: AtomicUsize,
+    /// Whether a thread of a joined server polls for these followers.
+    pub(super) is_polled: AtomicBool,
 }
 
 /// Notes every change in its ranges, until it is dropped.
@@ -57,6 +59,11 @@ impl Followers {
         let by_prefix = lock(&self.by_prefix);
         let found = (0..=name.len()).filter_map(|it| by_prefix.get(&name.as_bytes()[..it]));
         (found.flat_map(HashMap::values)).for_each(|it| it.notify_one());
+    }
+
+    pub(super) fn wake_all(&self) {
+        let by_prefix = lock(&self.by_prefix);
+        (by_prefix.values().flat_map(HashMap::values)).for_each(|it| it.notify_one());
     }
 }
 

@@ -5,9 +5,11 @@
 //! Whichever server sees that mark erases the stream, or records it as deleted while it has forks.
 
 mod cache;
+pub(super) mod changes;
 mod checks;
 mod forks;
 pub(super) mod inherited_trace;
+mod polling;
 mod totals;
 
 use std::{

@@ -1,14 +1,17 @@
 //! Merges checkpoints into the `state.json` that joined servers share. Only a cut lowers its `end`, and a merge keeps
 //! all servers' removed effects, so the file covers every record that any server has removed.
 
-use proglog::Offset;
+use std::num::NonZero;
+
+use proglog::{Frame, Offset};
+use proglog_engine::catalog::EndParts;
 
 use super::{Checkpoint, FILE, VERSION, fingerprint_before};
 use crate::{
     Engine, Home, Result,
     home::until_won,
     served::{check_edition, edition_of, flush},
-    state::State,
+    state::{Effect, State},
 };
 
 impl Checkpoint {
@@ -76,6 +79,26 @@ impl Checkpoint {
         (self.revision.number, self.redacted) = (stored.revision.number, stored.redacted);
         self.compacted_bytes = stored.compacted_bytes;
         Ok(())
+    }
+
+    /// Returns the revision's number and [`State::closed_at`], as a load would find them. Returns `None` if that needs more
+    /// than the last frame, or must first finish a cut.
+    pub(in crate::streams) fn revision_and_closure(
+        home: &Home,
+        parts: &EndParts,
+        own: Offset,
+    ) -> Option<(u64, Option<Offset>)> {
+        let mut stored = Self::parse(home, parts.checkpoint.clone());
+        if stored.cut != NonZero::new(parts.edition.cut) || stored.end > parts.next {
+            return None;
+        }
+        if stored.end.max(own).max(parts.lowest) < parts.next {
+            let Some(Frame::Record(last)) = &parts.last else {
+                return None;
+            };
+            stored.state.apply(Effect::of(last, own));
+        }
+        Some((stored.revision.number, stored.state.closed_at()))
     }
 
     /// Begins a new revision directly in the file, so that all servers see the same one.

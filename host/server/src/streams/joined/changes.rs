@@ -1,0 +1,38 @@
+//! Derives a changed stream's end from what the shared storage returns, without opening its log.
+
+use proglog_engine::catalog::{Change, End, EndParts, Entry};
+
+use crate::{
+    Home,
+    streams::{Config, checkpoint::Checkpoint, summary},
+};
+
+/// Turns [`Change::Stored`] into [`Change::Present`]. The entry lacks its end if only opening the log can find that.
+pub(in crate::streams) fn with_end(change: Change) -> Change {
+    match change {
+        Change::Stored(mut entry, parts) => {
+            entry.end = end_of(&entry, &parts);
+            Change::Present(entry)
+        }
+        change => change,
+    }
+}
+
+/// Must agree with what the stream's policy [describes](crate::served::Policy::describe).
+fn end_of(entry: &Entry, parts: &EndParts) -> Option<End> {
+    let home = Home::of(entry.home.clone());
+    let config = Config::parse(&entry.config, &home).ok()??;
+    let (number, closed_at) = Checkpoint::revision_and_closure(&home, parts, config.own_start())?;
+    let summary = parts.summary.as_ref().map(|it| summary::parse(&home, it));
+    let summary = summary.transpose().ok()?.map(|it| it.0);
+    let summary = summary.filter(|it| (Some(parts.lowest)..=Some(parts.next)).contains(&it.offset));
+    let next = closed_at.unwrap_or(parts.next);
+    Some(End {
+        lowest: parts.lowest,
+        next,
+        // A life that the next opening begins would start at the log's end, so it affects only an empty log.
+        life: config.lives.cursor(next).life,
+        revision: config.id ^ number ^ parts.edition.rewrite ^ summary.map_or(0, |it| it.id),
+        is_closed: closed_at.is_some(),
+    })
+}
