@@ -114,7 +114,8 @@ pub trait JoinedLog: Any {
     fn confirm(&self) -> Result<()>;
     /// Ends the turn. After a lost race, this server keeps its turn for the retry.
     fn end_turn(&self);
-    /// Stores a mark. If `version` is given, it must still be the log's current version.
+    /// Stores a mark. If `version` is given, it must still be the log's current version. [`Mark::End`] is an expiry with a
+    /// version, and a deletion without.
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()>;
     /// Erases the log, but not its metadata files. Unlike [`Mark::End`], it is unconditional and needs no free space.
     fn erase(&self) -> Result<()>;

@@ -13,8 +13,8 @@ use std::{
 use proglog_engine::{
     ErrorKind, Result,
     catalog::{
-        ABANDONED_AFTER, Catalog, Entry, FORKS_FILE, LogState, Recovery, RemovedName,
-        Totals,
+        ABANDONED_AFTER, Catalog, Changes, Entry, FORKS_FILE, LogState, Recovery, RemovedName,
+        Since, Totals,
     },
     home::HomeBackend,
     lock,
@@ -54,6 +54,14 @@ impl Catalog for PostgresHome {
             ],
         )?;
         rows.iter().map(|it| self.entry(it)).collect()
+    }
+
+    fn changes(&self, names: &[Range<Vec<u8>>], since: Since<'_>, count: usize) -> Result<Changes> {
+        self.page_of_changes(names, since, count)
+    }
+
+    fn poll_changes(&self, cursor: &mut String) -> Result<Option<Vec<String>>> {
+        self.poll_names(cursor)
     }
 
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
@@ -155,7 +163,8 @@ impl Catalog for PostgresHome {
         if self.is_resting() {
             return Ok(());
         }
-        self.database.sweep()
+        self.database.sweep()?;
+        self.forget_changes()
     }
 
     fn recoveries(&self) -> Result<Vec<Recovery>> {

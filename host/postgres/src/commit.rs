@@ -58,7 +58,7 @@ pub(crate) struct NewBlock {
 }
 
 impl Change {
-    pub(crate) fn new(before: Head, mark: Option<Mark>, writer: u64) -> Self {
+    pub(crate) fn new(before: Head, mark: Option<Mark>, is_conditional: bool, writer: u64) -> Self {
         let mut after = before;
         after.version = before.version.wrapping_add(mark.is_some().into());
         after.reloads = before
@@ -69,7 +69,8 @@ impl Change {
             None => "confirm",
             Some(Mark::Use) => "use",
             Some(Mark::Reload) => "reload",
-            Some(Mark::End) => "end",
+            Some(Mark::End) if is_conditional => "expired",
+            Some(Mark::End) => "deleted",
         };
         Self {
             before,

@@ -10,6 +10,7 @@ mod address;
 mod backend;
 mod block;
 mod catalog;
+mod changes;
 mod commit;
 mod connection;
 mod database;

@@ -25,6 +25,7 @@ const UPGRADES: &[&str] = &[
 const FUNCTIONS: &[&str] = &[
     include_str!("schema/checks.sql"),
     include_str!("schema/notices.sql"),
+    include_str!("schema/changes.sql"),
     include_str!("schema/presence.sql"),
     include_str!("schema/functions.sql"),
     include_str!("schema/catalog.sql"),

@@ -1,6 +1,7 @@
 //! Starts PostgreSQL with the script tests/postgres.
 
 mod catalog;
+mod changes;
 mod commands;
 mod commits;
 mod connections;

@@ -18,7 +18,8 @@ impl PostgresLog {
                 DELETE FROM proglog.blocks WHERE log = $1 AND next > $2 AND next <= least($3, (TABLE step))
                 RETURNING next, length(frames)
             )
-            UPDATE proglog.logs SET lowest = coalesce(kept, lowest), bytes = bytes - coalesce(size, 0)
+            UPDATE proglog.logs SET lowest = coalesce(kept, lowest), bytes = bytes - coalesce(size, 0),
+                changed_xid = CASE WHEN kept IS NULL THEN changed_xid ELSE proglog.note_change(id) END
             FROM (SELECT max(next) AS kept, sum(length) AS size FROM removed) total WHERE id = $1
             RETURNING *, (TABLE step) < $3 IS TRUE AS has_more, proglog.is_heard($4)";
         let (known, slot) = (self.head_to_change()?, self.home.database.notices.slot());

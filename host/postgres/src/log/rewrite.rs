@@ -114,7 +114,8 @@ impl PostgresLog {
     ) -> Result<Head> {
         const SQL: &str = "
             UPDATE proglog.logs SET lowest = $2, next = $3, bytes = $4, latest_ms = $5, cuts = $6, rewrites = $7,
-                version = version + 1, reloads = reloads + 1, files_version = files_version + 1
+                version = version + 1, reloads = reloads + 1, files_version = files_version + 1,
+                changed_xid = proglog.note_change(id)
             WHERE id = $1 RETURNING *, proglog.is_heard($8)";
         let slot = self.home.database.notices.slot();
         let (head, is_heard) = self.home.database.transaction(|it| {

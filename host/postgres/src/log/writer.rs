@@ -51,6 +51,8 @@ pub(super) struct Writer {
     losses: u64,
     /// Whether a change was stored in this turn.
     is_confirmed: bool,
+    /// Whether the last mark named a version.
+    is_mark_conditional: bool,
     /// The last `Edition::history` for which [`PostgresLog::check_life`] passed. Only used outside a server.
     checked_history: Option<u64>,
     /// The log's end when it was opened.
@@ -72,6 +74,7 @@ impl Writer {
             has_lost: false,
             losses: 0,
             is_confirmed: false,
+            is_mark_conditional: false,
             checked_history: None,
             opened_at: base.next,
         }
@@ -191,7 +194,7 @@ impl Writer {
     }
 
     fn change(&self, log: &PostgresLog, mark: Option<Mark>) -> Arc<Change> {
-        let mut change = Change::new(self.base, mark, self.id);
+        let mut change = Change::new(self.base, mark, self.is_mark_conditional, self.id);
         let bytes_max = BLOCK_BYTES_MAX.min(log.options.segment_bytes_max);
         let (mut rest, now_ms) = (&self.buffered[..], log.options.clock.now_ms().unwrap_or(0));
         while !rest.is_empty() {
@@ -351,6 +354,7 @@ impl JoinedLog for PostgresLog {
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {
         self.with_writer(|writer| {
             writer.flush(self)?;
+            writer.is_mark_conditional = version.is_some();
             match version.is_none_or(|it| it == writer.base.version) {
                 true => writer.store(self, Some(mark)),
                 false => Err(lost_race()),

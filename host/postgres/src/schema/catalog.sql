@@ -110,6 +110,7 @@ SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
     erased bigint[] := '{}';
 BEGIN
+    PERFORM set_config('proglog_engine.removal', 'expired', true);
     FOR i IN 1..cardinality(ids) LOOP
         PERFORM FROM proglog.logs WHERE id = ids[i] FOR UPDATE SKIP LOCKED;
         CONTINUE WHEN NOT FOUND;
@@ -128,4 +129,44 @@ BEGIN
     PERFORM proglog.add_totals(server, owner, -count(*), -sum(is_fork::int), -sum((bytes >> 10) + files_kib)::bigint)
     FROM proglog.logs WHERE id = ANY (erased) GROUP BY server, owner;
     RETURN QUERY DELETE FROM proglog.logs WHERE id = ANY (erased) RETURNING id, name;
+END $$;
+
+-- Returns a row for each of the first names, until the rows have `page_bytes`. Beyond the columns of `entries`, it has the
+-- fields of `EndParts`, unless one exceeds `part_bytes`. Without a stream, it has only `name` and `removal`.
+CREATE OR REPLACE FUNCTION proglog.changed_entries(of_server text, names bytea[], part_bytes bigint, page_bytes bigint)
+RETURNS TABLE (
+    name bytea, check_ms bigint, home text, config bytea, id bigint, version bigint, used_ms bigint, now_ms bigint,
+    is_empty boolean, has_ended boolean, removal text, is_large boolean,
+    lowest bigint, next bigint, cuts bigint, rewrites bigint, first bigint, frames bytea, checkpoint bytea, summary bytea
+) LANGUAGE plpgsql STABLE
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+#variable_conflict use_column
+DECLARE
+    wanted bytea;
+BEGIN
+    now_ms := proglog.now_ms();
+    FOREACH wanted IN ARRAY coalesce(names, '{}') LOOP
+        SELECT check_ms, head.name, id, version, used_ms, lowest = next, has_ended, removal, lowest, next, cuts, rewrites,
+            last.first, last.frames, file.config, file.checkpoint, file.summary, greatest(last.bytes, file.bytes) > part_bytes IS TRUE
+        INTO check_ms, home, id, version, used_ms, is_empty, has_ended, removal, lowest, next, cuts, rewrites,
+            first, frames, config, checkpoint, summary, is_large
+        FROM proglog.streams, LATERAL (SELECT * FROM proglog.heads WHERE id = log OFFSET 0) head LEFT JOIN LATERAL (
+            SELECT first, length(frames) AS bytes, CASE WHEN length(frames) <= part_bytes THEN frames END AS frames
+            FROM proglog.blocks WHERE log = head.id AND next = head.next OFFSET 0
+        ) last ON true, LATERAL (
+            SELECT string_agg(content, '') FILTER (WHERE name = 'stream.json') AS config,
+                string_agg(content, '') FILTER (WHERE name = 'state.json' AND length(content) <= part_bytes) AS checkpoint,
+                string_agg(substr(content, 1, 1024), '') FILTER (WHERE name = 'summary') AS summary,
+                max(length(content)) FILTER (WHERE name = 'state.json') AS bytes
+            FROM proglog.files WHERE log = head.id
+        ) file
+        WHERE streams.server = of_server AND streams.name = wanted;
+        IF NOT FOUND THEN
+            removal := (SELECT removal FROM proglog.removed_names WHERE server = of_server AND name = wanted);
+        END IF;
+        name := wanted;
+        RETURN NEXT;
+        page_bytes := page_bytes - coalesce(length(config), 0) - coalesce(length(frames), 0) - coalesce(length(checkpoint), 0);
+        EXIT WHEN page_bytes <= 0;
+    END LOOP;
 END $$;

@@ -1,4 +1,5 @@
--- The checks with which transactions begin. Advisory locks have the keys 1 (a writer), 2 and 3 (listeners).
+-- The checks with which transactions begin. Advisory locks have the keys 1 (a writer), 2 and 3 (listeners), and 4
+-- (`forget_changes`).
 
 -- Returns the epoch, and fails if another is expected. If the transaction `writes`, also makes its commit durable.
 CREATE OR REPLACE FUNCTION proglog.check_epoch(expected bigint, writes boolean) RETURNS bigint LANGUAGE plpgsql STABLE AS $$

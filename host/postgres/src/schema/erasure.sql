@@ -6,6 +6,7 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
     last bigint := proglog.step_end(head.id, head.lowest);
 BEGIN
+    PERFORM set_config('proglog_engine.removal', coalesce(head.removal, ''), true);
     DELETE FROM proglog.files WHERE log = head.id;
     IF EXISTS (SELECT FROM proglog.blocks WHERE log = head.id AND next > last) THEN
         BEGIN
@@ -23,6 +24,9 @@ BEGIN
     EXCEPTION WHEN disk_full OR insufficient_privilege THEN
         PERFORM set_config('proglog_engine.is_full', 'on', true);
         DELETE FROM proglog.streams WHERE log = head.id;
+        IF FOUND THEN
+            PERFORM proglog.reset_cursors(head.server);
+        END IF;
     END;
     BEGIN
         PERFORM proglog.add_totals(head.server, head.owner, -1, -head.is_fork::int, -((head.bytes >> 10) + head.files_kib));
@@ -58,13 +62,27 @@ END $$;
 CREATE OR REPLACE FUNCTION proglog.erase_server(of_server text) RETURNS boolean LANGUAGE plpgsql SET enable_sort = off AS $$
 DECLARE
     head proglog.logs;
+    changes bigint;
+    names bigint;
 BEGIN
+    DELETE FROM proglog.witnesses WHERE server = of_server;
+    DELETE FROM proglog.changes WHERE ctid = ANY (ARRAY(SELECT ctid FROM proglog.changes WHERE server = of_server LIMIT 10000));
+    GET DIAGNOSTICS changes = ROW_COUNT;
+    DELETE FROM proglog.removed_names
+    WHERE ctid = ANY (ARRAY(SELECT ctid FROM proglog.removed_names WHERE server = of_server LIMIT 10000));
+    GET DIAGNOSTICS names = ROW_COUNT;
+    IF 10000 IN (changes, names) THEN
+        RETURN false;
+    END IF;
     -- Each erasure has subtransactions, and more than 64 would slow other sessions down.
     FOR i IN 1..20 LOOP
         SELECT * INTO head FROM proglog.logs WHERE server = of_server ORDER BY name DESC LIMIT 1 FOR UPDATE;
         IF NOT FOUND THEN
             DELETE FROM proglog.totals WHERE server = of_server;
-            RETURN true;
+            DELETE FROM proglog.forgotten WHERE server = of_server;
+            DELETE FROM proglog.presence WHERE server = of_server;
+            -- The erasures of this call have recorded changes.
+            RETURN i = 1;
         END IF;
         PERFORM proglog.erase_step(head);
         EXIT WHEN clock_timestamp() > statement_timestamp() + interval '200 ms';

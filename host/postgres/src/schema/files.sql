@@ -7,6 +7,8 @@ CREATE OR REPLACE FUNCTION proglog.write_file(
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off AS $$
 DECLARE
     head proglog.logs;
+    -- A stream's revision depends on these files.
+    is_change boolean := file IN ('stream.json', 'state.json', 'summary');
 BEGIN
     PERFORM proglog.check_epoch(epoch, true);
     SELECT * INTO head FROM proglog.logs WHERE server = of_server AND name = of_name FOR UPDATE;
@@ -20,6 +22,7 @@ BEGIN
     UPDATE proglog.logs SET
         files_version = head.files_version, is_pending = is_pending AND stream IS NULL,
         owner = coalesce(new_owner, owner), is_fork = coalesce(fork, is_fork),
+        changed_xid = CASE WHEN is_change THEN proglog.own_xid() ELSE changed_xid END,
         used_ms = CASE WHEN is_pending THEN proglog.now_ms() ELSE used_ms END,
         files_kib = files_kib + coalesce(length(new_content) >> 10, 0)
             - coalesce((SELECT length(content) >> 10 FROM proglog.files WHERE log = head.id AND name = file), 0)
@@ -36,6 +39,9 @@ BEGIN
             -- After a restart, even a read must write the configuration. The old entry is better than no answer.
             IF head.owner IS NULL THEN RAISE; END IF;
         END;
+    END IF;
+    IF is_change THEN
+        PERFORM proglog.note_change(head.id);
     END IF;
     RETURN NEXT head.id;
 END $$;

@@ -6,9 +6,9 @@ CREATE OR REPLACE VIEW proglog.heads AS
 SELECT id, stream_id, lowest, reloads, cuts, rewrites, files_version, has_ended, is_pending, turn, owner, server, name,
     coalesce(log_version, version) AS version, coalesce(last.next, logs.next) AS next, coalesce(log_bytes, bytes) AS bytes,
     coalesce(last.latest_ms, logs.latest_ms) AS latest_ms, coalesce(stored_ms, used_ms) AS used_ms,
-    coalesce(last.nonce, logs.nonce) AS nonce, bytes AS counted_bytes
+    coalesce(last.nonce, logs.nonce) AS nonce, bytes AS counted_bytes, removal, last.xid AS appended_xid, appended_xmin
 FROM proglog.logs LEFT JOIN LATERAL (
-    SELECT * FROM proglog.blocks WHERE log = id AND next > logs.next ORDER BY next DESC LIMIT 1
+    SELECT *, xmin AS appended_xmin FROM proglog.blocks WHERE log = id AND next > logs.next ORDER BY next DESC LIMIT 1
 ) last ON true;
 
 -- Whoever may read the logs may read this view.
@@ -99,6 +99,9 @@ DECLARE
     -- For each request, the id of its log if that is locked now, and the log's new size if the request is stored.
     locked bigint[];
     stored bigint[] := '{}';
+    -- The logs that get their first append of this period: see changes.sql.
+    unnoted bigint[];
+    own_xid bigint;
     now_ms bigint := proglog.now_ms();
     i integer := 0;
     head record;
@@ -112,7 +115,8 @@ BEGIN
     )) INTO locked FROM (SELECT unnest(ids), unnest(writers)) request (wanted, writer);
     -- Only a statement that begins after the locks sees all blocks.
     FOR head IN
-        SELECT version, lowest, bytes, has_ended, counted_bytes, owner <> '' AS is_owned, is_pending OR turn <> 0 AS needs_row
+        SELECT version, lowest, bytes, has_ended, counted_bytes, appended_xid, appended_xmin, owner <> '' AS is_owned,
+            is_pending OR turn <> 0 AS needs_row
         FROM (SELECT unnest(ids)) request (wanted) LEFT JOIN LATERAL (SELECT * FROM proglog.heads WHERE id = wanted OFFSET 0) own ON true
     LOOP
         i := i + 1;
@@ -123,27 +127,40 @@ BEGIN
             outcome := 'skipped';
         ELSE
             outcome := 'stored'; new_lowest := head.lowest; new_bytes := head.bytes + sizes[i]; stored[i] := new_bytes;
+            own_xid := coalesce(own_xid, proglog.own_xid());
+            IF sizes[i] > 0 AND (
+                proglog.period(head.appended_xid) = proglog.period(own_xid) AND proglog.is_original(head.appended_xmin, head.appended_xid)
+            ) IS NOT TRUE THEN
+                unnoted := unnoted || ids[i];
+            END IF;
             -- Update the row only for what no block can say. An owner's totals lag by less than a 32nd of a stream.
             IF head.needs_row OR kinds[i] <> 'confirm' AND (
                 kinds[i] <> 'use' OR sizes[i] = 0 OR latests[i] < 0 OR head.is_owned
                     AND new_bytes >> 10 <> head.counted_bytes >> 10 AND (new_bytes + 1024) * 32 > head.counted_bytes * 33
             ) THEN
                 UPDATE proglog.logs SET version = versions[i] + (kinds[i] <> 'confirm')::int, used_ms = now_ms,
-                    reloads = reloads + (kinds[i] = 'reload')::int, has_ended = kinds[i] = 'end', next = nexts[i],
-                    bytes = new_bytes, latest_ms = latests[i], nonce = nonces[i], turn = 0
+                    reloads = reloads + (kinds[i] = 'reload')::int, has_ended = kinds[i] IN ('deleted', 'expired'), next = nexts[i],
+                    bytes = new_bytes, latest_ms = latests[i], nonce = nonces[i], turn = 0,
+                    removal = CASE WHEN kinds[i] IN ('deleted', 'expired') THEN kinds[i] END,
+                    changed_xid = CASE WHEN kinds[i] IN ('deleted', 'expired') THEN proglog.note_change(id) ELSE changed_xid END
                 WHERE id = ids[i];
             END IF;
         END IF;
         RETURN NEXT;
     END LOOP;
     IF cardinality(block_requests) > 0 AND proglog.check_room() THEN
-        INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, nonce, frames, log_version, log_bytes, stored_ms)
-        SELECT ids[own], first, next, latest_ms, appended_ms, nonces[own], frames, versions[own] + 1, stored[own], now_ms
+        INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, nonce, frames, log_version, log_bytes, stored_ms, xid)
+        SELECT ids[own], first, next, latest_ms, appended_ms, nonces[own], frames, versions[own] + 1, stored[own], now_ms, own_xid
         FROM (
             SELECT unnest(block_requests), unnest(block_firsts), unnest(block_nexts), unnest(block_latests),
                 unnest(block_appendeds), unnest(block_frames)
         ) block (own, first, next, latest_ms, appended_ms, frames)
         WHERE stored[own] IS NOT NULL;
+    END IF;
+    IF unnoted IS NOT NULL THEN
+        INSERT INTO proglog.changes (server, period, name, xid, appended_log)
+        SELECT server, proglog.period(own_xid), name, own_xid, log FROM proglog.streams WHERE log = ANY (unnoted)
+        ON CONFLICT DO NOTHING;
     END IF;
 END $$;
 

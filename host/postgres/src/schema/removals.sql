@@ -1,4 +1,5 @@
 -- Remembers enough of removed streams for a replica to tell them from streams that a failover or a restore has lost.
+-- Also records each erasure as a change, with the cause in the setting `proglog_engine.removal`.
 
 CREATE OR REPLACE FUNCTION proglog.name_hash(server text, name bytea) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT hashtextextended(server || '/' || encode(name, 'hex'), 0)
@@ -10,6 +11,7 @@ SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bit
 DECLARE
     hash bigint := proglog.name_hash(OLD.server, OLD.name);
     own_slot bigint := hash & 16383;
+    own_xid bigint := proglog.own_xid();
 BEGIN
     WITH merged AS (
         DELETE FROM proglog.removals WHERE slot = own_slot
@@ -18,6 +20,12 @@ BEGIN
     )
     INSERT INTO proglog.removals (slot, life, deleted)
     SELECT own_slot, greatest(max(life), OLD.life), CASE WHEN NOT OLD.expires THEN hash END FROM merged;
+    INSERT INTO proglog.changes (server, period, name, xid)
+    VALUES (OLD.server, proglog.period(own_xid), OLD.name, own_xid) ON CONFLICT DO NOTHING;
+    INSERT INTO proglog.removed_names (server, name, xid, removed_ms, removal)
+    VALUES (OLD.server, OLD.name, own_xid, proglog.now_ms(), coalesce(
+        nullif(current_setting('proglog_engine.removal', true), ''), CASE WHEN NOT OLD.expires THEN 'deleted' END
+    )) ON CONFLICT (server, name) DO UPDATE SET (xid, removed_ms, removal) = (excluded.xid, excluded.removed_ms, excluded.removal);
     RETURN NULL;
 END $$;
 

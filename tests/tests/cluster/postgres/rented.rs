@@ -12,7 +12,7 @@ use crate::{
 
 impl Postgres {
     /// Fails each insert and update of these tables as a full disk would.
-    fn refuse_writes(&self, tables: &[&str]) {
+    pub(super) fn refuse_writes(&self, tables: &[&str]) {
         self.sql("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$");
         for table in tables {
             self.sql(&format!(
@@ -146,7 +146,16 @@ fn a_database_that_can_only_delete_rows_can_be_read_emptied_and_left() {
     let server = serve(&postgres, "--dir shop");
     fill(&server);
     postgres.refuse_writes(&[
-        "logs", "blocks", "files", "streams", "totals", "removals", "epoch",
+        "logs",
+        "blocks",
+        "files",
+        "streams",
+        "totals",
+        "removals",
+        "epoch",
+        "changes",
+        "removed_names",
+        "presence",
     ]);
     can_be_left(&postgres, &server);
 }

@@ -68,6 +68,11 @@ fn an_upgrade_survives_a_kill_rewrites_no_table_and_stops_old_programs() {
     assert_eq!(server.ok("GET /v1/stream/fork", ""), "[1,2,3]");
     let after = postgres.sql(files);
     assert!(before.lines().all(|it| after.lines().any(|own| own == it)));
+    let page = server.json("GET /v1/changes?prefix=fork", "");
+    assert_eq!(
+        page["changes"][0]["streamNextOffset"],
+        server.end("fork").unwrap()
+    );
     assert_eq!(
         postgres.sql(OLD_CALL),
         "PL002 a newer proglog has upgraded its schema; upgrade this program"
