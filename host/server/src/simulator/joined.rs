@@ -5,12 +5,13 @@
 //!
 //! | module | |
 //! |---|---|
-//! | [`database`], [`home`], [`catalog`], [`log`], [`writer`] | the storage |
+//! | [`database`], [`home`], [`catalog`], [`changes`], [`log`], [`writer`] | the storage |
 //! | [`model`] | the requests, and the outcome of each if it runs alone |
 //! | [`history`] | compares each commit and each answer with the model |
 //! | [`run`] | chooses what happens |
 
 mod catalog;
+mod changes;
 mod database;
 mod history;
 mod home;
@@ -21,8 +22,11 @@ mod writer;
 
 use std::ops::Range;
 
-use self::{database::Bug, run::Run};
-use super::{STEPS_DEFAULT, STEPS_PER_RUN, variable};
+use self::{
+    database::Bug,
+    run::{Run, follower},
+};
+use super::{STEPS_DEFAULT, STEPS_PER_RUN, simulation::Checked, variable};
 
 /// A step takes about as long as this many steps of a single server.
 const STEP_COST: u64 = 8;
@@ -31,8 +35,14 @@ fn seeds(first: u64, steps: u64) -> Range<u64> {
     first..first + steps.div_ceil(STEP_COST * STEPS_PER_RUN)
 }
 
+type Execute = fn(u64, Option<Bug>) -> (Checked, String);
+
 fn check(seed: u64) {
-    if let (Err(violation), trace) = Run::execute(seed, None) {
+    check_with(Run::execute, seed);
+}
+
+fn check_with(execute: Execute, seed: u64) {
+    if let (Err(violation), trace) = execute(seed, None) {
         let (rule, detail) = (violation.rule, violation.detail);
         panic!("PROGLOG_SIMULATOR_SEED={seed}: {rule}{trace}\n{rule}: {detail}");
     }
@@ -42,6 +52,13 @@ fn check(seed: u64) {
 fn joined_servers_follow_their_model() {
     let first = variable("PROGLOG_SIMULATOR_SEED", 0);
     seeds(first, variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT)).for_each(check);
+}
+
+#[test]
+fn a_follower_of_changes_ends_with_the_streams_contents() {
+    let first = variable("PROGLOG_SIMULATOR_SEED", 0);
+    let steps = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT);
+    seeds(first, steps / 2).for_each(|seed| check_with(Run::execute_followed, seed));
 }
 
 /// Regression seeds for rare bugs. They reproduce those bugs only while the steps and their statements are unchanged.
@@ -62,16 +79,22 @@ fn planted_bugs_are_caught() {
         (Bug::DeniesStoredChange, history::REPEATED_CHANGE),
         (Bug::KeepsEra, history::WRONG_READ),
         (Bug::KeepsLease, history::UNASKED_CHANGE),
+        (Bug::HidesAppends, follower::WRONG_COPY),
+        (Bug::KeepsCursor, follower::WRONG_COPY),
     ] {
+        let execute: Execute = match rule {
+            follower::WRONG_COPY => Run::execute_followed,
+            _ => Run::execute,
+        };
         let is_caught = |&seed: &u64| {
-            let outcome = Run::execute(seed, Some(bug)).0;
+            let outcome = execute(seed, Some(bug)).0;
             outcome.is_err_and(|it| it.rule == rule)
         };
         let seed = seeds(0, STEPS_DEFAULT).find(is_caught);
         let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         println!("{bug:?} is caught at seed {seed}: {rule}");
         // The seed must pass without the bug.
-        check(seed);
+        check_with(execute, seed);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use proglog_engine::{
-    catalog::{ABANDONED_AFTER, Catalog, Entry, LogState, Recovery, Totals},
+    catalog::{ABANDONED_AFTER, Catalog, Changes, Entry, LogState, Recovery, Since, Totals},
     home::{CONFIG_FILE, HomeBackend},
 };
 
@@ -11,7 +11,7 @@ use super::{database::Database, home::MemoryHome};
 use crate::Result;
 
 impl MemoryHome {
-    fn entries(&self, database: &Database) -> impl Iterator<Item = Entry> {
+    pub(super) fn entries(&self, database: &Database) -> impl Iterator<Item = Entry> {
         database.rows.iter().filter_map(|(name, row)| {
             Some(Entry {
                 home: self.stream(name),
@@ -49,6 +49,11 @@ impl Catalog for MemoryHome {
             let listed = (self.entries(it)).filter(|it| names.contains(&it.name.as_bytes()));
             Ok(listed.take(count).collect())
         })
+    }
+
+    fn changes(&self, names: &[Range<Vec<u8>>], since: Since<'_>, count: usize) -> Result<Changes> {
+        let page = |it: &Database| Ok(self.page_of_changes(it, names, since, count));
+        self.connection.query("changes", page)
     }
 
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {

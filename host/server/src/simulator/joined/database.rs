@@ -25,6 +25,10 @@ pub(super) enum Bug {
     KeepsEra,
     /// A creation can finish after lost commits, although they may have held its records.
     KeepsLease,
+    /// Appends are not recorded as changes.
+    HidesAppends,
+    /// A cursor of changes stays usable after lost commits.
+    KeepsCursor,
 }
 
 /// A log with its files. See `proglog.logs` in host/postgres.
@@ -49,6 +53,8 @@ pub(super) struct Row {
     pub(super) keys: Option<Arc<Keys>>,
     /// The time of the stream's next check.
     pub(super) check_ms: Option<u64>,
+    /// In the row of the log at `/`: the name and the era of each change of a stream.
+    pub(super) changes: Arc<Vec<(String, u64)>>,
 }
 
 #[derive(Clone)]
@@ -183,7 +189,9 @@ impl Connection {
         }
         let mut database = lock(&self.database);
         self.era.store(database.era, SeqCst);
+        let before = is_commit.then(|| database.fingerprints());
         let answer = work(&mut database);
+        before.inspect(|it| database.note_changes(it));
         drop(database);
         if is_commit && answer.is_ok() {
             observer.after_commit(self.server);

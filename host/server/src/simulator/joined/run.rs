@@ -1,6 +1,7 @@
 //! One run: chooses the requests of two servers, and the faults between their statements.
 
 mod cases;
+pub(super) mod follower;
 
 use std::{
     cell::Cell,
@@ -16,6 +17,7 @@ use std::{
 use fastrand::Rng;
 use proglog::{Clock, Options};
 
+use self::follower::Follower;
 use super::{
     database::{Bug, Connection, Database, Fate, Observer},
     history::History,
@@ -85,7 +87,12 @@ struct Chances {
 impl Run {
     /// Returns the outcome and the trace of the run with this seed.
     pub(super) fn execute(seed: u64, bug: Option<Bug>) -> (Checked, String) {
-        Self::execute_with(seed, bug, Self::play)
+        Self::execute_with(seed, bug, |run| run.play(None))
+    }
+
+    /// Like [`Run::execute`], with a follower of changes among the clients.
+    pub(super) fn execute_followed(seed: u64, bug: Option<Bug>) -> (Checked, String) {
+        Self::execute_with(seed, bug, |run| run.play(Some(Follower::default())))
     }
 
     fn execute_with(seed: u64, bug: Option<Bug>, play: impl FnOnce(&Self)) -> (Checked, String) {
@@ -123,7 +130,7 @@ impl Run {
         lock(&self.script)
     }
 
-    fn play(&self) {
+    fn play(&self, mut follower: Option<Follower>) {
         let choose = |choices: &[u32]| pick(&mut self.script().random, choices);
         let chances = Chances {
             race: choose(&[10, 40, 100]),
@@ -147,14 +154,19 @@ impl Run {
                 _ => {}
             }
             drop(script);
-            self.step(server);
+            match &mut follower {
+                Some(follower) if choice >= 70 => drop(self.follow(follower)),
+                _ => self.step(server),
+            }
         }
+        self.script().chances = Chances::default();
+        follower.iter_mut().for_each(|it| self.check_follower(it));
         self.finish();
+        follower.iter_mut().for_each(|it| self.check_follower(it));
     }
 
     /// Reads all streams on both servers, deletes them, and checks that the background work leaves no row.
     fn finish(&self) {
-        self.script().chances = Chances::default();
         let reads = [0, 1].map(|server| (server, Action::Read(None)));
         for (server, action) in reads.into_iter().chain([(0, Action::Delete)]) {
             for name in NAMES {
