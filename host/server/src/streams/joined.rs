@@ -4,8 +4,10 @@
 //! A deletion or an expiry happens when [`Mark::End`] is stored in the stream's log, so it is ordered among the appends.
 //! Whichever server sees that mark erases the stream, or records it as deleted while it has forks.
 
+pub(super) mod changes;
 mod forks;
 pub(super) mod inherited_trace;
+mod polling;
 
 use std::{
     num::NonZero,

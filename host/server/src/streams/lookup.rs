@@ -230,6 +230,6 @@ impl Streams {
 
     /// A joined server does not know all forks, but it keeps a deleted stream only if forks exist.
     pub(super) fn has_forks(&self, source: &Stream) -> bool {
-        (self.own_catalog()).is_none_or(|it| it.has_fork(source.config.id, |_| true))
+        (self.own_catalog()).is_none_or(|it| it.has_fork(source.config.id, |it| !it.is_damaged))
     }
 }

@@ -48,6 +48,7 @@ impl Streams {
         };
         while own.stage() < wanted && go_on() {
             let uncompared = &mut *lock(&self.comparison);
+            let knew_forks = self.knows_forks();
             match own.stage() {
                 stage if stage >= wanted => {}
                 Stage::Unread => own.read(),
@@ -62,6 +63,10 @@ impl Streams {
                         Some((self.compare(own, &name, &home).err()?, home))
                     })?;
                 }
+            }
+            // Until now, a deleted stream has stayed in its place, in case it has forks.
+            if !knew_forks && self.knows_forks() && lock(&self.found_unreadable).is_none() {
+                self.remove_due(self.all());
             }
         }
         Ok(())
