@@ -34,7 +34,8 @@ use self::{
 pub use self::{
     agent::{RemoteAccess, agent, describe},
     streams::{
-        ESCAPED, ListedStream, Listing, RemoteStream, StreamList, StreamPage, StreamSettings,
+        ChangedStreams, ESCAPED, ListedStream, Listing, RemoteStream, StreamList, StreamPage,
+        StreamSettings,
     },
 };
 use crate::{

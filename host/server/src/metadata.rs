@@ -18,7 +18,7 @@ pub use crate::streams::offline::{
     stream_home, takes_only_json,
 };
 #[doc(hidden)]
-pub use crate::streams::{direct::DirectStreams, remover::Remover};
+pub use crate::streams::{catalog::mark_changed, direct::DirectStreams, remover::Remover};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,

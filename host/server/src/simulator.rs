@@ -13,7 +13,7 @@
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`], [`removals`], [`changes`] | compare the two |
 //! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`losses`], [`removed`], [`operator`] | choose what happens |
-//! | [`cases`] | sequences that the random runs do not reach |
+//! | [`cases`], [`expiry`] | sequences that the random runs do not reach |
 //! | [`checks`] | runs of their own, with users and a backend |
 //! | [`joined`] | runs of their own, with two servers that share a storage in memory |
 //!
@@ -28,6 +28,7 @@ mod clock;
 mod copies;
 mod damage;
 mod disk;
+mod expiry;
 mod faults;
 mod generate;
 mod joined;

@@ -212,6 +212,9 @@ impl EngineArgs {
         }
         let home = self.home(directory)?;
         let log = open(&home).map_err(Failure::of_options)?;
+        if !self.is_in_cluster(directory) {
+            proglog_host::metadata::mark_changed(directory);
+        }
         for base in without_store {
             note(&format!(
                 "removed {base}.index, because there is no {base}.store; if the store was lost, its records are missing"

@@ -41,6 +41,7 @@ mod repair;
 mod restore;
 mod serve_budgets;
 mod serve_caching;
+mod serve_changes;
 mod serve_damage;
 mod serve_durability;
 mod serve_erasure;

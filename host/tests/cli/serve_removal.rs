@@ -181,7 +181,8 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
     };
     assert_expired(&mut site);
     wait_until("the streams are removed", || {
-        site.removed().len() == names.len() && !site.dir.join("expired.json").exists()
+        let listed = fs::read_to_string(site.dir.join("expired.json")).unwrap_or_default();
+        site.removed().len() == names.len() && listed.starts_with(r#"{"streams":[],"#)
     });
     for copy in [mirrored, copied] {
         site.end(Signal::TERM);

@@ -13,6 +13,7 @@ use super::{
     agent::{RemoteAccess, SILENCE_MAX},
     connection::{Connection, REWRITE_TIMEOUT},
     invalid, lacking,
+    subscription::through_outage,
 };
 use crate::{Copies, Error, ErrorKind, Result};
 
@@ -66,6 +67,17 @@ pub struct ListedStream {
     pub details: Map<String, Value>,
 }
 
+/// The response of `GET /v1/changes`, which `docs/http.md` describes.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ChangedStreams {
+    /// Each has the key `stream`, and `removal` if that stream is gone.
+    pub changes: Vec<Map<String, Value>>,
+    pub cursor: String,
+    pub reset: bool,
+    pub up_to_date: bool,
+}
+
 impl StreamList {
     /// Creates a client for the server at `url`. Sends no request.
     pub fn at(url: &str, access: &RemoteAccess) -> Result<Self> {
@@ -113,6 +125,16 @@ impl StreamList {
             stream.url = format!("{}{STREAMS}{name}", self.connection.server);
         }
         Ok(page)
+    }
+
+    /// Waits up to 20 seconds for changes to the streams whose names begin with `prefix`. Once there is a cursor, retries for
+    /// a while if the server fails.
+    pub fn changes(&self, prefix: &str, cursor: Option<&str>) -> Result<ChangedStreams> {
+        let [prefix, since] =
+            [prefix, cursor.unwrap_or("")].map(|it| utf8_percent_encode(it, ESCAPED));
+        let query = format!("?live=long-poll&prefix={prefix}&since={since}");
+        let ask = || self.connection.json(Method::GET, "changes", &query, &[]);
+        through_outage(ask, || cursor.is_some())
     }
 }
 

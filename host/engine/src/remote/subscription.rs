@@ -108,10 +108,20 @@ impl Subscription for RemoteSubscription {
 }
 
 fn poll(connection: &Connection, from: Offset, wait_ms: u64, wanted: &Weak<()>) -> Polled {
+    let ask = || connection.frames(from, READ_BYTES, wait_ms, SILENCE_MAX);
+    let (frames, next) = through_outage(ask, || wanted.strong_count() > 0)?;
+    Ok((Frames::new(frames), next.map_or(from, Offset)))
+}
+
+/// Repeats a request while its error may pass and its answer `is_wanted`, for up to [`OUTAGE_MAX`].
+pub(super) fn through_outage<T>(
+    ask: impl Fn() -> Result<T>,
+    is_wanted: impl Fn() -> bool,
+) -> Result<T> {
     let mut failing_since = None;
     loop {
-        let error = match connection.frames(from, READ_BYTES, wait_ms, SILENCE_MAX) {
-            Ok((frames, next)) => return Ok((Frames::new(frames), next.map_or(from, Offset))),
+        let error = match ask() {
+            Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         // Status 429 does not count as an outage, so keep retrying for as long as the server sends it.
@@ -119,7 +129,7 @@ fn poll(connection: &Connection, from: Offset, wait_ms: u64, wanted: &Weak<()>) 
             failing_since = None;
         }
         let outage = failing_since.get_or_insert_with(Instant::now).elapsed();
-        if !error.may_pass() || outage > OUTAGE_MAX || wanted.strong_count() == 0 {
+        if !error.may_pass() || outage > OUTAGE_MAX || !is_wanted() {
             return Err(error);
         }
         let wait = error.retry_after().unwrap_or_default();

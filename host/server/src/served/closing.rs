@@ -17,6 +17,19 @@ impl ServedLog {
         }
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.view.borrow().open.is_some()
+    }
+
+    /// Drops what readers know of a closed log, because another program has changed it.
+    pub(crate) fn forget_if_closed(&self) {
+        let writer = &mut *lock(&self.writer);
+        if !self.is_open() && !self.has_tail() {
+            writer.staging = None;
+            self.unpublish(writer);
+        }
+    }
+
     /// Closes the log between two commits, so that its next opening has new options. Gives up after a second of reads.
     pub(crate) fn close_soon(&self) {
         for _ in 0..100 {

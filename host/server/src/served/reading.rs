@@ -12,8 +12,14 @@ use crate::{Outcome, ServerError};
 impl ServedLog {
     /// Gives readers a read-only engine, and keeps other programs out meanwhile. Returns `false` if the log needs recovery.
     pub(super) fn open_to_read(&self, writer: &mut Writer) -> Outcome<bool> {
-        let is_plain = writer.open.is_none() && writer.failure.is_none() && !writer.is_deleted && !self.has_tail();
-        let Some((member, _, path)) = self.journaled().filter(|_| is_plain && writer.reading.is_none()) else {
+        let is_plain = writer.open.is_none()
+            && writer.failure.is_none()
+            && !writer.is_deleted
+            && !self.has_tail();
+        let Some((member, _, path)) = self
+            .journaled()
+            .filter(|_| is_plain && writer.reading.is_none())
+        else {
             return Ok(is_plain && writer.reading.is_some());
         };
         let (disk, files, mut guard) = (&member.journal.disk, writer.policy.files()?, None);
@@ -42,7 +48,11 @@ impl ServedLog {
     pub(super) fn stop_reading(&self, writer: &mut Writer) {
         if writer.reading.take().is_some() {
             self.drop_engine(writer);
-            writer.policy.files().iter_mut().for_each(|it| it.set_reading(false));
+            writer
+                .policy
+                .files()
+                .iter_mut()
+                .for_each(|it| it.set_reading(false));
         }
     }
 }

@@ -42,7 +42,8 @@ impl ServedLog {
             return None;
         }
         let writer = lock(&self.writer);
-        let is_plain = writer.open.is_none() && writer.reading.is_none()
+        let is_plain = writer.open.is_none()
+            && writer.reading.is_none()
             && writer.failure.is_none()
             && !self.has_tail()
             && self.readers.are_stored();

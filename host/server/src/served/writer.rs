@@ -7,7 +7,10 @@ use std::{
 
 use proglog::{Durability, Extension, LogEnd, Offset, ProducerLast};
 
-use super::{Change, Policy, ServedLog, edition_of, open_logs::{DESCRIPTORS, OpenLog}};
+use super::{
+    Change, Policy, ServedLog, edition_of,
+    open_logs::{DESCRIPTORS, OpenLog},
+};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     home::{Racing, disk::Guard, until_won},
@@ -285,7 +288,9 @@ impl ServedLog {
                 self.make_directory()?;
                 // A joined log needs no descriptors: it has no files, and the stream cache limits how many are open.
                 let descriptors = if self.is_joined() { 0 } else { DESCRIPTORS };
-                let open = match OpenLog::open(&self.this, descriptors, || writer.policy.files()?.open()) {
+                let open = match OpenLog::open(&self.this, descriptors, || {
+                    writer.policy.files()?.open()
+                }) {
                     Err(ServerError::NoSuchStream) => return Err(self.gone()),
                     opened => opened?,
                 };

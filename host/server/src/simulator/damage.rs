@@ -52,7 +52,10 @@ impl Simulation {
             return Ok(());
         }
         let warned = warnings();
+        // Let the server find a damaged fork before the audit asks for its source.
+        let seems_large = std::mem::take(&mut self.disk.volume().seems_large);
         self.start_and_settle(|log| log.synced)?;
+        self.disk.volume().seems_large = seems_large;
         let marks = |log: &Log| log.slots.iter().map(|slot| slot.marks).collect::<Vec<_>>();
         let has_forgotten = (self.model().live(name)).is_some_and(|now| marks(now) != marks(&log));
         match has_forgotten && warnings() == warned {

@@ -128,6 +128,10 @@ impl Server {
         let _ = self.streams.load_catalog(Stage::Compared);
     }
 
+    pub(super) fn has_in_memory(&self, name: &str) -> bool {
+        self.streams.cached(name).is_some()
+    }
+
     pub(super) fn sweep(&self) {
         self.runtime.block_on(async { self.streams.sweep() });
     }

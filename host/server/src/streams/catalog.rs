@@ -7,6 +7,7 @@ mod changes;
 mod comparison;
 mod file;
 mod index;
+mod marks;
 mod row;
 mod seal;
 mod time;
@@ -24,12 +25,8 @@ use proglog_engine::{
     home::HomeBackend,
 };
 
-pub(super) use self::{
-    comparison::Comparison,
-    file::Occasion,
-    row::Row,
-    seal::unlist_expired,
-};
+pub use self::marks::mark_changed;
+pub(super) use self::{comparison::Comparison, file::Occasion, row::Row, seal::unlist_expired};
 pub(crate) use self::{
     comparison::Stage,
     file::FILE,
@@ -306,7 +303,9 @@ impl OwnCatalog {
                 version: row.position,
                 idle: idle.unwrap_or_else(|| state.idle(row)),
                 now_ms: u64::MAX,
-                is_empty: row.end.is_some_and(|it| it.lowest >= it.next && !it.is_closed),
+                is_empty: row
+                    .end
+                    .is_some_and(|it| it.lowest >= it.next && !it.is_closed),
                 has_ended: state.expired.contains(&(row.id, row.life))
                     || stream.is_some_and(|it| it.is_leaving() || it.is_marked_expired()),
             }),

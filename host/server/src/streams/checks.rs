@@ -182,11 +182,13 @@ impl Streams {
                 .chain(ending))
             .min()
         };
-        let time = stream.log().inspect(|log, bounds| match bounds.lowest == bounds.next {
-            // A single server's catalog hears of the next append.
-            true if self.own_catalog().is_some() => Ok(Some(Duration::MAX)),
-            _ => Ok(find(log, bounds.lowest)),
-        })?;
+        let time = stream
+            .log()
+            .inspect(|log, bounds| match bounds.lowest == bounds.next {
+                // A single server's catalog hears of the next append.
+                true if self.own_catalog().is_some() => Ok(Some(Duration::MAX)),
+                _ => Ok(find(log, bounds.lowest)),
+            })?;
         Ok(time.unwrap_or(age_max.min(RARELY)).max(RETAIN_EVERY))
     }
 

@@ -8,13 +8,26 @@ use crate::{Home, Result, home::disk::failed, metrics::METRICS, served::Messages
 impl Streams {
     /// Creates the directory of `home` with a log of these messages. Its names are durable after the directory's next sync.
     /// Returns `false` if that takes an engine.
-    pub(super) fn write_first_segment(&self, home: &Home, config: &Config, messages: &Messages) -> Result<bool> {
-        let (Some(journal), Some(disk), Some(path)) = (&self.settings.journal, &self.home().disk, home.backend.path()) else {
+    pub(super) fn write_first_segment(
+        &self,
+        home: &Home,
+        config: &Config,
+        messages: &Messages,
+    ) -> Result<bool> {
+        let (Some(journal), Some(disk), Some(path)) = (
+            &self.settings.journal,
+            &self.home().disk,
+            home.backend.path(),
+        ) else {
             return Ok(false);
         };
-        let (options, records) = (self.settings.options_of(config), Vec::from_iter(messages.records()));
+        let (options, records) = (
+            self.settings.options_of(config),
+            Vec::from_iter(messages.records()),
+        );
         disk.check_options(&options)?;
-        let (_, frames) = (journal.sequencer).encode(&records, Durability::Synced.into(), Offset(0), 0)?;
+        let (_, frames) =
+            (journal.sequencer).encode(&records, Durability::Synced.into(), Offset(0), 0)?;
         let (empty, frames) = (LogEnd::default(), frames.as_bytes());
         let Some(extension) = empty.extension(frames, &options) else {
             return Ok(false);

@@ -102,6 +102,7 @@ impl Streams {
     /// over, or oldest first if the disk runs low on bytes or inodes. Call this every second on a thread of its own, so
     /// that no compaction in [`Streams::tidy`] delays it.
     pub fn sweep(&self) {
+        self.compare_marked();
         loop {
             let is_loaded = self.continue_loading();
             let has_checked = self.check_due().inspect_err(|it| self.note_failure(it));

@@ -37,8 +37,7 @@ impl EngineArgs {
     pub(crate) fn pages<'a>(&self, server: &'a str) -> Result<StreamPages<'a>, Failure> {
         let is_directory = self.is_directory(server);
         if !is_directory && !self.is_postgres(server) {
-            let list = StreamList::at(server, &remote_access()?).map_err(Failure::of_options)?;
-            return Ok(StreamPages::Remote(list.into()));
+            return Ok(StreamPages::Remote(self.remote_list(server)?.into()));
         }
         let is_stream = match is_directory {
             true => Path::new(server).join(CONFIG_FILE).exists(),
@@ -53,6 +52,15 @@ impl EngineArgs {
             self.direct_streams(server)?.into(),
             server,
         ))
+    }
+
+    pub(crate) fn remote_list(&self, server: &str) -> Result<StreamList, Failure> {
+        if self.is_directory(server) || self.is_postgres(server) {
+            return Err(Failure::usage(
+                "--follow needs a running server; give its URL, such as http://localhost:8080",
+            ));
+        }
+        StreamList::at(server, &remote_access()?).map_err(Failure::of_options)
     }
 
     /// Runs `work` with a session, and then completes its changes.

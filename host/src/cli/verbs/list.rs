@@ -2,14 +2,15 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeSet,
     io::{self, BufWriter, Write},
     process::ExitCode,
 };
 
 use clap::{Args, ValueEnum};
 use indicatif::HumanBytes;
-use proglog_engine::remote::{ListedStream, Listing};
-use serde_json::json;
+use proglog_engine::remote::{ListedStream, Listing, StreamList};
+use serde_json::{Value, json};
 
 use crate::cli::{
     failure::{Done, Failure},
@@ -19,6 +20,7 @@ use crate::cli::{
     },
     options::parse_number,
     output::{json_line, note, print_result},
+    signals::Stopped,
     text::{count, time, visible_line},
     variables::typed,
 };
@@ -39,6 +41,7 @@ Examples:
   proglog list http://localhost:8080
   proglog list http://localhost:8080 --prefix shop/ --limit 100 --json
   proglog list http://localhost:8080 --sort size --limit 10
+  proglog list http://localhost:8080 --prefix docs/ --follow
   proglog list ./log --removed
   proglog list postgres://app@db.example/app")]
 pub(crate) struct List {
@@ -59,6 +62,12 @@ pub(crate) struct List {
     /// The token needs the right `admin` to them. With --json, the time is `removed_ms`.
     #[arg(long)]
     removed: bool,
+    /// Print every stream as changed, and then each stream that changes or is removed, until Ctrl-C
+    ///
+    /// Needs the URL of a server. With --json, a line is {"stream":"docs/7","streamNextOffset":"…","lowestOffset":0,
+    /// "revision":"…"} or {"stream":"docs/8","removal":"deleted"}.
+    #[arg(long, short, conflicts_with_all = ["after", "limit", "removed", "sort", "urls"])]
+    follow: bool,
     /// Order of the streams
     #[arg(long, value_enum, default_value_t)]
     sort: Order,
@@ -68,7 +77,7 @@ pub(crate) struct List {
     /// Print a line of JSON for each stream
     ///
     /// The format is {"name":"orders","url":"…","content_type":"application/json","is_closed":false,"next_offset":2,
-    /// "waiting":0}. `is_closed` and `next_offset` are missing until the stream is used after the server's start.
+    /// "waiting":0}. `is_closed` and `next_offset` are missing if the server has not read the stream yet.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -86,7 +95,9 @@ enum Order {
 
 impl List {
     pub(crate) fn run(&self) -> Done {
-        if let Some((database, "")) = self.engine.in_postgres(&self.url)? {
+        if self.follow {
+            return self.follow(&self.engine.remote_list(&self.url)?);
+        } else if let Some((database, "")) = self.engine.in_postgres(&self.url)? {
             return self.print_servers(&database);
         }
         if self.urls && typed("postgres-schema").is_some() {
@@ -105,6 +116,47 @@ impl List {
             ));
         }
         Ok(ExitCode::SUCCESS)
+    }
+
+    fn follow(&self, list: &StreamList) -> Done {
+        Stopped::listen(|| std::process::exit(0))?;
+        // After a reset, the streams that are not named again have been removed.
+        let (mut cursor, mut present, mut unnamed) = (None, BTreeSet::new(), BTreeSet::new());
+        loop {
+            let mut page = list.changes(
+                self.prefix.as_deref().unwrap_or_default(),
+                cursor.as_deref(),
+            )?;
+            if page.reset {
+                unnamed.append(&mut present);
+            }
+            for change in page.changes.drain(..).map(Value::Object) {
+                let name = change["stream"].as_str().unwrap_or_default().to_owned();
+                unnamed.remove(&name);
+                self.print_change(&name, &change)?;
+                match change["removal"].is_null() {
+                    true => present.insert(name),
+                    false => present.remove(&name),
+                };
+            }
+            for name in unnamed.extract_if(.., |_| page.up_to_date) {
+                self.print_change(&name, &json!({ "stream": name, "removal": "unknown" }))?;
+            }
+            cursor = Some(page.cursor);
+        }
+    }
+
+    fn print_change(&self, name: &str, change: &Value) -> Result<(), Failure> {
+        let what = if change["removal"].is_null() {
+            "changed"
+        } else {
+            "removed"
+        };
+        print_result(
+            self.json,
+            change,
+            &format!("{what}  {}", visible_line(name)),
+        )
     }
 
     fn print_servers(&self, database: &str) -> Done {

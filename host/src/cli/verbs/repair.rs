@@ -163,6 +163,9 @@ impl Repair {
             }
             metadata.extend(found);
         }
+        if !self.dry_run && (!metadata.is_empty() || !repair.lost.is_empty() || is_reopened) {
+            metadata::mark_changed(dir);
+        }
         Ok(Outcome {
             dir: dir.to_owned(),
             directory: is_stream.then(|| dir.display().to_string()),

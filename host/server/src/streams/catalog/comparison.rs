@@ -193,7 +193,7 @@ impl Streams {
     }
 
     /// Brings a stream's row up to date if its files have changed. Returns whether the stream exists.
-    fn compare(&self, own: &OwnCatalog, name: &str, home: &Home) -> Result<bool> {
+    pub(super) fn compare(&self, own: &OwnCatalog, name: &str, home: &Home) -> Result<bool> {
         let (stamp, had_row) = (self.stamp_of(home), own.with_row(name, |_| ()).is_some());
         if stamp.is_some_and(|it| !own.compare(name, it)) {
             return Ok(true);

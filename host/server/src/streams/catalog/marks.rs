@@ -1,0 +1,75 @@
+//! Lets a command tell a running server that it has changed a closed stream's files, by an empty file in `streams.changed/`.
+
+use std::path::Path;
+
+use proglog_engine::home::STREAMS;
+
+use super::{FILE, Stage};
+use crate::{
+    EngineKind, Home, Streams,
+    home::disk::{Disk, FileSystem},
+    streams::Config,
+};
+
+const DIRECTORY: &str = "streams.changed";
+
+/// Marks the log in `directory` as changed, if it is a stream of a server with a catalog. Call this while holding the log's
+/// lock, or afterwards.
+pub fn mark_changed(directory: &Path) {
+    let (disk, directory) = (
+        FileSystem(EngineKind::Native),
+        directory.canonicalize().unwrap_or_default(),
+    );
+    let server = directory
+        .parent()
+        .filter(|it| it.ends_with(STREAMS))
+        .and_then(Path::parent);
+    if let Some((server, name)) = server
+        .filter(|it| it.join(FILE).exists())
+        .zip(directory.file_name())
+    {
+        let marks = server.join(DIRECTORY);
+        // Ignore errors: the server's next start finds the change too.
+        let _ = disk
+            .create_directory(&marks)
+            .and_then(|()| disk.write_unsynced(&marks.join(name), &[]));
+    }
+}
+
+impl Streams {
+    /// Compares the marked streams with the catalog, unless their commands are still running.
+    pub(in crate::streams) fn compare_marked(&self) -> Option<()> {
+        let own = self
+            .own_catalog()
+            .filter(|it| it.stage() == Stage::Compared)?;
+        let (disk, marks) = (
+            self.home().disk.as_ref()?,
+            self.home().backend.path()?.join(DIRECTORY),
+        );
+        for mark in disk.names(&marks).ok()? {
+            let home = Home::of(self.home().backend.stream(&mark));
+            let name = Config::read_if_whole(&home)
+                .ok()
+                .flatten()
+                .map(|it| it.name);
+            let log = name
+                .as_ref()
+                .and_then(|it| self.cached(it)?.awake_log().cloned());
+            // If this server has the log open, it has seen the change.
+            let name = name.filter(|_| log.as_ref().is_none_or(|it| !it.is_open()));
+            let guard = name.as_ref().map(|_| disk.lock_log(home.backend.path()?));
+            if guard.as_ref().is_some_and(Option::is_none)
+                || disk.remove_file(&marks.join(&mark)).is_err()
+            {
+                continue;
+            }
+            drop(guard);
+            if let Some(name) = name {
+                log.inspect(|it| it.forget_if_closed());
+                // Ignore errors: the stream's row notes them.
+                let _ = self.compare(own, &name, &home);
+            }
+        }
+        Some(())
+    }
+}
