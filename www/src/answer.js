@@ -27,6 +27,11 @@ export class Passing extends Error {
   isOfCaller = false;
 }
 
+/** Returns whether a request with this status may succeed later. @param {number} status */
+export function isTemporary(status) {
+  return status === 408 || status === 429 || (status >= 500 && status !== 501 && status !== 507);
+}
+
 /**
  * Throws unless the status means success.
  *

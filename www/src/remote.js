@@ -176,7 +176,7 @@ async function startOf(response) {
  *
  * @param {string | null} retryAfter
  */
-function msOf(retryAfter) {
+export function msOf(retryAfter) {
   if (!retryAfter) return undefined;
   const ms = /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1000 : Date.parse(retryAfter) - Date.now();
   return Math.min(Math.max(ms || 0, 0), 3_600_000);

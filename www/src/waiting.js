@@ -39,6 +39,16 @@ export async function within({ signals, ms, keepsAlive = true }, task) {
   }
 }
 
+/**
+ * Waits for some time, or until the signal is aborted.
+ *
+ * @param {number | undefined} ms
+ * @param {AbortSignal} [signal]
+ */
+export async function pause(ms, signal) {
+  await within({ signals: [signal], ms }, () => new Promise(() => {})).catch(() => {});
+}
+
 /** Awaits a promise from `within`, and returns whether it timed out. @param {Promise<unknown>} wait */
 export async function isLate(wait) {
   try {

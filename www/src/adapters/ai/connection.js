@@ -1,10 +1,11 @@
 // A page's one connection to the server for a chat. It carries the chat's turns, and the pieces of the running answer.
 
+import { isTemporary } from "../../answer.js";
 import { ProglogError } from "../../error.js";
+import { eventReader } from "../../events.js";
 import { Remote } from "../../remote.js";
-import { varied, within } from "../../waiting.js";
-import { eventReader } from "./protocol.js";
-import { TIMEOUT_SECONDS, isTemporary, pause, timingOf } from "./timing.js";
+import { pause, varied, within } from "../../waiting.js";
+import { TIMEOUT_SECONDS, timingOf } from "./timing.js";
 
 /** @typedef {import("./protocol.js").Grant} Grant */
 /**

@@ -7,9 +7,9 @@ import { generateId } from "ai";
 
 import { invalid } from "../../check.js";
 import { STREAM_PATH } from "../../remote.js";
-import { varied } from "../../waiting.js";
+import { pause, varied } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
-import { TIMEOUT_SECONDS, pause, timingOf } from "./timing.js";
+import { TIMEOUT_SECONDS, timingOf } from "./timing.js";
 import { Transcript, isSame, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */

@@ -50,18 +50,6 @@ export function wishesOf(request) {
   return { turn: find(/; ?turn=([\w-]{16,40})[;,]/), version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/) };
 }
 
-/** Returns a function that takes the bytes of server-sent events, and calls `hear` with each event's JSON. @param {(event: any) => void} hear */
-export function eventReader(hear) {
-  const decoder = new TextDecoder();
-  let rest = "";
-  return (/** @type {Uint8Array} */ bytes) => {
-    const lines = decoder.decode(bytes, { stream: true }).split("\n");
-    lines[0] = rest + lines[0];
-    rest = lines.pop() ?? "";
-    for (const line of lines) if (line.startsWith("data:")) hear(JSON.parse(line.slice(5)));
-  };
-}
-
 /** The SDK does not export its version, so this looks for the property that came with 7.0.138, and with a late 6. @param {boolean} [isSeven] */
 export function checkSdk(isSeven = true) {
   if (!isSeven || !("resumeStreamIsReplay" in new DefaultChatTransport())) {

@@ -2,10 +2,10 @@
 
 import { invalid } from "../../check.js";
 import { ProglogError } from "../../error.js";
+import { eventReader } from "../../events.js";
 import { STREAM_PATH } from "../../remote.js";
 import { within } from "../../waiting.js";
 import { isLasting } from "./connection.js";
-import { eventReader } from "./protocol.js";
 import { joinDeltas } from "./replay.js";
 import { timingOf } from "./timing.js";
 

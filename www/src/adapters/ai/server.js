@@ -1,8 +1,9 @@
 // The backend's requests to the server.
 
+import { isTemporary } from "../../answer.js";
 import { ProglogError } from "../../error.js";
-import { varied, within } from "../../waiting.js";
-import { isTemporary, pause, timingOf } from "./timing.js";
+import { pause, varied, within } from "../../waiting.js";
+import { timingOf } from "./timing.js";
 
 export const CLOSED = { "stream-closed": "true" };
 

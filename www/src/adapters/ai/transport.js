@@ -4,13 +4,13 @@ import { HttpChatTransport, generateId } from "ai";
 
 import { invalid } from "../../check.js";
 import { ProglogError } from "../../error.js";
-import { within } from "../../waiting.js";
+import { pause, within } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
 import { Follower } from "./follower.js";
 import { OUTDATED, acceptOf, checkSdk } from "./protocol.js";
 import { Reading, grantIn } from "./reading.js";
 import { chunksOf } from "./replay.js";
-import { pause, timingOf } from "./timing.js";
+import { timingOf } from "./timing.js";
 
 /** @typedef {import("./protocol.js").Grant} Grant */
 /** @typedef {Parameters<import("ai").ChatTransport<any>["reconnectToStream"]>[0]} ChatRequest */

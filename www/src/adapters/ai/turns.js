@@ -4,9 +4,9 @@ import { fromBase64 } from "../../base64.js";
 import { invalid } from "../../check.js";
 import { digest } from "../../digest.js";
 import { ProglogError } from "../../error.js";
+import { pause } from "../../waiting.js";
 import { assemble } from "./generate.js";
 import { CLOSED } from "./server.js";
-import { pause } from "./timing.js";
 import { Transcript, isSame } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */

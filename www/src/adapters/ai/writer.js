@@ -1,8 +1,8 @@
 // Runs one turn: asks the model, and sends the answer to its stream, to the asking page, and to the chat's history.
 
+import { pause } from "../../waiting.js";
 import { FAILED, generated } from "./generate.js";
 import { CLOSED, unlessDown } from "./server.js";
-import { pause } from "./timing.js";
 import { stepOf } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
