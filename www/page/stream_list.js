@@ -1,7 +1,8 @@
 // Lists the server's streams, one page at a time, and keeps that page up to date.
 
 import { amendAddress, hrefOf } from "./address.js";
-import { control, element, find, onSubmit, pause, replaceIfChanged, setText, visible } from "./dom.js";
+import { refreshOnChanges } from "./changes.js";
+import { control, element, find, onSubmit, replaceIfChanged, setText } from "./dom.js";
 import { requestJson } from "./server.js";
 import { session } from "./session.js";
 import { Status } from "./status.js";
@@ -12,8 +13,6 @@ import { counted, nameText, reason } from "./text.js";
 /** @typedef {{ streams: import("./stream_rows.js").Listed[], groups?: string[], next?: string, damaged?: number }} Page */
 
 const PAGE_ROWS = 25;
-/** Polling interval for the list. */
-const LISTED_MS = 3000;
 /** The search begins this long after the last keystroke. */
 const TYPED_MS = 120;
 
@@ -29,7 +28,7 @@ export class StreamList {
   /** The `after` of the next page. Undefined while loading, and on the last page. @type {string | undefined} */
   #next;
   #chosen = "";
-  /** Aborts the polling loop in `#update`. @type {AbortController | undefined} */
+  /** Aborts the loop in `#update`. @type {AbortController | undefined} */
   #updates;
 
   /**
@@ -118,20 +117,20 @@ export class StreamList {
     void this.#update();
   }
 
-  /** Refreshes the list now and every `LISTED_MS`. Stops any earlier polling loop. */
+  /** Refreshes the list now and after each change. Stops any earlier loop. */
   async #update() {
     this.#updates?.abort();
     const { signal } = (this.#updates = new AbortController());
-    while (!signal.aborted) {
+    await refreshOnChanges(this.#place.prefix, signal, async () => {
       try {
         const answer = await readPage(this.#place, signal);
         if (!signal.aborted) this.#draw(answer);
+        return true;
       } catch (error) {
         if (!signal.aborted) setText(find(this.#root, ".problem"), reason(error));
+        return false;
       }
-      await pause(LISTED_MS);
-      await visible();
-    }
+    });
   }
 
   /** @param {Page} page */

@@ -5,7 +5,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import { CANCELS_LOGIN, DELETED, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, directory, focused } from "./page.js";
+import { CANCELS_LOGIN, DELETED, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, context, directory, focused } from "./page.js";
 import { logIn, makeTokens, newTab, page, region, said, serve, server, startServer, tabTo } from "./page.js";
 
 test("a stream is created, appended to, followed, redacted, forked, closed and deleted", async () => {
@@ -196,6 +196,54 @@ test("the list has each stream's size, last write and expiry, also after a resta
   ]);
   await checkLooks("streams");
   assert.deepEqual(complaints, []);
+});
+
+test("the list waits for changes in one visible tab, and a busy server causes one refresh a second", async () => {
+  await startServer(NATIVE);
+  const isWait = (/** @type {import("playwright-core").Request} */ it) => it.url().includes("live=long-poll");
+  await context.clock.install();
+  const [first] = await Promise.all([newTab("#/streams"), context.waitForEvent("request", isWait)]);
+  // Stop the page's timers, so that only the test decides when time passes.
+  await context.clock.pauseAt(Date.now() + 3_600_000);
+  let refreshes = 0;
+  first.on("request", (it) => (refreshes += Number(it.url().includes("details=true"))));
+  await Promise.all([first.waitForRequest(isWait), send("PUT", "stream/a")]);
+  assert.deepEqual(await names(), ["a"]);
+  await Promise.all([first.waitForResponse((it) => isWait(it.request())), send("PUT", "stream/b")]);
+  for (let n = 0; n < 20; n++) await send("POST", "stream/b", "1");
+  assert.deepEqual(await names(), ["a"]);
+  await Promise.all([first.waitForRequest(isWait), context.clock.runFor(1000)]);
+  assert.deepEqual(await names(), ["a", "b"]);
+  assert.equal(refreshes, 2);
+
+  const hide = (/** @type {boolean} */ value) => {
+    Object.defineProperty(document, "hidden", { value, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+  };
+  await context.clock.resume();
+  await Promise.all([first.waitForEvent("requestfailed", isWait), first.evaluate(hide, true)]);
+  await send("DELETE", "stream/a");
+  await Promise.all([first.waitForRequest(isWait), first.evaluate(hide, false)]);
+  await becomes(names, ["b"]);
+
+  // Seven long polls would leave the last tab without a connection.
+  await Promise.all([first.waitForEvent("requestfailed", isWait), newTab("#/streams")]);
+  for (let n = 0; n < 5; n++) await newTab("#/streams");
+  await send("PUT", "stream/c");
+  await becomes(names, ["b", "c"]);
+  await first.getByRole("link", { name: "c", exact: true }).waitFor();
+  assert.deepEqual(complaints, []);
+});
+
+test("the list polls if the server has no feed of changes", async () => {
+  await startServer(NATIVE);
+  let asked = 0;
+  await context.route(/v1\/changes/, (route) => (asked++, route.fulfill({ status: 501, json: { error: "NATS", kind: "unsupported" } })));
+  await newTab("#/streams");
+  await said(region("Streams"), "No streams yet.");
+  await send("PUT", "stream/a");
+  await becomes(names, ["a"]);
+  assert.deepEqual([asked, complaintsBut(501)], [1, []]);
 });
 
 test("the plots show appends from before the page was opened", async () => {
