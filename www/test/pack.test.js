@@ -297,8 +297,15 @@ list.status.state === "online";
   );
   writeFileSync(
     join(app, "server.ts"),
-    `import { Log, ProglogError, type Options } from "proglog/node";
+    `import { followChanges, type Batch, type Store } from "proglog/changes";
+import { Log, ProglogError, type Options } from "proglog/node";
 import { Replica } from "proglog/replica";
+
+declare const store: Store;
+const apply = ({ records, summary }: Batch) => console.log(records[0]?.text().length, summary?.byteLength);
+await followChanges("https://logs.example", { prefix: "notes/", store: { ...store, apply }, token: async () => "t" });
+// @ts-expect-error a store has more functions
+await followChanges("https://logs.example", { prefix: "notes/", store: { apply } });
 
 await (await Replica.open("https://logs.example/v1/stream/list", { directory: "./replicas" })).close();
 

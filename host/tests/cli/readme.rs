@@ -133,6 +133,8 @@ fn every_block_is_tried() {
                 "js" | "html" | "nginx" if page.name == "docs/offline.md" => true,
                 // www/test/chat.test.js runs the example that has these lines.
                 "js" if page.name == "docs/ai.md" => true,
+                // www/test/changes.test.js runs this block.
+                "js" if page.name == "docs/changes.md" => true,
                 // www/test/turns.test.js runs these blocks.
                 "ts" if page.name == "docs/ai.md" => true,
                 // www/test/balanced.test.js runs this block.
