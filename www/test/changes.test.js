@@ -233,6 +233,17 @@ test("after a restore, a reset in many pages drops what is gone, wherever the ba
   }
 });
 
+test("an interrupted reset is undone, although the old cursor is usable again", async () => {
+  for (const name of "ab") await send("PUT", `stream/${name}`, "0");
+  await catchUp();
+  // Narrow the feed, as a token with fewer rights does.
+  store.around = () => store.dropped.length > 0 && Promise.reject(CRASH);
+  await assert.rejects(catchUp({ fetch: (url, init) => fetch(`${url}`.replace("prefix=", "prefix=a"), init) }), CRASH);
+  store.around = () => {};
+  await catchUp();
+  assert.deepEqual([store.texts(), store.dropped], [{ a: "0", b: "0" }, ["b"]]);
+});
+
 test("a stream that is restored alone is rebuilt", async () => {
   await send("PUT", "stream/a", "0");
   proglog("snapshot", data, `${data}-copy`);
