@@ -127,8 +127,10 @@ fn what_other_programs_do_to_many_streams_is_named() {
     assert_eq!(feed.catch_up(&site).len(), 301);
     site.stop();
     let directory = |site: &Site, number: u32| site.dir.join(format!("streams/docs%2f{number}"));
+    let line = site.beside("line");
+    fs::write(&line, "2\n").unwrap();
     let append = |site: &Site, number| {
-        assert_eq!(site.run("append", &[&directory(site, number), &"2"]).0, 0)
+        assert_eq!(site.run("append", &[&directory(site, number), &line]).0, 0)
     };
     append(&site, 1);
     let aside = site.beside("aside");
@@ -186,8 +188,7 @@ fn a_cursor_is_refused_for_other_names_and_after_a_restore_by_copy() {
             .success()
     );
     site.start();
-    site.create("docs/b", &[], "1");
-    feed.expect(&site, &["docs/b"]);
+    site.append("docs/a", "2");
     site.stop();
     fs::remove_dir_all(&site.dir).unwrap();
     fs::rename(backup, &site.dir).unwrap();

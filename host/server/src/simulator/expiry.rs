@@ -159,7 +159,7 @@ fn retention_opens_a_stream_only_when_it_is_due() {
             let before = stamp(&simulation);
             simulation.pause(day % 2 == 0, 0);
             for _ in 0..24 {
-                simulation.advance(HOUR_MS);
+                simulation.advance(HOUR_MS + 1);
                 simulation.server().sweep();
                 loaded_on.extend(simulation.server().has_in_memory("a").then_some(day));
                 simulation.server().tidy();

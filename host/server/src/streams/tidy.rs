@@ -150,17 +150,14 @@ impl Streams {
             .write()
             .unwrap_or_else(PoisonError::into_inner);
         let closed = self.close_logs();
-        let store = || {
-            Ok(self
-                .own_catalog()
-                .map_or(Ok(()), |it| it.store(Occasion::Stop))?)
-        };
-        if let Some(Err(error)) = self
-            .has_any()
-            .then(|| self.with_space(store))
-            .or_else(|| Some(store()))
+        if let Some(own) = self.own_catalog()
+            && let Err(error) = own.store(Occasion::Stop)
         {
-            tracing::warn!("{error}; every stream's time to live begins again");
+            tracing::warn!(
+                "the catalog is not stored ({error}), so every time to live begins again"
+            );
+            // Ignore errors: the expired streams then come back for another time to live.
+            let _ = (own.expired_alone()).map(|store| self.with_space(|| Ok(store()?)));
         }
         closed
     }

@@ -21,7 +21,7 @@ use super::{
     CatalogState, OwnCatalog, Stage,
     index::{Index, Name, RemovedRow},
     row::Row,
-    seal::{self, Seal},
+    seal::{self, Imprint, Seal},
     time::{Readings, Run},
 };
 use crate::{Error, ErrorKind, Result, home::disk::failed, lock, streams::accounts::UNMEASURED};
@@ -59,7 +59,7 @@ type StoredRow<'a> = (
 
 #[derive(Serialize, Deserialize)]
 struct Summary {
-    seal: u64,
+    seal: Imprint,
     readings: Readings,
     /// Whether the server stopped here.
     is_clean: bool,
@@ -80,9 +80,9 @@ pub(super) struct Stored {
     /// The number of rows, removals and summaries in the file.
     rows: usize,
     /// The seal in [`seal::FILE`], and whether that file lists expired streams.
-    seal: Option<(u64, bool)>,
+    seal: Option<(Imprint, bool)>,
     /// The seal that the last run left.
-    found_seal: Option<u64>,
+    found_seal: Option<Imprint>,
     /// The readings of the last run that served clients, and whether it stopped cleanly.
     last: Option<(Readings, bool)>,
     /// The last [`Summary::position`] of this run.
@@ -106,26 +106,32 @@ impl OwnCatalog {
     pub(in crate::streams) fn begin_run(&self) {
         let (stored, (expired, found_seal)) = (&mut *lock(&self.stored), Seal::read(&self.server));
         stored.found_seal = found_seal;
+        lock(&self.state).expired.extend(&expired);
         if found_seal.is_some() {
-            self.renew_seal(stored, expired.clone()).ok();
+            // Ignore errors: the seal is broken then too.
+            let _ = self.renew_seal(stored, expired);
         }
-        lock(&self.state).expired.extend(expired);
     }
 
-    fn renew_seal(&self, stored: &mut Stored, expired: BTreeSet<(u64, u64)>) -> Result<u64> {
+    fn renew_seal(&self, stored: &mut Stored, expired: BTreeSet<(u64, u64)>) -> Result<Imprint> {
         let has_expired = !expired.is_empty();
         let seal = Seal::renew(&self.server, expired).inspect_err(|_| self.break_seal(stored))?;
         stored.seal = Some((seal, has_expired));
         Ok(seal)
     }
 
+    /// Removes one of the two files, which works on a full disk. Spares a list of expired streams, or they would come back.
     fn break_seal(&self, stored: &mut Stored) {
-        stored.seal = None;
-        // A removal works on a full disk. Keep a list of expired streams, which would otherwise come back.
-        if lock(&self.state).expired.is_empty() {
-            // Ignore errors: after a kill, streams have grace.
-            let _ = self.server.backend.remove(seal::FILE);
-        }
+        let has_expired = !lock(&self.state).expired.is_empty();
+        (stored.seal, stored.bytes) = (None, None);
+        // Ignore errors: after a kill, streams have grace.
+        let _ = (self.server.backend).remove(if has_expired { FILE } else { seal::FILE });
+    }
+
+    /// Returns a function that stores only the list of expired streams, if there are any.
+    pub(in crate::streams) fn expired_alone(&self) -> Option<impl FnOnce() -> Result<()>> {
+        let expired = BTreeSet::from_iter(lock(&self.state).expired.iter().copied());
+        (!expired.is_empty()).then_some(|| Seal::renew(&self.server, expired).map(drop))
     }
 
     /// Reads the file, as far as it is sound.
@@ -167,6 +173,10 @@ impl OwnCatalog {
             && last
                 .as_ref()
                 .is_some_and(|it| Some(it.seal) == stored.found_seal);
+        // A copy accepts no cursors: their clients may have read records that only the original has.
+        if let Some((last, found)) = last.as_ref().zip(stored.found_seal) {
+            runs.retain(|_| !found.is_copy_of(last.seal));
+        }
         (state.index, state.time.runs) = (index, runs);
         state.resume(last);
     }
@@ -250,7 +260,7 @@ impl OwnCatalog {
     }
 
     fn write(&self, stored: &mut Stored) -> Result<()> {
-        if !stored.is_closed && self.is_disk_full() {
+        if self.is_disk_full() {
             return Err(Error::new(ErrorKind::Full, "the disk is full"));
         }
         let expired = BTreeSet::from_iter(lock(&self.state).expired.iter().copied());
@@ -315,7 +325,7 @@ impl OwnCatalog {
         &self,
         state: &mut CatalogState,
         stored: &Stored,
-        seal: u64,
+        seal: Imprint,
         is_first: bool,
     ) -> Summary {
         let (mut runs, mut last) = (None, (state.time.readings(), stored.is_closed));

@@ -21,22 +21,32 @@ pub(crate) struct Seal {
     seal: Option<u64>,
 }
 
+/// A seal's number, and the [birth](crate::home::disk::Disk::birth) of its file.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Imprint(u64, u64);
+
+impl Imprint {
+    pub(super) fn is_copy_of(self, other: Self) -> bool {
+        self.0 == other.0 && self.1 != other.1
+    }
+}
+
 impl Seal {
     /// Returns the expired streams and the seal. An unreadable file has neither, so every time to live begins again.
-    pub(super) fn read(server: &Home) -> (BTreeSet<(u64, u64)>, Option<u64>) {
+    pub(super) fn read(server: &Home) -> (BTreeSet<(u64, u64)>, Option<Imprint>) {
         let Self { streams, seal } = server.read_json(FILE).ok().flatten().unwrap_or_default();
-        (streams, seal.map(|it| it ^ birth(server)))
+        (streams, seal.map(|it| Imprint(it, birth(server))))
     }
 
     /// Writes a new seal, and returns it.
-    pub(super) fn renew(server: &Home, streams: BTreeSet<(u64, u64)>) -> Result<u64> {
+    pub(super) fn renew(server: &Home, streams: BTreeSet<(u64, u64)>) -> Result<Imprint> {
         let seal = random();
         let content = Self {
             streams,
             seal: Some(seal),
         };
         server.write_json(FILE, &content)?;
-        Ok(seal ^ birth(server))
+        Ok(Imprint(seal, birth(server)))
     }
 }
 
