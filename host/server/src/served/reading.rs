@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    ServedLog, Tail,
+    Bounds, ServedLog, Tail,
     open_logs::{OpenLog, READING_DESCRIPTORS},
     writer::Writer,
 };
@@ -42,6 +42,11 @@ impl ServedLog {
         self.change_view(|view| view.open = Some(Arc::clone(&open)));
         self.publish_offsets(writer, lowest..next);
         Ok(true)
+    }
+
+    /// Publishes the bounds of a new log that was written without an engine.
+    pub(crate) fn assume(&self, bounds: Bounds) {
+        self.change_view(|view| (view.bounds, view.is_current) = (bounds, true));
     }
 
     /// Ends what [`ServedLog::open_to_read`] has begun. Running reads keep their engine.

@@ -7,8 +7,8 @@ use std::{
 };
 
 use proglog::{
-    AppendOptions, Clock, Durability, Frame, Frames, Header, NewRecord, Offset, Options, Record,
-    Sequencer,
+    AppendOptions, Clock, Durability, Frame, Frames, Header, LogEnd, NewRecord, Offset, Options,
+    Record, Sequencer,
 };
 use proglog_engine::{
     joined::{Edition, lost_race},
@@ -216,7 +216,8 @@ impl Streams {
         };
         // Mark a new stream as in use, so that it cannot expire while its log is being opened.
         let _in_use = is_new.then(|| stream.log().in_use());
-        let bounds = stream.log().current_bounds()?;
+        let known = stream.known_bounds().filter(|_| is_new);
+        let bounds = known.map_or_else(|| stream.log().current_bounds(), Ok)?;
         Ok((stream, bounds, is_new))
     }
 
@@ -256,13 +257,7 @@ impl Streams {
                 None if !is_confirmed => lost_race().into(),
                 _ => as_race(error),
             })?;
-            let (config, mut bounds) = (&stream.config, Bounds::default());
-            bounds.next = config
-                .sub_offsets()
-                .end
-                .plus(create.messages.count() as u64);
-            bounds.closed_at = create.is_closed.then_some(bounds.next);
-            bounds.lives = Arc::new(config.lives.clone());
+            let bounds = first_bounds(&stream.config, create.messages.count(), create.is_closed);
             stream.file.note_size();
             self.cache(Arc::clone(&stream));
             Ok((stream, bounds, true))
@@ -333,6 +328,7 @@ impl Streams {
             fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
         }
         config.lives.begin(life, config.own_start());
+        let mut bounds = first_bounds(&config, create.messages.count(), create.is_closed);
         let requests = [
             inherited_part,
             first_request(create.messages, create.is_closed),
@@ -360,41 +356,46 @@ impl Streams {
         );
         let built = filled
             .inspect_err(|_| _ = set_building(None))
-            .and_then(|()| {
+            .and_then(|end| {
                 self.store_precautions();
-                home.backend.finish(config.id).map_err(|error| {
-                    // The rename may have happened despite the error, so discard the stream. If that fails too, the next
-                    // request to create the stream finds it.
-                    if home.backend.path().is_some()
-                        && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
-                    {
-                        let discarded = self.remains.add(&home, Some(&config), self.wall_ms());
-                        let _ = discarded.and_then(|()| self.remains.sync());
-                    }
-                    error.into()
-                })
+                home.backend
+                    .finish(config.id)
+                    .map(|()| end)
+                    .map_err(|error| {
+                        // The rename may have happened despite the error, so discard the stream. If that fails too, the next
+                        // request to create the stream finds it.
+                        if home.backend.path().is_some()
+                            && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
+                        {
+                            let discarded = self.remains.add(&home, Some(&config), self.wall_ms());
+                            let _ = discarded.and_then(|()| self.remains.sync());
+                        }
+                        error.into()
+                    })
             });
         if built.is_err() && unfinished.backend.delete().is_err() {
             // Remember the leftover files, so that a redaction can delete the records copied into them.
             self.remains.adopt(&unfinished);
         }
-        built?;
-        Ok(Stream::new(
-            config,
-            home,
-            &self.settings,
-            Origin::New,
-            (usage, None),
-        ))
+        let end = built?;
+        let stream = Stream::new(config, home, &self.settings, Origin::New, (usage, None));
+        if let Some(end) = end {
+            (bounds.next, bounds.bytes, bounds.revision) =
+                (end.next_offset(), end.store_bytes(), stream.config.id);
+            stream.file.usage.iter().for_each(|it| it.set(bounds.bytes));
+            stream.log().assume(bounds);
+        }
+        Ok(stream)
     }
 
+    /// Writes a new stream's files. Returns the end of its log, unless an engine has written that.
     fn fill(
         &self,
         home: &Home,
         config: &Config,
         source: Option<(&Stream, Edition)>,
         requests: &[Messages],
-    ) -> Outcome<()> {
+    ) -> Outcome<Option<LogEnd>> {
         if let Some((source, edition)) = source {
             add_fork(self.home(), config)?;
             let (log, own) = (source.log(), config.own_start());
@@ -417,9 +418,9 @@ impl Streams {
         }
         if let (None, [_, messages]) = (source, requests)
             && messages.bytes() <= COPIED_BYTES_MAX
-            && self.write_first_segment(home, config, messages)?
+            && let Some(end) = self.write_first_segment(home, config, messages)?
         {
-            return Ok(config.write(home)?);
+            return Ok(config.write(home).map(|()| Some(end))?);
         }
         let engine = self.settings.open(home, config, Offset(0))?;
         for request in requests.iter().filter(|it| it.count() > 0) {
@@ -428,7 +429,7 @@ impl Streams {
             METRICS.appended(&records);
         }
         engine.close()?;
-        Ok(config.write(home)?)
+        Ok(config.write(home).map(|()| None)?)
     }
 
     /// Copies the source's records below the fork offset into the fork's home. On a file system, both logs share the
@@ -479,6 +480,15 @@ fn bytes_below(stream: &Stream, end: Offset) -> Outcome<u64> {
         u128::from(it.store_bytes) * u128::from(below) / u128::from(all.max(1))
     });
     Ok(u64::try_from(bytes.sum::<u128>() + u128::from(summary)).unwrap_or(u64::MAX))
+}
+
+/// Returns the end of a new stream with this many messages.
+fn first_bounds(config: &Config, messages: usize, is_closed: bool) -> Bounds {
+    let mut bounds = Bounds::default();
+    bounds.next = config.sub_offsets().end.plus(messages as u64);
+    bounds.closed_at = is_closed.then_some(bounds.next);
+    bounds.lives = Arc::new(config.lives.clone());
+    bounds
 }
 
 /// Returns the request that appends a new stream's messages.

@@ -7,19 +7,19 @@ use crate::{Home, Result, home::disk::failed, metrics::METRICS, served::Messages
 
 impl Streams {
     /// Creates the directory of `home` with a log of these messages. Its names are durable after the directory's next sync.
-    /// Returns `false` if that takes an engine.
+    /// Returns the log's end, or `None` if that takes an engine.
     pub(super) fn write_first_segment(
         &self,
         home: &Home,
         config: &Config,
         messages: &Messages,
-    ) -> Result<bool> {
+    ) -> Result<Option<LogEnd>> {
         let (Some(journal), Some(disk), Some(path)) = (
             &self.settings.journal,
             &self.home().disk,
             home.backend.path(),
         ) else {
-            return Ok(false);
+            return Ok(None);
         };
         let (options, records) = (
             self.settings.options_of(config),
@@ -30,7 +30,7 @@ impl Streams {
             (journal.sequencer).encode(&records, Durability::Synced.into(), Offset(0), 0)?;
         let (empty, frames) = (LogEnd::default(), frames.as_bytes());
         let Some(extension) = empty.extension(frames, &options) else {
-            return Ok(false);
+            return Ok(None);
         };
         let write = || {
             disk.create_directory(path)?;
@@ -43,6 +43,6 @@ impl Streams {
         };
         write().map_err(|error| failed("write to", path, &error))?;
         METRICS.appended(&records);
-        Ok(true)
+        Ok(Some(extension.end))
     }
 }

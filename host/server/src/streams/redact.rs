@@ -1,5 +1,6 @@
 //! Removes one record from a stream, and from the streams that share it through a fork.
 
+mod intent;
 mod joined;
 
 use std::{
@@ -10,17 +11,20 @@ use std::{
 };
 
 use proglog::{Offset, Record};
+use proglog_engine::joined::lost_race;
 use tokio::time::Instant;
 
-use super::{Stream, Streams, claims::Claim, config::Intent, summary};
+use self::intent::{
+    is_erased, is_unreadable, of_another_stream, replace_intent, store_intent, warn_of_copy,
+};
+use super::{Stream, Streams, claims::Claim, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     blocking::WAIT_MAX,
-    home::Racing,
+    home::until_won,
     lock,
-    served::{Bounds, Change},
-    sha256,
-    sound::{fingerprint, is_damaged, read_if_present, read_sound, sound_records},
+    served::Change,
+    sound::{is_damaged, read_if_present, read_sound, sound_records},
 };
 
 impl Streams {
@@ -63,7 +67,7 @@ impl Streams {
                     .transpose()?;
                 // Finish any other pending redaction first: a stream can store only one.
                 if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
-                    this.finish_redaction(&family).map_err(of_another_stream)?;
+                    this.finish_in_family(&family).map_err(of_another_stream)?;
                 }
                 this.redact_in_family(&family, offset, &*visible).map(Ok)
             };
@@ -129,23 +133,18 @@ impl Streams {
                     dependents.push((member, copy))
                 }
                 Ok(Some(None)) if matches!(may_have_value(member, offset), Ok(false)) => {}
-                Err(error) if must_reach(member) && !joined::is_unreadable(&error) => {
+                Err(error) if must_reach(member) && !is_unreadable(&error) => {
                     return Err(of_another_stream(error));
                 }
                 Ok(Some(_)) | Err(_) => holders.push(member),
             }
         }
         // A joined server always stores the intent, because another server may create a fork at any time.
-        if self.is_joined() {
-            joined::store_intent(stream, offset)?;
-        } else if !dependents.is_empty() {
-            let intent = stream.log().inspect(|engine, bounds| {
-                (record.as_ref()).map_or(Ok(()), |_| check_segment(engine, offset))?;
-                intent_at(engine, &bounds, offset)
-            })?;
-            stream
-                .file
-                .update(|config| config.redacting = Some(Box::new(intent)))?;
+        if self.is_joined() || !dependents.is_empty() {
+            if record.is_some() && self.home().disk.is_some() {
+                (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
+            }
+            store_intent(stream, offset)?;
         }
         let mut copies = Copies::default();
         for (member, copy) in dependents {
@@ -166,7 +165,7 @@ impl Streams {
         are_left |= redact_in(stream, offset, record.as_ref(), &mut copies)?;
         if stream.file.get().redacting.is_some() && !self.is_joined() {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
-            let _ = stream.file.update(|config| config.redacting = None);
+            let _ = replace_intent(stream, None, None);
         }
         for holder in holders
             .iter()
@@ -232,93 +231,6 @@ impl Streams {
             life,
             |life, (own, source)| if life == own { source } else { life },
         )
-    }
-
-    /// Finishes a redaction that has reached only some of the streams, because of a failure or a crash.
-    /// Does nothing while a request has claimed one of them.
-    pub(super) fn try_to_finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
-        if self.is_joined() {
-            return self.try_to_finish_joined(stream);
-        } else if stream.file.get().redacting.is_none() || !self.knows_forks() {
-            return Ok(());
-        }
-        let _none_returns = self
-            .redacting
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        let mut claim = self.claims.try_claim(&[&stream.config.name]);
-        let claimed = claim.as_mut().filter(|_| self.is_named(stream));
-        match claimed
-            .map(|it| self.claim_family(stream, it))
-            .transpose()?
-        {
-            Some(Ok(family)) => self.finish_redaction(&family),
-            _ => Ok(()),
-        }
-    }
-
-    fn finish_redaction(&self, family: &[Arc<Stream>]) -> Outcome<()> {
-        let stream = &family[0];
-        let Some(intent) = stream.file.get().redacting.clone() else {
-            return Ok(());
-        };
-        let (offset, log) = (intent.offset, stream.log());
-        let (now, lowest) = match stream.is_erased() {
-            true => (
-                Intent {
-                    offset,
-                    record: None,
-                },
-                Offset(u64::MAX),
-            ),
-            false => log.inspect(|engine, it| Ok((intent_at(engine, &it, offset)?, it.lowest)))?,
-        };
-        if self.damaged_count() > 0 {
-            tracing::warn!(
-                "stream {:?}: the resumed redaction of record {offset} cannot reach unreadable streams; if one is a \
-                 fork, repair it and redact the record there",
-                stream.config.name
-            );
-        }
-        if now.record.is_some() && now == *intent {
-            return (self.redact_in_family(family, offset, |_| false)).map(drop);
-        }
-        // A truncation may have taken the record from this stream, but not from its forks.
-        for member in (family[1..].iter()).filter(|it| self.is_dependent(it, stream)) {
-            let redacted = record_at(member, offset).and_then(|copy| {
-                let is_copy = self.is_intended(
-                    &intent,
-                    (offset < lowest).then_some(stream),
-                    member,
-                    copy.as_ref(),
-                );
-                let redact = || redact_in(member, offset, copy.as_ref(), &mut Copies::default());
-                is_copy.then(redact).transpose()
-            });
-            match redacted {
-                Err(error) if error.log_kind() != Some(ErrorKind::Corrupt) => return Err(error),
-                Err(_) => warn_of_copy(&member.config.name, offset),
-                Ok(_) => {}
-            }
-        }
-        self.delete_removed_relatives(family, offset, None);
-        Ok(stream
-            .file
-            .update(|config| drop(config.redacting.take_if(|it| *it == intent)))?)
-    }
-
-    /// Returns whether `intent` targets the record that `member` has, or had, at the intent's offset. `origin` is the
-    /// stream that stores the intent, or `None` if that stream no longer knows the record's life.
-    fn is_intended(
-        &self,
-        intent: &Intent,
-        origin: Option<&Arc<Stream>>,
-        member: &Arc<Stream>,
-        copy: Option<&Record>,
-    ) -> bool {
-        let life = |stream| self.life_of(stream, intent.offset);
-        copy.is_some_and(|it| Some(sha256(it.frame())) == intent.record)
-            || origin.is_some_and(|it| life(it) == life(member))
     }
 
     /// Returns whether two streams have the same message at an offset. The messages may differ after a truncation.
@@ -423,33 +335,6 @@ impl Streams {
     }
 }
 
-/// Builds the intent to redact the record at an offset or, if the record is gone, the summary.
-fn intent_at(engine: &dyn Engine, bounds: &Bounds, offset: Offset) -> Outcome<Intent> {
-    let summary = bounds
-        .summary
-        .as_ref()
-        .map(|it| format!("summary {:x}", it.id));
-    let record = fingerprint(engine, offset)?.or(summary);
-    Ok(Intent { offset, record })
-}
-
-/// Logs the error and returns a generic one, because the message may name a stream that the client must not see.
-fn of_another_stream(error: ServerError) -> ServerError {
-    let Some(kind) = error.log_kind().filter(|_| !error.is_lost_race()) else {
-        return error;
-    };
-    tracing::warn!("a redaction is unfinished: {error}");
-    let message = "a redaction has failed in this stream or a fork of it; see the server's standard error, and try again";
-    Error::new(kind, message).into()
-}
-
-/// Logs that a redaction skipped a stream. A resumed redaction has no client to tell.
-fn warn_of_copy(name: &str, offset: Offset) {
-    tracing::warn!(
-        "stream {name:?} may still have the redacted record {offset}; repair any damage, and redact the record there"
-    );
-}
-
 /// Returns `None` if the stream has no record at this offset. Damage is an error, except on a joined server, whose storage
 /// can redact a damaged record.
 fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
@@ -535,25 +420,58 @@ fn redact_in(
 ) -> Outcome<bool> {
     if stream.is_erased() {
         return Ok(false);
-    } else if stream.file.home.is_joined() {
-        return joined::redact_in(stream, offset, record, copies).map(|()| true);
     }
     // Pause maintenance, so that no summary is stored between the withdrawal and the redaction.
-    let (log, home) = (stream.log(), &stream.file.home);
+    let (log, home, is_joined) = (
+        stream.log(),
+        &stream.file.home,
+        stream.file.home.is_joined(),
+    );
     let alone = log.pause_maintenance();
-    // Keep the summary if the record cannot be redacted: on NATS, or in a damaged segment.
-    if is_summarized(stream, offset)? && (record.is_none() || home.backend.path().is_some()) {
-        log.inspect(|engine, _| Ok(record.map_or(Ok(()), |_| check_segment(engine, offset))?))?;
-        withdraw_summary(stream, &alone, offset, record, copies)?;
-    }
-    summary::remove_leftover(home)?;
     // Compare the record again: a cut may have reused its offset since it was read. Even if it is gone, the change
     // begins a new revision, so that a replica that still has the record cannot store it in a summary.
-    let redact = |engine: &dyn Engine| match read_if_present(engine, offset)? {
-        Some(now) if record.is_some_and(|it| it.frame() == now.frame()) => engine.redact(offset),
+    let redact = |engine: &dyn Engine| match record {
+        // Shared storage keeps old values for a while.
+        _ if is_joined => {
+            joined::redact_unless_summarized(stream, engine, offset, record).map(|()| true)
+        }
+        Some(it)
+            if read_if_present(engine, offset)?.is_some_and(|now| it.frame() == now.frame()) =>
+        {
+            engine.redact(offset)
+        }
         _ => Ok(false),
     };
-    Ok(log.mutate_alone(&alone, Change::Redact(offset), redact)? == Some(true))
+    let attempt = || {
+        if is_joined {
+            joined::refresh(stream)?;
+            if log.is_deleted() {
+                // No request needs the state or the summary of a deleted stream.
+                home.backend.remove(summary::FILE)?;
+                return log.inspect(|engine, _| Ok(redact(engine)?));
+            }
+        }
+        let mut change = || {
+            // Keep the summary if the record cannot be redacted: on NATS, or in a damaged segment.
+            if is_summarized(stream, offset)? && (record.is_none() || home.backend.can_rewrite()) {
+                if record.is_some() && !is_joined {
+                    log.inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
+                }
+                withdraw_summary(stream, &alone, offset, record, copies)?;
+            }
+            summary::remove_leftover(home)?;
+            log.mutate_alone(&alone, Change::Redact(offset), redact)
+        };
+        match change() {
+            // Retry: the stream was just deleted, but its records may be kept for its forks.
+            Err(ServerError::NoSuchStream) if is_joined => Err(lost_race().into()),
+            changed => Ok(changed? == Some(true)),
+        }
+    };
+    until_won(attempt).or_else(|error| match is_joined && is_erased(&error) {
+        true => Ok(true),
+        false => Err(error),
+    })
 }
 
 /// Withdraws a summary that may contain a record, and notes that in `copies`.
