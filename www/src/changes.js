@@ -76,6 +76,7 @@ export async function followChanges(url, options) {
   const { prefix, store, token, live = true, signal, onError = (error) => console.error(error), fetch = globalThis.fetch } = options;
   checkSignal(signal);
   if (typeof prefix !== "string") throw invalid('prefix must be a string; give "" for all streams');
+  if (prefix.endsWith("/*")) throw invalid("a prefix is no pattern; leave out the *");
   const missing = STORE_FUNCTIONS.filter((name) => typeof store?.[name] !== "function");
   if (missing.length > 0) throw invalid(`the store lacks these functions: ${missing.join(", ")}`);
   const follower = new Follower(new Client(url, token, fetch, signal), prefix, store, onError, signal);

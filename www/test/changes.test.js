@@ -454,10 +454,12 @@ test("the guide's program finds notes through changes", async () => {
     .replace("http://localhost:8080", server.url);
   await send("PUT", "stream/notes/1", '[{"text": "buy milk"}, {"text": "and tea"}, null]');
   await send("PUT", "stream/notes/2", '{"text": "milk the cow"}');
+  await send("PUT", "stream/notes/3", '{"text": "an e-mail"}');
   const index = await import(`data:text/javascript,${encodeURIComponent(program)}`);
   stop.signal.addEventListener("abort", () => index.stop.abort());
   const found = () => ["milk", "tea", "goat"].map((word) => index.search(word).sort().join());
   await becomes(found, ["notes/1,notes/2", "notes/1", ""]);
+  await becomes(() => ["e-mail", "don't", '"', ""].map((phrase) => index.search(phrase).join()), ["notes/3", "", "", ""]);
   await send("DELETE", "records/notes/1?offset=0");
   await summarize("notes/2", "milk the goat");
   await becomes(found, ["notes/2", "notes/1", "notes/2"]);

@@ -87,7 +87,9 @@ pub trait Catalog: Sync {
     }
 }
 
-fn no_changes() -> Error {
+/// Returns the error of a catalog that does not record changes.
+#[must_use]
+pub fn no_changes() -> Error {
     let message = "this storage does not record changes; use a directory or PostgreSQL, or compare lists of the streams";
     Error::new(ErrorKind::Unsupported, message)
 }

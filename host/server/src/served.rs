@@ -109,7 +109,7 @@ pub(crate) struct ServedLog {
     reported_damage: AtomicU64,
     /// The origin of `used_ms`: the log's last use before this `ServedLog` was constructed.
     created: Instant,
-    /// The time of the last use, in milliseconds since `created`.
+    /// The time of the last use, in milliseconds since `created`. 0 until the first.
     used_ms: AtomicU64,
     users: AtomicUsize,
     /// The memory that the policy's senders add to the total of all logs. Changed under `writer`.
@@ -369,7 +369,12 @@ impl ServedLog {
 
     pub(crate) fn touch(&self) {
         let now_ms = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.used_ms.store(now_ms, Relaxed);
+        self.used_ms.store(now_ms.max(1), Relaxed);
+    }
+
+    /// Returns whether a request has used this `ServedLog`, or is using it.
+    pub(crate) fn was_used(&self) -> bool {
+        self.users.load(Relaxed) > 0 || self.used_ms.load(Relaxed) > 0
     }
 
     /// Returns the time since a request last began or ended.

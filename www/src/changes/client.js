@@ -49,6 +49,7 @@ export class Client {
   async page(prefix, since, waits) {
     const query = new URLSearchParams({ prefix, ...(since && { since }), ...(waits && { live: "long-poll" }) });
     const response = await this.#request(`changes?${query}`);
+    if (response.status === 404) throw new ProglogError("Unsupported", `${this.#url} has no feed of changes; give the root URL of a server with proglog 0.4.0 or later`);
     if (!response.ok) throw await this.#errorOf(response);
     const page = await this.#step(() => response.json());
     if (!Array.isArray(page?.changes)) throw senseless("has no changes");

@@ -127,7 +127,7 @@ export class Follower {
   async #compare(change) {
     const { stream } = change;
     this.#behind.delete(stream);
-    if (change.unreadable) return this.#report("Corrupt", stream, "it is damaged; run `proglog repair`");
+    if (change.unreadable) return this.#report("Corrupt", stream, "the server cannot read it now; its log says why");
     const bookmark = checkSaved(await this.#activeStore.bookmark(stream), "bookmark");
     if (bookmark === bookmarkOf(change)) return;
     const [revision, offset] = bookmark.split(" ");

@@ -134,7 +134,13 @@ impl StreamList {
             [prefix, cursor.unwrap_or("")].map(|it| utf8_percent_encode(it, ESCAPED));
         let query = format!("?live=long-poll&prefix={prefix}&since={since}");
         let ask = || self.connection.json(Method::GET, "changes", &query, &[]);
-        through_outage(ask, || cursor.is_some())
+        through_outage(ask, || cursor.is_some()).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => Error::new(
+                error.kind(),
+                "this server has no feed of changes; upgrade it to proglog 0.4.0, or check its URL",
+            ),
+            _ => error,
+        })
     }
 }
 

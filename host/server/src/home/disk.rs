@@ -67,8 +67,8 @@ pub(crate) trait Disk: Send + Sync {
     fn names(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Returns whether a directory has more than `count` names, without reading them all.
     fn has_more_than(&self, path: &Path, count: usize) -> bool;
-    /// Returns a hash of the names, sizes and modification times of the files in a directory.
-    fn stamp(&self, path: &Path) -> io::Result<u64>;
+    /// Returns a hash of the names, sizes and modification times of those files in a directory that count.
+    fn stamp(&self, path: &Path, counts: fn(&str) -> bool) -> io::Result<u64>;
     /// Returns when a file was created, or else its inode. Unlike the modification time, neither survives a copy.
     fn birth(&self, file: &Path) -> u64;
     /// Creates or overwrites a file, and syncs its content.
@@ -199,11 +199,15 @@ impl Disk for FileSystem {
         fs::read_dir(path).is_ok_and(|mut it| it.nth(count).is_some())
     }
 
-    fn stamp(&self, path: &Path) -> io::Result<u64> {
+    fn stamp(&self, path: &Path, counts: fn(&str) -> bool) -> io::Result<u64> {
         let mut stamp = 0_u64;
         for entry in fs::read_dir(path)? {
             let entry = entry?;
-            let (name, found) = (entry.file_name(), entry.metadata()?);
+            let name = entry.file_name();
+            if !name.to_str().is_some_and(counts) {
+                continue;
+            }
+            let found = entry.metadata()?;
             let numbers = [found.len(), nanoseconds(found.modified()?)].map(u64::to_be_bytes);
             // A sum does not depend on the order of the names.
             stamp = stamp.wrapping_add(hash(

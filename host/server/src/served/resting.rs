@@ -6,7 +6,6 @@ use proglog::Offset;
 use tokio::time::Instant;
 
 use super::ServedLog;
-use crate::lock;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Resting {
@@ -41,7 +40,7 @@ impl ServedLog {
         if Arc::strong_count(self) > 1 {
             return None;
         }
-        let writer = lock(&self.writer);
+        let writer = self.writer.try_lock().ok()?;
         let is_plain = writer.open.is_none()
             && writer.reading.is_none()
             && writer.failure.is_none()

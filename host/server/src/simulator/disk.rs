@@ -183,9 +183,9 @@ impl Disk for SimulatedDisk {
     }
 
     /// A hash of the contents, since these files have no times. Unlike on a real disk, it also reveals flipped bits.
-    fn stamp(&self, path: &Path) -> io::Result<u64> {
+    fn stamp(&self, path: &Path, counts: fn(&str) -> bool) -> io::Result<u64> {
         let (files, mut hasher) = (self.volume().files(path)?, DefaultHasher::new());
-        for name in files.list()? {
+        for name in files.list()?.into_iter().filter(|it| counts(it)) {
             (files.get(&name), name).hash(&mut hasher);
         }
         Ok(hasher.finish())

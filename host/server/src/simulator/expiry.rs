@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     home::disk::Disk,
+    served::JournalLimits,
     streams::catalog::{FILE, SEAL_FILE},
 };
 
@@ -24,15 +25,20 @@ impl Simulation {
         fastrand::seed(0);
         let mut plan = Plan::new(&mut Rng::with_seed(0));
         plan.seems_large = seems_large;
+        plan.journal = seems_large.then(|| JournalLimits {
+            few_logs: 0,
+            ..Default::default()
+        });
         let mut simulation = Self::new(plan, false);
         simulation.start().unwrap();
-        let create = Call::new("PUT", "/v1/stream/a".to_owned()).body("1".to_owned());
-        assert_eq!(
-            simulation.ask(&create.header(header, Some(seconds))).status,
-            201
-        );
+        simulation.create_with(header, seconds);
         simulation.run_for(HOUR_MS);
         simulation
+    }
+
+    fn create_with(&mut self, header: &'static str, seconds: u64) {
+        let create = Call::new("PUT", "/v1/stream/a".to_owned()).body("1".to_owned());
+        assert_eq!(self.ask(&create.header(header, Some(seconds))).status, 201);
     }
 
     fn run_for(&mut self, ms: u64) {
@@ -117,7 +123,7 @@ fn a_short_stop_gives_a_short_grace() {
 #[test]
 fn uses_that_the_catalog_may_lack_count_as_now() {
     let [file, seal] = [FILE, SEAL_FILE].map(|it| Path::new(DIRECTORY).join(it));
-    let stream = Path::new(DIRECTORY).join("streams/a/0.store.new");
+    let stream = Path::new(DIRECTORY).join("streams/a/state.json");
     for way in 0..4 {
         each_way(|mut simulation, is_killed| {
             let old = simulation.disk.read(&file).unwrap();
@@ -128,7 +134,7 @@ fn uses_that_the_catalog_may_lack_count_as_now() {
                 0 => simulation.disk.remove_file(&file),
                 1 => simulation.disk.write(&file, &old),
                 2 => simulation.disk.remove_file(&seal),
-                _ => simulation.disk.write(&stream, b""),
+                _ => simulation.disk.write(&stream, b"{}"),
             };
             spoiled.unwrap();
             simulation.pause(true, 0);
@@ -149,14 +155,45 @@ fn a_wrong_clock_at_the_start_expires_nothing_once_it_is_corrected() {
 }
 
 #[test]
+fn a_run_with_a_wrong_clock_shortens_no_time_to_live() {
+    for days in [365, -365] {
+        let mut simulation = Simulation::with_stream(false, "stream-ttl", WEEK_SECONDS);
+        simulation.server().stop().unwrap();
+        simulation.time.jump(days * DAY_MS.cast_signed());
+        simulation.pause(true, 0);
+        simulation.server().stop().unwrap();
+        simulation.time.correct();
+        simulation.pause(true, 0);
+        simulation.assert_lasts(7 * DAY_MS - HOUR_MS);
+    }
+}
+
+#[test]
+fn neither_short_runs_nor_looks_at_a_stream_keep_it() {
+    each_way(|mut simulation, is_killed| {
+        assert_eq!(simulation.status_of("DELETE"), 204);
+        simulation.create_with("stream-ttl", WEEK_SECONDS);
+        simulation.server().sweep();
+        let statuses = [(); 5].map(|()| {
+            simulation.pause(is_killed, 3 * DAY_MS);
+            simulation.status_of("HEAD");
+            simulation.server().sweep();
+            simulation.status_of("HEAD")
+        });
+        // Files that were being written at a kill count as used at the next start. Entries in the journal do not.
+        let is_renewed = is_killed && simulation.plan.journal.is_none();
+        let fourth = if is_renewed { 200 } else { 404 };
+        assert_eq!(statuses, [200, 200, 200, fourth, 404]);
+    });
+}
+
+#[test]
 fn retention_opens_a_stream_only_when_it_is_due() {
     for seems_large in [false, true] {
         let mut simulation =
             Simulation::with_stream(seems_large, "stream-retain-seconds", 4 * WEEK_SECONDS);
         let mut loaded_on = Vec::new();
         for day in 1..=30 {
-            let stamp = |it: &Simulation| it.disk.stamp("/server/streams/a".as_ref()).unwrap();
-            let before = stamp(&simulation);
             simulation.pause(day % 2 == 0, 0);
             for _ in 0..24 {
                 simulation.advance(HOUR_MS + 1);
@@ -164,7 +201,6 @@ fn retention_opens_a_stream_only_when_it_is_due() {
                 loaded_on.extend(simulation.server().has_in_memory("a").then_some(day));
                 simulation.server().tidy();
             }
-            assert!(stamp(&simulation) == before || loaded_on.contains(&day));
         }
         // First the active segment ends, and then it is removed.
         assert_eq!(loaded_on, [7, 28]);

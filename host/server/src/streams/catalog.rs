@@ -13,7 +13,7 @@ mod seal;
 mod time;
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     mem,
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, Weak, atomic::AtomicBool},
@@ -62,8 +62,10 @@ pub(super) struct Updates {
 
 struct CatalogState {
     stage: Stage,
-    /// Whether no other program has served the streams since the file was written.
-    is_current: bool,
+    /// Whether the file had all forks, and no other program has served the streams since it was written.
+    had_forks: bool,
+    /// The names of streams of unknown size, by their owners, as of the last search.
+    unmeasured: HashMap<Arc<str>, Vec<String>>,
     index: Index,
     time: Time,
     /// The id and the last life of each stream that had expired at the last stop.
@@ -75,6 +77,15 @@ struct CatalogState {
 enum Event {
     Loaded(Weak<Stream>, bool),
     Removed(String, Option<Removal>),
+}
+
+impl CatalogState {
+    fn stage_of_forks(&self) -> Stage {
+        match self.had_forks {
+            true => Stage::Listed,
+            false => Stage::Compared,
+        }
+    }
 }
 
 impl Updates {
@@ -95,7 +106,8 @@ impl OwnCatalog {
         Self {
             state: Mutex::new(CatalogState {
                 stage: Stage::Unread,
-                is_current: false,
+                had_forks: false,
+                unmeasured: HashMap::new(),
                 index: Index::default(),
                 time: Time::new(clock),
                 expired: HashSet::new(),
@@ -130,10 +142,7 @@ impl OwnCatalog {
 
     /// Returns the stage from which the catalog has all forks. Another program may have replaced a stream by a fork.
     pub(super) fn stage_of_forks(&self) -> Stage {
-        match lock(&self.state).is_current {
-            true => Stage::Listed,
-            false => Stage::Compared,
-        }
+        lock(&self.state).stage_of_forks()
     }
 
     /// Returns whether a stream may exist, as far as the catalog knows.
@@ -170,11 +179,11 @@ impl OwnCatalog {
 
     /// Returns what this run remembers of a stream that is being loaded, and its place in its owner's account.
     pub(super) fn recall(&self, config: &Config) -> Option<(Resting, Option<Arc<Usage>>)> {
-        let state = lock(&self.state);
+        let (template, state) = (config.template(), lock(&self.state));
         let row = state
             .index
             .get(&config.name)
-            .filter(|it| it.is_of(config))?;
+            .filter(|it| it.is_of(config, &template))?;
         let end = row.end.filter(|_| row.is_settled).map(|it| it.next);
         Some((Resting::after(state.idle(row), end), row.usage.clone()))
     }
@@ -225,7 +234,7 @@ impl OwnCatalog {
         let state = &mut *lock(&self.state);
         state.update(stream);
         // Leave an old stamp to the comparison, which must see whether another program has used the stream.
-        let stamp = stamp.filter(|_| state.stage == Stage::Compared);
+        let stamp = stamp.filter(|_| state.stage == Stage::Compared || stream.is_new);
         state.index.edit(&stream.config.name, |row| {
             (row.stream, row.is_settled) = (Weak::new(), is_settled);
             stamp.map_or(Update::None, |it| row.set_stamp(it))
@@ -240,8 +249,7 @@ impl OwnCatalog {
     /// Returns whether the stored last use of a stream is earlier than the present.
     pub(super) fn lacks_use(&self, name: &str) -> bool {
         let state = lock(&self.state);
-        let row = state.index.get(name).filter(|_| self.server.disk.is_some());
-        row.is_some_and(|it| it.stored_use_ms < state.time.now_ms())
+        (state.index.get(name)).is_some_and(|it| it.stored_use_ms < state.time.now_ms())
     }
 
     /// Treats a stream as changed and used, unless its files have the stamp in its row. Returns whether they differ.
@@ -249,8 +257,15 @@ impl OwnCatalog {
         let mut differs = true;
         self.change(name, |state| {
             differs = stamp == 0 || state.index.get(name).is_none_or(|it| it.stamp != stamp);
-            if differs {
-                state.outdate(name, stamp);
+            match state.index.get(name) {
+                // The stream may have been loaded before its row.
+                Some(row) if !differs => {
+                    _ = row
+                        .stream
+                        .upgrade()
+                        .inspect(|it| it.set_idle(state.idle(row)))
+                }
+                _ => state.outdate(name),
             }
         });
         differs
@@ -283,6 +298,21 @@ impl OwnCatalog {
         let state = &mut *self.current();
         let row = state.index.get(name).filter(|it| !it.facts.is_deleted);
         state.expired.extend(row.map(|it| (it.id, it.life)));
+    }
+
+    /// Returns an owner's streams of unknown size. One search serves all owners, since it visits every row.
+    fn unmeasured(&self, owner: &str) -> Vec<String> {
+        let state = &mut *self.current();
+        if !state.unmeasured.contains_key(owner) {
+            state.unmeasured.clear();
+            for (name, row) in state.index.rows() {
+                if let Some(usage) = row.usage.as_ref().filter(|it| it.is_unmeasured()) {
+                    let names = state.unmeasured.entry(Arc::clone(&usage.account.owner));
+                    names.or_default().push(index::text(name));
+                }
+            }
+        }
+        state.unmeasured.remove(owner).unwrap_or_default()
     }
 
     fn entry(&self, state: &CatalogState, name: &[u8], row: &Row) -> Option<Entry> {
@@ -350,7 +380,7 @@ impl Catalog for OwnCatalog {
             state.index.edit(&entry.name, |row| {
                 // Keep an earlier time that a change has set since the stream was taken.
                 (row.check_ms, row.is_taken) = (row.check_ms.min(check_ms), false);
-                // Only the time of retention cannot be derived at the next start.
+                // An outdated time makes a check early. That is cheap, unless the check has to open the log.
                 row.facts.age.map_or(Update::None, |_| Update::Store)
             });
         }
@@ -383,8 +413,7 @@ impl Catalog for OwnCatalog {
         {
             return Ok(false);
         }
-        let is_wanted = |it: &Arc<Usage>| it.is_unmeasured() && *it.account.owner == *owner;
-        for name in self.select(|row, _| row.usage.as_ref().is_some_and(is_wanted)) {
+        for name in self.unmeasured(owner) {
             let found = self.with_row(&name, |it| (it.usage.clone(), it.stream.upgrade()));
             if let Some((Some(usage), stream)) = found {
                 usage.measure(&self.server, &name, stream.as_deref());

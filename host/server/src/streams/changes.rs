@@ -40,6 +40,7 @@ impl Streams {
         count: usize,
     ) -> Outcome<ChangePage> {
         self.check_not_replaced()?;
+        self.journal_error.clone().map_or(Ok(()), Err)?;
         // Bind the cursor to its names. With other names, it would skip streams that its caller has never seen.
         let scope = format!("{}.", &sha256(format!("{names:?}").as_bytes())[..8]);
         let since = match since {

@@ -120,9 +120,15 @@ impl Streams {
             // Ignore errors: the confirmation meets them too.
             let _ = cached.file.follow_settings();
         }
+        // On a single server, this reference prevents an eviction.
+        let _loaded = self
+            .own_catalog()
+            .map(|_| self.load_stream(name))
+            .transpose()?;
         self.confirm(name, need)?;
         let Some(stream) = self.cached(name) else {
-            return Ok(Duration::MAX);
+            // A single server has dropped the stream's row, unless it is stopping.
+            return Ok(self.own_catalog().map_or(Duration::MAX, |_| PAUSE_MIN));
         };
         self.try_to_finish_redaction(&stream)?;
         if stream.is_expired() {

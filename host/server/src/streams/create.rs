@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     Config, Expiry, OwnerKey, Stream, StreamRetention, Streams,
+    catalog::Stage,
     checkpoint::Checkpoint,
     config::{Fork, home_of, media_type},
     joined::{add_fork, binding},
@@ -132,6 +133,8 @@ impl Streams {
             || create.objection.is_some()
             || create.messages.bytes() > COPIED_BYTES_MAX
             || self.settings.journal.is_none()
+            // A request for an existing stream must not hide it, as that for a new one does.
+            || self.own_catalog().is_some_and(|it| it.stage() < Stage::Listed)
             || self.cached(name).is_some()
             || self.named().building(name).is_some()
             || self.own_catalog().and_then(|it| it.with_row(name, |_| ())).is_some()

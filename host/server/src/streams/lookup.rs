@@ -71,7 +71,7 @@ impl Streams {
             stream.log().touch();
             own.note_use(&stream);
             // Ignore errors: the next start then distrusts all uses.
-            let _ = own.store(Occasion::Routine);
+            let _ = own.store(Occasion::Use);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use self::intent::{
     is_erased, is_unreadable, of_another_stream, replace_intent, store_intent, warn_of_copy,
 };
-use super::{Stream, Streams, claims::Claim, summary};
+use super::{Stream, Streams, catalog::Stage, claims::Claim, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     blocking::WAIT_MAX,
@@ -50,7 +50,8 @@ impl Streams {
                 if this.is_joined() {
                     return this.redact_joined(&stream, offset, &*visible).map(Ok);
                 }
-                this.load_forks()?;
+                // Wait for the whole comparison: a restore may have put a fork in the place of another stream.
+                this.load_catalog(Stage::Compared)?;
                 let _none_returns = this
                     .redacting
                     .read()

@@ -88,6 +88,7 @@ impl Streams {
             .transpose()?;
         let stream = self.stored_stream(config, home.clone(), origin);
         stream.file.may_lack_log.store(true, SeqCst);
+        stream.is_replayed.store(true, SeqCst);
         // Create the served log now, while the streams are being restored in parallel.
         stream.log();
         Ok(Some(stream))

@@ -5,7 +5,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -48,6 +48,10 @@ pub(crate) struct Stream {
     log: OnceLock<Arc<ServedLog>>,
     /// The state in which `log` begins.
     resting: Resting,
+    /// How much earlier the last use was than `resting` says, if that was learnt only after the stream was loaded.
+    earlier_ms: AtomicU64,
+    /// Whether the journal had entries of the stream at the start. No other program can have used it since the last run.
+    pub(super) is_replayed: AtomicBool,
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
@@ -91,6 +95,8 @@ impl Stream {
             is_new,
             log: OnceLock::new(),
             resting: resting.unwrap_or_else(|| Resting::new(is_new)),
+            earlier_ms: AtomicU64::new(0),
+            is_replayed: AtomicBool::new(false),
             file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind, usage)),
             is_leaving: AtomicBool::new(config.is_deleted),
             is_empty: AtomicBool::new(false),
@@ -195,7 +201,26 @@ impl Stream {
 
     /// Returns the time since the last request, or `None` while a request is using the stream.
     pub(super) fn unused_for(&self) -> Option<Duration> {
-        (self.log.get()).map_or_else(|| Some(self.resting.used.elapsed()), |it| it.unused_for())
+        match self.log.get().filter(|it| it.was_used()) {
+            Some(log) => log.unused_for(),
+            None => Some(
+                self.resting.used.elapsed() + Duration::from_millis(self.earlier_ms.load(SeqCst)),
+            ),
+        }
+    }
+
+    /// Returns whether a request has used the stream since it was loaded. A look at its metadata is no use.
+    pub(super) fn was_used(&self) -> bool {
+        self.log.get().is_some_and(|it| it.was_used())
+    }
+
+    /// Sets the time since the last use before the stream was loaded.
+    pub(super) fn set_idle(&self, idle: Duration) {
+        let earlier = idle.saturating_sub(self.resting.used.elapsed());
+        (self.earlier_ms).store(
+            u64::try_from(earlier.as_millis()).unwrap_or(u64::MAX),
+            SeqCst,
+        );
     }
 
     /// Returns whether the next append needs no new life. `None` if the log has state that is nowhere else.
@@ -205,7 +230,7 @@ impl Stream {
         })
     }
 
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub(super) fn is_leaving(&self) -> bool {
         self.is_leaving.load(SeqCst)
     }
 

@@ -98,9 +98,9 @@ impl Streams {
         });
     }
 
-    /// Loads and stores the catalog, and checks the streams that are due for expiry or retention. Deletes the files of removed streams when their [time](Streams::with_removed_kept) is
-    /// over, or oldest first if the disk runs low on bytes or inodes. Call this every second on a thread of its own, so
-    /// that no compaction in [`Streams::tidy`] delays it.
+    /// Loads and stores the catalog, and checks the streams that are due for expiry or retention. Deletes the files of
+    /// removed streams when their [time](Streams::with_removed_kept) is over, or oldest first if the disk runs low on bytes
+    /// or inodes. Call this every second on a thread of its own, so that no compaction in [`Streams::tidy`] delays it.
     pub fn sweep(&self) {
         self.compare_marked();
         loop {

@@ -64,8 +64,9 @@ pub(crate) struct List {
     removed: bool,
     /// Print every stream as changed, and then each stream that changes or is removed, until Ctrl-C
     ///
-    /// Needs the URL of a server. With --json, a line is {"stream":"docs/7","streamNextOffset":"…","lowestOffset":0,
-    /// "revision":"…"} or {"stream":"docs/8","removal":"deleted"}.
+    /// Needs the URL of a server, and takes only --prefix and --json. A line is `changed`, `removed` or `damaged`, and the
+    /// name. With --json, it is a change as the route /v1/changes has it: {"stream":"docs/7","streamNextOffset":"…",
+    /// "lowestOffset":0,"revision":"…"}, {"stream":"docs/8","removal":"deleted"} or {"stream":"docs/9","unreadable":true}.
     #[arg(long, short, conflicts_with_all = ["after", "limit", "removed", "sort", "urls"])]
     follow: bool,
     /// Order of the streams
@@ -147,10 +148,10 @@ impl List {
     }
 
     fn print_change(&self, name: &str, change: &Value) -> Result<(), Failure> {
-        let what = if change["removal"].is_null() {
-            "changed"
-        } else {
-            "removed"
+        let what = match (change.get("removal"), change.get("unreadable")) {
+            (Some(_), _) => "removed",
+            (_, Some(_)) => "damaged",
+            _ => "changed",
         };
         print_result(
             self.json,

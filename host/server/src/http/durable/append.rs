@@ -44,14 +44,19 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     if call.server.is_joined {
         return Box::pin(append_joined(call, body)).await;
     }
-    // The catalog need not store this use: after a kill, the records show it.
-    if call
-        .server
-        .streams()?
-        .cached(call.name())
-        .is_none_or(|it| it.is_leaving())
-    {
-        Box::pin(joined::confirm(&call.server, call.name(), Need::end())).await?;
+    let streams = call.server.streams()?;
+    // In a directory, the catalog need not store this use: after a kill, the stream's files show it.
+    let is_use = streams.home().disk.is_none();
+    if streams.must_load(call.name(), is_use) {
+        Box::pin(joined::confirm(
+            &call.server,
+            call.name(),
+            Need {
+                is_use,
+                ..Need::end()
+            },
+        ))
+        .await?;
     }
     append_body(&mut call, body).await
 }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    access::{Caller, while_valid},
+    access::{Caller, LogName, Right, while_valid},
     blocking,
     budget::{BUDGET, Charged},
     http::{Server, access::is_bearer, call::Call, json, json_line, query::Query},
@@ -83,8 +83,11 @@ struct Feed {
 }
 
 pub(in crate::http) async fn changes(call: Call) -> Outcome<Response> {
-    let names = ["prefix", "since", "limit", "live"];
+    let names = ["prefix", "since", "limit", "live", "cursor"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
+    if query.take("cursor").is_some() {
+        return Err(ServerError::invalid("give the cursor as `since`"));
+    }
     let count = match query.number("limit")?.unwrap_or(PAGE_MAX) {
         0 => return Err(ServerError::invalid("limit=0 is invalid; give at least 1")),
         limit => usize::try_from(limit.min(PAGE_MAX)).unwrap_or(1),
@@ -100,6 +103,10 @@ pub(in crate::http) async fn changes(call: Call) -> Outcome<Response> {
         readable(&prefix, call.caller.as_deref()),
         call.server.streams()?,
     );
+    if let Some(caller) = call.caller.as_ref().filter(|_| names.is_empty()) {
+        // An empty feed would make a follower drop all that it has.
+        caller.require(Right::Read, LogName::Stream(&format!("{prefix}*")))?;
+    }
     let last_id = last_event_id(&call.head.headers)?.map(str::to_owned);
     let mut feed = Feed {
         follower: live.as_ref().map(|_| streams.follow_changes(&names)),

@@ -5,14 +5,14 @@
 
 use std::{fmt, ops::Range};
 
-use proglog_engine::catalog::{Change, Changes, Removal, Since};
+use proglog_engine::catalog::{Change, Changes, Removal, Since, no_changes};
 
 use super::{
     CatalogState, OwnCatalog, Stage,
     file::Occasion,
     index::{Index, Name, text, within},
 };
-use crate::{Error, ErrorKind, Result, lock};
+use crate::{Result, lock};
 
 /// The most rows that one page visits in either order.
 const VISITED_MAX: usize = 20_000;
@@ -34,8 +34,7 @@ impl OwnCatalog {
         count: usize,
     ) -> Result<Changes> {
         if self.server.disk.is_none() {
-            let message = "NATS does not record changes; use a directory or PostgreSQL, or compare lists of the streams";
-            return Err(Error::new(ErrorKind::Unsupported, message));
+            return Err(no_changes());
         }
         let state = self.current();
         let (index, run) = (&state.index, state.time.runs.last().map_or(0, |it| it.id));
@@ -47,11 +46,13 @@ impl OwnCatalog {
         };
         let (position, reset_at) = from.unwrap_or((0, index.position));
         let (found, reached) = index.changes(names, position, reset_at, count);
-        let needed = found
-            .last()
-            .map_or(0, |it| it.0)
-            .max(position)
-            .max(reset_at);
+        // Store all that was visited if more follows. The next page could not advance otherwise.
+        let last = if reached < index.position {
+            reached
+        } else {
+            found.last().map_or(0, |it| it.0)
+        };
+        let needed = last.max(position).max(reset_at);
         let streams = found.iter().filter_map(|it| self.change_of(&state, it.1));
         let streams = streams.collect();
         let is_up_to_date = reached == index.position && state.stage == Stage::Compared;
@@ -76,7 +77,11 @@ impl OwnCatalog {
     fn change_of(&self, state: &CatalogState, name: &Name) -> Option<Change> {
         match state.index.rows().get(name) {
             Some(row) if row.facts.is_deleted => {
-                Some(Change::Removed(text(name), Some(Removal::Deleted)))
+                let can_expire = row.facts.ttl.is_some() || row.facts.expires_ms.is_some();
+                Some(Change::Removed(
+                    text(name),
+                    (!can_expire).then_some(Removal::Deleted),
+                ))
             }
             Some(row) => {
                 let mut entry = self.entry(state, name, row)?;

@@ -13,9 +13,9 @@ use percent_encoding::percent_decode_str;
 use super::{OwnCatalog, Row, Update, index::text};
 use crate::{
     Error, ErrorKind, Home, Result, Streams, blocking,
-    home::directory_name,
+    home::{CONFIG_FILE, directory_name},
     lock,
-    streams::{Config, READ_AT_ONCE, home_of, lost, stream::Origin},
+    streams::{Config, READ_AT_ONCE, checkpoint, home_of, lost, stream::Origin, summary},
 };
 
 const COMPARED_PER_STEP: usize = 1024;
@@ -181,7 +181,10 @@ impl Streams {
         // Serve a renamed directory too, unless another has the same stream. It stays in memory, as no name leads to it.
         let (name, in_place) = (config.name.clone(), self.load_stream(&config.name));
         let mut named = self.named();
-        if matches!(in_place, Ok(Some(_))) || named.contains_key(&name) {
+        if matches!(in_place, Ok(Some(_)))
+            || named.contains_key(&name)
+            || named.building(&name).is_some()
+        {
             let message = format!(
                 "{home} is a second copy of the stream {name:?} and is not served; move it elsewhere"
             );
@@ -194,7 +197,13 @@ impl Streams {
 
     /// Brings a stream's row up to date if its files have changed. Returns whether the stream exists.
     pub(super) fn compare(&self, own: &OwnCatalog, name: &str, home: &Home) -> Result<bool> {
-        let (stamp, had_row) = (self.stamp_of(home), own.with_row(name, |_| ()).is_some());
+        let (stamp, known) = (self.stamp_of(home), own.with_row(name, |it| it.stamp));
+        // Only a stream that is not in memory can get its stamp.
+        if own.stage() < Stage::Compared && stamp.is_some() && stamp != known {
+            (self.cached(name))
+                .filter(|it| !it.was_used())
+                .inspect(|it| _ = self.evict(it));
+        }
         if stamp.is_some_and(|it| !own.compare(name, it)) {
             return Ok(true);
         }
@@ -225,7 +234,7 @@ impl Streams {
             Some(_) => row.set_stamp(0),
             None => Update::None,
         });
-        if stamp.is_none() && had_row {
+        if stamp.is_none() && known.is_some() {
             state.schedule(name, true);
         }
         drop(state);
@@ -254,6 +263,11 @@ impl Streams {
     /// Returns a hash of the sizes and times of a stream's files, or 0 if they cannot be listed. `None` on NATS.
     pub(in crate::streams) fn stamp_of(&self, home: &Home) -> Option<u64> {
         let (disk, path) = self.home().disk.as_ref().zip(home.backend.path())?;
-        Some(disk.stamp(path).map_or(0, |it| it.max(1)))
+        // Leave out the files that a read may write.
+        let counts = |name: &str| {
+            lost::is_of_segment(name)
+                || [CONFIG_FILE, checkpoint::FILE, summary::FILE].contains(&name)
+        };
+        Some(disk.stamp(path, counts).map_or(0, |it| it.max(1)))
     }
 }

@@ -63,6 +63,8 @@ struct Summary {
     readings: Readings,
     /// Whether the server stopped here.
     is_clean: bool,
+    /// Whether the rows have all forks.
+    has_forks: bool,
     /// The file has every change up to this position, or a row that the comparison will find changed.
     position: u64,
     horizon: u64,
@@ -96,6 +98,8 @@ pub(super) struct Stored {
 pub(in crate::streams) enum Occasion {
     /// Any rows that have changed can be written now.
     Routine,
+    /// A request waits until its use of a stream is stored.
+    Use,
     /// A cursor will name this position.
     Cursor(u64),
     Stop,
@@ -169,7 +173,7 @@ impl OwnCatalog {
         }
         stored.last = last.as_ref().map(|it| (it.readings, it.is_clean));
         let state = &mut *lock(&self.state);
-        state.is_current = is_whole
+        let is_current = is_whole
             && last
                 .as_ref()
                 .is_some_and(|it| Some(it.seal) == stored.found_seal);
@@ -178,7 +182,7 @@ impl OwnCatalog {
             runs.retain(|_| !found.is_copy_of(last.seal));
         }
         (state.index, state.time.runs) = (index, runs);
-        state.resume(last);
+        state.resume(last, is_current);
     }
 
     fn add_rows(&self, index: &mut Index, batch: Batch<'_>) {
@@ -219,9 +223,12 @@ impl OwnCatalog {
 
     /// Makes the catalog durable, if the occasion needs that. After a failure, the next start distrusts the last uses.
     pub(in crate::streams) fn store(&self, occasion: Occasion) -> Result<()> {
+        if self.stage() == Stage::Unread {
+            return Ok(());
+        }
         let stored = &mut *lock(&self.stored);
         let mut state = self.current();
-        let has_jumped = state.stage > Stage::Unread && state.time.follow_wall_clock();
+        let has_jumped = state.time.follow_wall_clock();
         let has_file = stored.records > 0;
         let is_outdated = has_file
             && (stored.position.is_none() || stored.bytes.is_none() || has_jumped)
@@ -235,11 +242,11 @@ impl OwnCatalog {
                         .written
                         .is_none_or(|it| it.elapsed() >= PAUSE_ON_NATS)
             }
-            Occasion::Routine => is_outdated,
+            Occasion::Routine | Occasion::Use => is_outdated,
             Occasion::Cursor(position) => stored.position < Some(position),
             Occasion::Stop => has_file || is_outdated,
         };
-        if !is_due || state.stage == Stage::Unread || stored.is_closed {
+        if !is_due || stored.is_closed {
             return Ok(());
         }
         stored.is_closed = occasion == Occasion::Stop;
@@ -340,6 +347,7 @@ impl OwnCatalog {
             seal,
             readings: last.0,
             is_clean: last.1,
+            has_forks: state.had_forks || state.stage == Stage::Compared,
             position: state.index.position,
             horizon: state.index.horizon,
             uses_known_from_ms: state.time.uses_known_from_ms,
@@ -406,14 +414,15 @@ fn batch(index: &Index, names: &[Name], summary: Option<Summary>) -> serde_json:
 
 impl CatalogState {
     /// Begins this run with the rows from the file, and applies what has happened meanwhile.
-    fn resume(&mut self, last: Option<Summary>) {
+    fn resume(&mut self, last: Option<Summary>, is_current: bool) {
+        self.had_forks = is_current && last.as_ref().is_some_and(|it| it.has_forks);
         let stored_position = last.as_ref().map_or(0, |it| it.position);
         self.time.resume(
             last.as_ref().map(|it| (it.readings, it.is_clean)),
             stored_position,
         );
         self.time.uses_known_from_ms = match &last {
-            Some(last) if self.is_current => last.uses_known_from_ms,
+            Some(last) if is_current => last.uses_known_from_ms.max(self.time.uses_known_from_ms),
             _ => self.time.now_ms(),
         };
         self.index.position = self.index.position.max(stored_position);

@@ -66,8 +66,8 @@ impl Streams {
             drop(guard);
             if let Some(name) = name {
                 log.inspect(|it| it.forget_if_closed());
-                // Ignore errors: the stream's row notes them.
-                let _ = self.compare(own, &name, &home);
+                let compared = self.compare(own, &name, &home);
+                self.note_damage(&home, compared).ok();
             }
         }
         Some(())

@@ -2,14 +2,14 @@
 
 use std::{
     mem,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
 use proglog::Offset;
 use proglog_engine::catalog::{CHECK_WITHIN, End, RETAIN_EVERY};
 
-use super::{CatalogState, Event};
+use super::{CatalogState, Event, Stage};
 use crate::streams::{
     Config, OwnerKey, Stream, accounts::Usage, changes::end_of, config_file::Unreported,
     policy::use_step,
@@ -106,10 +106,10 @@ impl Row {
         }
     }
 
-    /// Returns whether the row describes this stream in its present life.
-    pub(super) fn is_of(&self, config: &Config) -> bool {
+    /// Returns whether the row describes this stream in its present life, and with its present settings.
+    pub(super) fn is_of(&self, config: &Config, template: &str) -> bool {
         (self.id, self.life) == (config.id, config.lives.latest())
-            && self.facts.owner == config.owner
+            && *self.facts.template == *template
             && !self.is_damaged
     }
 
@@ -128,9 +128,11 @@ impl Row {
 
     fn set_end(&mut self, end: Option<End>) -> Update {
         self.must_be_read &= end.is_none();
-        match mem::replace(&mut self.end, end) == end {
-            true => Update::None,
-            false => Update::Name.and(self.set_stamp(0)),
+        match mem::replace(&mut self.end, end) {
+            before if before == end => Update::None,
+            // Keep the stamp if the end was only unknown. An append begins a new life then, which changes the files.
+            None => Update::Name,
+            _ => Update::Name.and(self.set_stamp(0)),
         }
     }
 
@@ -177,10 +179,24 @@ impl CatalogState {
     fn connect(&mut self, stream: &Arc<Stream>, is_changed: bool) {
         let (config, name) = (stream.current(), &stream.config.name);
         let facts = self.index.facts(&config.template());
-        let is_same = |it: &Row| it.is_of(&config) && Arc::ptr_eq(&it.facts, &facts);
+        let is_same = |it: &Row| it.is_of(&config, &facts.template);
         if is_changed || !self.index.get(name).is_some_and(is_same) {
             let mut row = Row::new(config.id, facts);
-            (row.life, row.used_ms) = (config.lives.latest(), self.time.now_ms());
+            row.life = config.lives.latest();
+            // A replay is no use, or a server that keeps crashing would keep its streams for ever.
+            let is_known = |it: &&Row| (it.id, it.facts.ttl) == (row.id, row.facts.ttl);
+            let known = self
+                .index
+                .get(name)
+                .filter(is_known)
+                .filter(|_| stream.is_replayed.load(SeqCst));
+            match known {
+                Some(known) => {
+                    stream.set_idle(self.idle(known));
+                    (row.used_ms, row.stored_use_ms) = (known.used_ms, known.stored_use_ms);
+                }
+                None => _ = row.set_use(self.time.now_ms()),
+            }
             self.index.insert(name, row, self.time.now_ms());
             // The records of any other stream may be old.
             let is_new = stream.is_new && config.fork.is_none();
@@ -232,28 +248,37 @@ impl CatalogState {
             }
             if let Some(facts) = facts {
                 (row.facts, row.stamp, row.stored_use_ms) = (facts, 0, 0);
-                update = Update::NameAndStore;
+                return Update::NameAndStore.and(row.set_use(used_ms));
             }
-            update.and(row.set_use(used_ms))
+            match stream.was_used() {
+                true => update.and(row.set_use(used_ms)),
+                false => update,
+            }
         });
         if has_old_records || has_grown && before.age.is_some() {
             self.schedule(name, has_old_records);
         }
     }
 
-    /// Treats a stream as if another program had just used and changed it. `stamp` describes its files now.
-    pub(super) fn outdate(&mut self, name: &str, stamp: u64) {
-        let now_ms = self.time.now_ms();
+    /// Treats a stream as if another program had just used and changed it.
+    pub(super) fn outdate(&mut self, name: &str) {
+        let (now_ms, is_starting) = (self.time.now_ms(), self.stage < Stage::Compared);
         self.index.now_ms = now_ms;
         self.index.edit(name, |row| {
             let stream = row.stream.upgrade();
-            let used = row.set_use(now_ms);
-            stream.iter().for_each(|it| it.log().touch());
+            let mut used = Update::None;
+            if !stream
+                .as_ref()
+                .is_some_and(|it| is_starting && it.is_replayed.load(SeqCst))
+            {
+                stream.iter().for_each(|it| it.log().touch());
+                used = row.set_use(now_ms);
+            }
             if let Some(bounds) = stream.and_then(|it| it.known_bounds()) {
                 return (row.set_end(Some(end_of(&bounds))).and(row.set_stamp(0))).and(used);
             }
             row.usage.iter().for_each(|it| it.forget_size());
-            row.forget_files().and(row.set_stamp(stamp))
+            row.forget_files()
         });
         self.schedule(name, true);
     }

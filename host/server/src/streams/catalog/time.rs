@@ -1,6 +1,6 @@
 //! The catalog's two clocks, which go on across restarts and never go back, and its list of the server's runs.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use proglog_engine::catalog::{CHECK_WITHIN, Recovery};
 use serde::{Deserialize, Serialize};
@@ -20,8 +20,6 @@ pub(super) struct Time {
     clock: Arc<ServerClock>,
     /// The readings at the start of this run, corrected for jumps since then.
     origin: Readings,
-    /// The length of the stop before this run, by the wall clock.
-    stop_ms: u64,
     /// Every stream counts as used at this time, because earlier uses may have been lost.
     pub(super) uses_known_from_ms: u64,
     /// Oldest first. The last is this run.
@@ -35,6 +33,10 @@ pub(super) struct Readings {
     check_ms: u64,
     wall_ms: u64,
     trusted_ms: u64,
+    /// The latest time that the wall clock has shown.
+    wall_ms_max: u64,
+    /// The longest stop that `now_ms` has counted since the last uses were in doubt.
+    stop_ms_max: u64,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -51,7 +53,6 @@ impl Time {
         Self {
             clock,
             origin: Readings::default(),
-            stop_ms: 0,
             uses_known_from_ms: 0,
             runs: Vec::new(),
         }
@@ -61,19 +62,21 @@ impl Time {
     pub(super) fn resume(&mut self, last: Option<(Readings, bool)>, after: u64) {
         let wall_ms = self.clock.wall_ms().saturating_sub(self.uptime_ms());
         self.origin = last.map_or_else(Readings::default, |it| it.0);
-        self.stop_ms = wall_ms.saturating_sub(self.origin.wall_ms);
-        self.origin.now_ms += self.stop_ms;
-        self.origin.wall_ms = wall_ms;
-        let outage_ms = last.map(|(_, is_clean)| if is_clean { self.stop_ms } else { u64::MAX });
+        let outage_ms = wall_ms.saturating_sub(self.origin.wall_ms);
+        // If the clock was behind during the last run, count only from the latest time that it has shown.
+        let stop_ms = wall_ms
+            .checked_sub(self.origin.wall_ms_max)
+            .map_or(outage_ms, |it| it.min(outage_ms));
+        self.origin.now_ms += stop_ms;
+        self.origin.stop_ms_max = last.map_or(0, |_| self.origin.stop_ms_max.max(stop_ms));
+        self.set_wall_clock(wall_ms);
+        let outage_ms = last.map(|(_, is_clean)| if is_clean { outage_ms } else { u64::MAX });
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_MAX));
         self.runs.push(Run {
             id: random(),
             after,
             recovery_ms: outage_ms.map(|it| (self.origin.now_ms, it)),
         });
-        if last.is_none() {
-            self.stop_ms = 0;
-        }
     }
 
     /// Returns the time for last uses. It counts each stop by the wall clock, and ignores that clock while the server runs.
@@ -103,24 +106,29 @@ impl Time {
     /// Returns whether the wall clock has jumped. The readings must then be stored, or the next start would count the jump.
     pub(super) fn follow_wall_clock(&mut self) -> bool {
         let wall_ms = self.clock.wall_ms().saturating_sub(self.uptime_ms());
-        let before_ms = self.origin.wall_ms;
-        if wall_ms.abs_diff(before_ms) <= 60 * JUMP_MS_MIN {
-            return false;
+        let has_jumped = wall_ms.abs_diff(self.origin.wall_ms) > 60 * JUMP_MS_MIN;
+        if has_jumped {
+            self.set_wall_clock(wall_ms);
         }
-        // The clock was probably wrong at the start, and has made the stop look too long.
-        if before_ms.saturating_sub(wall_ms).min(self.stop_ms) > HOUR_MS / 2 {
-            (self.uses_known_from_ms, self.stop_ms) = (self.now_ms(), 0);
+        has_jumped
+    }
+
+    fn set_wall_clock(&mut self, wall_ms: u64) {
+        let back_ms = mem::replace(&mut self.origin.wall_ms, wall_ms).saturating_sub(wall_ms);
+        // The clock was probably wrong at a start, and has made a stop look too long.
+        if back_ms.min(self.origin.stop_ms_max) > HOUR_MS / 2 {
+            (self.uses_known_from_ms, self.origin.stop_ms_max) = (self.now_ms(), 0);
         }
-        self.origin.wall_ms = wall_ms;
-        true
     }
 
     pub(super) fn readings(&mut self) -> Readings {
+        self.origin.wall_ms_max = self.origin.wall_ms_max.max(self.clock.wall_ms());
         Readings {
             now_ms: self.now_ms(),
             check_ms: self.check_ms_after(Duration::ZERO),
             wall_ms: self.clock.wall_ms(),
             trusted_ms: self.clock.now_ms(),
+            ..self.origin
         }
     }
 

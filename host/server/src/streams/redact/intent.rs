@@ -15,7 +15,7 @@ use crate::{
     served::Bounds,
     sha256,
     sound::fingerprint,
-    streams::{Stream, Streams, config::Intent, summary},
+    streams::{Stream, Streams, catalog::Stage, config::Intent, summary},
 };
 
 /// Begins [`Intent::record`] if only the summary had the record.
@@ -30,7 +30,11 @@ impl Streams {
             return intent.map_or(Ok(()), |it| {
                 self.finish_intent(stream, &it, HashSet::new(), None)
             });
-        } else if stream.file.get().redacting.is_none() || !self.knows_forks() {
+        } else if stream.file.get().redacting.is_none()
+            || self
+                .own_catalog()
+                .is_some_and(|it| it.stage() < Stage::Compared)
+        {
             return Ok(());
         }
         let _none_returns = (self.redacting.read()).unwrap_or_else(PoisonError::into_inner);
