@@ -24,12 +24,14 @@ use proglog::{DirectoryLock, Options};
 use proglog_engine::home::STREAMS;
 use serde::Serialize;
 
-pub use crate::streams::backlog::{WAIT_MAX, check_server, report_waits_to, wait_for_stream};
+pub use crate::streams::copies::backlog::{
+    WAIT_MAX, check_server, report_waits_to, wait_for_stream,
+};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result, Streams,
     metrics::METRICS,
     served::Unreadable,
-    streams::backlog::{Backlog, has_index},
+    streams::copies::backlog::{Backlog, has_index},
 };
 
 /// The result of [`checkpoint`].

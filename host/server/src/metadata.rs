@@ -11,14 +11,19 @@ use proglog::{FsBackend, Offset, Options};
 use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
-pub use crate::streams::offline::{Removal, remove_records};
-#[doc(hidden)]
-pub use crate::streams::offline::{
-    check_not_closed, exchange_positions, export_effects, import_effects, keep_senders, last_sent,
-    stream_home, takes_only_json,
+pub use crate::streams::{
+    catalog::mark_changed,
+    commands::{
+        direct::DirectStreams,
+        offline::{
+            Removal, check_not_closed, exchange_positions, export_effects, import_effects,
+            keep_senders, last_sent, remove_records, stream_home, takes_only_json,
+        },
+        online::Remover,
+    },
 };
 #[doc(hidden)]
-pub use crate::streams::{catalog::mark_changed, direct::DirectStreams, remover::Remover};
+#[doc(hidden)]
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,
@@ -31,8 +36,8 @@ use crate::{
     sound::sound_records,
     streams::{
         Config, GAPS_FILE, METADATA_FILES,
-        backlog::{wait_for_files, wait_for_stream, written_streams},
-        lost, summary,
+        copies::backlog::{wait_for_files, wait_for_stream, written_streams},
+        metadata::{lost, summary},
     },
 };
 

@@ -28,10 +28,12 @@ use crate::{
     served::{READERS_FILE, Summary},
     streams::{
         Config, METADATA_FILES,
-        backlog::{Backlog, created_streams},
+        copies::{
+            backlog::{Backlog, created_streams},
+            snapshot::readers_moved_back,
+        },
         erase_copy, for_full_batches, home_of,
-        snapshot::readers_moved_back,
-        summary,
+        metadata::summary,
     },
 };
 

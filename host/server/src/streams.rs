@@ -1,54 +1,26 @@
 //! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 
 mod accounts;
-pub(crate) mod backlog;
-mod cache;
 pub(crate) mod catalog;
 mod changes;
-pub(crate) mod checkpoint;
-mod checks;
-mod claims;
 pub(crate) mod clock;
+pub(crate) mod commands;
 mod compact;
-mod conditions;
-mod config;
-mod config_file;
 mod configure;
+pub(crate) mod copies;
 mod create;
-pub(crate) mod direct;
-mod erasure;
-mod expiry;
-mod files;
-mod first_files;
-mod followers;
-pub(crate) mod gaps;
 pub(crate) mod joined;
-mod kept;
 mod list;
-mod lookup;
-pub(crate) mod lost;
-mod named;
-pub(crate) mod offline;
+mod memory;
+pub(crate) mod metadata;
 mod policy;
 mod redact;
-mod remains;
-mod remnants;
 mod removal;
-mod removed_effects;
-pub(crate) mod remover;
 mod replay;
-pub(crate) mod restore;
-mod review;
-mod revision;
-mod root;
 mod settings;
-pub(crate) mod snapshot;
-mod space;
 mod stream;
 mod summarize;
-pub(crate) mod summary;
 mod tidy;
-mod trace;
 
 use std::{
     collections::BTreeMap,
@@ -66,42 +38,41 @@ use tokio::{sync::watch, time::Instant};
 
 use self::{
     accounts::Accounts,
-    cache::Cache,
     catalog::{Comparison, OwnCatalog, Stage},
-    claims::Claims,
+    changes::followers::Followers,
     clock::ServerClock,
-    conditions::Conditions,
-    followers::Followers,
-    named::Named,
-    remains::Remains,
-    removal::Deletion,
+    memory::{cache::Cache, claims::Claims, named::Named},
+    removal::{Deletion, files::RemovedFiles, space::Spare},
     settings::Settings,
-    space::Spare,
+    tidy::conditions::Conditions,
 };
 pub(crate) use self::{
-    cache::Pin,
-    changes::{ChangePage, Changed},
-    conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
-    config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
+    changes::{ChangePage, Changed, followers::Follower},
     configure::{Changeable, SettingsChange},
+    copies::{
+        effects::{adopt_effects, removed_effects},
+        state::CopiedState,
+    },
     create::{Create, ForkFrom, without_state},
-    erasure::erase_copy,
-    files::METADATA_FILES,
-    followers::Follower,
-    gaps::{FILE as GAPS_FILE, Gap},
-    kept::Kept,
     list::{Listed, Selection, readable},
-    remnants::Remnants,
-    removed_effects::{adopt_effects, removed_effects},
+    memory::cache::Pin,
+    metadata::{
+        config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
+        files::METADATA_FILES,
+        gaps::{FILE as GAPS_FILE, Gap},
+    },
+    removal::{erasure::erase_copy, kept::Kept, trace::Absence},
     settings::for_full_batches,
     stream::Stream,
     summarize::Summarize,
-    trace::Absence,
+    tidy::conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
 };
 pub use self::{
-    restore::{Restored, restore},
+    copies::{
+        restore::{Restored, restore},
+        snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
+    },
     settings::StreamLimits,
-    snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, WriteRules, lock,
@@ -132,7 +103,7 @@ pub struct Streams {
     journal_error: Option<Error>,
     /// Streams that have records in the journal but were unreadable at startup. They are unavailable until a restart.
     held_back: BTreeMap<String, Error>,
-    remains: Remains,
+    removed_files: RemovedFiles,
     removed_kept: Duration,
     /// The log at `/`, while it is served.
     root: Mutex<Weak<ServedLog>>,
@@ -235,7 +206,7 @@ impl Streams {
         let journal = Journal::new(&home, options.clone(), journal, Arc::clone(&reserve));
         Self {
             cache: is_joined.then(Arc::default),
-            remains: Remains::new(home.clone()),
+            removed_files: RemovedFiles::new(home.clone()),
             settings: Arc::new(Settings {
                 groups: is_joined.then(CommitGroups::new),
                 catalog: (!is_joined).then(own),

@@ -27,7 +27,7 @@ use crate::{
     posted::PostedRecord,
     served::{Change, Posted, Read, Scope, ServedLog, Start},
     state::is_reserved,
-    streams::{Remnants, adopt_effects, removed_effects},
+    streams::{CopiedState, adopt_effects, removed_effects},
     tenant,
 };
 
@@ -340,13 +340,13 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let (body, (log, stream)) = (call.records_body().await?, call.log()?);
     call.approve_action("import").await?;
     let parse = |body: Vec<u8>| {
-        Remnants::parse(without_bom(&body)).map_err(|error| {
+        CopiedState::parse(without_bom(&body)).map_err(|error| {
             let advice = "send the array that GET /v1/effects returns";
             ServerError::invalid(format!("{error}; {advice}"))
         })
     };
-    let (remnants, _memory) = call.parse(body, true, parse).await?;
-    log.call_alone(move |log| adopt_effects(log, stream.as_deref(), &remnants))
+    let (state, _memory) = call.parse(body, true, parse).await?;
+    log.call_alone(move |log| adopt_effects(log, stream.as_deref(), &state))
         .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -20,7 +20,7 @@ use crate::{
         disk::{Disk, failed},
     },
     sound::store_bytes,
-    streams::{snapshot::SYNCED_SINGLY_MAX, summary},
+    streams::{copies::snapshot::SYNCED_SINGLY_MAX, metadata::summary},
 };
 
 /// How many streams share a sync. An interrupted mirror copies these again.

@@ -9,7 +9,7 @@ use super::{ChangedFiles, Pair, modified};
 use crate::{
     Mode, Result,
     served::Redacted,
-    streams::{checkpoint, gaps::find_redacted},
+    streams::metadata::{checkpoint, gaps::find_redacted},
 };
 
 /// Within this time, two changes of a directory may get the same timestamp.

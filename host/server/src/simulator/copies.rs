@@ -21,7 +21,7 @@ use crate::{
     served::JournalLimits,
     streams::{
         Config,
-        restore::{replace_all, replace_stream},
+        copies::restore::{replace_all, replace_stream},
     },
 };
 

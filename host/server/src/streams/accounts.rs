@@ -3,6 +3,8 @@
 //! A single server's catalog holds the [`Usage`] of every stream, so its accounts are exact. A joined server copies the
 //! totals from the storage, more often near a limit.
 
+pub(super) mod review;
+
 use std::{
     collections::HashMap,
     sync::{
@@ -15,10 +17,8 @@ use std::{
 use proglog_engine::catalog::{Catalog, Totals};
 use tokio::{sync::Mutex as AsyncMutex, time::Instant};
 
-use super::{
-    Config, OwnerKey,
-    review::{GROWTH_MAX, Wanted},
-};
+use self::review::{GROWTH_MAX, Wanted};
+use super::{Config, OwnerKey};
 use crate::{
     Outcome, Quota, Quotas, lock,
     quota::{exceeded, noun, raise},

@@ -34,8 +34,11 @@ pub(crate) use self::{
 };
 use self::{file::Stored, index::Index, row::Update, time::Time};
 use super::{
-    Config, OwnerKey, Stream, accounts::Accounts, accounts::Usage, clock::ServerClock,
-    followers::Followers, home_of,
+    Config, OwnerKey, Stream,
+    accounts::{Accounts, Usage},
+    changes::followers::Followers,
+    clock::ServerClock,
+    home_of,
 };
 use crate::{Home, Result, lock, served::Resting};
 

@@ -1,11 +1,14 @@
 //! Finds one page of the streams that have changed since a cursor.
 
+pub(super) mod followers;
+
 use std::{ops::Range, time::Duration};
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
 use tokio::time::Instant;
 
-use super::{Streams, catalog::Stage, followers::Follower, joined::changes::with_end};
+use self::followers::Follower;
+use super::{Streams, catalog::Stage, joined::changes::with_end};
 use crate::{
     ErrorKind, Outcome, ServerError, blocking,
     served::{Bounds, Need},

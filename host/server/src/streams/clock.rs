@@ -6,7 +6,7 @@ use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::trace::Trace;
+use super::removal::trace::Trace;
 use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use proglog::{Compacted, Compaction, Offset};
 use proglog_engine::joined::lost_race;
 
-use super::{Stream, policy::FOR_EVER_MS, summary};
+use super::{Stream, metadata::summary, policy::FOR_EVER_MS};
 use crate::{
     Engine, Outcome, Result,
     home::until_won,

@@ -1,5 +1,7 @@
 //! Creates streams and forks.
 
+pub(super) mod first_files;
+
 use std::{
     iter,
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -19,9 +21,11 @@ use tokio::sync::Semaphore;
 use super::{
     Config, Expiry, OwnerKey, Stream, StreamRetention, Streams,
     catalog::Stage,
-    checkpoint::Checkpoint,
-    config::{Fork, home_of, media_type},
     joined::{add_fork, binding},
+    metadata::{
+        checkpoint::Checkpoint,
+        config::{Fork, home_of, media_type},
+    },
     policy::as_race,
     stream::Origin,
 };
@@ -140,7 +144,7 @@ impl Streams {
             || self.own_catalog().and_then(|it| it.with_row(name, |_| ())).is_some()
             // The directory of a damaged stream may be in the middle of its removal.
             || self.damaged_count() > 0 && self.damage_of(name).is_some()
-            || self.remains.is_in_doubt()
+            || self.removed_files.is_in_doubt()
         {
             return Ok(None);
         }
@@ -370,15 +374,16 @@ impl Streams {
                         if home.backend.path().is_some()
                             && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
                         {
-                            let discarded = self.remains.add(&home, Some(&config), self.wall_ms());
-                            let _ = discarded.and_then(|()| self.remains.sync());
+                            let discarded =
+                                self.removed_files.add(&home, Some(&config), self.wall_ms());
+                            let _ = discarded.and_then(|()| self.removed_files.sync());
                         }
                         error.into()
                     })
             });
         if built.is_err() && unfinished.backend.delete().is_err() {
             // Remember the leftover files, so that a redaction can delete the records copied into them.
-            self.remains.adopt(&unfinished);
+            self.removed_files.adopt(&unfinished);
         }
         let end = built?;
         let stream = Stream::new(config, home, &self.settings, Origin::New, (usage, None));

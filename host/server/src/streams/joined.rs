@@ -20,7 +20,8 @@ use proglog_engine::joined::{Mark, Tip, lost_race};
 
 pub(super) use self::forks::{add_fork, finished_forks};
 use super::{
-    Config, Stream, Streams, clock::ServerClock, config_file::ConfigFile, home_of, stream::Origin,
+    Config, Stream, Streams, clock::ServerClock, home_of, metadata::config_file::ConfigFile,
+    stream::Origin,
 };
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,

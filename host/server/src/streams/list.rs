@@ -6,7 +6,8 @@ use proglog::Offset;
 use proglog_engine::catalog::{End, Entry};
 
 use super::{
-    Config, Expiry, Stream, Streams, catalog::Stage, review::stored_bytes, stream::Details,
+    Config, Expiry, Stream, Streams, accounts::review::stored_bytes, catalog::Stage,
+    stream::Details,
 };
 use crate::{
     Outcome, ServerError,

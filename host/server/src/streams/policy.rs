@@ -1,6 +1,7 @@
 //! The [`Policy`] of a stream: tracks its state, and enforces its limits and retention.
 
 mod joined;
+pub(super) mod root;
 mod verdict;
 
 use std::{
@@ -16,10 +17,12 @@ use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
 use super::{
     Settings,
-    checkpoint::Checkpoint,
-    config::{Config, Intent},
-    config_file::{ConfigFile, Unreported},
-    lost, summary,
+    metadata::{
+        checkpoint::Checkpoint,
+        config::{Config, Intent},
+        config_file::{ConfigFile, Unreported},
+        lost, summary,
+    },
 };
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use self::intent::{
     is_erased, is_unreadable, of_another_stream, replace_intent, store_intent, warn_of_copy,
 };
-use super::{Stream, Streams, catalog::Stage, claims::Claim, summary};
+use super::{Stream, Streams, catalog::Stage, memory::claims::Claim, metadata::summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     blocking::WAIT_MAX,
@@ -196,13 +196,13 @@ impl Streams {
     ) -> bool {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
-        (self.remains).sort_leftovers(&self.claims, self.wall_ms(), || true);
+        (self.removed_files).sort_leftovers(&self.claims, self.wall_ms(), || true);
         self.store_trace();
         let own = family[0].file.home.backend.path();
         let selects = |it: &Home| {
             it.backend.path() != own && lacks_record(self.home(), it, offset, record) != Some(true)
         };
-        self.remains.delete_related(ids.collect(), selects)
+        self.removed_files.delete_related(ids.collect(), selects)
     }
 
     /// Returns `member`'s copy of `stream`'s record: `None` if they do not share it, `Some(None)` if the copy is gone.

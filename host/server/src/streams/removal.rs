@@ -3,6 +3,12 @@
 //! First, [`Streams::begin_removal`] brings each stream's files up to date. Then one journal append voids the whole
 //! batch's entries, the directories are renamed, and one sync makes the renames durable.
 
+pub(super) mod erasure;
+pub(super) mod files;
+pub(super) mod kept;
+pub(super) mod space;
+pub(super) mod trace;
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
@@ -10,13 +16,9 @@ use std::{
 
 use tokio::sync::{Semaphore, oneshot};
 
+use self::trace::{Absence, Cause};
 use super::{
-    Stream, Streams,
-    catalog::Stage,
-    claims::Claim,
-    home_of,
-    joined::inherited_trace,
-    trace::{Absence, Cause},
+    Stream, Streams, catalog::Stage, home_of, joined::inherited_trace, memory::claims::Claim,
 };
 use crate::{
     ErrorKind, Outcome, Result, ServerError, blocking, lock,
@@ -106,8 +108,8 @@ impl Streams {
                 lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
                 self.with_space(|| {
                     self.void_entries(&[name])?;
-                    self.remains.add(&home, None, self.wall_ms())?;
-                    Ok(self.remains.sync()?)
+                    self.removed_files.add(&home, None, self.wall_ms())?;
+                    Ok(self.removed_files.sync()?)
                 })?;
                 self.unregister(name, Cause::Deleted);
                 lock(&self.damaged).remove(&home.to_string());
@@ -224,8 +226,9 @@ impl Streams {
         for stream in streams {
             let (file, first) = (&stream.file, self.lineage(stream).last());
             let first = first.as_ref().map(|it| &*it.config);
-            let add =
-                || (self.remains).add_descendant(&file.home, Some(&file.get()), first, now_ms);
+            let add = || {
+                (self.removed_files).add_descendant(&file.home, Some(&file.get()), first, now_ms)
+            };
             let added = shared.clone().and_then(|()| add());
             // After an outage, fail the remaining streams at once, so that they do not each wait for it.
             if (added.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Unavailable) {
@@ -234,7 +237,7 @@ impl Streams {
             results.push(added);
         }
         if results.iter().any(Result::is_ok)
-            && let Err(error) = self.remains.sync()
+            && let Err(error) = self.removed_files.sync()
         {
             results.fill(Err(error));
         }
@@ -273,7 +276,7 @@ impl Streams {
         })
     }
 
-    /// Writes the latest removals to `clock.json`. Call this before deleting the [remains](super::remains) of removed
+    /// Writes the latest removals to `clock.json`. Call this before deleting the [files](self::files) of removed
     /// streams: until this write, those directories are the only durable evidence of the removals.
     pub(super) fn store_trace(&self) {
         // Lock first, in order to wait for a write that another thread has begun.

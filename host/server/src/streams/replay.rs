@@ -72,9 +72,10 @@ impl Streams {
         let config = Config::read_if_whole(home)?;
         if config.as_ref().is_none_or(|it| it.id == id) {
             (config.iter()).for_each(|it| self.settings.clock.note_life(it.lives.latest()));
-            self.remains.add(home, config.as_ref(), self.wall_ms())?;
+            self.removed_files
+                .add(home, config.as_ref(), self.wall_ms())?;
         }
-        self.remains.sync()
+        self.removed_files.sync()
     }
 
     /// Returns the stream of a replayed tail. Sets the tail's description if `stream.json` needs rewriting.

@@ -16,9 +16,11 @@ use proglog_engine::joined::Tip;
 use super::{
     Settings,
     accounts::Usage,
-    config::{Config, Expiry},
-    config_file::ConfigFile,
-    gaps::{self, Gaps},
+    metadata::{
+        config::{Config, Expiry},
+        config_file::ConfigFile,
+        gaps::{self, Gaps},
+    },
     policy::{StreamPolicy, use_step},
     settings::ENTRY_BYTES,
 };

@@ -1,4 +1,4 @@
-//! Stores, reads and withdraws the [summary](super::summary) of a served stream.
+//! Stores, reads and withdraws the [summary](super::metadata::summary) of a served stream.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -7,8 +7,8 @@ use proglog_engine::joined::lost_race;
 
 use super::{
     Stream,
+    metadata::summary::{FILE, encode, parse, read},
     policy::begin_segment,
-    summary::{FILE, encode, parse, read},
 };
 use crate::{
     Engine, Home, Outcome, Result, ServerError,

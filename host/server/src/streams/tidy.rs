@@ -1,5 +1,9 @@
 //! The background work on a server's streams: expiry, retention, compaction and closing.
 
+pub(super) mod checks;
+pub(super) mod conditions;
+pub(super) mod expiry;
+
 use std::{
     iter, mem,
     sync::{Arc, PoisonError, Weak, atomic::Ordering::SeqCst},
@@ -12,7 +16,7 @@ use tokio::time::Instant;
 use super::{
     Stream, Streams,
     catalog::{Occasion, Stage},
-    named::Named,
+    memory::named::Named,
 };
 use crate::{Result, ServerError, blocking, served::ServedLog};
 
@@ -127,7 +131,7 @@ impl Streams {
     fn sweep_files(&self) -> bool {
         let began = Instant::now();
         let has_time = || began.elapsed() < STEP_MAX;
-        let delete = |()| Ok(self.delete_remains(|| has_time() && !self.is_stopping())?);
+        let delete = |()| Ok(self.delete_removed(|| has_time() && !self.is_stopping())?);
         let deleted = self.check_not_replaced().and_then(delete);
         deleted.inspect_err(|it| self.note_failure(it)).is_err() || has_time()
     }

@@ -15,7 +15,11 @@ use crate::{
     Error, ErrorKind, Home, Result, Streams, blocking,
     home::{CONFIG_FILE, directory_name},
     lock,
-    streams::{Config, READ_AT_ONCE, checkpoint, home_of, lost, stream::Origin, summary},
+    streams::{
+        Config, READ_AT_ONCE, home_of,
+        metadata::{checkpoint, lost, summary},
+        stream::Origin,
+    },
 };
 
 const COMPARED_PER_STEP: usize = 1024;
@@ -160,7 +164,7 @@ impl Streams {
         let name = name.decode_utf8_lossy();
         if home.backend.is_discarded()? {
             if !self.named().is_building(home) {
-                let life = self.remains.adopt(home);
+                let life = self.removed_files.adopt(home);
                 self.settings.clock.note_life(life);
                 lock(&self.settings.clock.trace).add_unnamed(life);
             }

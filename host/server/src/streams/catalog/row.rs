@@ -11,7 +11,7 @@ use proglog_engine::catalog::{CHECK_WITHIN, End, RETAIN_EVERY};
 
 use super::{CatalogState, Event, Stage};
 use crate::streams::{
-    Config, OwnerKey, Stream, accounts::Usage, changes::end_of, config_file::Unreported,
+    Config, OwnerKey, Stream, accounts::Usage, changes::end_of, metadata::config_file::Unreported,
     policy::use_step,
 };
 

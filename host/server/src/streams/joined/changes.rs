@@ -4,7 +4,10 @@ use proglog_engine::catalog::{Change, End, EndParts, Entry};
 
 use crate::{
     Home,
-    streams::{Config, checkpoint::Checkpoint, summary},
+    streams::{
+        Config,
+        metadata::{checkpoint::Checkpoint, summary},
+    },
 };
 
 /// Turns [`Change::Stored`] into [`Change::Present`]. The entry lacks its end if only opening the log can find that.

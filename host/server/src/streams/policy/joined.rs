@@ -9,7 +9,7 @@ use super::StreamPolicy;
 use crate::{
     Engine, ErrorKind, Outcome, ServerError,
     served::{Change, rewritable},
-    streams::{
+    streams::metadata::{
         checkpoint::{self, Checkpoint},
         summary,
     },

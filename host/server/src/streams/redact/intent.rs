@@ -15,7 +15,11 @@ use crate::{
     served::Bounds,
     sha256,
     sound::fingerprint,
-    streams::{Stream, Streams, catalog::Stage, config::Intent, summary},
+    streams::{
+        Stream, Streams,
+        catalog::Stage,
+        metadata::{config::Intent, summary},
+    },
 };
 
 /// Begins [`Intent::record`] if only the summary had the record.

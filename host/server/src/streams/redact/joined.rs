@@ -14,7 +14,7 @@ use crate::{
     home::until_won,
     served::{Need, rewritable},
     sound::{is_damaged, read_sound},
-    streams::{Stream, Streams, joined::finished_forks, summary},
+    streams::{Stream, Streams, joined::finished_forks, metadata::summary},
 };
 
 impl Streams {

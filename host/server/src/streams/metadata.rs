@@ -1,0 +1,10 @@
+//! The files that a server keeps beside a log.
+
+pub(crate) mod checkpoint;
+pub(super) mod config;
+pub(super) mod config_file;
+pub(super) mod files;
+pub(crate) mod gaps;
+pub(crate) mod lost;
+pub(super) mod revision;
+pub(crate) mod summary;

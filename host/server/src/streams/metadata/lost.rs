@@ -1,0 +1,264 @@
+//! Finds the files of a stream that are missing or unreadable, and the records that its log has lost from its end.
+//!
+//! The server, `verify`, `repair` and `snapshot` share these checks, so that they agree on what is damage.
+
+use std::{
+    fs, io,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::atomic::Ordering::SeqCst,
+};
+
+use proglog::{Offset, Options};
+
+use super::{
+    checkpoint::{self, Checkpoint},
+    config_file::ConfigFile,
+    summary,
+};
+use crate::{
+    Error, ErrorKind, Home, Mode, Result,
+    home::disk::{Disk, failed},
+    metrics::METRICS,
+    streams::{Config, METADATA_FILES, commands::offline},
+};
+
+const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
+const STORE: &str = ".store";
+const INDEX: &str = ".index";
+
+impl ConfigFile {
+    /// Fails if the stream has lost all its stores, because opening its log would begin a new one. Reports the loss
+    /// of the last store, whose index the opening removes.
+    pub(in crate::streams) fn check_stores(&self, disk: Option<&dyn Disk>) -> Result<()> {
+        let Some((disk, path)) = disk.zip(self.home.backend.path()) else {
+            return Ok(());
+        };
+        let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
+        let is_lost = last_base(&names, STORE).is_none() && !self.may_lack_log.load(SeqCst);
+        let was_lost = self.is_log_lost.swap(is_lost, SeqCst);
+        let is_cut = self.with(|it| it.cutting.is_some());
+        match lost_store(disk, &self.home, &names) {
+            Some(error) if is_lost && was_lost => Err(error),
+            Some(error) if is_lost => {
+                METRICS.report_damage("stream", &error);
+                Err(error)
+            }
+            Some(error) if !is_cut && last_base(&names, STORE).is_some() => {
+                METRICS.report_damage("stream", &error);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the base offset in the name of a store or an index.
+fn base_of(name: &str, suffix: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(suffix)?;
+    let base: u64 = digits.parse().ok()?;
+    (base.to_string() == digits).then_some(Offset(base))
+}
+
+fn last_base(names: &[String], suffix: &str) -> Option<Offset> {
+    names.iter().filter_map(|it| base_of(it, suffix)).max()
+}
+
+/// Returns whether a file is the store of a sealed segment. `names` are those in its directory.
+pub(in crate::streams) fn is_sealed_store(names: &[String]) -> impl Fn(&str) -> bool + use<> {
+    let last = last_base(names, STORE);
+    move |name| base_of(name, STORE).is_some_and(|it| Some(it) != last)
+}
+
+pub(in crate::streams) fn is_of_segment(name: &str) -> bool {
+    base_of(name, STORE).or(base_of(name, INDEX)).is_some()
+}
+
+/// Returns whether a copy of a log has the file with this name.
+pub(in crate::streams) fn is_copied(name: &str) -> bool {
+    is_of_segment(name) || METADATA_FILES.iter().any(|it| it.name == name)
+}
+
+pub(in crate::streams) fn has_no_store(disk: &dyn Disk, path: &Path) -> bool {
+    // Nearly all streams still have their first segment, which saves a listing.
+    disk.identity(&path.join("0.store")).is_none()
+        && (disk.names(path)).is_ok_and(|it| last_base(&it, STORE).is_none())
+}
+
+pub(in crate::streams) fn no_store(home: &Home) -> Error {
+    let message = format!("{home} has no store, so its records are missing; {ADVICE}");
+    Error::new(ErrorKind::Corrupt, message)
+}
+
+/// Returns a store that is empty or missing beside an index with entries. A running server leaves such files too, so
+/// only the log can tell whether records are lost.
+pub(in crate::streams) fn doubtful_store(disk: &dyn Disk, path: &Path) -> Option<PathBuf> {
+    let names = disk.names(path).ok()?;
+    let size =
+        |file: &Path| (disk.metadata(file).filter(|it| it.is_file())).map_or(0, |it| it.len());
+    let indexes = names
+        .iter()
+        .filter_map(|it| Some((it, base_of(it, INDEX)?)));
+    let mut stores = indexes.map(|(index, base)| (index, path.join(format!("{base}{STORE}"))));
+    (stores.find(|(index, store)| size(store) == 0 && size(&path.join(index)) > 0)).map(|it| it.1)
+}
+
+pub(in crate::streams) fn hollow_store(store: &Path) -> Error {
+    let message = format!("{} is missing or empty; {ADVICE}", store.display());
+    Error::new(ErrorKind::Corrupt, message)
+}
+
+pub(in crate::streams) fn short_log(Range { start, end }: &Range<Offset>) -> Error {
+    let message = format!(
+        "the log ends before offset {start}, but had durable records up to {end}; {ADVICE}"
+    );
+    Error::new(ErrorKind::Corrupt, message)
+}
+
+/// Returns the damage if a stream, whose directory has these files, lacks its last store.
+fn lost_store(disk: &dyn Disk, home: &Home, names: &[String]) -> Option<Error> {
+    let Some(store) = last_base(names, STORE) else {
+        return Some(no_store(home));
+    };
+    let base = last_base(names, INDEX).filter(|&it| it > store)?;
+    let index = home.backend.path()?.join(format!("{base}{INDEX}"));
+    let has_entries = disk.read_start(&index, 1).is_ok_and(|it| !it.is_empty());
+    let message = format!(
+        "{home} has {base}{INDEX} but no {base}{STORE}, so its last records are missing; {ADVICE}"
+    );
+    has_entries.then(|| Error::new(ErrorKind::Corrupt, message))
+}
+
+/// Returns the damage if a stream's directory cannot be listed, or lacks its last store.
+pub(crate) fn missing_store(disk: &dyn Disk, home: &Home) -> Option<Error> {
+    let path = home.backend.path()?;
+    let names = match disk.names(path) {
+        Ok(names) => names,
+        Err(error) => return unreadable(path, &error),
+    };
+    // An interrupted cut can leave an index behind. The server finishes the cut.
+    let is_cut = || matches!(Config::read_if_whole(home), Ok(Some(it)) if it.cutting.is_some());
+    lost_store(disk, home, &names).filter(|_| last_base(&names, STORE).is_none() || !is_cut())
+}
+
+/// Returns the damage if one of a stream's files cannot be read. Reads the first `bytes` bytes of each.
+pub(crate) fn unreadable_file(disk: &dyn Disk, path: &Path, bytes: usize) -> Option<Error> {
+    let mut names = disk.names(path).ok()?;
+    names.retain(|it| is_copied(it));
+    names.sort();
+    let mut files = names.into_iter().map(|it| path.join(it));
+    files.find_map(|file| unreadable(&file, &disk.read_start(&file, bytes).err()?))
+}
+
+/// Returns `None` for an error that says nothing about the file, such as a lack of memory or descriptors.
+fn unreadable(path: &Path, error: &io::Error) -> Option<Error> {
+    use io::ErrorKind::{IsADirectory, PermissionDenied};
+    // EIO; and EBADMSG and EUCLEAN, with which Linux reports a damaged file system.
+    let is_lasting = matches!(error.kind(), IsADirectory | PermissionDenied)
+        || matches!(error.raw_os_error(), Some(5 | 74 | 117));
+    let message = format!("{}; {ADVICE}", failed("read", path, error));
+    is_lasting.then(|| Error::new(ErrorKind::Corrupt, message))
+}
+
+/// Returns the damage if a stream's log ends before records that its metadata covers. Its server may be running.
+pub(crate) fn lost_end(disk: &dyn Disk, home: &Home) -> Option<Error> {
+    let covered = || {
+        let state = home.backend.read(checkpoint::FILE).ok()?;
+        let end = state.and_then(|it| Checkpoint::durable_end(home, &it));
+        end.max(summary::describe(home).ok()?.and_then(|it| it.offset))
+    };
+    let config = || Config::read_if_whole(home).ok()?;
+    let (before, end) = (config().filter(|it| it.cutting.is_none())?, covered()?);
+    let next = disk
+        .inspect_log(home.backend.path()?)
+        .ok()?
+        .next_offset()
+        .ok()?;
+    // A cut changes the configuration before it begins, and when it ends.
+    (next < end && config() == Some(before)).then(|| short_log(&(next..end)))
+}
+
+/// Makes a stream's files usable, as far as a repair of its log cannot. Restores their owner's access, sets aside
+/// those that stay unreadable, and gives the log empty stores in place of the lost last ones. Returns
+/// whether all that it has changed is the access.
+pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bool> {
+    let list = || disk.names(path).map_err(|it| failed("read", path, &it));
+    if list().is_err() {
+        allow_owner(path, 0o700)?;
+    }
+    let mut is_whole = true;
+    for name in list()?.iter().filter(|it| is_copied(it)) {
+        let file = path.join(name);
+        match disk.read_start(&file, 1) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                allow_owner(&file, 0o600)?
+            }
+            // The repair of the log keeps the readable parts of a store.
+            Err(_)
+                if base_of(name, STORE).is_some()
+                    && file.is_file()
+                    && fs::File::open(&file).is_ok() => {}
+            Err(error) if unreadable(&file, &error).is_some() => {
+                set_aside(&file)?;
+                is_whole &= base_of(name, INDEX).is_some();
+            }
+            _ => {}
+        }
+    }
+    let names = list()?;
+    if lost_store(disk, home, &names).is_some() {
+        let last = last_base(&names, STORE);
+        let indexes = names.iter().filter_map(|it| base_of(it, INDEX));
+        let lone = Vec::from_iter(indexes.filter(|&it| Some(it) > last));
+        // Beside an empty store, the repair of the log counts the index's records as lost, and keeps their offsets.
+        (lone.iter()).try_for_each(|base| home.backend.write(&format!("{base}{STORE}"), b""))?;
+        if last.is_none() && lone.is_empty() {
+            // Begin no lower than the summary, which so stays valid.
+            let first = summary::describe(home)?.and_then(|it| it.offset);
+            let options = Options::new().initial_offset(first.unwrap_or_default());
+            home.open(Mode::Write, options)?.close()?;
+        }
+        is_whole = false;
+    }
+    (disk.sync_directory(path)).map_err(|it| failed("sync", path, &it))?;
+    Ok(is_whole)
+}
+
+/// Brings a stream's metadata in line with a log that has lost its last records, as its server would.
+pub(crate) fn accept_end(home: &Home) -> Result<()> {
+    let log = home.open(Mode::Write, Options::new())?;
+    if summary::describe(home)?.and_then(|it| it.offset) > Some(log.next_offset()?) {
+        summary::set_aside(home)?;
+        home.backend.remove(summary::FILE)?;
+    }
+    offline::note_cut(home, &*log).and(log.close())
+}
+
+/// Renames a file to `FILE.damaged-N`.
+pub(crate) fn set_aside(file: &Path) -> Result<()> {
+    let mut names = (1..).map(|n| format!("{}.damaged-{n}", file.display()));
+    let aside = names.find(|it| !Path::new(it).exists()).unwrap_or_default();
+    fs::rename(file, aside).map_err(|it| failed("rename", file, &it))
+}
+
+/// Adds permissions for a file's owner. Fails if the file belongs to another user.
+#[cfg_attr(not(unix), expect(unused_variables))]
+fn allow_owner(path: &Path, mode: u32) -> Result<()> {
+    let allowed = fs::metadata(path).and_then(|found| {
+        let mut permissions = found.permissions();
+        #[cfg(unix)]
+        {
+            use std::os::unix::fs::PermissionsExt;
+            permissions.set_mode(permissions.mode() | mode);
+        }
+        fs::set_permissions(path, permissions)
+    });
+    allowed.map_err(|error| {
+        let message = format!(
+            "could not read {}: Permission denied, and its mode cannot be changed ({error}); give it to the server's \
+             user with `chown`",
+            path.display()
+        );
+        Error::new(ErrorKind::Io, message)
+    })
+}
