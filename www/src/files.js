@@ -3,7 +3,7 @@
 // keeps copies of its manifest in three more files.
 
 import { ProglogError } from "./error.js";
-import { openFile } from "./open_file.js";
+import { isBusy, openFile } from "./open_file.js";
 import { SOURCE_FILES } from "./sources.js";
 
 /** @typedef {import("./module.js").Directory} Directory */
@@ -72,6 +72,7 @@ export class Files {
 
   /** Describes the free space, for an error message. */
   async room() {
+    if (!navigator.storage.estimate) return "the browser does not say how much space is free";
     const { quota = 0, usage = 0 } = await navigator.storage.estimate();
     return `the browser reports ${Math.max(quota - usage, 0)} bytes free of the ${quota} that this site may use (it may round them)`;
   }
@@ -88,9 +89,9 @@ export class Files {
  *
  * @param {string} name
  */
-export async function logDirectory(name) {
-  const root = await rootDirectory(true);
-  return root.getDirectoryHandle(directoryName(name), { create: true });
+export async function logDirectory(name, create = true) {
+  const root = await rootDirectory(create);
+  return root.getDirectoryHandle(directoryName(name), { create });
 }
 
 /**
@@ -112,12 +113,12 @@ async function numbersIn(directory) {
  */
 export async function hasFiles(name, file = COPIES[0]) {
   try {
-    const root = await rootDirectory(false);
-    await (await root.getDirectoryHandle(directoryName(name))).getFileHandle(/** @type {string} */ (file));
+    await (await logDirectory(name, false)).getFileHandle(/** @type {string} */ (file));
     return true;
   } catch (error) {
     if (error instanceof DOMException && error.name === "NotFoundError") return false;
-    throw error;
+    // The browser has stored the files, so it refuses only for now.
+    throw new ProglogError("Io", `the site's storage does not answer: ${/** @type {Error} */ (error).message}`);
   }
 }
 
@@ -162,14 +163,13 @@ async function openCopies(handle, name) {
  * @param {string} file
  * @param {boolean} create
  */
-async function openFileOf(handle, name, file, create) {
+export async function openFileOf(handle, name, file, create) {
   try {
     return await openFile(await handle.getFileHandle(file, { create }));
   } catch (error) {
-    const reason = error instanceof DOMException ? error.name : "";
     // WebKitGTK defines `createSyncAccessHandle`, but every call fails.
-    if (reason === "NotSupportedError") throw unsupported();
-    if (reason !== "NoModificationAllowedError") throw typed(error);
+    if (error instanceof DOMException && error.name === "NotSupportedError") throw unsupported();
+    if (!isBusy(error)) throw typed(error);
     const message = `the log "${name}" is open in another tab or worker; close it there, or use it from there`;
     throw new ProglogError("Locked", message);
   }

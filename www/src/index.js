@@ -7,7 +7,8 @@ import { ProglogError } from "./error.js";
 import { keptKeys } from "./kept.js";
 import { openTab, workerOf } from "./open_tab.js";
 import { spawn } from "./spawn.js";
-import { once } from "./tabs.js";
+import { checkSupport } from "./support.js";
+import { once } from "./workers.js";
 
 export { ProglogError };
 
@@ -83,6 +84,7 @@ export class Log extends LogBase {
   static async delete(name, options = {}) {
     checkLogName(name);
     checkOptions(options, "a log", OPTIONS);
+    checkSupport();
     await once(workerOf(options, spawn), "delete", [name]);
     for (const key of keptKeys(name)) localStorage.removeItem(key);
   }

@@ -33,16 +33,17 @@ import { scope } from "./scope.js";
  */
 
 /**
- * The interface that the leader needs from a log; see `OpenLog` in open_log.js, and `Hub` in replica/hub.js.
+ * The interface that the leader needs from a log; see resting_log.js, and `Hub` in replica/hub.js.
  *
  * @typedef {object} Led
  * @property {Offsets} offsets
  * @property {(calls: any[]) => Promise<{ offset?: bigint, error?: SentError }[]>} append
  * @property {() => Promise<void>} reopen
  * @property {() => Promise<void>} close
- * @property {(call: string, args: any[], post: Post) => any} [perform] if present, handles all calls but "append", and
- *   gets "leave" when a tab is gone. If it returns a function, the leader runs that function without blocking later
- *   calls
+ * @property {(isVisible: boolean) => void} show while this worker's page is hidden, files must be open only for work
+ * @property {(post: Post, isVisible: boolean) => void} [showTab] gets the visibility of each tab
+ * @property {(call: string, args: any[], post: Post) => any} perform handles all calls but "append", and gets "leave"
+ *   when a tab is gone. If it returns a function, the leader runs that function without blocking later calls
  */
 
 /** Largest number of appends that share a write and a flush. */
@@ -67,6 +68,8 @@ export class Leader {
   #asked = [];
   #isAnswering = false;
   #isClosed = false;
+  /** The page's call "close", while it is performed. @type {number | undefined} */
+  #closeId;
   #isToReopen = false;
   #wasNotWritten = false;
   /** @type {() => void} */
@@ -103,11 +106,26 @@ export class Leader {
    */
   start(log) {
     this.#log = log;
-    if (this.#isToBeReplaced()) return this.#yield();
+    this.show(this.#isVisible);
+    if (this.#isToBeReplaced()) return;
+    this.#tabs.forEach(({ post, said }) => log.showTab?.(post, said.isVisible));
     this.#postToPage({ leads: this.#id, offsets: log.offsets });
     this.#tabs.forEach(({ post }) => post({ welcome: true }));
     this.#channel.postMessage({ leader: this.#id, isNew: true });
     void this.#answerAll();
+  }
+
+  get isLeading() {
+    return !this.#ended.signal.aborted;
+  }
+
+  /** Ends at once, because another tab has taken over while this one had no files open. */
+  abandon() {
+    [this.#isClosed, this.hasYielded] = [true, this.#closeId === undefined];
+    this.#asked.splice(0).forEach(notDone);
+    this.#log?.close().catch(() => {});
+    this.#postToPage({ id: this.#closeId, hasYielded: this.hasYielded });
+    this.end();
   }
 
   end() {
@@ -127,6 +145,9 @@ export class Leader {
    */
   show(isVisible) {
     this.#isVisible = isVisible;
+    if (this.#isClosed) return;
+    this.#log?.show(isVisible);
+    this.#log?.showTab?.(this.#postToPage, isVisible);
     if (this.#log && this.#isToBeReplaced()) this.#yield();
   }
 
@@ -168,7 +189,7 @@ export class Leader {
       const channel = new BroadcastChannel(scope(this.#name, "tab", id));
       let isGone = false;
       const post = (/** @type {object} */ answer) => {
-        if (!isGone) channel.postMessage({ leader: this.#id, offsets: this.#log?.offsets, ...answer });
+        if (!isGone && this.isLeading) channel.postMessage({ leader: this.#id, offsets: this.#log?.offsets, ...answer });
       };
       channel.addEventListener("message", ({ data }) => {
         if (data.to === this.#id) this.ask(data, post);
@@ -181,11 +202,12 @@ export class Leader {
         isGone = true;
         channel.close();
         this.#tabs.delete(id);
-        if (this.#log?.perform) this.ask({ id: -1, call: "leave", args: [] }, post);
+        if (this.#log) this.ask({ id: -1, call: "leave", args: [] }, post);
       });
       left.catch(() => {});
     }
     tab.said = said;
+    this.#log?.showTab?.(tab.post, said.isVisible);
     // Make a visible tab hold back its calls if this leader is hidden, because that tab will soon take over.
     const isToWait = !this.#isVisible && said.isVisible;
     tab.post({ welcome: this.#log !== undefined && !isToWait });
@@ -198,6 +220,7 @@ export class Leader {
     while (!this.#isClosed && (this.#isToYield || this.#asked.length > 0)) {
       // First receive the messages that other tabs have already sent, so that their appends share the flush.
       if (this.#tabs.size > 0 && (this.#isToYield || this.#asked[0]?.call === "append")) await turn();
+      if (this.#isClosed) break;
       const log = /** @type {Led} */ (this.#log);
       if (this.#isToYield) {
         this.#isToYield = false;
@@ -269,7 +292,7 @@ export class Leader {
     // When another tab closes the log, only sync it: the files stay open for the remaining tabs.
     const name = isClose ? "sync" : call;
     try {
-      const result = await (log.perform ? log.perform(name, args, post) : /** @type {any} */ (log)[name](...args));
+      const result = await log.perform(name, args, post);
       if (typeof result === "function") result().then(succeed, fail);
       else succeed(result);
     } catch (error) {
@@ -292,14 +315,11 @@ export class Leader {
    */
   async #close(log, post, id) {
     this.#isClosed = true;
+    this.#closeId = id;
     const { offsets } = log;
     this.#asked.splice(0).forEach(notDone);
-    try {
-      await log.close();
-      post({ id, offsets, hasYielded: this.hasYielded });
-    } catch (error) {
-      post({ id, error: sendError(error), offsets, hasYielded: this.hasYielded });
-    }
+    const failure = await log.close().catch((error) => ({ error: sendError(error) }));
+    if (this.isLeading) post({ id, ...failure, offsets, hasYielded: this.hasYielded });
     this.#release();
   }
 

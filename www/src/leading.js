@@ -5,7 +5,9 @@ import init from "../dist/proglog.js";
 import { ProglogError, sendError } from "./error.js";
 import { hasFiles, logDirectory } from "./files.js";
 import { Leader } from "./leader.js";
+import { LeaderLock, workerId } from "./leader_lock.js";
 import { hold, newId, scope } from "./scope.js";
+import { unloaded } from "./support.js";
 import { wasm } from "./wasm.js";
 
 /** @typedef {import("./tabs.js").Opening} OpenCall */
@@ -14,9 +16,10 @@ import { wasm } from "./wasm.js";
  * The operations on the resource that a worker leads: a log, or a user's replicas.
  *
  * @typedef {object} Subject
- * @property {(call: OpenCall, module: Promise<import("./exports.js").Exports>) => Promise<import("./leader.js").Led>} open
- *   is called with the lock held
+ * @property {(call: OpenCall, module: Promise<import("./exports.js").Exports>, enter: () => Promise<() => void>) => Promise<import("./leader.js").Led>} open
+ *   is called with both locks held. Any later use of files needs `enter`; see `LeaderLock.enter`
  * @property {(name: string) => Promise<void>} [remove] deletes a log that no tab has open
+ * @property {boolean} [needsSpare] whether the tab must be able to replace this worker without a network
  * @property {string} [file] a file that `open` creates, checked to detect deletion; by default a log's manifest
  */
 
@@ -27,14 +30,14 @@ let loaded;
 
 /** @param {string | undefined} wasmUrl */
 function load(wasmUrl) {
-  loaded ??= init({ module_or_path: wasmUrl ?? wasm() });
+  loaded ??= init({ module_or_path: wasmUrl ?? wasm() }).catch((error) => Promise.reject(unloaded(error)));
   // Allow another attempt, because the network may only have failed for a moment.
   loaded.catch(() => (loaded = undefined));
   return loaded;
 }
 
-/** The id by which the tabs know this worker. */
-const id = newId();
+/** @type {LeaderLock | undefined} */
+let lock;
 /** @type {Leader | undefined} */
 let leader;
 /** Whether this worker's page is visible. */
@@ -44,75 +47,86 @@ const WATCHED = "proglog";
 /** Delay before opening the `WATCHED` database, so that it does not slow down opening the log. */
 const WATCHED_AFTER_MS = 300;
 
+/** When the files are looked for, after the watch has begun. A deletion that is under way may take a while. */
+const LOOKED_AFTER_MS = [0, 1000, 5000];
+
 /**
- * Waits for the log's lock. Then opens the log, and leads until it is closed.
+ * Waits for the log's lock. Then opens the log, and leads until it is closed. Queues again if another tab takes over.
  *
  * @param {OpenCall} call
  */
 async function lead(call) {
   const { name, wasmUrl } = call;
-  let hasYielded = false;
-  // Find the directory and load the module now, so that the log opens faster later.
-  if (!call.isInMemory) logDirectory(name).catch(() => {});
-  load(wasmUrl).catch(() => {});
+  const own = (lock = new LeaderLock(name, isVisible));
+  own.onStolen = (hadFiles) => {
+    if (hadFiles) return fail(new ProglogError("Io", `another program has taken the lock of the log "${name}"`));
+    if (leader?.isLeading) leader.abandon();
+    else lead(call).catch(fail);
+  };
+  const leave = await own.enter();
+  const term = (leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible));
+  self.postMessage({ isOpening: true });
   try {
-    await navigator.locks.request(scope(name), async () => {
-      leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible);
-      self.postMessage({ isOpening: true });
-      try {
-        leader.start(await subject.open(call, load(wasmUrl)));
-        await leader.closed;
-        ({ hasYielded } = leader);
-      } catch (error) {
-        leader.end();
-        throw error;
-      }
-    });
-  } catch (error) {
-    self.postMessage({ failed: sendError(error) });
-    // End this worker. If another tab took the lock away, this worker must not write any more.
-    self.close();
+    term.start(await subject.open(call, load(wasmUrl), () => own.enter()));
+    leave();
+    await term.closed;
+  } finally {
+    term.end();
+    own.release();
   }
-  // Queue for the lock again, without repeating the import.
-  if (hasYielded) await lead({ ...call, tar: undefined });
+  // Do not repeat the import.
+  if (term.hasYielded) await lead({ ...call, tar: undefined });
+}
+
+/** Ends this worker, so that it writes no more. @param {unknown} error */
+function fail(error) {
+  self.postMessage({ failed: sendError(error) });
+  self.close();
+}
+
+/** @param {string} name @throws {ProglogError} if the log's files are gone */
+export async function checkFiles(name) {
+  if (await hasFiles(name, subject.file)) return;
+  throw new ProglogError("Closed", `the browser has deleted the data of this site, and the log "${name}" with it; reload the page to begin a new one`);
 }
 
 /**
- * Closes the log when the browser deletes this site's data, because later writes would succeed but be lost. Watches an
- * IndexedDB database, because no other API reports the deletion.
+ * Ends this worker when the browser closes the site's storage, because later writes would fail or be lost. The data may
+ * be deleted, or only the storage process has ended; the next worker looks. Only IndexedDB reports this.
  *
  * @param {string} name
  */
 function watchSiteData(name) {
-  const end = () => {
-    // Advise a reload: the page has lost its locks too, so it cannot reopen the log.
-    const message = `the browser has deleted the data of this site, and the log "${name}" with it; reload the page to begin a new one`;
-    self.postMessage({ failed: sendError(new ProglogError("Closed", message)) });
-    self.close();
-  };
-  // Check whether the data was deleted before the watch began. A failed check also counts as deleted.
-  const check = () => hasFiles(name, subject.file).then((isThere) => isThere || end(), end);
-  const request = indexedDB.open(WATCHED);
-  request.onsuccess = () => {
+  for (const ms of LOOKED_AFTER_MS) setTimeout(() => checkFiles(name).catch(fail), ms);
+  const request = globalThis.indexedDB?.open(WATCHED);
+  request?.addEventListener("success", () => {
     const database = request.result;
-    database.onclose = end;
+    database.onclose = () => {
+      self.postMessage({ hasLostStorage: true });
+      self.close();
+    };
     // The site is deleting its own databases, as on logout. The log is unaffected, so close and watch again later.
     database.onversionchange = () => {
       database.close();
       setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
     };
-    check();
-  };
-  request.onerror = check;
+  });
 }
 
 /** @param {OpenCall} call */
 async function open(call) {
-  const led = lead(call);
+  const { name, wasmUrl, wasOpen, isInMemory } = call;
+  load(wasmUrl).catch(() => {});
+  // Find the directory now, so that the log opens faster later.
+  if (!wasOpen && !isInMemory) logDirectory(name).catch(() => {});
+  if (wasOpen && !isInMemory) {
+    await checkFiles(name);
+    setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
+  }
   // Hold a lock for this worker's lifetime. The tab detects the worker's end when the browser releases it.
-  await hold(scope(call.name, "worker", id));
-  self.postMessage({ started: id });
-  await led;
+  const started = hold(scope(name, "worker", workerId));
+  const announce = () => self.postMessage({ started: workerId, needsSpare: subject.needsSpare && !/^(blob|data):/.test(location.href) });
+  await Promise.all([started.then(announce), lead(call)]);
 }
 
 /** Starts handling the page's messages. @param {Subject} given */
@@ -124,10 +138,14 @@ export function serve(given) {
 /** @param {MessageEvent} message */
 async function answer({ data }) {
   const { id, call, args } = data;
-  if (call === "open") return open(args[0]);
+  if (call === "open") return open(args[0]).catch(fail);
+  // The error makes the tab drop this spare worker.
+  if (call === "load") return load(args[0]).catch(reportError);
+  if (call === "claim") return lock?.claim();
   if (call === "watch") return void setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);
   if (call === "show") {
     [isVisible] = args;
+    lock?.show(isVisible);
     return leader?.show(isVisible);
   }
   if (call !== "delete") return leader?.ask(data);

@@ -9,7 +9,7 @@ const LOCKED_AGAIN_MS = 20;
 
 /**
  * @param {FileSystemFileHandle} file
- * @throws {DOMException} "NoModificationAllowedError" if the file is open elsewhere
+ * @throws {DOMException} see `isBusy`
  */
 export function openFile(file) {
   return whenUnlocked(() => file.createSyncAccessHandle());
@@ -27,9 +27,13 @@ export async function whenUnlocked(call) {
     try {
       return await call();
     } catch (error) {
-      const isLocked = error instanceof DOMException && error.name === "NoModificationAllowedError";
-      if (!isLocked || performance.now() > until) throw error;
+      if (!isBusy(error) || performance.now() > until) throw error;
     }
     await new Promise((resolve) => setTimeout(resolve, LOCKED_AGAIN_MS));
   }
+}
+
+/** Returns whether an error means that a file is open elsewhere. The second name is Safari's. @param {unknown} error */
+export function isBusy(error) {
+  return error instanceof DOMException && ["NoModificationAllowedError", "InvalidStateError"].includes(error.name);
 }

@@ -1,5 +1,6 @@
 // Starts a page's connection to a log, or to replicas.
 
+import { checkSupport } from "./support.js";
 import { Tab } from "./tabs.js";
 
 /** @typedef {Pick<import("./index.js").Options, "persist" | "wasmUrl" | "workerUrl" | "worker">} TabOptions */
@@ -13,6 +14,7 @@ import { Tab } from "./tabs.js";
  * @param {Spawn} spawn
  */
 export async function openTab(opening, options, spawn) {
+  checkSupport();
   const wasmUrl = absolute(options.wasmUrl);
   // Warm up the browser's file system now, because the first call takes longer than starting the worker.
   globalThis.navigator?.storage?.getDirectory?.().catch(() => {});

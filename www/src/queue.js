@@ -24,6 +24,7 @@ import { receiveError } from "./error.js";
  * @typedef {object} Listener
  * @property {(news: any) => void} hear receives a notification from the leader
  * @property {() => void} rejoin called when there is a new leader, before unanswered calls are resent
+ * @property {(reason: import("./error.js").ProglogError) => void} [fail] called if there is no leader for now
  * @property {(reason: import("./error.js").ProglogError) => void} end
  */
 

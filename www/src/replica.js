@@ -8,6 +8,7 @@ import { DeviceBase } from "./replica/device.js";
 import { nameOf } from "./replica/options.js";
 import { spawn } from "./replica/spawn.js";
 import { newId } from "./scope.js";
+import { checkSupport } from "./support.js";
 
 export { ProglogError };
 
@@ -75,20 +76,19 @@ export class Device extends DeviceBase {
   }
 }
 
-/** @param {Options} options */
+/** @param {Options} options @returns {Promise<import("./replica/options.js").Home>} */
 async function homeOf(options) {
-  const [user, isInMemory] = await Promise.all([nameOf(options.user ?? ""), Boolean(options.memory) && storesNothing()]);
-  const key = `:${isInMemory ? "memory" : "replicas"}:${user}`;
+  checkSupport();
+  const [user, mayUseMemory] = [await nameOf(options.user ?? ""), options.memory];
+  /** @param {string} name @param {boolean} isInMemory */
+  const open = async (name, isInMemory) => (await openTab({ name, options: {}, tar: undefined, isInMemory, mayUseMemory }, options, spawn))[0];
   // Records in memory cannot be handed over to another tab, so each tab gets its own hub.
-  const opening = { name: isInMemory ? key + newId() : key, options: {}, tar: undefined, isInMemory };
-  return { key, isInMemory, connect: async () => (await openTab(opening, options, spawn))[0] };
+  const memory = { key: `:memory:${user}`, isInMemory: true, connect: () => open(`:memory:${user}${newId()}`, true) };
+  const key = `:replicas:${user}`;
+  return { key, connect: () => open(key, false), space, ...(mayUseMemory && { fallback: memory }) };
 }
 
-/** Returns whether the browser refuses to store files, as Firefox does in a private window. A full disk does not count. */
-async function storesNothing() {
-  try {
-    return !(await navigator.storage.getDirectory());
-  } catch (error) {
-    return /** @type {Error} */ (error).name !== "QuotaExceededError";
-  }
+async function space() {
+  const { quota, usage = 0 } = (await navigator.storage.estimate?.()) ?? {};
+  return quota === undefined ? undefined : { all: quota, free: quota - usage };
 }

@@ -4,7 +4,7 @@
  * Returns the name of a lock or a channel. Encodes the log's name, so that no two logs share a lock.
  *
  * @param {string} name of the log
- * @param {"tab" | "worker" | "ship" | "kept" | "left"} [what]
+ * @param {"tab" | "worker" | "files" | "ship" | "kept" | "left"} [what]
  * @param {string} [id]
  */
 export function scope(name, what, id) {
@@ -31,4 +31,11 @@ export function hold(lock) {
     });
     held.catch(reject);
   });
+}
+
+/** Returns all locks of the tab or worker that holds `lock`, or none if it is free. @param {string} lock */
+export async function holderOf(lock) {
+  const { held = [] } = await navigator.locks.query();
+  const holder = held.find(({ name }) => name === lock);
+  return held.filter(({ clientId }) => holder && clientId === holder.clientId).map(({ name = "" }) => name);
 }

@@ -6,6 +6,7 @@ import { Pushing } from "./pushing.js";
 import { Remote } from "./remote.js";
 import { scope } from "./scope.js";
 import { REQUEST_BYTES } from "./sending.js";
+import { onNetworkChange } from "./visibility.js";
 import { drive, isLate, varied, within } from "./waiting.js";
 
 /** @typedef {import("./base.js").Calls} Calls */
@@ -162,9 +163,9 @@ class Shipping {
   }
 }
 
-/** Resolves when the network is back. @param {AbortSignal} signal */
+/** Resolves when the network may be back. @param {AbortSignal} signal */
 function online(signal) {
-  return new Promise((resolve) => globalThis.addEventListener?.("online", resolve, { signal }));
+  return new Promise((resolve) => signal.addEventListener("abort", onNetworkChange(() => resolve(undefined))));
 }
 
 /** @param {unknown} error */

@@ -2,17 +2,15 @@
 
 import text from "proglog:worker";
 
-/**
- * The blob URL of the worker script. It is never revoked, because another worker may be started at any time.
- *
- * @type {string | undefined}
- */
-let own;
+/** How long a worker may take to load its script. */
+const REVOKED_AFTER_MS = 120_000;
 
 /** @param {string} [url] the URL of another worker script, to use instead */
 export function spawn(url) {
-  if (url === undefined) own ??= URL.createObjectURL(new Blob([text], { type: "text/javascript" }));
-  return new Worker(trusted(url ?? /** @type {string} */ (own)), { type: "module", name: "proglog" });
+  // Make a new URL each time, because WebKit forgets them when its storage process ends.
+  const own = url ?? URL.createObjectURL(new Blob([text], { type: "text/javascript" }));
+  if (own !== url) setTimeout(() => URL.revokeObjectURL(own), REVOKED_AFTER_MS);
+  return new Worker(trusted(own), { type: "module", name: "proglog" });
 }
 
 /** @type {{ createScriptURL: (url: string) => string } | undefined} */

@@ -4,11 +4,15 @@
 //
 // When the leader is closed or its worker ends, the browser gives the lock to the next worker. The tabs then send the
 // new leader the calls that were not answered. Before the browser freezes a page, the page gives up its worker.
+// leader_lock.js has the way past a leader that is suspended without an event.
 
+import { alone } from "./alone.js";
 import { ProglogError, receiveError } from "./error.js";
 import { appendKept, isKept, keep } from "./kept.js";
 import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
+import { isHidden } from "./visibility.js";
+import { Workers, workerFailed } from "./workers.js";
 
 /** @typedef {import("./base.js").Offsets} Offsets */
 /** @typedef {import("./base.js").Role} Role */
@@ -16,7 +20,10 @@ import { hold, newId, scope } from "./scope.js";
 /**
  * The arguments with which a tab opens a log. An in-memory log is private to its tab, and is lost when its worker ends.
  *
- * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined }} Opening
+ * `mayUseMemory` makes opening fail at once if the browser stores no files. After `wasOpen`, missing files count as deleted.
+ *
+ * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined,
+ *   mayUseMemory?: boolean | undefined, wasOpen?: boolean }} Opening
  */
 
 /**
@@ -42,9 +49,11 @@ const ASKED_AGAIN_MS = 500;
  * may have been suspended.
  */
 const ASKED_MIN = 5;
-/** The log fails if its worker ends `WORKERS_MAX` times within `WORKERS_MAX_MS`. */
+/** A log fails if its worker ends `WORKERS_MAX` times within `WORKERS_MAX_MS`. Replicas keep trying. */
 const WORKERS_MAX = 5;
 const WORKERS_MAX_MS = 10_000;
+/** Each recent end of a worker delays the next one by this time. */
+const WORKER_AGAIN_MS = 300;
 /** The delay between a page closing and another page retrying its saved appends. */
 const KEPT_AFTER_MS = 100;
 /** Batches in this size range are transferred to the tab's own worker in a reusable buffer. */
@@ -56,7 +65,7 @@ const ONCE = ["truncateAfter", "redact", "reset"];
 /** A tab's connection to a log. Sends the calls to the leader, wherever that is. */
 export class Tab extends KnownOffsets {
   #opening;
-  #makeWorker;
+  #workers;
   #id = newId();
   /** @type {Worker | undefined} */
   #worker;
@@ -88,7 +97,6 @@ export class Tab extends KnownOffsets {
   #isWatching = false;
   /** The tab's id at "pagehide". Empty unless the page is closing. */
   #leavingId = "";
-  #wasOpen = false;
   #sender = newId();
   /** The reusable buffer for large batches. Its length is 0 while it is transferred to the worker. */
   #handed = new ArrayBuffer(0);
@@ -110,12 +118,6 @@ export class Tab extends KnownOffsets {
    * @throws {ProglogError}
    */
   static async open(opening, makeWorker) {
-    if (typeof Worker === "undefined") {
-      throw new ProglogError("Unsupported", "this environment cannot start Web Workers; in Node.js, import proglog/node instead");
-    }
-    if (!navigator.locks || typeof BroadcastChannel === "undefined") {
-      throw new ProglogError("Unsupported", "this page has no access to Web Locks; use a current browser, and https or localhost");
-    }
     const tab = new Tab(opening, makeWorker);
     const opened = new Promise((/** @type {(value: void) => void} */ resolve, reject) => {
       tab.#opened = (error) => (error ? reject(error) : resolve());
@@ -143,7 +145,7 @@ export class Tab extends KnownOffsets {
   constructor(opening, makeWorker) {
     super();
     this.#opening = opening;
-    this.#makeWorker = makeWorker;
+    this.#workers = new Workers(makeWorker);
   }
 
   /** @returns {Role} */
@@ -202,16 +204,8 @@ export class Tab extends KnownOffsets {
     await this.nextChange(signal);
   }
 
-  /**
-   * Runs a task while no other tab runs it.
-   *
-   * @param {string} lock
-   * @param {AbortSignal} signal
-   * @param {() => Promise<void>} run
-   */
-  async alone(lock, signal, run) {
-    await navigator.locks.request(lock, { signal }, run);
-  }
+  /** Runs a task while no other tab runs it. */
+  alone = alone;
 
   /**
    * Joins a channel between the tabs until the signal is aborted. Returns a function that posts to the other members.
@@ -240,6 +234,7 @@ export class Tab extends KnownOffsets {
     this.#ended = reason;
     this.#lifecycle.abort();
     this.#disconnect();
+    this.#workers.end();
     this.#opened(reason);
     this.#waiting.forEach(({ reject }) => reject(reason));
     this.#waiting.clear();
@@ -260,7 +255,7 @@ export class Tab extends KnownOffsets {
     // first, but is short so that newer records do not get ahead.
     addEventListener("storage", ({ key, newValue }) => newValue && isKept(this.name, key) && setTimeout(appendKept, KEPT_AFTER_MS, this), { signal });
     const comeBack = () => {
-      if (!this.#worker) void this.#connect().catch((error) => this.end(error));
+      if (this.connection.aborted) void this.#connect().catch((error) => this.end(error));
     };
     document.addEventListener("visibilitychange", () => this.#show(), { signal });
     // Save again on this later event, because Firefox may abort a closing tab's "pagehide" listener.
@@ -289,19 +284,18 @@ export class Tab extends KnownOffsets {
 
   /** Reports this page's visibility to its worker and to the leader. */
   #show() {
-    // If `Log.open` was called in a worker, there is no `document`. Report "visible" then, so that this tab never
-    // yields the lock.
-    const isVisible = typeof document === "undefined" || document.visibilityState === "visible";
-    this.#worker?.postMessage({ call: "show", args: [isVisible] });
+    // No other tab waits for a log in memory, so it need not rest.
+    this.#worker?.postMessage({ call: "show", args: [!isHidden() || Boolean(this.#opening.isInMemory)] });
     // Sync buffered records now, because the browser may freeze or discard a hidden page at any time.
-    if (!isVisible && this.#isOwn && this.#leader) this.call("sync", []).catch(() => {});
+    if (isHidden() && this.#isOwn && this.#leader) this.call("sync", []).catch(() => {});
     this.#hello();
   }
 
-  async #connect() {
+  /** @param {number} [ms] delays the start of the worker */
+  async #connect(ms) {
     const connection = new AbortController();
     this.#connection = connection;
-    this.#startWorker(connection.signal);
+    this.#startWorker(connection.signal, ms);
     const { name } = this.#opening;
     const id = this.#id;
     // Take the tab's lock before contacting the leader, which waits on the same lock to detect that the tab is gone.
@@ -334,48 +328,51 @@ export class Tab extends KnownOffsets {
     this.#id = newId();
   }
 
-  /** @param {AbortSignal} signal */
-  #startWorker(signal) {
+  /** @param {AbortSignal} signal @param {number} [ms] a delay */
+  #startWorker(signal, ms) {
+    if (ms) return void setTimeout(() => signal.aborted || this.#startWorker(signal), ms);
     let worker;
     try {
-      worker = this.#makeWorker();
+      worker = this.#workers.start();
     } catch (error) {
       return this.end(workerFailed(`${error}`));
     }
     this.#worker = worker;
     worker.addEventListener("message", ({ data }) => {
-      if (worker === this.#worker) this.#told(data, signal);
+      if (worker === this.#worker) this.#told(data, worker, signal);
     });
     worker.addEventListener("error", ({ message }) => {
-      if (worker === this.#worker) this.end(workerFailed(message));
+      if (worker === this.#worker) this.#workerEnded(signal, workerFailed(message));
     });
-    worker.postMessage({ call: "open", args: [this.#opening] });
-    if (this.#wasOpen) this.#watchSiteData();
     this.#show();
-  }
-
-  #watchSiteData() {
-    if (!this.#opening.isInMemory) this.#worker?.postMessage({ call: "watch", args: [this.name] });
+    worker.postMessage({ call: "open", args: [this.#opening] });
   }
 
   /**
    * Handles a message from this tab's worker.
    *
    * @param {any} said
+   * @param {Worker} worker
    * @param {AbortSignal} signal
    */
-  #told(said, signal) {
+  #told(said, worker, signal) {
     if (said.started) {
       // No event reports a worker's end, so wait for the lock that the worker holds while it lives.
       const ended = navigator.locks.request(scope(this.#opening.name, "worker", said.started), { signal }, () => {
-        if (!signal.aborted) this.#workerEnded(signal);
+        if (worker === this.#worker) this.#workerEnded(signal);
       });
       ended.catch(() => {});
+      if (said.needsSpare && !this.#opening.isInMemory) this.#workers.keepSpare(this.#opening.wasmUrl);
       this.#canLead = true;
       if (!this.#leader) this.#live();
       this.#hello();
     } else if (said.failed) {
-      this.end(receiveError(said.failed));
+      this.#workerEnded(signal, receiveError(said.failed));
+    } else if (said.hasLostStorage) {
+      // The page may have lost its locks too. If the site's data is being deleted, the delay lets the next worker see that.
+      this.#disconnect();
+      this.isShared = true;
+      this.#connect(WORKER_AGAIN_MS).catch((error) => this.end(error));
     } else if (said.isOpening) {
       this.#isOwn = true;
       this.#leader = "";
@@ -399,25 +396,29 @@ export class Tab extends KnownOffsets {
   }
 
   /**
-   * Replaces this tab's worker after it died. Ends the connection with an error if workers die too often.
+   * Replaces this tab's worker after it has died or failed. Ends the connection if another worker would not help.
    *
    * @param {AbortSignal} signal
+   * @param {ProglogError} [error]
    */
-  #workerEnded(signal) {
+  #workerEnded(signal, error) {
+    if (error && (error.kind !== "Io" || !this.#opening.wasOpen)) return this.end(error);
     const nowMs = performance.now();
-    this.#workersEndedMs = this.#workersEndedMs.filter((ms) => ms > nowMs - WORKERS_MAX_MS);
-    this.#workersEndedMs.push(nowMs);
-    if (this.#workersEndedMs.length >= WORKERS_MAX) {
-      return this.end(new ProglogError("Io", `the log's worker ended several times in a row; open "${this.#opening.name}" again`));
+    const earlier = this.#workersEndedMs.filter((ms) => ms > nowMs - WORKERS_MAX_MS);
+    this.#workersEndedMs = [...earlier, nowMs];
+    if (earlier.length + 1 >= WORKERS_MAX) {
+      error ??= new ProglogError("Io", `the log's worker ended several times in a row; open "${this.#opening.name}" again`);
+      if (!this.listener) return this.end(error);
     }
-    this.#worker?.terminate();
+    if (error && (this.#isOwn || !this.#leader)) this.listener?.fail?.(error);
+    this.#worker = void this.#worker?.terminate();
     if (this.#isOwn) {
       this.#leader = "";
       this.#isOwn = false;
     }
     this.#canLead = false;
     this.isShared = true;
-    this.#startWorker(signal);
+    this.#startWorker(signal, earlier.length * WORKER_AGAIN_MS);
     this.#hello();
   }
 
@@ -479,8 +480,8 @@ export class Tab extends KnownOffsets {
     // The import is done. Do not repeat it if the worker has to be started again.
     this.#opening.tar = undefined;
     // Start watching only now that the files exist, because missing files are treated as deleted site data.
-    if (!this.#wasOpen) this.#watchSiteData();
-    this.#wasOpen = true;
+    if (!this.#opening.wasOpen && !this.#opening.isInMemory) this.#worker?.postMessage({ call: "watch", args: [this.name] });
+    this.#opening.wasOpen = true;
     const unanswered = [...this.#waiting];
     this.listener?.rejoin();
     for (const [id, waiting] of unanswered) {
@@ -569,10 +570,10 @@ export class Tab extends KnownOffsets {
         return;
       }
       // Do not ping this tab's own worker: its end is detected through its lock.
-      if (this.#isOwn || !this.#worker) return this.#live();
+      if (this.#isOwn || this.connection.aborted) return this.#live();
       const nowMs = performance.now();
       if (nowMs - this.#heardMs < ASKED_AGAIN_MS) return;
-      this.#asked += 1;
+      if (this.#asked++ > 0) this.#worker?.postMessage({ call: "claim" });
       this.#hello();
       if (!this.#isSilent()) return;
       const reason = this.#silence();
@@ -601,34 +602,4 @@ export class Tab extends KnownOffsets {
     if (!this.#canLead && !this.#leader) return `the worker of the log "${name}" has not started within ${STARTED_MS_MAX / 1000} s`;
     return `the tab that has the log "${name}" has not answered for ${UNAVAILABLE_MS / 1000} s: it is suspended or busy`;
   }
-}
-
-/**
- * Starts a worker for one call that needs no open log.
- *
- * @param {() => Worker} makeWorker
- * @param {string} call
- * @param {any[]} args
- */
-export async function once(makeWorker, call, args) {
-  const worker = makeWorker();
-  try {
-    return await new Promise((resolve, reject) => {
-      worker.addEventListener("message", ({ data }) => {
-        if (data.error) reject(receiveError(data.error));
-        else resolve(data.result);
-      });
-      worker.addEventListener("error", ({ message }) => reject(workerFailed(message)));
-      worker.postMessage({ id: 0, call, args });
-    });
-  } finally {
-    worker.terminate();
-  }
-}
-
-/** @param {string | undefined} message */
-function workerFailed(message) {
-  const reason = message || "its script could not be loaded";
-  const advice = "if your bundler left it out or the page restricts scripts, import proglog/inline, or give the option workerUrl";
-  return new ProglogError("Io", `the log's worker failed: ${reason}; ${advice}`);
 }

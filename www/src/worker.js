@@ -4,9 +4,10 @@ import { Directory } from "../dist/proglog.js";
 import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
 import { Files, deleteFiles } from "./files.js";
-import { serve } from "./leading.js";
+import { checkFiles, serve } from "./leading.js";
 import { openFile } from "./open_file.js";
 import { OpenLog } from "./open_log.js";
+import { RestingLog } from "./resting_log.js";
 import { scope } from "./scope.js";
 
 /** How long a deletion waits for the log's lock. A tab that was just closed may hold it for a moment. */
@@ -14,11 +15,22 @@ const DELETED_WITHIN_MS = 1000;
 
 serve({
   remove: deleteLog,
-  async open(call, module) {
+  async open(call, module, enter) {
     const { name, options } = call;
-    const files = await Files.open(module.then(() => Directory), name);
-    const exports = await module;
-    return OpenLog.open(call, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options));
+    /** @param {boolean} isFirst */
+    const open = async (isFirst) => {
+      const leave = await enter();
+      try {
+        if (!isFirst) await checkFiles(name);
+        const files = await Files.open(module.then(() => Directory), name);
+        const [exports, tar] = [await module, isFirst ? call.tar : undefined];
+        return { log: await OpenLog.open({ ...call, tar }, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options)), leave };
+      } catch (error) {
+        leave();
+        throw error;
+      }
+    };
+    return new RestingLog(await open(true), () => open(false));
   },
 });
 

@@ -1,6 +1,7 @@
 // Keeps a user's replicas in a directory, which has a subdirectory for each of their logs. One process at a time can use it.
 
 import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
+import { statfs } from "node:fs/promises";
 import { join, resolve } from "node:path";
 
 import { invalid } from "../check.js";
@@ -22,7 +23,8 @@ export async function homeOf({ directory, user = "", wasmUrl }) {
   if (directory === undefined) throw invalid("a replica in Node.js needs the option `directory`; give the path where it is stored");
   checkDirectory(directory);
   const path = join(resolve(directory), await nameOf(user));
-  return { key: path, isExclusive: true, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
+  const space = () => statfs(path).then(({ blocks, bavail, bsize }) => ({ all: blocks * bsize, free: bavail * bsize }));
+  return { key: path, isExclusive: true, space, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
 }
 
 /**

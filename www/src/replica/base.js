@@ -3,6 +3,7 @@
 import { isBytes } from "../../frame.js";
 import { asArgument, checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
+import { onNetworkChange } from "../visibility.js";
 import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
@@ -73,6 +74,8 @@ export class ReplicaBase {
   #stops = new Set();
   /** The offset after the last confirmed record delivered to subscribers. */
   #seen = 0;
+  #isDownloaded = false;
+  #stopListening = () => {};
   /** @type {ProglogError | undefined} */
   #ended;
   /** @type {Promise<void> | undefined} */
@@ -98,6 +101,14 @@ export class ReplicaBase {
   /** The current status. The object keeps its identity until the status changes. */
   get status() {
     return this.#status.value;
+  }
+
+  /**
+   * Whether this device has ever had the whole stream. If not, an empty replica may only be not here yet. `status` changes
+   * with it.
+   */
+  get isDownloaded() {
+    return this.#isDownloaded;
   }
 
   /**
@@ -320,7 +331,7 @@ export class ReplicaBase {
    * @returns {Promise<void>}
    */
   close() {
-    this.#end(new ProglogError("Closed", "the replica is closed; open it again"), true);
+    this.#end(new ProglogError("Closed", "the replica is closed; open it again"), this.status.pending, true);
     return /** @type {Promise<void>} */ (this.#closed);
   }
 
@@ -335,7 +346,13 @@ export class ReplicaBase {
     const wish = this.#wish;
     [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];
     let hasNewLeader = false;
-    const listener = { hear: (/** @type {any} */ news) => this.#hear(news), rejoin: () => void (hasNewLeader = true), end: (/** @type {ProglogError} */ reason) => this.#end(reason) };
+    /** @type {import("../queue.js").Listener} */
+    const listener = {
+      hear: (news) => this.#hear(news),
+      rejoin: () => void (hasNewLeader = true),
+      fail: (error) => this.#fail(error),
+      end: (reason) => this.#end(reason, this.status.pending),
+    };
     client.listeners.set(wish.id, listener);
     try {
       await this.#ask("attach", { ...wish }, "create");
@@ -344,13 +361,16 @@ export class ReplicaBase {
       throw error;
     }
     listener.rejoin = () => {
-      // Stop reporting "live", because the new leader may take a while to resume syncing this replica.
-      if (this.#reported.state === "live") this.#show({ ...this.#reported, state: "catching-up" });
+      // The new leader may take a while to resume syncing this replica.
+      this.#doubtLive();
       this.#attach(wish, "leader");
     };
     // Attach again if the leader changed meanwhile, because the old leader may have handled the first attach.
     if (hasNewLeader) listener.rejoin();
-    for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, this.#networkChanged);
+    this.#stopListening = onNetworkChange(() => {
+      this.#doubtLive();
+      this.#attach(wish, "network");
+    });
     if (!isOnline) return this;
     if (this.status.state === "offline") this.#show({ ...this.#reported, state: "catching-up" });
     wish.isOnline = true;
@@ -359,7 +379,14 @@ export class ReplicaBase {
     return this;
   }
 
-  #networkChanged = () => this.#attach(this.#wish, "network");
+  #doubtLive() {
+    if (this.#reported.state === "live" && this.#wish.isOnline) this.#show({ ...this.#reported, state: "catching-up" });
+  }
+
+  /** @param {ProglogError} error */
+  #fail(error) {
+    this.#show({ pending: this.#reported.pending, state: "offline", error });
+  }
 
   /**
    * Registers this replica or a subscriber with the hub, or updates its settings.
@@ -377,7 +404,7 @@ export class ReplicaBase {
     (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });
       // The leader does not answer or cannot open the files. Report the error, and retry.
-      this.#show({ pending: this.#reported.pending, state: "offline", error });
+      this.#fail(error);
       if (!this.#ended) /** @type {any} */ (setTimeout(() => this.#attach(wish), 1000)).unref?.();
     });
   }
@@ -387,17 +414,23 @@ export class ReplicaBase {
     const [{ status, removed }, client] = [news, this.#client];
     // "offline" without an error only means that the hub has not yet received the request to connect.
     if (status?.state === "offline" && !status.error && this.#wish.isOnline) status.state = "catching-up";
-    if (status) return this.#show({ ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) });
+    if (status) {
+      const wasDownloaded = this.#isDownloaded;
+      // A leader of an earlier version does not say it.
+      this.#isDownloaded = news.isDownloaded ?? (wasDownloaded || status.state === "live");
+      const reported = { ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) };
+      return this.#show(reported, this.#isDownloaded !== wasDownloaded);
+    }
     // Wait one round trip before closing, so that the subscribers hear of the removal first.
-    if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed))).catch(() => {});
+    if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed), 0)).catch(() => {});
     return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId("r")));
   }
 
   /** Updates the status from the hub's report and this page's own errors. */
-  #show(reported = this.#reported) {
+  #show(reported = this.#reported, isNew = false) {
     this.#reported = reported;
     const error = [...this.#watches, reported, this.#codec].find(({ error }) => error)?.error;
-    if (!this.#ended) this.#status.set({ ...reported, error, ...this.#client.flags });
+    if (!this.#ended) this.#status.set({ ...reported, error, ...this.#client.flags }, isNew);
   }
 
   /** @param {{ frames: import("../../frame.js").Bytes[], sources?: string[], reset?: any }} changes */
@@ -435,13 +468,14 @@ export class ReplicaBase {
 
   /**
    * @param {ProglogError} reason
+   * @param {number} pending the final value of `status.pending`
    * @param {boolean} [isWanted]
    */
-  #end(reason, isWanted = false) {
+  #end(reason, pending, isWanted = false) {
     if (this.#ended) return;
     const client = this.#client;
     this.#ended = reason;
-    for (const type of ["online", "offline"]) globalThis.removeEventListener?.(type, this.#networkChanged);
+    this.#stopListening();
     this.#watches.forEach((watch) => watch.stop());
     this.#stops.forEach((stop) => stop());
     const detach = async () => {
@@ -453,7 +487,7 @@ export class ReplicaBase {
       await client.connection.call("detach", [this.#target, id]);
     };
     this.#closed = this.#queue.change(detach).catch(() => {}).then(() => client.release());
-    this.#status.set({ state: "offline", pending: isWanted ? this.status.pending : 0, error: isWanted ? undefined : reason, ...client.flags }, true);
+    this.#status.set({ state: "offline", pending, error: isWanted ? undefined : reason, ...client.flags }, true);
   }
 }
 

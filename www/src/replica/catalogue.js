@@ -8,6 +8,7 @@ import { encodeBatch } from "../../frame.js";
 import { sendError } from "../error.js";
 import { OwnLog } from "./logs.js";
 import { SYNC, openOrReplace } from "./open_files.js";
+import { FEED } from "./options.js";
 import { textOf } from "./records.js";
 
 /**
@@ -20,7 +21,19 @@ import { textOf } from "./records.js";
  * @property {boolean} [isHeld] whether the application has disconnected the replica
  */
 
-/** @typedef {Settings & { url?: string | undefined, pending?: number, refused?: number, stamp?: string }} Entry */
+/**
+ * For keeper.js. An entry whose name ends in `FEED` is a kept prefix, and has only `cursor`, `count` and `savedMs`.
+ *
+ * @typedef {object} Keeping
+ * @property {string} [bookmark] how far the replica has its stream; set once the feed has named it
+ * @property {true | undefined} [isBehind]
+ * @property {"deleted" | "expired" | "unknown" | undefined} [removal]
+ * @property {string | undefined} [cursor]
+ * @property {number} [count] how many streams the cursor stands for
+ * @property {number} [savedMs]
+ */
+
+/** @typedef {Settings & Keeping & { url?: string | undefined, pending?: number, refused?: number, stamp?: string }} Entry */
 
 /** Changes that are not urgent are collected for this long, then written together. */
 const SAVED_AFTER_MS = 500;
@@ -52,6 +65,11 @@ export class Catalogue {
   constructor(files, storage) {
     this.#files = files;
     this.#storage = storage;
+  }
+
+  /** The names of the replicas. */
+  get names() {
+    return [...this.entries.keys()].filter((name) => !name.endsWith(FEED));
   }
 
   /** @param {number} rank */
@@ -130,7 +148,7 @@ export class Catalogue {
   }
 
   #distrust() {
-    for (const entry of this.entries.values()) entry.stamp = "";
+    for (const entry of this.entries.values()) Object.assign(entry, { stamp: "", cursor: undefined });
     this.#stored &&= new Map();
     this.#mustRewrite = true;
   }

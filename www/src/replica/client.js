@@ -26,6 +26,7 @@ export class Client {
   /** @type {Promise<void> | undefined} */
   #closed;
   connection;
+  space;
   /** Fields that are added to every status. @type {{ isInMemory?: true }} */
   flags;
   /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../queue.js").Listener>} */
@@ -38,11 +39,13 @@ export class Client {
    * @returns {Promise<Client>}
    */
   static async take(home) {
-    const { key, connect } = home;
+    const { key, connect, fallback } = home;
+    if (fallback && clients.has(fallback.key)) return Client.take(fallback);
     const connected = clients.get(key) ?? connect().then((connection) => new Client(home, connection));
     clients.set(key, connected);
     connected.catch(() => clients.get(key) === connected && clients.delete(key));
-    const client = await connected;
+    const client = await connected.catch((error) => (fallback && error.kind === "Unsupported" ? undefined : Promise.reject(error)));
+    if (!client) return Client.take(/** @type {Home} */ (fallback));
     if (client.#isEnded) return Client.take(home);
     client.#users++;
     return client;
@@ -52,10 +55,11 @@ export class Client {
    * @param {Home} home
    * @param {Connection} connection
    */
-  constructor({ key, isExclusive, isInMemory }, connection) {
+  constructor({ key, isExclusive, isInMemory, space }, connection) {
     this.#key = key;
     this.#isExclusive = isExclusive;
     this.connection = connection;
+    this.space = space;
     this.flags = isInMemory ? { isInMemory } : {};
     // Never release an in-memory hub: stopping its worker would lose the records.
     if (isInMemory) this.#users++;
@@ -63,6 +67,7 @@ export class Client {
     connection.listener = {
       hear: (news) => listeners.get(news.id)?.hear(news),
       rejoin: () => listeners.forEach((listener) => listener.rejoin()),
+      fail: (reason) => listeners.forEach((listener) => listener.fail?.(reason)),
       end: (reason) => {
         this.#forget();
         listeners.forEach((listener) => listener.end(reason));

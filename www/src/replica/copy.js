@@ -48,6 +48,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
  * @property {number[][]} [redacted]
  * @property {number[] | undefined} [skipped] the offsets of records that were damaged on the server
+ * @property {number | undefined} [firstEnd] the stream's end when this device first saw it, until it has pulled that far
  * @property {number} epoch changes whenever subscribers need a reset
  */
 
@@ -63,6 +64,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @typedef {object} Removals
  * @property {string} revision
  * @property {number} lowestOffset
+ * @property {number} nextOffset
  * @property {{ id: string, offset: number, streamNextOffset: string, bytes: Bytes } | null} summary
  * @property {[number, number, number][]} gaps
  * @property {[number, number][]} [redacted] the first and last offsets of redacted records below `lowestOffset`
@@ -115,6 +117,8 @@ export class Copy {
     for (const { frame, id, offset } of records) if (id ? offset < state.floor : offset < state.trimmed) outbox.deadBytes += frame.length;
     if (!found && confirmed.next > 0) confirmed.cut(0);
     if (outbox.damage) this.#repair(outbox.damage, found);
+    // The confirmed log may have been replaced after damage.
+    if (confirmed.next < state.scanned && confirmed.next === 0) state.firstEnd = state.scanned;
     if (failure?.offset !== undefined) {
       state.erased = state.receipt.sequence;
       this.#cut(failure.offset, []);
@@ -151,6 +155,16 @@ export class Copy {
   /** The cursor at the end of the confirmed log. Its life (stream generation) is 0 if unknown. */
   get cursor() {
     return cursorOf(this.next, this.next >= this.state.lifeFrom ? this.state.life : undefined);
+  }
+
+  /** Says how far this copy has the stream, like a change of `/v1/changes`. Empty if that is unknown. */
+  get bookmark() {
+    return this.state.revision ? `${this.state.revision} ${this.cursor}` : "";
+  }
+
+  /** Whether this copy has ever had all of the stream. */
+  get isDownloaded() {
+    return this.recovery.phase !== "unseen" && this.next >= (this.state.firstEnd ?? 0);
   }
 
   /** How many records the server has not confirmed. */
@@ -273,6 +287,9 @@ export class Copy {
     const whole = frames.subarray(0, end);
     this.#confirmed.append(whole);
     if (isAtEnd) this.#confirmed.skipTo(offset, SKIPPED);
+    const wasShortened = isAtEnd && !this.isDownloaded;
+    if (isAtEnd || this.isDownloaded) state.firstEnd = undefined;
+    if (wasShortened) this.#save();
     // A device that has never pushed cannot have written any of these records.
     this.#recognize(state.sources.length > 0 ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
     return frames.subarray(end);
@@ -343,7 +360,7 @@ export class Copy {
    * @param {Removals} removals
    * @param {Passed} [passed]
    */
-  remove({ revision, lowestOffset, summary, gaps, redacted = [] }, passed) {
+  remove({ revision, lowestOffset, nextOffset, summary, gaps, redacted = [] }, passed) {
     const { state } = this;
     const start = Math.max(summary?.offset ?? 0, lowestOffset);
     let { erased } = state;
@@ -369,6 +386,7 @@ export class Copy {
     const lowest = isBehind ? start : Math.max(lowestOffset, Math.min(state.lowest, start));
     if (isBehind) Object.assign(state, { life: summary?.offset === start ? partsOf(summary.streamNextOffset).life : undefined, lifeFrom: start });
     Object.assign(state, { erased, redacted: redactedIn({ gaps, redacted }) });
+    if (this.recovery.phase === "unseen") state.firstEnd = nextOffset;
     this.recovery.see();
     if (isChanged || lowest !== state.lowest || passed) {
       if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
@@ -661,6 +679,7 @@ export class Copy {
    */
   #cut(offset, own) {
     const { state } = this;
+    if (this.isDownloaded) state.firstEnd = undefined;
     this.recovery.cut(own, state.source);
     if (Number(state.basis) > offset) Object.assign(state, { basis: offset, isBasisCut: true });
     Object.assign(state, { scanned: Math.min(state.scanned, offset), epoch: state.epoch + 1, life: undefined, revision: undefined });

@@ -2,26 +2,31 @@
 
 import { checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
-import { retryMs } from "../sending.js";
-import { isLate, varied, within } from "../waiting.js";
+import { onNetworkChange } from "../visibility.js";
+import { Background } from "./background.js";
 import { removals } from "./base.js";
 import { tokenOf } from "./callbacks.js";
 import { Client } from "./client.js";
-import { Drain } from "./drain.js";
-import { HOME_OPTIONS, checkReplicaOptions } from "./options.js";
+import { HOME_OPTIONS, checkReplicaOptions, targetOf } from "./options.js";
 import { Status } from "./status.js";
 
 /**
  * @typedef {Pick<import("./options.js").Options, "user" | "directory" | "memory" | "persist" | "wasmUrl" | "workerUrl" | "worker">
- *   & { token?: string | ((url: string) => string | undefined | Promise<string | undefined>) | undefined }} DeviceOptions
- *   `token` is used by every replica without its own token. If it is a function, it gets the stream's URL
+ *   & { token?: string | ((url: string) => string | undefined | Promise<string | undefined>) | undefined,
+ *   keep?: string | URL | (string | URL)[] | undefined }} DeviceOptions
+ *   `token` is used by every replica without its own token. If it is a function, it gets the stream's URL, or one of `keep`.
+ *   `keep` downloads all streams whose URLs begin with it, and keeps them current
  */
 
 /**
  * @typedef {object} DeviceStatus
  * @property {number} pending how many records of all replicas the server has not confirmed
  * @property {number} refused how many records all replicas have set aside
- * @property {ProglogError | undefined} error why some of the pending records cannot be sent or counted
+ * @property {ProglogError | undefined} error why some of the pending records cannot be sent or counted, or kept streams not downloaded
+ * @property {number} [kept] with `keep`: how many streams the server has below it, as far as known
+ * @property {number} [behind] with `keep`: how many replicas below it lack changes, or are not here yet
+ * @property {number} [removed] with `keep`: how many replicas below it have lost their streams
+ * @property {boolean} [isUpToDate] with `keep`: the server is connected, and no replica is behind
  * @property {true} [isInMemory]
  */
 
@@ -32,26 +37,31 @@ import { Status } from "./status.js";
  * @property {number} refused
  * @property {boolean} isOpen whether a tab has it open
  * @property {boolean} isConnected false if it was left disconnected; nothing is sent until the application connects it
- * @property {ProglogError | undefined} error why its records cannot be sent
+ * @property {ProglogError | undefined} error why its records cannot be sent, or its stream not downloaded
+ * @property {boolean} [isBehind] only if it is kept
+ * @property {"deleted" | "expired" | "unknown" | undefined} [removal] only if it is kept: why the server no longer gives its stream
  */
 
-/** How many closed replicas may send at once. A drain gives up its slot after `SLOW_MS`, so that it cannot block the others. */
-const DRAINS_MAX = 4;
-const SLOW_MS = 1000;
+/** @typedef {import("./overview.js").Listed} Listed */
+
+const EARLIER = "a tab with an earlier version of proglog has the replicas; reload or close it";
 
 /** All of a user's replicas. While a device is open, even closed replicas send their pending records. */
 export class DeviceBase {
   /** @type {Client} */
   #client = /** @type {any} */ (undefined);
-  #wish = { id: "", callbacks: /** @type {string[]} */ ([]) };
+  /** @type {Background} */
+  #background = /** @type {any} */ (undefined);
+  #wish = { id: "", callbacks: /** @type {string[]} */ ([]), keep: /** @type {import("./hub.js").Target[]} */ ([]) };
   #status = new Status(/** @type {DeviceStatus} */ ({ pending: 0, refused: 0, error: undefined }));
-  /** The replicas, by name. @type {Map<string, import("./overview.js").Listed>} */
+  /** The replicas, by name. @type {Map<string, Listed>} */
   #replicas = new Map();
-  /** @type {Map<string, Drain>} */
-  #drains = new Map();
-  #countedDrains = 0;
-  /** The replicas whose last drain has failed. `timer` is set during the pause. @type {Map<string, { count: number, error: ProglogError, timer?: any }>} */
-  #failures = new Map();
+  #sums = { pending: 0, refused: 0, kept: 0, behind: 0, removed: 0 };
+  /** The hub's errors that belong in the status, by name. @type {Map<string, ProglogError>} */
+  #errors = new Map();
+  /** One for each kept prefix. @type {import("./keeper.js").Feed[]} */
+  #feeds = [];
+  #stopListening = () => {};
   /** Resolves when the present leader has listed the replicas. @type {Promise<void>} */
   #listed = Promise.resolve();
   /** The error from listing the replicas, if that failed. @type {ProglogError | undefined} */
@@ -69,7 +79,7 @@ export class DeviceBase {
    * @param {(opened: Promise<any>) => void} resolve gets this device, once it is open
    */
   constructor(options, homeOf, resolve) {
-    checkOptions(options, "a device", ["token", ...HOME_OPTIONS]);
+    checkOptions(options, "a device", ["token", "keep", ...HOME_OPTIONS]);
     checkReplicaOptions(options);
     resolve(this.#open(options, homeOf));
   }
@@ -99,23 +109,26 @@ export class DeviceBase {
   async replicas() {
     await this.#current();
     if (this.#error) throw this.#error;
-    return Array.from(this.#replicas, ([name, { url, pending = 0, refused = 0, isOpen, isHeld }]) => {
-      return { url, pending, refused, isOpen, isConnected: Boolean(url) && !isHeld, error: this.#errorOf(name) };
+    return Array.from(this.#replicas, ([name, listed]) => {
+      const { url, pending = 0, refused = 0, isOpen, isHeld, isBehind = false, removal } = listed;
+      const error = this.#background.errorOf(name) ?? (listed.error && receiveError(listed.error));
+      return { url, pending, refused, isOpen, isConnected: Boolean(url) && !isHeld, error, ...(this.#keeps(listed) && { isBehind, removal }) };
     });
   }
 
   /**
-   * Resolves when every replica has been checked and none has a pending record.
+   * Resolves when every replica has been checked, none has a pending record, and the kept ones are up to date.
    *
    * @returns {Promise<void>}
    * @throws {ProglogError} "Closed" if it is closed first
    */
   async settled() {
-    for (await this.#current(); this.status.pending > 0 || this.status.error; await this.#current()) await this.#status.changed();
+    const isSettled = (/** @type {DeviceStatus} */ { pending, error, isUpToDate = true }) => pending === 0 && !error && isUpToDate;
+    for (await this.#current(); !isSettled(this.status); await this.#current()) await this.#status.changed();
   }
 
   /**
-   * Stops sending the records of closed replicas. Open replicas stay open.
+   * Stops sending the records of closed replicas, and downloading. Open replicas stay open.
    *
    * @returns {Promise<void>}
    */
@@ -129,19 +142,29 @@ export class DeviceBase {
    * @param {(options: any) => Promise<import("./options.js").Home>} homeOf
    */
   async #open(options, homeOf) {
-    const { token } = options;
-    await removals;
+    const { token, keep: urls = [] } = options;
+    const tokenFor = (/** @type {string} */ url) => tokenOf(typeof token === "function" ? () => token(url) : token);
+    const [keep] = await Promise.all([Promise.all([urls].flat().map((url) => targetOf(url, true))), removals]);
     const client = (this.#client = await Client.take(await homeOf(options)));
-    this.#wish = { id: client.newId(), callbacks: token ? ["token"] : [] };
-    const hear = (/** @type {any} */ { replicas, isAll, removed, call, target }) => {
-      if (call) return client.reply(target, call, () => tokenOf(typeof token === "function" ? () => token(target.url) : token));
-      if (isAll) this.#replicas.clear();
-      for (const [name, listed] of replicas) listed ? this.#replicas.set(name, listed) : this.#replicas.delete(name);
+    this.#background = new Background(client, tokenFor, () => this.#update());
+    this.#wish = { id: client.newId(), callbacks: token ? ["token"] : [], keep };
+    const hear = (/** @type {any} */ { replicas, feeds, isAll, removed, call, target }) => {
+      if (call) return client.reply(target, call, () => tokenFor(target.url));
+      const listed = new Map(replicas);
+      for (const name of isAll ? this.#replicas.keys() : []) if (!listed.has(name)) listed.set(name, undefined);
+      for (const [name, one] of listed) this.#note(name, one);
+      const wasFailing = this.#feeds.some(({ error }) => error);
+      this.#feeds = feeds ?? keep.map(() => ({ isUpToDate: false, error: { kind: "Unavailable", message: EARLIER } }));
+      if (wasFailing && !this.#feeds.some(({ error }) => error)) this.#background.retry();
       this.#update();
       if (removed) this.close();
     };
-    client.listeners.set(this.#wish.id, { hear, rejoin: () => this.#attach(), end: (reason) => this.#end(reason, reason) });
-    globalThis.addEventListener?.("online", this.#retryNow);
+    const fail = (/** @type {ProglogError} */ error) => ((this.#error = error), this.#update());
+    client.listeners.set(this.#wish.id, { hear, fail, rejoin: () => this.#attach(), end: (reason) => this.#end(reason, reason) });
+    this.#stopListening = onNetworkChange(() => {
+      this.#background.retry();
+      client.connection.call("wake device", []).catch(() => {});
+    });
     await this.#attach();
     if (this.#ended) throw this.#ended;
     return this;
@@ -150,7 +173,7 @@ export class DeviceBase {
   #attach() {
     // A leader from an earlier package version ignores this call and returns undefined.
     const attached = this.#client.connection.call("open device", [undefined, this.#wish]).then((isListed) => {
-      if (!isListed) throw new ProglogError("Unavailable", "a tab with an earlier version of proglog has the replicas; reload or close it");
+      if (!isListed) throw new ProglogError("Unavailable", EARLIER);
     });
     const note = (/** @type {any} */ error) => {
       if (this.#listed !== listed) return;
@@ -169,55 +192,42 @@ export class DeviceBase {
     if (this.#ended) throw this.#ended;
   }
 
-  /** @param {string} name */
-  #errorOf(name) {
-    const { error } = this.#replicas.get(name) ?? {};
-    return this.#failures.get(name)?.error ?? (error && receiveError(error));
+  /** @param {Listed | undefined} listed */
+  #keeps(listed) {
+    return this.#wish.keep.some(({ url }) => listed?.url?.startsWith(url));
+  }
+
+  /** @param {string} name @param {Listed | undefined} listed */
+  #note(name, listed) {
+    this.#add(this.#replicas.get(name), -1);
+    this.#add(listed, 1);
+    if (listed) this.#replicas.set(name, listed);
+    else this.#replicas.delete(name);
+    if (listed?.error && (listed.pending || (!listed.isOpen && !listed.removal))) this.#errors.set(name, receiveError(listed.error));
+    else this.#errors.delete(name);
+    this.#background.note(name, listed, this.#keeps(listed));
+  }
+
+  /** @param {Listed | undefined} listed @param {1 | -1} sign */
+  #add(listed, sign) {
+    const [sums, { pending = 0, refused = 0, isBehind, isHeld, removal }] = [this.#sums, { ...listed }];
+    sums.pending += sign * pending;
+    sums.refused += sign * refused;
+    if (!this.#keeps(listed)) return;
+    sums[removal ? "removed" : "kept"] += sign;
+    if (isBehind && !isHeld) sums.behind += sign;
   }
 
   /** Starts the drains that are due, and updates the status. */
   #update() {
     if (this.#ended) return;
-    let [pending, refused, error] = [0, 0, this.#error];
-    for (const [name, { timer }] of this.#failures) {
-      const listed = this.#replicas.get(name);
-      if ((!listed?.pending || listed.isOpen || listed.isHeld) && this.#failures.delete(name)) clearTimeout(timer);
-    }
-    for (const [name, listed] of this.#replicas) {
-      pending += listed.pending ?? 0;
-      refused += listed.refused ?? 0;
-      if (listed.pending || !listed.isOpen) error ??= this.#errorOf(name);
-    }
-    // Drain the replicas without a recorded failure first.
-    for (const name of this.#replicas.keys()) if (!this.#failures.has(name)) this.#drain(name);
-    for (const [name, { timer }] of this.#failures) if (!timer) this.#drain(name);
-    this.#status.set({ pending, refused, error, ...this.#client.flags });
+    if (!this.#error) this.#background.start();
+    const [{ pending, refused, ...kept }, feeds, [ofHub]] = [this.#sums, this.#feeds, this.#errors.values()];
+    const ofFeed = feeds.find(({ error }) => error)?.error;
+    const error = this.#error ?? this.#background.error ?? ofHub ?? (ofFeed && receiveError(ofFeed));
+    const isUpToDate = kept.behind === 0 && feeds.length > 0 && feeds.every(({ isUpToDate }) => isUpToDate);
+    this.#status.set({ pending, refused, error, ...(this.#wish.keep.length > 0 && { ...kept, isUpToDate }), ...this.#client.flags });
   }
-
-  /** Starts a replica's drain, if it needs one and a slot is free. @param {string} name */
-  #drain(name) {
-    const listed = this.#replicas.get(name);
-    if (!listed?.pending || !listed.url || listed.isOpen || listed.isHeld || this.#error) return;
-    if (this.#drains.has(name) || this.#countedDrains >= DRAINS_MAX) return;
-    const drain = new Drain(this.#client, { name, url: listed.url }, listed);
-    this.#drains.set(name, drain);
-    drain.onError = (error) => {
-      const { count = 0, timer } = this.#failures.get(name) ?? {};
-      clearTimeout(timer);
-      const failure = { count: count + 1, error, timer: /** @type {any} */ (undefined) };
-      failure.timer = setTimeout(() => ((failure.timer = undefined), this.#update()), varied(retryMs(count)));
-      this.#failures.set(name, failure);
-      drain.end();
-    };
-    const ended = drain.ended.then(() => (this.#drains.delete(name), this.#update()));
-    this.#countedDrains++;
-    void isLate(within({ signals: [], ms: SLOW_MS }, () => ended)).then(() => (this.#countedDrains--, this.#update()));
-  }
-
-  #retryNow = () => {
-    for (const failure of this.#failures.values()) failure.timer = clearTimeout(failure.timer);
-    this.#update();
-  };
 
   /**
    * @param {ProglogError} reason
@@ -227,12 +237,11 @@ export class DeviceBase {
     if (this.#ended) return;
     const client = this.#client;
     this.#ended = reason;
-    globalThis.removeEventListener?.("online", this.#retryNow);
-    for (const { timer } of this.#failures.values()) clearTimeout(timer);
+    this.#stopListening();
     client.listeners.delete(this.#wish.id);
-    const drained = Array.from(this.#drains.values(), (drain) => (drain.end(), drain.ended));
+    const drained = this.#background.end();
     const detached = client.connection.call("close device", [undefined, this.#wish.id]).catch(() => {});
-    this.#closed = Promise.all([detached, ...drained]).then(() => client.release());
+    this.#closed = Promise.all([detached, drained]).then(() => client.release());
     this.#status.set({ ...this.status, error }, true);
   }
 }

@@ -1,7 +1,8 @@
 // A drain keeps a closed replica connected until the server has its pending records. Closing a replica starts a drain,
-// and a device starts one for each replica that needs it.
+// and a device starts one for each replica that needs it. A device also starts *downloads*, which last until it ends them.
 
 import { receiveError } from "../error.js";
+import { onNetworkChange } from "../visibility.js";
 import { tokenOf } from "./callbacks.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
@@ -13,6 +14,7 @@ export class Drain {
   #client;
   #target;
   #wish;
+  #stopListening;
   /** @type {any} */
   #timer;
   /** @type {number | undefined} */
@@ -31,24 +33,24 @@ export class Drain {
   /**
    * @param {import("./client.js").Client} client
    * @param {import("./hub.js").Target} target
-   * @param {import("./catalogue.js").Settings} settings
+   * @param {import("./catalogue.js").Settings & { isDownload?: boolean }} settings
    * @param {import("./options.js").Options["token"]} [token] defaults to the device's token
    */
-  constructor(client, target, { create, revive, resends = false }, token) {
+  constructor(client, target, { create, revive, resends = false, isDownload = false }, token) {
     this.#client = client;
     this.#target = target;
     // Advertise `resend`, or a leader from an earlier package version would set lost records aside.
     const callbacks = [...(token ? ["token"] : []), ...(resends ? ["resend"] : [])];
-    const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, callbacks, create, revive, resends });
+    const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, isDownload, callbacks, create, revive, resends });
     const hear = (/** @type {any} */ { status, call, name }) => {
       if (call) return client.reply(target, call, async () => (name === "token" ? tokenOf(token) : Promise.reject(new Error("the replica is closed"))));
       if (!status) return this.end();
       if (status.pending !== this.#pending) this.#progress(status.pending);
       if (status.error) this.#fail(receiveError(status.error));
-      if (status.pending === 0) this.end();
+      if (status.pending === 0 && !isDownload) this.end();
     };
     client.listeners.set(wish.id, { hear, rejoin: () => this.#attach("leader"), end: () => this.end() });
-    globalThis.addEventListener?.("online", this.#networkChanged);
+    this.#stopListening = onNetworkChange(() => void this.#attach("network"));
     this.#progress();
     this.begun = this.#attach();
   }
@@ -57,12 +59,10 @@ export class Drain {
     const { id } = this.#wish;
     if (!this.#client.listeners.delete(id)) return;
     clearTimeout(this.#timer);
-    globalThis.removeEventListener?.("online", this.#networkChanged);
+    this.#stopListening();
     const finish = () => (this.#stall(), this.#finish());
     this.begun.then(() => this.#client.connection.call("detach", [this.#target, id])).then(finish, finish);
   }
-
-  #networkChanged = () => void this.#attach("network");
 
   /** @param {"network" | "leader"} [cause] */
   async #attach(cause) {

@@ -4,9 +4,11 @@
 // Only appends and removals block later calls. Each tab is responsible for ordering its own calls to a replica.
 
 import { ProglogError, sendError } from "../error.js";
+import { Calls } from "./calls.js";
 import { Catalogue } from "./catalogue.js";
 import { Link } from "./link.js";
 import { APPEND, CALL, IDLE, OpenFiles } from "./open_files.js";
+import { serverOf } from "./options.js";
 import { Overview } from "./overview.js";
 import { CONFIRMED, OUTBOX, REMOVED, Session } from "./session.js";
 
@@ -38,11 +40,18 @@ export class Hub {
    * @param {number} [openMax] how many replicas may have open files
    */
   constructor(storage, openMax) {
-    const files = new OpenFiles(storage, openMax);
+    const [files, calls] = [new OpenFiles(storage, openMax), new Calls()];
     this.#storage = storage;
     this.#catalogue = new Catalogue(files, storage);
-    this.#overview = new Overview(this.#catalogue, this.#sessions, { names: storage.names, stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) });
-    this.#surroundings = { files, devices: this.#overview.devices, linkOf: (url) => this.#linkOf(url), changed: (session) => this.#changed(session) };
+    this.#overview = new Overview(this.#catalogue, this.#sessions, { names: storage.names, stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) }, calls);
+    this.#surroundings = {
+      files,
+      calls,
+      devices: this.#overview.devices,
+      linkOf: (url) => this.#linkOf(url),
+      changed: (session) => this.#changed(session),
+      closed: (session) => void this.#noteResting(session),
+    };
   }
 
   /**
@@ -59,16 +68,19 @@ export class Hub {
       case "remove":
         return (this.#removal = this.#remove(args[0]).finally(() => (this.#removal = undefined)));
       case "reply":
-        return this.#sessions.get(target.name)?.calls.get(first)?.settle(second);
+        return this.#surroundings.calls.settle(first, second);
       case "leave":
-        for (const { handles } of [...this.#sessions.values(), { handles: this.#overview.devices }]) {
+        this.#overview.detach((device) => device.post === post);
+        for (const { handles } of this.#sessions.values()) {
           for (const handle of handles.values()) if (handle.post === post) handles.delete(handle.id);
         }
         return this.#sessions.forEach((session) => session.update());
       case "open device":
         return later(this.#overview.attach({ ...first, post }));
+      case "wake device":
+        return this.#overview.restartFeeds();
       case "close device":
-        this.#overview.devices.delete(first);
+        this.#overview.detach(({ id }) => id === first);
         return this.#sessions.forEach((session) => session.update());
       default:
         return target && later(this.#with(target, (session) => this.#ask(session, call, first, second, post)));
@@ -107,10 +119,20 @@ export class Hub {
   /** Does nothing: a replica opens its logs again by itself. */
   async reopen() {}
 
+  /** @param {boolean} isVisible */
+  show(isVisible) {
+    this.#surroundings.files.show(isVisible);
+  }
+
+  /** @param {Post} post @param {boolean} isVisible */
+  showTab(post, isVisible) {
+    this.#surroundings.calls.show(post, isVisible);
+  }
+
   /** Closes the hub. Waiting calls get no answer, so their tabs retry them with the next leader. */
   async close() {
     this.#isClosed = true;
-    this.#overview.devices.clear();
+    this.#overview.detach(() => true);
     await Promise.all([...Array.from(this.#sessions.values(), (session) => session.close()), ...this.#closing.values()]);
     this.#sessions.clear();
     // Ignore errors: every entry that matters was saved before its append.
@@ -163,13 +185,14 @@ export class Hub {
   async #attach(session, handle, cause) {
     const { handles } = session;
     const known = handles.get(handle.id);
-    session.mayCreate ||= cause === "create";
+    session.mayCreate ||= cause === "create" || Boolean(handle.isDownload && this.#catalogue.entries.get(session.name)?.isBehind);
     handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
     // Disconnecting a replica also stops its drains.
     const { isHeld } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
     for (const { id, post, isClosed } of handles.values()) if (isHeld && isClosed && handles.delete(id)) post({ news: { id, isHeld } });
+    if (cause === "network" && session.url) this.#linkOf(session.url).hurry();
     session.update(handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed)));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
@@ -220,20 +243,20 @@ export class Hub {
   #changed(session) {
     const { name, url, replicas, handles } = session;
     if (session.isLoaded && replicas.length > 0) {
-      const isSending = [...handles.values()].some(({ isClosed }) => isClosed);
+      const isSending = [...handles.values()].some(({ isClosed, isDownload }) => isClosed && !isDownload);
       this.#catalogue.note(name, { url, ...settingsOf(replicas), ...(isSending && { isHeld: false }) });
     }
-    this.#overview.tell(name);
+    this.#overview.note(session);
     // Deferred, so that the session is not closed inside one of its own tasks.
     if (handles.size === 0) queueMicrotask(() => this.#closeIfUnused(session));
   }
 
   /** @param {Session} session */
   #closeIfUnused(session) {
-    const { name, copy, isUsable } = session;
+    const { name, isUsable } = session;
     if (session.users + session.handles.size > 0 || this.#sessions.get(name) !== session || this.#isClosed) return;
     this.#sessions.delete(name);
-    if (isUsable) this.#catalogue.note(name, { pending: copy.unsent, refused: copy.refused.length });
+    if (isUsable) this.#noteContents(session);
     const closing = session.close().then(async () => {
       const stamp = isUsable && (await this.#storage.stamp(name + OUTBOX).catch(() => undefined));
       if (this.#closing.get(name) !== closing) return;
@@ -241,12 +264,30 @@ export class Hub {
       if (stamp && !this.#sessions.has(name)) this.#catalogue.note(name, { stamp });
     });
     this.#closing.set(name, closing);
-    this.#overview.tell(name);
+    this.#overview.tell([name]);
+  }
+
+  /** Notes the count of a closed replica that still waits to send, so that the next start need not open it. @param {Session} session */
+  async #noteResting(session) {
+    const isResting = () => session.isUsable && !session.hasOpenFiles && session.users + session.replicas.length === 0 && !this.#isClosed;
+    if (!isResting()) return;
+    // Let the files close first.
+    await undefined;
+    const stamp = await this.#storage.stamp(session.name + OUTBOX).catch(() => undefined);
+    if (stamp && isResting() && this.#sessions.get(session.name) === session) this.#noteContents(session, { stamp });
+  }
+
+  /** @param {Session} session @param {{ stamp?: string }} [more] */
+  #noteContents({ name, copy }, more) {
+    const { bookmark, isBehind, removal } = this.#catalogue.entries.get(name) ?? {};
+    // After damage, the copy may have lost records that the feed will not name again.
+    const kept = bookmark !== undefined && { bookmark: copy.bookmark, isBehind: isBehind ?? ((!copy.bookmark && copy.recovery.hasStream && !removal) || undefined) };
+    this.#catalogue.note(name, { pending: copy.unsent, refused: copy.refused.length, ...kept, ...more });
   }
 
   /** @param {string} url of a stream */
   #linkOf(url) {
-    const server = url.slice(0, url.indexOf("/v1/stream/"));
+    const server = serverOf(url);
     const link = this.#links.get(server) ?? new Link();
     this.#links.set(server, link);
     return link;
@@ -271,7 +312,8 @@ export class Hub {
       if (prefix) await catalogue.load(CALL);
     } finally {
       catalogue.drop(prefix);
-      this.#overview.tell(prefix);
+      this.#overview.tell([prefix]);
+      this.#overview.restartFeeds();
     }
     await catalogue.save(CALL);
   }

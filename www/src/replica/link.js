@@ -1,8 +1,8 @@
 // Shares the few connections that a browser allows to a server among any number of replicas.
 //
 // One *live* connection carries the notices of all streams. A stream with a large backlog moves to its own connection
-// until it has caught up. At most two large downloads and two large uploads run at a time, so that one of the browser's
-// six connections is always free for small requests.
+// until it has caught up, and a device's downloads share one. At most two downloads and two large uploads run at a time,
+// so that the browser's six connections are enough.
 
 import { Slots } from "../waiting.js";
 import { Connection } from "./connection.js";
@@ -19,6 +19,8 @@ const TOKENS_BYTES_MAX = 1 << 20;
 const NAME_BYTES_MAX = 1024;
 /** How long an unfollowed stream may stay in a request before the request is restarted without it. */
 const TIDIED_AFTER_MS = 1000;
+/** For this long after a page is shown or the network changes, a working network is noticed within two seconds. */
+const HURRIED_MS = 30_000;
 
 export class Link {
   /** The replicas that are connected. @type {Set<import("./session.js").Session>} */
@@ -37,6 +39,16 @@ export class Link {
   #dueMs = Infinity;
   /** The earliest time of the next reconnect. Each reconnect delays the next by 1 ms per stream that it rereads. */
   #calmMs = 0;
+  #hurriedMs = performance.now();
+
+  /** Whether the user is probably waiting for this server. A new link counts too, as a shown page may be a new leader. */
+  get isHurried() {
+    return performance.now() < this.#hurriedMs + HURRIED_MS;
+  }
+
+  hurry() {
+    this.#hurriedMs = performance.now();
+  }
 
   /**
    * @param {Follower} follower
@@ -90,7 +102,7 @@ export class Link {
       if (++count > STREAMS_MAX || (bytes += token.text?.length ?? 0) > TOKENS_BYTES_MAX) [live, count, bytes] = [live + 1, 1, 0];
       // Give an overlong stream name its own connection, because the server would reject the whole request.
       const isInvalid = stream.length > NAME_BYTES_MAX / 3 && new TextEncoder().encode(stream).length > NAME_BYTES_MAX;
-      const key = isLarge || isInvalid ? `alone ${stream}` : `live ${live} ${this.isOld ? token.text : ""}`;
+      const key = isLarge || isInvalid ? `alone ${stream}` : `${follower.isDownload() ? "downloads" : "live"} ${live} ${this.isOld ? token.text : ""}`;
       if (!groups.get(key)?.push(follower)) groups.set(key, [follower]);
     }
     return groups;

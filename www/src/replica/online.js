@@ -58,7 +58,8 @@ export class Online {
     this.syncing = new Syncing(session.copy, () => {
       const handles = [...session.handles.values()];
       const { create, revive } = session.replicas.find(({ create }) => create) ?? handles.find(({ create }) => create) ?? {};
-      return { create, revive, isAwaited: session.replicas.length === 0 && handles.some(({ resends }) => resends) };
+      const hasWritten = session.copy.state.sources.length + session.copy.pending.length > 0;
+      return { create, revive, isAwaited: hasWritten && session.replicas.length === 0 && handles.some(({ resends }) => resends) };
     });
     link.sessions.add(session);
     void this.#follow(0);
@@ -199,6 +200,7 @@ export class Online {
       token,
       remote: this.#remote(token),
       isOpen: () => this.#session.replicas.length > 0,
+      isDownload: () => [...this.#session.handles.values()].every(({ isDownload }) => isDownload),
       begin() {
         const feed = syncing.connect();
         ({ notices } = feed);

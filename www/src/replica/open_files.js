@@ -2,6 +2,7 @@
 // each open file, and opening takes time, so only a few logs are open at once.
 
 import { sendError } from "../error.js";
+import { REST_AFTER_MS } from "../visibility.js";
 
 /** @typedef {import("./logs.js").Place} Place */
 
@@ -38,7 +39,7 @@ const OPENING_MAX = [4, 3, 2, 1];
  */
 const IDLE_AFTER_MS = 200;
 const OPEN_MAX = 8;
-/** An owner's files are closed after this idle time, except for the `KEPT` most recently used owners. */
+/** An owner's files are closed after this idle time, except for the `KEPT` most recently used owners of a visible tab. */
 const UNUSED_MS = 2000;
 const KEPT = 3;
 
@@ -58,6 +59,7 @@ export class OpenFiles {
   /** @type {any} */
   #timer;
   #isEnded = false;
+  #isVisible = true;
   /** Set until `IDLE_AFTER_MS` have passed. @type {any} */
   #starting = setTimeout(() => ((this.#starting = undefined), this.#openNext()), IDLE_AFTER_MS);
 
@@ -108,6 +110,13 @@ export class OpenFiles {
     await this.#opening.get(owner.name);
   }
 
+  /** A hidden tab closes all files soon after their use, because it may be suspended. @param {boolean} isVisible */
+  show(isVisible) {
+    const wasVisible = this.#isVisible;
+    this.#isVisible = isVisible;
+    if (wasVisible && !isVisible) for (const owner of this.#open.keys()) this.#close(owner);
+  }
+
   /** Closes all files, and opens none again. */
   async end() {
     this.#isEnded = true;
@@ -155,10 +164,11 @@ export class OpenFiles {
   }
 
   #closeUnused() {
-    const unusedMs = performance.now() - UNUSED_MS;
-    for (const [owner, { usedMs }] of this.#open) if (this.#open.size > KEPT && usedMs <= unusedMs) this.#close(owner);
+    const [kept, ms] = this.#isVisible ? [KEPT, UNUSED_MS] : [0, REST_AFTER_MS];
+    const unusedMs = performance.now() - ms;
+    for (const [owner, { usedMs }] of this.#open) if (this.#open.size > kept && usedMs <= unusedMs) this.#close(owner);
     clearTimeout(this.#timer);
-    this.#timer = this.#open.size > KEPT ? setTimeout(() => this.#closeUnused(), UNUSED_MS / 2) : undefined;
+    this.#timer = this.#open.size > kept ? setTimeout(() => this.#closeUnused(), ms / 2) : undefined;
     this.#timer?.unref?.();
   }
 

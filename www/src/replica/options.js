@@ -50,6 +50,8 @@ import { digest } from "../digest.js";
  * @property {() => Promise<Connection>} connect
  * @property {boolean} [isExclusive] whether an open hub locks out other processes and keeps this process alive
  * @property {boolean} [isInMemory]
+ * @property {Home} [fallback] is used if this one is unsupported
+ * @property {() => Promise<{ all: number, free: number } | undefined>} [space] in bytes
  */
 
 /** The options that say where a user's replicas are. */
@@ -57,13 +59,23 @@ export const HOME_OPTIONS = ["user", "directory", "memory", "persist", "wasmUrl"
 const OPTIONS = ["token", "type", "create", "revive", "online", "rebase", "resend", ...HOME_OPTIONS];
 const LIMITS = { retainBytes: "stream-retain-bytes", retainSeconds: "stream-retain-seconds", ttlSeconds: "stream-ttl" };
 
+/** Ends the name of a kept prefix in the catalogue. */
+export const FEED = ".feed";
+/** Is between the server and the name in a stream's URL. */
+export const STREAMS = "/v1/stream/";
+
+/** @param {string} url of a stream */
+export function serverOf(url) {
+  return url.slice(0, url.indexOf(STREAMS));
+}
+
 /** Hashes a text into a file name that does not reveal it. @param {string} text */
 export async function nameOf(text) {
   return (await digest(text)).slice(0, 32);
 }
 
-/** @param {string | URL} given */
-export async function targetOf(given) {
+/** @param {string | URL} given @param {boolean} [isPrefix] */
+export async function targetOf(given, isPrefix = false) {
   let url = "";
   try {
     const { origin, pathname, username } = new URL(given, globalThis.location?.href);
@@ -71,6 +83,10 @@ export async function targetOf(given) {
     if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
   } catch {
     // `url` stays empty, and is rejected below.
+  }
+  if (isPrefix) {
+    if (!/^https?:.*\/v1\/stream\//.test(url) || url.endsWith("*")) throw invalid("`keep` must be the beginning of the streams' URLs, like https://logs.example/v1/stream/notes/");
+    return { url, name: (await nameOf(url)) + FEED };
   }
   if (!/^https?:.*\/v1\/stream\/./.test(url)) throw invalid("the URL is not that of a stream; give one like https://logs.example/v1/stream/NAME");
   return { url, name: await nameOf(url) };

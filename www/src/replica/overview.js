@@ -2,6 +2,8 @@
 
 import { sendError } from "../error.js";
 import { retryMs } from "../sending.js";
+import { Slots } from "../waiting.js";
+import { Keeper } from "./keeper.js";
 import { CALL } from "./open_files.js";
 import { OUTBOX } from "./session.js";
 
@@ -10,8 +12,11 @@ import { OUTBOX } from "./session.js";
 /**
  * A replica's state, as reported to a device.
  *
- * @typedef {Omit<import("./catalogue.js").Entry, "stamp"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
+ * @typedef {Omit<import("./catalogue.js").Entry, "stamp" | "bookmark"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
  */
+
+/** How many replicas' files are looked at in parallel. */
+const CHECKED_AT_ONCE = 16;
 
 export class Overview {
   /** @type {Map<string, Handle>} */
@@ -19,6 +24,9 @@ export class Overview {
   #catalogue;
   #sessions;
   #outboxes;
+  #calls;
+  /** By the names of their prefixes. @type {Map<string, Keeper>} */
+  #keepers = new Map();
   /** Resolves once the catalogue has been checked against the files. @type {Promise<void> | undefined} */
   #checked;
   /** Why outboxes could not be read, by name. @type {Map<string, import("../error.js").SentError>} */
@@ -31,46 +39,90 @@ export class Overview {
    * @param {Map<string, import("./session.js").Session>} sessions
    * @param {Pick<import("./open_files.js").Storage, "names" | "stamp"> & { look: (name: string) => Promise<void> }} outboxes `stamp` and
    *   `look` take the name of a replica. `look` counts its pending records
+   * @param {import("./calls.js").Calls} calls
    */
-  constructor(catalogue, sessions, outboxes) {
+  constructor(catalogue, sessions, outboxes, calls) {
+    this.#calls = calls;
     this.#catalogue = catalogue;
     this.#sessions = sessions;
     this.#outboxes = outboxes;
   }
 
-  /** Sends the list of all replicas to a device, then resolves to true. @param {Handle} device */
+  /** Sends the list of all replicas to a device. Then resolves to true. @param {Handle} device */
   async attach(device) {
     this.devices.set(device.id, device);
     const checked = (this.#checked ??= this.#check());
     checked.catch(() => (this.#checked = undefined));
     await checked;
-    const replicas = Array.from(this.#catalogue.entries.keys(), (name) => [name, this.#listed(name)]);
+    const hub = { catalogue: this.#catalogue, sessions: this.#sessions, givers: this.#givers, tell: (/** @type {string[]} */ names) => this.tell(names, true) };
+    for (const prefix of device.keep ?? []) {
+      if (!this.#keepers.has(prefix.name) && this.devices.has(device.id)) this.#keepers.set(prefix.name, new Keeper(prefix, hub)).get(prefix.name)?.start();
+    }
+    const replicas = this.#catalogue.names.map((name) => [name, this.#listed(name)]);
     this.#told.clear();
-    device.post({ news: { id: device.id, replicas, isAll: true } });
+    device.post({ news: { id: device.id, replicas, feeds: this.#feedsOf(device), isAll: true } });
     return true;
   }
 
-  /** Sends a replica's state to the devices, if it has changed. @param {string} name */
-  tell(name) {
+  /** Forgets some devices, and the prefixes that only they keep. @param {(device: Handle) => boolean} isGone */
+  detach(isGone) {
+    for (const device of this.devices.values()) if (isGone(device)) this.devices.delete(device.id);
+    for (const keeper of this.#keepers.values()) {
+      const devices = this.#keeping(keeper);
+      this.#calls.check(keeper, devices);
+      if (devices.length === 0 && this.#keepers.delete(keeper.name)) keeper.end();
+    }
+  }
+
+  /** Asks the feeds anew, after a change of the network or the removal of a replica. */
+  restartFeeds() {
+    this.#keepers.forEach((keeper) => keeper.start());
+    this.tell([], true);
+  }
+
+  /** @param {import("./session.js").Session} session has changed */
+  note(session) {
+    this.#keepers.forEach((keeper) => keeper.check(session));
+    this.tell([session.name]);
+  }
+
+  /** Sends the states of replicas to the devices, if they have changed. @param {string[]} names */
+  tell(names, hasNewFeeds = false) {
     if (this.devices.size === 0) return;
-    const listed = this.#listed(name);
-    const told = JSON.stringify(listed ?? null);
-    if (this.#told.get(name) === told) return;
-    this.#told.set(name, told);
-    for (const { id, post } of this.devices.values()) post({ news: { id, replicas: [[name, listed]] } });
+    const replicas = names.flatMap((name) => {
+      const listed = this.#listed(name);
+      const told = JSON.stringify(listed ?? null);
+      return this.#told.get(name) === told ? [] : (this.#told.set(name, told), [[name, listed]]);
+    });
+    if (replicas.length === 0 && !hasNewFeeds) return;
+    for (const device of this.devices.values()) device.post({ news: { id: device.id, replicas, feeds: this.#feedsOf(device) } });
   }
 
   /** Closes the device in all tabs, so that its token is no longer used. */
   dismiss() {
     for (const { id, post } of this.devices.values()) post({ news: { id, replicas: [], isAll: true, removed: true } });
-    this.devices.clear();
+    this.detach(() => true);
+  }
+
+  /** @param {Keeper} keeper */
+  #keeping(keeper) {
+    return [...this.devices.values()].filter(({ keep }) => keep?.some(({ name }) => name === keeper.name));
+  }
+
+  #givers = (/** @type {Keeper} */ keeper) => {
+    return this.#calls.givers(keeper, this.#keeping(keeper).filter(({ callbacks }) => callbacks?.includes("token")), () => ({ name: "token" }));
+  };
+
+  /** @param {Handle} device */
+  #feedsOf({ keep = [] }) {
+    return keep.map(({ name }) => this.#keepers.get(name)?.feed ?? { isUpToDate: false });
   }
 
   /** @param {string} name @returns {Listed | undefined} */
   #listed(name) {
     const [entry, session] = [this.#catalogue.entries.get(name), this.#sessions.get(name)];
     if (!entry) return undefined;
-    const { stamp, ...listed } = entry;
+    const { stamp, bookmark, ...listed } = entry;
     if (session?.isLoaded) this.#errors.delete(name);
     const counts = session?.isLoaded && { pending: session.copy.unsent, refused: session.copy.refused.length };
     return { ...listed, ...counts, isOpen: Number(session?.replicas.length) > 0, error: session?.error ?? this.#errors.get(name) };
@@ -81,9 +133,10 @@ export class Overview {
     const catalogue = this.#catalogue;
     await catalogue.load(CALL);
     const outboxes = (await this.#outboxes.names()).filter((name) => name.endsWith(OUTBOX) && name !== catalogue.name);
-    const names = new Set([...catalogue.entries.keys(), ...outboxes.map((name) => name.slice(0, -OUTBOX.length))]);
+    const names = new Set([...catalogue.names, ...outboxes.map((name) => name.slice(0, -OUTBOX.length))]);
     const isUrgent = (/** @type {string} */ name) => Number(!catalogue.entries.get(name)?.stamp || Boolean(catalogue.entries.get(name)?.pending));
-    for (const name of [...names].sort((a, b) => isUrgent(b) - isUrgent(a))) await this.#count(name, 0);
+    const [slots, { signal }] = [new Slots(CHECKED_AT_ONCE), new AbortController()];
+    await Promise.all([...names].sort((a, b) => isUrgent(b) - isUrgent(a)).map((name) => slots.run(signal, () => this.#count(name, 0))));
   }
 
   /** Brings a replica's entry up to date. Tries again while its outbox cannot be read. @param {string} name @param {number} failures */
@@ -91,17 +144,18 @@ export class Overview {
     const catalogue = this.#catalogue;
     try {
       const stamp = await this.#outboxes.stamp(name);
-      if (stamp === undefined && !this.#sessions.has(name)) catalogue.drop(name);
+      const isToCome = catalogue.entries.get(name)?.isBehind && !catalogue.entries.get(name)?.pending;
+      if (stamp === undefined && !this.#sessions.has(name) && !isToCome) catalogue.drop(name);
       if (stamp !== undefined && !catalogue.entries.has(name)) catalogue.note(name, {});
       if (stamp !== undefined && (!stamp || stamp !== catalogue.entries.get(name)?.stamp)) await this.#outboxes.look(name);
       this.#errors.delete(name);
     } catch (error) {
-      if (sendError(error).kind === "Closed") return catalogue.drop(name), this.tell(name);
+      if (sendError(error).kind === "Closed") return catalogue.drop(name), this.tell([name]);
       catalogue.note(name, {});
       this.#errors.set(name, sendError(error));
       const again = () => (this.devices.size > 0 ? void this.#count(name, failures + 1) : (this.#checked = undefined));
       /** @type {any} */ (setTimeout(again, retryMs(failures))).unref?.();
     }
-    this.tell(name);
+    this.tell([name]);
   }
 }

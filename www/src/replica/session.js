@@ -3,8 +3,6 @@
 
 import { Passing } from "../answer.js";
 import { ProglogError, sendError } from "../error.js";
-import { newId } from "../scope.js";
-import { within } from "../waiting.js";
 import { Copy } from "./copy.js";
 import { Online } from "./online.js";
 import { IDLE, SYNC, openOrReplace } from "./open_files.js";
@@ -21,6 +19,8 @@ import { valuesOf } from "./records.js";
  * @property {string} id
  * @property {boolean} [isOnline]
  * @property {boolean} [isClosed] whether the replica is closed, and only sends pending records; see drain.js
+ * @property {boolean} [isDownload] whether it is closed, and only catches up
+ * @property {import("./hub.js").Target[]} [keep] the prefixes that a device keeps
  * @property {string} [type] the content type that it expects
  * @property {string[]} [callbacks] the names of the callbacks that the application provided
  * @property {import("./copy.js").View} [view]
@@ -38,15 +38,15 @@ import { valuesOf } from "./records.js";
  *
  * @typedef {object} Surroundings
  * @property {import("./open_files.js").OpenFiles} files
+ * @property {import("./calls.js").Calls} calls
  * @property {(url: string) => import("./link.js").Link} linkOf
  * @property {Map<string, Handle>} devices the open devices, which supply tokens to replicas without their own
  * @property {(session: Session) => void} changed is called after each change of the status or the handles
+ * @property {(session: Session) => void} closed is called when its files are closed
  */
 
 export const [CONFIRMED, OUTBOX] = [".confirmed", ".outbox"];
 export const REMOVED = /** @type {const} */ ({ kind: "Closed", message: "the replica was removed; open it again" });
-/** Time limit for an application callback. On timeout, another tab's callback is tried. */
-const CALLBACK_MS_MAX = 20_000;
 /** If the logs cannot be opened, the next attempt is made after this time. */
 const RELOADED_MS = 1000;
 
@@ -57,8 +57,6 @@ export class Session {
   copy = new Copy();
   /** @type {Map<string, Handle>} */
   handles = new Map();
-  /** Running application callbacks, by call id. @type {Map<string, { post: Post, settle: (reply: any) => void }>} */
-  calls = new Map();
   /** The number of hub calls that are using this session. */
   users = 0;
   /** Whether missing files may be created. False when a tab reattaches, because the replica may have been removed since. */
@@ -91,6 +89,15 @@ export class Session {
     return this.isLoaded && !this.#failure;
   }
 
+  /** Is replaced whenever syncing starts anew. */
+  get online() {
+    return this.#online;
+  }
+
+  get hasOpenFiles() {
+    return this.#places !== undefined;
+  }
+
   get isFailing() {
     return this.#online?.syncing.error !== undefined;
   }
@@ -115,9 +122,7 @@ export class Session {
     const isWanted = this.isLoaded && handles.some(({ isOnline }) => isOnline);
     if (!isWanted || isNew) this.#online = void this.#online?.end();
     if (isWanted && this.url) this.#online ??= new Online(this, this.url, this.#hub.linkOf(this.url));
-    for (const { post, settle } of this.calls.values()) {
-      if (![...handles, ...this.#hub.devices.values()].some((handle) => handle.post === post)) settle({ error: "its tab is gone" });
-    }
+    this.#hub.calls.check(this, [...handles, ...this.#hub.devices.values()]);
     if (!this.isLoaded && handles.length > 0 && !this.#failure) this.use(IDLE, () => {}).catch(() => {});
     this.report();
   }
@@ -134,21 +139,7 @@ export class Session {
     const lastClosed = name === "token" ? [...this.handles.values()].filter(has).slice(-1) : [];
     // Include the devices' callbacks as a fallback, because a closed replica's token may have expired.
     const others = own.length > 0 ? [] : [...lastClosed, ...this.#hub.devices.values()].filter(has);
-    return [...own, ...others].map(({ id, post }) => async (args = []) => {
-      const call = newId();
-      try {
-        const { result, error } = await within({ signals: [], ms: CALLBACK_MS_MAX }, () => {
-          return new Promise((settle) => {
-            this.calls.set(call, { post, settle });
-            post({ news: { id, call, name, args, sources: this.copy.state.sources, target: { name: this.name, url: this.url } } });
-          });
-        });
-        if (error !== undefined) throw new Error(error);
-        return result;
-      } finally {
-        this.calls.delete(call);
-      }
-    });
+    return this.#hub.calls.givers(this, [...own, ...others], () => ({ name, sources: this.copy.state.sources }));
   }
 
   /**
@@ -286,6 +277,7 @@ export class Session {
   closing() {
     this.#places = undefined;
     this.copy.close();
+    if (!this.#isClosed) this.#hub.closed(this);
   }
 
   /**
@@ -311,8 +303,9 @@ export class Session {
       // Hide the pull's error from a drain that is still pushing, because an error can end the drain.
       const own = handle.isClosed ? (this.#online?.syncing.isPushingAhead ? undefined : error) : (error ?? aside ?? mismatchOf(handle.type, copy.state?.type));
       const status = { ...state, ...counted, error: own };
-      const told = JSON.stringify(status);
-      if (handle.told !== told) handle.post({ news: { id: handle.id, status } });
+      const news = { id: handle.id, status, isDownloaded: this.isLoaded ? copy.isDownloaded : undefined };
+      const told = JSON.stringify(news);
+      if (handle.told !== told) handle.post({ news });
       handle.told = told;
     }
   }
@@ -334,7 +327,12 @@ export class Session {
     this.#failure = failure;
     this.#online?.reload(false);
     clearTimeout(this.#reloading);
-    this.#reloading = setTimeout(() => this.#failure && this.change(SYNC, () => {}).catch(() => {}), RELOADED_MS);
+    const reload = async () => {
+      // Close the files first: their handles may have ended with the browser's storage process.
+      if (this.#places) void this.#hub.files.release(this);
+      await this.change(SYNC, () => {});
+    };
+    this.#reloading = setTimeout(() => this.#failure && reload().catch(() => {}), RELOADED_MS);
     if (!this.#online) this.#reloading.unref?.();
   }
 }

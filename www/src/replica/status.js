@@ -14,10 +14,10 @@ export class Status {
 
   /**
    * @param {S} status
-   * @param {boolean} [isLast] whether to call the listeners even if the status is unchanged
+   * @param {boolean} [isForced] whether to call the listeners even if the status is unchanged
    */
-  set(status, isLast = false) {
-    if (!isLast && textOf(status) === textOf(this.value)) return;
+  set(status, isForced = false) {
+    if (!isForced && textOf(status) === textOf(this.value)) return;
     this.value = status;
     for (const listener of [...this.#listeners]) attempt(() => listener(status));
   }

@@ -81,6 +81,8 @@ export class Syncing {
   /** Limits the size of pushes after a rejected push. Doubles with each success. */
   #pushBytes = Infinity;
   #isLive = false;
+  /** Whether the last notice said that the stream does not exist. */
+  isGone = false;
   /** Whether the pull has a backlog or is rate-limited. Pushes may then run before the pull has caught up. */
   #isDelayed = false;
   /** The last sequence pushed in this session. A higher one on the server may predate a restore of this device. */
@@ -234,8 +236,9 @@ export class Syncing {
       yield REPORT;
       return true;
     }
-    const isGone = GONE.includes(`${notice.kind}`) && this.#copy.recovery.hasStream;
-    if (!notice.status || isGone || notice.next_offset !== undefined || notice.resumeOffset) yield OPEN;
+    const isCleared = GONE.includes(`${notice.kind}`) && this.#copy.recovery.hasStream;
+    this.isGone = false;
+    if (!notice.status || isCleared || notice.next_offset !== undefined || notice.resumeOffset) yield OPEN;
     if (feed !== this.#feed) return true;
     return yield* (notice.status ? this.#refused(feed, notice) : this.#receive(feed, notice));
   }
@@ -341,6 +344,7 @@ export class Syncing {
     if (!headers || !(isWanted || isUndeleted)) {
       const cause = removal ? `it ${removal === "deleted" ? "was deleted" : "has expired"}` : "it may have been deleted on purpose";
       const advice = headers ? `; ${cause}, so it is not created again without the option \`revive\`` : "";
+      this.isGone = true;
       throw failure({ status, text: "" }, `${error}${advice}`);
     }
     yield* this.#put(headers);
@@ -696,6 +700,6 @@ function kindOf(answer) {
 }
 
 /** @param {any} error */
-function reasonOf(error) {
+export function reasonOf(error) {
   return sendError({ kind: error.kind ?? "Unavailable", message: error.message });
 }

@@ -3,7 +3,7 @@
 
 import { Directory } from "../../dist/proglog.js";
 import { ExportedLog } from "../exported.js";
-import { Files, logDirectory } from "../files.js";
+import { Files, logDirectory, openFileOf } from "../files.js";
 import { serve } from "../leading.js";
 import { whenUnlocked } from "../open_file.js";
 import { Hub } from "./hub.js";
@@ -16,26 +16,48 @@ const DATA = "0";
 
 serve({
   file: MARK,
-  async open({ name, isInMemory }, module) {
-    const directory = isInMemory ? /** @type {FileSystemDirectoryHandle} */ (/** @type {unknown} */ (new MemoryDirectory())) : logDirectory(name);
-    const [exports, parent] = await Promise.all([module, directory]);
-    parent.getFileHandle(MARK, { create: true }).catch(() => {});
+  needsSpare: true,
+  async open({ name: home, isInMemory, mayUseMemory }, module, enter) {
+    const memory = isInMemory && /** @type {FileSystemDirectoryHandle} */ (/** @type {unknown} */ (new MemoryDirectory()));
+    const [exports, first] = await Promise.all([module, memory || logDirectory(home)]);
+    const marked = mayUseMemory ? openFileOf(first, home, MARK, true).then((file) => file.close()) : first.getFileHandle(MARK, { create: true });
+    await marked.catch((error) => error.kind === "Unsupported" && Promise.reject(error));
+    /** @type {FileSystemDirectoryHandle | undefined} */
+    let known = first;
+    /**
+     * Runs a task under the files lock. The task may keep the lock, by calling `enter` itself.
+     *
+     * @template T
+     * @param {(parent: FileSystemDirectoryHandle) => Promise<T>} task
+     */
+    const inDirectory = async (task) => {
+      const leave = await enter();
+      try {
+        return await task((known ??= memory || (await logDirectory(home, false))));
+      } catch (error) {
+        // A handle does not outlast the browser's storage process.
+        known = undefined;
+        throw error;
+      } finally {
+        leave();
+      }
+    };
     return new Hub({
-      async open(name) {
-        const files = await Files.open(Promise.resolve(Directory), name, parent);
-        return { files, open: (options) => new ExportedLog(exports, name, options) };
-      },
-      async names() {
+      open: (name) => inDirectory(async (parent) => {
+        const [files, leave] = [await Files.open(Promise.resolve(Directory), name, parent), await enter()];
+        return { files: { directory: files.directory, close: () => files.close().finally(leave) }, open: (options) => new ExportedLog(exports, name, options) };
+      }),
+      names: () => inDirectory(async (parent) => {
         const names = [];
         for await (const name of parent.keys()) names.push(name);
         return names;
-      },
-      async stamp(name) {
+      }),
+      stamp: (name) => inDirectory(async (parent) => {
         const log = await parent.getDirectoryHandle(name).catch((error) => (error.name === "NotFoundError" ? undefined : Promise.reject(error)));
         // Return an empty stamp on failure, because a browser may refuse to inspect an open file.
         return log?.getFileHandle(DATA).then((file) => file.getFile()).then(({ size, lastModified }) => `${size} ${lastModified}`, () => "");
-      },
-      remove: (name) => whenUnlocked(() => parent.removeEntry(name, { recursive: true })),
+      }),
+      remove: (name) => inDirectory((parent) => whenUnlocked(() => parent.removeEntry(name, { recursive: true }))),
     });
   },
 });

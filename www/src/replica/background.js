@@ -1,0 +1,161 @@
+// Starts the drains of a device's closed replicas: first for pending records, then for kept streams that are behind.
+
+import { retryMs } from "../sending.js";
+import { isLate, varied, within } from "../waiting.js";
+import { Drain } from "./drain.js";
+import { serverOf } from "./options.js";
+import { Reach } from "./reach.js";
+import { Room } from "./room.js";
+
+/** @typedef {import("../error.js").ProglogError} ProglogError */
+/** @typedef {import("./overview.js").Listed} Listed */
+/** @typedef {"send" | "download"} Need */
+/** @typedef {Record<Need, Set<string>> & { reach: Reach }} Server has the names of the replicas that wait for a drain */
+
+const DRAINS_MAX = 4;
+/** A drain gives up its slot after this time, so that it cannot block the others. */
+const SLOW_MS = { send: 1000, download: 10_000 };
+/** A refused download waits this many times as long as other failures, since each attempt opens files. */
+const REFUSED_FACTOR = 20;
+
+export class Background {
+  #client;
+  #token;
+  #changed;
+  #room;
+  /** The replicas that need a drain. @type {Map<string, { need: Need, url: string, listed: Listed }>} */
+  #needs = new Map();
+  /** @type {Map<string, Server>} */
+  #servers = new Map();
+  /** @type {Map<string, { drain: Drain, need: Need }>} */
+  #drains = new Map();
+  #slots = { send: DRAINS_MAX, download: DRAINS_MAX };
+  /** The replicas whose last drain has failed. `timer` is set during the pause. @type {Map<string, { count: number, error: ProglogError, timer?: any }>} */
+  #failures = new Map();
+
+  /**
+   * @param {import("./client.js").Client} client
+   * @param {(url: string) => Promise<string | undefined>} token
+   * @param {() => void} changed is called when `error` may have changed, or `start` has work
+   */
+  constructor(client, token, changed) {
+    this.#client = client;
+    this.#token = token;
+    this.#changed = changed;
+    this.#room = new Room(client.space, changed);
+  }
+
+  /** Why some replica cannot be sent or downloaded. */
+  get error() {
+    const [failure] = this.#failures.values();
+    const waiting = [...this.#servers.values()].filter(({ send, download }) => send.size + download.size > 0);
+    return failure?.error ?? waiting.find(({ reach }) => reach.error)?.reach.error ?? this.#room.error;
+  }
+
+  /** @param {string} name */
+  errorOf(name) {
+    const { need, url = "" } = this.#needs.get(name) ?? {};
+    return this.#failures.get(name)?.error ?? (need && this.#serverOf(url).reach.error) ?? (need === "download" ? this.#room.error : undefined);
+  }
+
+  /**
+   * @param {string} name
+   * @param {Listed | undefined} listed undefined if the replica was removed
+   * @param {boolean} isKept
+   */
+  note(name, listed, isKept) {
+    const { url, pending, isBehind, isOpen, isHeld } = listed ?? {};
+    const need = !url || isOpen || isHeld ? undefined : pending ? "send" : isBehind && isKept ? "download" : undefined;
+    const before = this.#needs.get(name);
+    if (before && before.need !== need) this.#serverOf(before.url)[before.need].delete(name);
+    if (need && url && listed) {
+      this.#needs.set(name, { need, url, listed });
+      return this.#queue(name);
+    }
+    this.#needs.delete(name);
+    clearTimeout(this.#failures.get(name)?.timer);
+    this.#failures.delete(name);
+    if (this.#drains.get(name)?.need === "download") this.#drains.get(name)?.drain.end();
+  }
+
+  /** Starts as many drains as there are free slots. */
+  start() {
+    const servers = [...this.#servers.values()].filter(({ reach }) => !reach.error);
+    const downloads = [...this.#drains.values()].filter(({ need }) => need === "download");
+    for (const { send } of servers) this.#startFrom(send, "send");
+    const mayDownload = this.#room.allows(downloads.length > 0 || servers.some(({ download }) => download.size > 0));
+    if (!mayDownload) for (const { drain } of downloads) drain.end();
+    else if (this.#slots.send === DRAINS_MAX) for (const { download } of servers) this.#startFrom(download, "download");
+  }
+
+  /** Ends all pauses, because the network may be back. */
+  retry() {
+    for (const { reach } of this.#servers.values()) reach.probeNow();
+    for (const [name, failure] of this.#failures) {
+      failure.timer = clearTimeout(failure.timer);
+      this.#queue(name);
+    }
+    this.#changed();
+  }
+
+  /** Resolves when the drains have ended. Call `start` no more. */
+  end() {
+    for (const { timer } of this.#failures.values()) clearTimeout(timer);
+    for (const { reach } of this.#servers.values()) reach.end();
+    this.#room.allows(false);
+    return Promise.all(Array.from(this.#drains.values(), ({ drain }) => (drain.end(), drain.ended)));
+  }
+
+  /** @param {string} url of a stream */
+  #serverOf(url) {
+    let server = this.#servers.get(serverOf(url));
+    if (!server) {
+      const urls = () => [...(server?.send ?? []), ...(server?.download ?? [])].flatMap((name) => this.#needs.get(name)?.url ?? []);
+      server = { send: new Set(), download: new Set(), reach: new Reach(urls, this.#token, this.#changed) };
+      this.#servers.set(serverOf(url), server);
+    }
+    return server;
+  }
+
+  /** @param {string} name */
+  #queue(name) {
+    const { need, url = "" } = this.#needs.get(name) ?? {};
+    if (need && !this.#drains.has(name) && !this.#failures.get(name)?.timer) this.#serverOf(url)[need].add(name);
+  }
+
+  /** @param {Set<string>} names @param {Need} need */
+  #startFrom(names, need) {
+    for (const name of names) {
+      const { url = "", listed } = this.#needs.get(name) ?? {};
+      if (this.#slots[need] === 0) return;
+      names.delete(name);
+      const drain = new Drain(this.#client, { name, url }, need === "send" ? { ...listed } : { resends: Boolean(listed?.resends), isDownload: true });
+      this.#drains.set(name, { drain, need });
+      drain.onError = (error) => {
+        this.#fail(name, url, need, error);
+        drain.end();
+      };
+      const ended = drain.ended.then(() => (this.#drains.delete(name), this.#queue(name), this.#changed()));
+      this.#slots[need]--;
+      void isLate(within({ signals: [], ms: SLOW_MS[need] }, () => ended)).then(() => (this.#slots[need]++, this.#changed()));
+    }
+  }
+
+  /**
+   * @param {string} name
+   * @param {string} url
+   * @param {Need} need
+   * @param {ProglogError} error
+   */
+  #fail(name, url, need, error) {
+    if (!this.#needs.has(name)) return;
+    if (error.kind === "Unavailable") this.#serverOf(url).reach.doubt(url, error);
+    if (error.kind === "StorageFull" && need === "download") this.#room.fill();
+    const { count = 0, timer } = this.#failures.get(name) ?? {};
+    clearTimeout(timer);
+    const failure = { count: count + 1, error, timer: /** @type {any} */ (undefined) };
+    const ms = varied(retryMs(count)) * (need === "download" && error.kind === "Refused" ? REFUSED_FACTOR : 1);
+    failure.timer = setTimeout(() => ((failure.timer = undefined), this.#queue(name), this.#changed()), ms);
+    this.#failures.set(name, failure);
+  }
+}

@@ -1,0 +1,195 @@
+// Follows the server's feed of changes for a prefix that a device keeps, and marks the replicas that are behind. The
+// devices download those; see background.js. The marks and the cursor are saved together, in the catalogue.
+
+import { senseless } from "../answer.js";
+import { Remote } from "../remote.js";
+import { retryMs } from "../sending.js";
+import { pause, varied } from "../waiting.js";
+import { STREAMS, targetOf } from "./options.js";
+import { join, partsOf, textOf } from "./records.js";
+import { checked, failure, reasonOf } from "./syncing.js";
+import { Signer, Source, headersOf } from "./tokens.js";
+
+/** @typedef {import("../changes/client.js").Change} Change */
+/** @typedef {import("./session.js").Session} Session */
+/** @typedef {{ isUpToDate: boolean, error?: import("../error.js").SentError }} Feed the state of a kept prefix */
+
+/**
+ * @typedef {object} Surroundings
+ * @property {import("./catalogue.js").Catalogue} catalogue
+ * @property {Map<string, Session>} sessions
+ * @property {(keeper: Keeper) => import("./tokens.js").Giver[]} givers
+ * @property {(names: string[]) => void} tell sends these replicas and the feeds to the devices
+ */
+
+/** A long poll takes 20 seconds. */
+const SILENT_MS_MAX = 40_000;
+/** Changes within this time share a request, so that typing does not cause one for each key. */
+const GATHERED_MS = 1000;
+/** A cursor that has passed no change is saved only this often. */
+const SAVED_MS = 3_600_000;
+
+export class Keeper {
+  name;
+  /** The URL of a stream whose name is the prefix. */
+  url;
+  /** @type {Feed} */
+  feed = { isUpToDate: false };
+  #hub;
+  #signer = new Signer(new Source(), () => this.#hub.givers(this), () => []);
+  #stop = new AbortController();
+  /** The naming of each replica that is behind, unless an earlier leader got it. @type {Map<string, { change: Change, isReset: boolean, online: unknown }>} */
+  #namings = new Map();
+
+  /** @param {import("./hub.js").Target} prefix @param {Surroundings} hub */
+  constructor({ name, url }, hub) {
+    this.name = name;
+    this.url = url;
+    this.#hub = hub;
+  }
+
+  /** Starts, or begins again from the saved cursor. */
+  start() {
+    this.end();
+    this.feed = { ...this.feed, isUpToDate: false };
+    void this.#run((this.#stop = new AbortController()).signal);
+  }
+
+  end() {
+    this.#stop.abort();
+  }
+
+  /** Clears a replica's mark once it has all that the feed has named. @param {Session} session */
+  check(session) {
+    const { name, online, copy } = session;
+    const [entry, naming] = [this.#hub.catalogue.entries.get(name), this.#namings.get(name)];
+    if (!entry?.isBehind || !session.isUsable || !online || !entry.url?.startsWith(this.url)) return;
+    const [isFresh, { state, isGone, error }] = [online !== naming?.online, online.syncing];
+    const hasAll = (isFresh && state === "live") || (naming && covers(copy.bookmark, naming.change, naming.isReset));
+    const isOver = entry.removal ? error?.kind === "Refused" : isFresh && isGone;
+    if (!hasAll && !isOver) return;
+    this.#namings.delete(name);
+    const removal = hasAll ? undefined : (entry.removal ?? (copy.recovery.phase === "missing" ? "unknown" : undefined));
+    this.#hub.catalogue.note(name, { isBehind: undefined, removal, ...(entry.bookmark !== undefined && { bookmark: copy.bookmark }) });
+  }
+
+  /** The replicas below the prefix. */
+  get #entries() {
+    return [...this.#hub.catalogue.entries].filter(([, { url }]) => url?.startsWith(this.url));
+  }
+
+  /** How many of them exist on the server, as far as the feed has told. */
+  get #count() {
+    return this.#entries.filter(([, { bookmark, removal }]) => bookmark !== undefined && !removal).length;
+  }
+
+  /** @param {AbortSignal} signal */
+  async #run(signal) {
+    const { catalogue, tell } = this.#hub;
+    const saved = catalogue.entries.get(this.name);
+    // The feed would not name a stream again whose replica was removed from this device.
+    let cursor = Number(saved?.count) <= this.#count ? saved?.cursor : undefined;
+    /** The replicas that were named since a reset began. @type {Set<string> | undefined} */
+    let named;
+    for (let failures = 0; !signal.aborted; ) {
+      try {
+        const page = await this.#ask(cursor, signal);
+        const targets = await Promise.all(page.changes.map(({ stream }) => this.#targetOf(stream)));
+        signal.throwIfAborted();
+        if (page.reset) named = new Set();
+        const names = targets.flatMap((target, n) => (target ? this.#mark(target, /** @type {Change} */ (page.changes[n]), named) : []));
+        if (page.upToDate && named) names.push(...this.#markUnnamed(named));
+        const isNews = named || names.length > 0 || !(Date.now() - Number(catalogue.entries.get(this.name)?.savedMs) < SAVED_MS);
+        if (page.upToDate) named = undefined;
+        if (isNews) catalogue.note(this.name, { cursor: named ? undefined : page.cursor, count: named ? 0 : this.#count, savedMs: Date.now() });
+        [cursor, failures, this.feed] = [page.cursor, 0, { isUpToDate: page.upToDate }];
+        tell(names);
+        if (page.upToDate) await pause(GATHERED_MS, signal);
+      } catch (error) {
+        if (signal.aborted) return;
+        this.feed = { isUpToDate: false, error: reasonOf(error) };
+        tell([]);
+        await pause(Math.max(varied(retryMs(failures++)), /** @type {any} */ (error).waitMs ?? 0), signal);
+      }
+    }
+  }
+
+  /**
+   * @param {string | undefined} since
+   * @param {AbortSignal} signal
+   * @returns {Promise<import("../changes/client.js").Page>}
+   */
+  async #ask(since, signal) {
+    const [token, at] = [await this.#signer.take(), this.url.indexOf(STREAMS) + STREAMS.length];
+    const query = new URLSearchParams({ prefix: decodeURIComponent(this.url.slice(at)), ...(since && { since }), ...(this.feed.isUpToDate && { live: "long-poll" }) });
+    /** @type {Uint8Array[]} */
+    const pieces = [];
+    const remote = new Remote(`${this.url.slice(0, at)}-`, headersOf(token), "token");
+    const answer = await remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => pieces.push(piece));
+    if (this.#signer.note(token, answer.status)) return this.#ask(since, signal);
+    if ([404, 501].includes(answer.status)) {
+      throw Object.assign(failure(answer, "it has no feed of changes; `keep` needs proglog 0.4.0 with a directory or PostgreSQL"), { kind: "Unsupported" });
+    }
+    checked(answer);
+    const page = JSON.parse(textOf(join(pieces)));
+    if (!Array.isArray(page?.changes)) throw senseless("has no changes");
+    return page;
+  }
+
+  /** Returns undefined if no URL can name the stream, because a part of its name is `.` or `..`. @param {string} stream */
+  async #targetOf(stream) {
+    const url = this.url.slice(0, this.url.indexOf(STREAMS)) + STREAMS + stream.split("/").map(encodeURIComponent).join("/");
+    const target = await targetOf(url).catch(() => undefined);
+    return target?.url === url && url.startsWith(this.url) ? target : undefined;
+  }
+
+  /**
+   * Returns the replica's name, or nothing if the change does not concern this device.
+   *
+   * @param {import("./hub.js").Target} target
+   * @param {Change} change
+   * @param {Set<string> | undefined} named is set during a reset
+   */
+  #mark({ name, url }, change, named) {
+    const { catalogue, sessions } = this.#hub;
+    const [entry, session, { removal }] = [catalogue.entries.get(name), sessions.get(name), change];
+    named?.add(name);
+    if (removal && (!entry || entry.removal)) return [];
+    if (removal && entry?.bookmark === "" && entry.stamp === undefined && !session) {
+      catalogue.drop(name);
+      return [name];
+    }
+    const bookmark = session?.isUsable ? session.copy.bookmark : (entry?.bookmark ?? "");
+    const isBehind = !covers(bookmark, change, Boolean(named)) || undefined;
+    catalogue.note(name, { url, bookmark, isBehind, removal: /** @type {any} */ (removal) });
+    if (isBehind) this.#namings.set(name, { change, isReset: Boolean(named), online: session?.online });
+    if (session) this.check(session);
+    return [name];
+  }
+
+  /** Ends a reset: the streams that it has not named are gone, or may no longer be read. @param {Set<string>} named */
+  #markUnnamed(named) {
+    return this.#entries.flatMap(([name, { url = "", bookmark, removal }]) => {
+      if (named.has(name) || removal) return [];
+      if (bookmark !== undefined) return this.#mark({ name, url }, /** @type {Change} */ ({ removal: "unknown" }), named);
+      // The feed has never named this one. It may be new here, so let its own connection tell.
+      if (!this.#hub.sessions.has(name)) this.#hub.catalogue.note(name, { isBehind: true });
+      return [name];
+    });
+  }
+}
+
+/**
+ * Returns whether a replica has all that a change names.
+ *
+ * @param {string} bookmark of the replica
+ * @param {Change} change
+ * @param {boolean} isReset the server may have been restored then, so a longer replica proves nothing
+ */
+function covers(bookmark, { revision, streamNextOffset, streamClosed }, isReset) {
+  const [own, cursor = ""] = bookmark.split(" ");
+  if (!revision || own !== revision) return false;
+  // The feed's end omits an empty record that closes the stream.
+  const beyond = partsOf(cursor).offset - partsOf(streamNextOffset).offset;
+  return cursor === streamNextOffset || (isReset ? beyond === 1 && Boolean(streamClosed) : beyond > 0);
+}

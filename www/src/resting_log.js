@@ -1,0 +1,92 @@
+// A leader's log, whose files are closed while its page is hidden and no call needs them. See leader_lock.js.
+
+import { REST_AFTER_MS } from "./visibility.js";
+
+/** @typedef {import("./open_log.js").OpenLog} OpenLog */
+/** @typedef {{ log: OpenLog, leave: () => void }} Opened `leave` releases the files lock */
+
+export class RestingLog {
+  #open;
+  /** @type {Opened | undefined} */
+  #opened;
+  /** The offsets at the last closing. */
+  #offsets;
+  #isVisible = true;
+  #isInUse = false;
+  #closed = Promise.resolve();
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+
+  /**
+   * @param {Opened} opened
+   * @param {() => Promise<Opened>} open opens the log again
+   */
+  constructor(opened, open) {
+    this.#opened = opened;
+    this.#offsets = opened.log.offsets;
+    this.#open = open;
+  }
+
+  get offsets() {
+    return this.#opened?.log.offsets ?? this.#offsets;
+  }
+
+  /** @param {import("./appended.js").AppendCall[]} calls */
+  append(calls) {
+    return this.#use((log) => log.append(calls));
+  }
+
+  /** @param {string} call @param {any[]} args */
+  perform(call, args) {
+    const needsFiles = call !== "look" && call !== "leave" && (call !== "sync" || this.#opened);
+    return needsFiles ? this.#use((log) => /** @type {any} */ (log)[call](...args)) : undefined;
+  }
+
+  reopen() {
+    return this.#use((log) => log.reopen());
+  }
+
+  /** @param {boolean} isVisible */
+  show(isVisible) {
+    this.#isVisible = isVisible;
+    if (!this.#isInUse) this.#restIn(0);
+  }
+
+  async close() {
+    const opened = this.#opened;
+    clearTimeout(this.#timer);
+    if (!opened) return this.#closed;
+    [this.#offsets, this.#opened] = [this.offsets, undefined];
+    const closed = opened.log.close().finally(opened.leave);
+    this.#closed = closed.catch(() => {});
+    return closed;
+  }
+
+  /** @template T @param {(log: OpenLog) => Promise<T>} call */
+  async #use(call) {
+    this.#isInUse = true;
+    clearTimeout(this.#timer);
+    try {
+      /** @type {Opened} */
+      const opened = this.#opened ?? (await this.#closed.then(this.#open));
+      this.#opened = opened;
+      return await call(opened.log);
+    } finally {
+      this.#isInUse = false;
+      this.#restIn(REST_AFTER_MS);
+    }
+  }
+
+  /** @param {number} ms */
+  #restIn(ms) {
+    clearTimeout(this.#timer);
+    if (!this.#isVisible) this.#timer = setTimeout(() => this.#rest(), ms);
+  }
+
+  #rest() {
+    const log = this.#opened?.log;
+    // If the sync fails, keep the log open, so that the next call reports that records may be lost.
+    const synced = log && log.offsets.durableOffset < log.offsets.nextOffset ? log.sync() : Promise.resolve();
+    synced.then(() => (this.#isInUse ? undefined : this.close())).catch(() => {});
+  }
+}

@@ -1,0 +1,30 @@
+// Names the browser features that are missing, before they fail in less clear ways.
+
+import { ProglogError } from "./error.js";
+
+const SECURE = "use https or localhost, and a current browser";
+
+/** @throws {ProglogError} "Unsupported" */
+export function checkSupport() {
+  const { Worker, WebAssembly, BroadcastChannel, navigator, crypto } = globalThis;
+  /** @type {[unknown, string][]} */
+  const features = [
+    [Worker, "this environment cannot start Web Workers; in Node.js, import proglog/node instead"],
+    [WebAssembly, "WebAssembly is switched off, as in Apple's Lockdown Mode; allow it for this site"],
+    [navigator?.locks, `this page has no access to Web Locks; ${SECURE}`],
+    [BroadcastChannel, "this browser has no BroadcastChannel; use a current one"],
+    [crypto?.subtle && crypto.randomUUID, `this page has no access to Web Crypto; ${SECURE}`],
+  ];
+  for (const [feature, message] of features) if (!feature) throw new ProglogError("Unsupported", message);
+}
+
+/** Explains why the browser has not compiled the module, if it is at fault. @param {unknown} error */
+export function unloaded(error) {
+  const { message = "" } = /** @type {Error} */ (error ?? {});
+  if (/unsafe-eval|content.security.policy|\bCSP\b|disallowed by embedder/i.test(message)) {
+    return new ProglogError("Unsupported", "the page's content security policy forbids WebAssembly; add 'wasm-unsafe-eval' to its script-src");
+  }
+  // The smallest module that has a SIMD type.
+  const hasSimd = globalThis.WebAssembly?.validate(Uint8Array.of(0, 97, 115, 109, 1, 0, 0, 0, 1, 5, 1, 96, 0, 1, 123));
+  return hasSimd ? error : new ProglogError("Unsupported", "this browser's workers lack WebAssembly with SIMD; use a current browser");
+}
