@@ -484,7 +484,7 @@ test("a silent connection fails within 20 s, however often its streams change", 
   const [link, failed] = [new Link(), new Set()];
   const remote = { request: () => new Promise(() => {}) };
   /** @type {any[]} */
-  const followers = ["a", "b", "c", "d", "e"].map((stream) => ({ stream, remote, token: {}, isOpen: () => true, begin: () => "-1", fail: () => failed.add(stream) }));
+  const followers = ["a", "b", "c", "d", "e"].map((stream) => ({ stream, remote, token: {}, isOpen: () => true, isDownload: () => false, begin: () => "-1", fail: () => failed.add(stream) }));
   for (const follower of followers) {
     link.add(follower, 0);
     for (let ms = 0; ms < 4000; ms += 100) t.mock.timers.tick(100), await tick();

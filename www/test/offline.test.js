@@ -242,7 +242,7 @@ test("React renders a store, and a Yjs document and its presence reach another t
   for (const page of [ann, tab, bob]) await shows(page, "#errors", "");
 });
 
-test("the notes app: a note that is written and closed offline is counted, and reaches another profile after a reload", async () => {
+test("the notes app: a note that is written and closed offline is counted, and opens offline in another profile that has never opened it", async () => {
   const own = await Server.start(join(scratch.path, "notes"), ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)]);
   await build({ entryPoints: [join(WWW, "examples/notes/main.tsx")], outfile: join(files, "notes.js"), bundle: true, format: "esm", jsx: "automatic", tsconfigRaw: {} });
   writeFileSync(join(files, "notes.html"), readFileSync(join(WWW, "examples/notes/index.html"), "utf8").replace("main.tsx", "notes.js"));
@@ -265,11 +265,20 @@ test("the notes app: a note that is written and closed offline is counted, and r
   await ann.goto("about:blank");
   const again = await Server.start(join(scratch.path, "notes"), ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)], new URL(own.url).host);
   try {
-    for (const page of [ann, bob]) await visit(page);
+    await visit(ann);
     await shows(ann, "[role=status]", "All sent");
+    await visit(bob);
     await shows(bob, "ul", "My first New noteNew note");
+    // The outboxes of the list, of the first note and of the catalogue are there, and nothing is left to download.
+    const outboxes = "(async () => { let count = 0; for await (const user of (await (await navigator.storage.getDirectory()).getDirectoryHandle('proglog')).values()) for await (const name of user.keys()) count += name.endsWith('.outbox'); return count; })()";
+    while ((await bob.evaluate(outboxes)) !== 3) await sleep(25);
+    await shows(bob, "[role=status]", "All sent");
+    await again.stop();
+    await visit(bob);
     await click(bob, "li button");
     await shows(bob, "textarea", "written offline");
+    await click(bob, "li:last-child button");
+    await shows(bob, "section p", "This note is not on this device yet.");
   } finally {
     await Promise.all([ann.close(), bob.close(), again.kill()]);
   }

@@ -25,6 +25,7 @@ const tokens = makeTokens(join(scratch, "tokens"));
 const BUGS = /** @type {const} */ ([
   ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
   ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],
+  ["a kept note with another revision counts as current", "keeper.js", "if (!revision || own !== revision) return false;", "if (!revision || !own) return false;", /keeps .* of notes/],
   ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
   ["a stream that the server has lost is not created again", "syncing.js", "const isLost = wasSeen &&", "const isLost = false &&", /saved, but not sent|counts \d+ pending/],
   ["a replica stays live while its records are stuck", "online.js", "(error || this.#push.isOver)", "error", /its records are stuck/],
@@ -67,7 +68,7 @@ for (const [n, [bug, file, right, wrong, failure]] of BUGS.slice(0, PLANTED).ent
     const modules = await load(copy);
     // Finding a planted bug can take several seeds.
     for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
-      if (await search(modules, seed, /not sent/.test(failure.source)).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
+      if (await search(modules, seed, /not sent|notes/.test(failure.source)).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
     }
     assert.fail("no seed finds it");
   });

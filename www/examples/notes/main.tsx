@@ -29,40 +29,43 @@ function reduce(titles: Titles, { key = "", value }: Entry<string>): Titles {
 function App() {
   const { replica: list, status } = useReplica<string>(`${NOTES}/list`, { ...ACCESS, create: { compact: true }, resend: true });
   const { state: titles } = useWatch(list, reduce, new Map(), { copy: (titles) => new Map(titles) });
-  const [id, select] = useState("");
+  const [{ id, isNew }, select] = useState({ id: "", isNew: false });
   if (!list) return <p>{status.error?.message ?? "Opening…"}</p>;
   const add = () => {
     const key = crypto.randomUUID();
     void list.append("New note", { key });
-    select(key);
+    select({ id: key, isNew: true });
   };
   return (
     <main>
-      <button onClick={add}>Add a note</button> <Unsent />
+      <button onClick={add}>Add a note</button> <Progress />
+      {!list.isDownloaded && <p>Your earlier notes are not on this device yet.</p>}
       <ul>
         {[...titles].map(([key, title]) => (
-          <li key={key}><button aria-current={key === id} onClick={() => select(key)}>{title || "Untitled"}</button></li>
+          <li key={key}><button aria-current={key === id} onClick={() => key !== id && select({ id: key, isNew: false })}>{title || "Untitled"}</button></li>
         ))}
       </ul>
       {titles.has(id) && (
         <section key={id}>
           <input aria-label="Title" value={titles.get(id)} onChange={({ target }) => list.append(target.value, { key: id })} />
-          <Note url={`${NOTES}/${id}`} />
+          <Note url={`${NOTES}/${id}`} isNew={isNew} />
         </section>
       )}
     </main>
   );
 }
 
-/** The device sends the changes of closed notes too, also those of earlier visits. */
-function Unsent() {
-  const { device, status } = useDevice(ACCESS);
-  const text = status.pending > 0 ? `${status.pending} unsent` : "All sent";
-  return device && <span role="status" title={status.error?.message}>{text}{status.isInMemory && ", not stored here"}</span>;
+/** The device sends the changes of closed notes too, and downloads all notes, so that each one opens offline. */
+function Progress() {
+  const { device, status } = useDevice({ ...ACCESS, keep: `${NOTES}/` });
+  const { pending, behind, error, isInMemory } = status;
+  const text = [pending > 0 ? `${pending} unsent` : "All sent", behind && `${behind} to download`, isInMemory && "not stored here"];
+  return device && <span role="status" title={error?.message}>{text.filter(Boolean).join(", ")}</span>;
 }
 
-function Note({ url }: { url: string }) {
+function Note({ url, isNew }: { url: string; isNew: boolean }) {
   const [text, setText] = useState<Y.Text>();
+  const [isDownloaded, setDownloaded] = useState(false);
   const [value, setValue] = useState("");
   useEffect(() => {
     const doc = new Y.Doc();
@@ -70,9 +73,16 @@ function Note({ url }: { url: string }) {
     doc.on("update", () => setValue(doc.getText().toString()));
     doc.on("load", () => setText(doc.getText()));
     provider.on("error", console.error);
+    provider.whenLoaded.then((replica) => {
+      const update = () => setDownloaded(replica.isDownloaded);
+      replica.onStatus(update);
+      update();
+    }, console.error);
     // Destroying the document also destroys the provider, which stores and sends the last changes.
     return () => doc.destroy();
   }, [url]);
+  // A note that has neither been downloaded nor written here is not empty, but unknown.
+  if (text && !isDownloaded && !isNew && text.doc?.store.clients.size === 0) return <p>This note is not on this device yet.</p>;
   return text && <textarea aria-label="Text" value={value} onChange={({ target }) => edit(text, target.value)} />;
 }
 

@@ -80,7 +80,8 @@ export class DeviceBase {
    */
   constructor(options, homeOf, resolve) {
     checkOptions(options, "a device", ["token", "keep", ...HOME_OPTIONS]);
-    checkReplicaOptions(options);
+    const { keep, ...shared } = options;
+    checkReplicaOptions(shared);
     resolve(this.#open(options, homeOf));
   }
 

@@ -133,7 +133,12 @@ export class Hub {
   async close() {
     this.#isClosed = true;
     this.#overview.detach(() => true);
-    await Promise.all([...Array.from(this.#sessions.values(), (session) => session.close()), ...this.#closing.values()]);
+    const close = async (/** @type {Session} */ session) => {
+      const isUnused = session.replicas.length === 0;
+      await session.close();
+      if (isUnused) await this.#noteResting(session);
+    };
+    await Promise.all([...Array.from(this.#sessions.values(), close), ...this.#closing.values()]);
     this.#sessions.clear();
     // Ignore errors: every entry that matters was saved before its append.
     await this.#catalogue.save(CALL).catch(() => {});
@@ -269,7 +274,7 @@ export class Hub {
 
   /** Notes the count of a closed replica that still waits to send, so that the next start need not open it. @param {Session} session */
   async #noteResting(session) {
-    const isResting = () => session.isUsable && !session.hasOpenFiles && session.users + session.replicas.length === 0 && !this.#isClosed;
+    const isResting = () => session.isUsable && !session.hasOpenFiles && session.users + session.replicas.length === 0;
     if (!isResting()) return;
     // Let the files close first.
     await undefined;

@@ -9,7 +9,7 @@ import { STREAMS } from "./world.js";
 /** @typedef {import("../../src/replica/base.js").ReplicaBase<string>} Replica */
 /** @typedef {{ stream: string, page: Page, isSaved: boolean }} Written */
 
-const NOTES = STREAMS.filter((name) => name.startsWith("notes/"));
+const NOTES = STREAMS.filter((name) => /^notes\/\d/.test(name));
 /** The note that is always opened disconnected. */
 const HELD = /** @type {string} */ (NOTES.at(-1));
 

@@ -9,6 +9,7 @@ import { setImmediate as tick, setTimeout as sleep } from "node:timers/promises"
 import { decodeFrames } from "../../frame.js";
 import { seeded } from "../order.js";
 import { Checks } from "./checks.js";
+import { Kept } from "./kept.js";
 import { Liveness } from "./liveness.js";
 import { Notes } from "./notes.js";
 import { Clock, Device, Host, Network } from "./world.js";
@@ -31,6 +32,8 @@ import { Clock, Device, Host, Network } from "./world.js";
  * @property {() => Promise<import("../../src/replica/options.js").Home>} homeOf
  * @property {() => boolean} isInformed
  * @property {() => void} kill
+ * @property {(isSuspended: boolean) => void} suspend
+ * @property {boolean} [isSuspended]
  * @property {(stored: () => void) => void} close
  * @property {string[]} [watched] what `watch` has rendered
  * @property {string[]} [confirmed] the names of the confirmed records, including summarized ones
@@ -52,13 +55,14 @@ export class Run {
   #clock;
   #network;
   #notes;
+  #kept;
   #checks;
   /** Whether the stream has authors and checks. */
   #isChecked;
   #liveness = new Liveness();
   /** @type {Device[]} */
   #devices;
-  /** For each device, whether it rebases, whether it sends lost records again, and whether its tabs open a `Device`. */
+  /** For each device, whether it rebases, whether it sends lost records again, whether its tabs open a `Device`, and whether that keeps the notes. */
   #modes;
   /** @type {Set<Page>} */
   #pages = new Set();
@@ -97,7 +101,8 @@ export class Run {
     this.#host = new Host(directory, tokens, postgres);
     this.#notes = new Notes(below, this.#host, (page, stream, options) => this.#openReplica(page, stream, options));
     this.#devices = Array.from({ length: DEVICES }, (_, n) => new Device(modules, join(directory, `device-${n}`), below));
-    this.#modes = this.#devices.map(() => ({ rebases: below(3) === 0, resends: below(2) === 0, hasDevice: below(2) === 0 }));
+    this.#modes = this.#devices.map(() => ({ rebases: below(3) === 0, resends: below(2) === 0, hasDevice: below(2) === 0, keeps: below(3) > 0 }));
+    this.#kept = new Kept(below, this.#host);
     this.#clock = new Clock(below);
     this.#checks = new Checks(below);
     this.#isChecked = seed % 2 === 1;
@@ -149,7 +154,7 @@ export class Run {
   /** @param {boolean} losesRecords */
   async #act(losesRecords) {
     const below = this.#below;
-    const page = this.#pick([...this.#pages].filter(({ confirmed }) => confirmed));
+    const page = this.#pick([...this.#pages].filter(({ confirmed, isSuspended }) => confirmed && !isSuspended));
     if (!page?.replica) return void (await sleep(1));
     const { replica } = page;
     const device = /** @type {Device} */ (this.#devices[page.device]);
@@ -168,6 +173,10 @@ export class Run {
       [2, "disconnects", () => replica.disconnect()],
       [3, "connects", () => replica.connect()],
       [this.hasNotes ? 20 : 0, "edits a note", () => this.story.push(`  ${this.#notes.edit(page)}`)],
+      [this.hasNotes ? 8 : 0, "another user changes a note", async () => this.story.push(`  ${await this.#kept.change()}`)],
+      [3, "hides its leader", () => (device.leader = "hidden")],
+      [4, "suspends a tab", () => this.#suspend(page, device)],
+      [2, "all tabs wake", () => this.#wake()],
       [2, "closes its notes", () => this.#notes.close(page)],
       [3, "appends while a tab is hidden", () => (this.#append(page), this.hasNotes && this.#notes.edit(page), (device.isYielding = true))],
       [3, "appends while a tab is closed", () => this.#closeWhileAppending(page)],
@@ -193,6 +202,24 @@ export class Run {
     await act();
   }
 
+  /** Suspends a tab in the middle of an append, often with the leader, and opens another. @param {Page} page @param {Device} device */
+  #suspend(page, device) {
+    this.#append(page);
+    page.suspend((page.isSuspended = true));
+    if (this.#below(3) > 0) device.leader = "suspended";
+    this.#open(page.device);
+  }
+
+  #wake() {
+    for (const page of this.#pages) page.suspend((page.isSuspended = false));
+  }
+
+  /** Returns the prefix that a device keeps, if any. @param {number} device */
+  #keepOf(device) {
+    const { hasDevice, keeps } = this.#modes[device] ?? {};
+    return hasDevice && keeps && this.hasNotes ? `http://127.0.0.1/${device}/v1/stream/notes/` : undefined;
+  }
+
   /** @param {number} device */
   #open(device) {
     const own = /** @type {Device} */ (this.#devices[device]);
@@ -201,7 +228,7 @@ export class Run {
     const page = { device, hasDevice, ...own.newTab(), pending: [], next: 0 };
     this.#pages.add(page);
     const token = (/** @type {string} */ url) => `${own.token} ${url.split("/v1/stream/")[1]}`;
-    if (hasDevice) new this.#package.DeviceBase({ token }, page.homeOf, (opened) => opened.then((device) => (page.opened = device), () => {}));
+    if (hasDevice) new this.#package.DeviceBase({ token, keep: this.#keepOf(device) }, page.homeOf, (opened) => opened.then((device) => (page.opened = device), () => {}));
     /** @type {import("../../src/replica/base.js").Options<Value>["rebase"]} */
     const rebase = (pending, confirmed, missed) => {
       const on = Math.max(page.next, Number(missed?.summary?.offset ?? 0), Number(confirmed.at(-1)?.offset ?? -1) + 1, page.confirmed ? 0 : Number.MAX_SAFE_INTEGER);
@@ -397,7 +424,8 @@ export class Run {
   async #heal() {
     this.story.push("all is well");
     this.#network.isTroubled = this.#checks.isTroubled = false;
-    for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined });
+    for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined, leader: device.leader === "visible" ? "visible" : "hidden" });
+    this.#wake();
     await this.#notes.createDoubtful();
     const [untilMs, connected] = [Date.now() + CONVERGED_WITHIN_MS, new Set()];
     for (let idle = 0, waits = 0; ; ) {
@@ -423,13 +451,17 @@ export class Run {
     }
   }
 
-  /** Returns a failure message if a saved record is still unsent, or a device's pending count is wrong. */
+  /** Returns a failure message if a saved record is still unsent, a device's pending count is wrong, or it lacks a kept note. */
   async #unsent() {
     const value = await this.#notes.unsent(this.#pages);
     if (value) return `${value} is saved, but not sent`;
     for (const { device, hasDevice, opened } of this.#pages) {
       const [{ min, max }, { pending = -1, error } = {}] = [this.#notes.held(device), opened?.status];
       if (hasDevice && (pending < min || pending > max)) return `device ${device} counts ${pending} pending records instead of ${min} to ${max}: ${error}`;
+    }
+    for (const page of [...this.#pages].filter(({ device }) => this.#keepOf(device))) {
+      const lack = await this.#kept.lack(page, (stream) => this.#stored(page.device, stream).catch(() => undefined));
+      if (lack) return lack;
     }
     return undefined;
   }
@@ -450,8 +482,8 @@ export class Run {
   }
 
   /** Returns the frames and the summary in a device's files. @param {number} device */
-  async #stored(device) {
-    const url = `http://127.0.0.1/${device}/v1/stream/s`;
+  async #stored(device, stream = "s") {
+    const url = `http://127.0.0.1/${device}/v1/stream/${stream}`;
     const name = Buffer.from(await crypto.subtle.digest("SHA-256", Buffer.from(url))).toString("hex").slice(0, 32);
     return this.#devices[device]?.ask("contents", { name, url });
   }

@@ -23,7 +23,7 @@ import { PROGRAM, Server } from "../program.js";
  * @property {typeof import("../../src/node/wasi.js").Wasi} Wasi
  */
 
-export const STREAMS = ["s", ...Array.from({ length: 20 }, (_, n) => `notes/${n}`)];
+export const STREAMS = ["s", ...Array.from({ length: 20 }, (_, n) => `notes/${n}`), ...Array.from({ length: 4 }, (_, n) => `notes/foreign-${n}`)];
 
 /** @typedef {{ file: string, secrets: Record<string, string> }} Tokens one token limited to each stream, and one for all streams ("*") */
 
@@ -32,7 +32,8 @@ export function makeTokens(file) {
   const make = (/** @type {string} */ stream, /** @type {number} */ n) => {
     return [stream, execFileSync(PROGRAM, ["token", file, `token${n}`, "--admin", stream], { encoding: "utf8", stdio: "pipe" }).trim()];
   };
-  return { file, secrets: Object.fromEntries([...STREAMS, "*"].map(make)) };
+  const secrets = Object.fromEntries([...STREAMS, "notes/*", "*"].map(make));
+  return { file, secrets: { ...secrets, "notes/": secrets["notes/*"] } };
 }
 
 /** Replaces the timers and `Math.random`. Time passes only in `advance`. */
@@ -273,7 +274,8 @@ export class Network {
    * @param {{ method?: string, headers: any, body?: any, signal: AbortSignal }} init
    */
   #fetch(url, { method, body, signal, ...init }) {
-    const [, number, path = ""] = /^\/(\d)\/v1\/(.*)$/.exec(url.pathname + url.search) ?? [];
+    // Answer a long poll at once, because it would hold up the simulated time.
+    const [, number, path = ""] = /^\/(\d)\/v1\/(.*)$/.exec(url.pathname + url.search.replace("&live=long-poll", "")) ?? [];
     const device = /** @type {Device} */ (this.#devices[Number(number)]);
     const { authorization, ...headers } = init.headers instanceof Headers ? Object.fromEntries(init.headers) : init.headers;
     const user = this.#host.users[Number(number)];
@@ -349,12 +351,20 @@ const ENOSPC = 51;
 const devices = new Map();
 const patched = new WeakSet();
 
+/**
+ * `users` counts its open files and its running calls to the storage. A deposed worker's calls to the storage never return.
+ *
+ * @typedef {{ hub: import("../../src/replica/hub.js").Hub, end: () => void, done: Promise<unknown>, users: number, isDeposed: boolean }} Worker
+ */
+
 /** A browser profile: a directory, tabs, and the worker that leads them. */
 export class Device {
   #package;
   #below;
-  /** @type {{ hub: import("../../src/replica/hub.js").Hub, end: () => void, done: Promise<unknown> } | undefined} */
+  /** @type {Worker | undefined} */
   #worker;
+  /** Former leaders that have not learnt that they were replaced. @type {Worker[]} */
+  #deposed = [];
   /** @type {Set<Tab>} */
   #tabs = new Set();
   directory;
@@ -367,6 +377,8 @@ export class Device {
   isDying = false;
   /** Whether the worker is about to close its files, as when its tab is hidden. */
   isYielding = false;
+  /** Whether the worker's tab is hidden, and whether another tab takes over as soon as it has no files open. @type {"visible" | "hidden" | "suspended"} */
+  leader = "visible";
   /** The appends that each closed tab saved for retrying. @type {Set<{ appends: object[], stored: () => void, isSent?: boolean }>} */
   #kept = new Set();
 
@@ -425,12 +437,16 @@ export class Device {
       this.#kept.add({ appends: [...own, ...tab.unanswered, ...(this.#below(2) ? tab.unanswered : [])], stored });
       kill();
     };
-    return { homeOf: async () => home, kill, close, isInformed: () => tab.inbox.length === 0 && !this.isDying };
+    const suspend = (/** @type {boolean} */ isSuspended) => void (tab.isSuspended = isSuspended);
+    return { homeOf: async () => home, kill, close, suspend, isInformed: () => tab.inbox.length === 0 && !tab.isSuspended && !tab.isLeft && !this.isDying };
   }
 
   /** Delivers messages between the tabs and the worker, first replacing a dead worker. Returns whether there were any messages. */
   async deliver() {
-    if (this.isDying || this.isYielding || !this.#worker) await this.#replaceWorker();
+    if (this.#deposed.length > 0 && this.#below(20) === 0) void this.#deposed.shift()?.hub.close();
+    this.#worker?.hub.show(this.leader === "visible");
+    const isDeposed = this.leader === "suspended" && this.#worker?.users === 0 && !this.isDying;
+    if (isDeposed || this.isDying || this.isYielding || !this.#worker) await this.#replaceWorker(isDeposed);
     let isBusy = this.#kept.size > 0;
     for (const kept of [...this.#kept].filter(({ isSent }) => !isSent)) {
       kept.isSent = true;
@@ -440,7 +456,10 @@ export class Device {
       });
     }
     for (const tab of this.#tabs) {
-      const { post } = tab;
+      if (tab.isLeft) tab.follow(true);
+      const { post, isSuspended } = tab;
+      this.#worker?.hub.showTab(post, !isSuspended);
+      if (isSuspended) continue;
       for (const { id, call, args } of tab.unsent.splice(0)) {
         isBusy = true;
         this.#perform(call, structuredClone(args), post).then((result) => post({ id, result }), (error) => post({ id, error }));
@@ -459,6 +478,7 @@ export class Device {
   async end() {
     this.isDying = true;
     this.#tabs.forEach((tab) => tab.kill());
+    for (const { hub } of this.#deposed) void hub.close();
     await this.#endWorker();
     devices.delete(this.directory);
   }
@@ -482,12 +502,24 @@ export class Device {
     this.#worker?.end();
   }
 
-  async #replaceWorker() {
-    await this.#endWorker();
+  /** @param {boolean} isDeposed */
+  async #replaceWorker(isDeposed) {
+    if (isDeposed && this.#worker) this.#deposed.push(Object.assign(this.#worker, { isDeposed }));
+    await (isDeposed ? this.#worker?.end() : this.#endWorker());
     const { storage, end } = await this.#package.openStorage(this.directory);
     const isFirst = !this.#worker;
-    this.#worker = { hub: new this.#package.Hub(storage, 1 + this.#below(4)), end, done: Promise.resolve() };
-    this.isDying = this.isYielding = false;
+    for (const kept of isDeposed ? this.#kept : []) kept.isSent = false;
+    /** @type {<A extends unknown[], T>(call: (...args: A) => Promise<T>) => (...args: A) => Promise<T>} */
+    const locked = (call) => (...args) => (worker.isDeposed ? new Promise(() => {}) : (worker.users++, call(...args).finally(() => worker.users--)));
+    const open = locked(async (/** @type {string} */ name) => {
+      const place = await storage.open(name);
+      worker.users++;
+      return { ...place, files: { directory: place.files.directory, close: () => place.files.close().finally(() => worker.users--) } };
+    });
+    const hub = new this.#package.Hub({ open, names: locked(storage.names), stamp: locked(storage.stamp), remove: locked(storage.remove) }, 1 + this.#below(4));
+    /** @type {Worker} */
+    const worker = (this.#worker = { hub, end, done: Promise.resolve(), users: 0, isDeposed: false });
+    [this.isDying, this.isYielding, this.leader] = [false, false, "visible"];
     for (const tab of this.#tabs) tab.follow(isFirst || this.#below(2) === 0);
   }
 }
@@ -507,6 +539,9 @@ class Tab {
   #calls = 0;
   #device;
   post = this.#newPost();
+  isSuspended = false;
+  /** Whether the worker was replaced while this tab was suspended. */
+  isLeft = false;
 
   /** @param {Device} device */
   constructor(device) {
@@ -534,6 +569,8 @@ class Tab {
 
   /** Switches to a new worker, and resends unanswered calls. @param {boolean} areLastWordsHeard */
   follow(areLastWordsHeard) {
+    this.isLeft = this.isSuspended;
+    if (this.isLeft) return void (this.post = this.#newPost());
     if (areLastWordsHeard) this.receive();
     [this.inbox, this.post] = [[], this.#newPost()];
     const unanswered = Array.from(this.#waiting, ([id, { call, args }]) => ({ id, call, args }));

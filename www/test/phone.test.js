@@ -1,0 +1,151 @@
+// Tests what a phone does to a page, as far as Chromium can play it. webkit.test.js has the suspended tabs.
+
+import assert from "node:assert/strict";
+import { join } from "node:path";
+import { after, afterEach, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Scratch, Server } from "./program.js";
+import { Site, serve } from "./site.js";
+
+/** @typedef {import("playwright-core").Page} Page */
+
+const scratch = new Scratch();
+/** @type {Site} */
+let site;
+/** @type {Server} */
+let server;
+/** Whether the site's own files cannot be loaded. */
+let isOffline = false;
+
+before(async () => {
+  // With the closing slash, the server lets nothing be cached.
+  const web = await serve(new URL("..", import.meta.url).pathname);
+  web.prependListener("request", ({ socket }) => isOffline && socket.destroy());
+  site = await Site.startPlain(join(scratch.path, "profile"), web);
+  server = await Server.start(join(scratch.path, "server"), ["--engine", "native", "--allow-origin", site.origin], undefined, "ignore");
+});
+
+after(async () => {
+  await Promise.all([site?.stop(), server?.kill()]);
+  await scratch.remove();
+});
+
+afterEach(() => ((isOffline = false), site.closePages()));
+
+/** Evaluates an expression in a page. @param {Page} page @param {string} expression @returns {Promise<any>} */
+const run = (page, expression) => page.evaluate(`(async () => ${expression})()`);
+const urlOf = (/** @type {string} */ stream) => `${server.url}v1/stream/${stream}`;
+const messages = async (/** @type {string} */ stream) => (await fetch(`${urlOf(stream)}?offset=-1`)).json().catch(() => []);
+
+/** @param {() => Promise<unknown>} get @param {unknown} expected */
+async function becomes(get, expected) {
+  for (const end = Date.now() + 60_000; Date.now() < end && JSON.stringify(await get()) !== JSON.stringify(expected); ) await sleep(20);
+  assert.deepEqual(await get(), expected);
+}
+
+/**
+ * Opens a tab whose `open(stream, options)` gives it a `replica` and its values, `shown`. `workers` has those that it has started.
+ *
+ * @param {string} [prelude] runs in each worker first
+ */
+async function newTab(prelude) {
+  const page = await site.newPage();
+  const script = async (/** @type {any} */ { streams, prelude }) => {
+    const [all, path] = [/** @type {any} */ (globalThis), "/src/replica.js"];
+    const [{ Replica }, own] = [await import(path), `${location.origin}/src/replica/worker.js`];
+    const blobOf = (/** @type {string} */ text) => URL.createObjectURL(new Blob([text], { type: "text/javascript" }));
+    const url = prelude ? blobOf(`import "${blobOf(prelude)}"; import "${own}";`) : own;
+    all.workers = [];
+    all.open = async (/** @type {string} */ stream, /** @type {object} */ options) => {
+      const worker = () => all.workers[all.workers.push(new Worker(url, { type: "module" })) - 1];
+      all.replica = await Replica.open(streams + stream, { user: stream, create: true, worker, ...options });
+      all.replica.watch((/** @type {any[]} */ list, /** @type {any} */ { value }) => [...list, value], [], (/** @type {any[]} */ list) => (all.shown = list));
+    };
+  };
+  await page.evaluate(script, { streams: urlOf(""), prelude });
+  return page;
+}
+
+/** Counts the tabs that have files open, or wait for that. @param {Page} page */
+function fileUsers(page) {
+  return run(page, "Object.values(await navigator.locks.query()).flat().filter(({ name }) => name.includes(':files:')).length");
+}
+
+test("a hidden tab holds no files between its tasks, and still appends, sends and receives", async () => {
+  const page = await newTab();
+  await run(page, "(globalThis.log = await proglog.Log.open('hidden'), await log.append('buffered', { durability: 'buffered' }), open('hidden'))");
+  assert.equal(await fileUsers(page), 2);
+  await (await site.newEmptyPage()).bringToFront();
+  for (const value of ["a", "b"]) {
+    await becomes(() => fileUsers(page), 0);
+    await run(page, `Promise.all([log.append("${value}"), replica.append("${value}")])`);
+  }
+  await becomes(() => messages("hidden"), ["a", "b"]);
+  await becomes(() => fileUsers(page), 0);
+  await fetch(urlOf("hidden"), { method: "POST", headers: { "content-type": "application/json" }, body: '"theirs"' });
+  await becomes(() => run(page, "[shown, Number(log.durableOffset)]"), [["a", "b", "theirs"], 3]);
+  await becomes(() => fileUsers(page), 0);
+});
+
+test("a visible tab takes over the shipping of a hidden one, which hangs", async () => {
+  await fetch(urlOf("shipped"), { method: "PUT", headers: { "content-type": "application/json" } });
+  const ship = `(globalThis.log = await proglog.Log.open('shipped'), await log.append('1'), void log.syncTo("${urlOf("shipped")}"))`;
+  const hidden = await site.newPage();
+  await run(hidden, "void (globalThis.fetch = () => ((globalThis.hangs = true), new Promise(() => {})))");
+  await run(hidden, ship);
+  await becomes(() => run(hidden, "globalThis.hangs"), true);
+  const visible = await site.newPage();
+  await visible.bringToFront();
+  await run(visible, ship);
+  await becomes(() => messages("shipped"), [1, 1]);
+});
+
+test("a replica whose worker ends comes back without a network, and never counts too few records", async () => {
+  const page = await newTab();
+  await run(page, "(await open('ended', { online: false }), await replica.appendBatch([{ value: 1 }, { value: 2 }]))");
+  await run(page, "(globalThis.counts = [], void replica.onStatus(({ pending }) => counts.push(pending)))");
+  // The spare worker has its module.
+  await becomes(async () => page.workers()[1]?.evaluate("performance.getEntriesByType('resource').some(({ name }) => name.endsWith('.wasm'))"), true);
+  isOffline = true;
+  await run(page, "(workers[0].terminate(), replica.append(3))");
+
+  await run(page, "workers[1].terminate()");
+  await becomes(() => run(page, "[replica.status.error?.kind, replica.status.pending]"), ["Io", 3]);
+  isOffline = false;
+  await run(page, "(await replica.append(4), replica.connect(), replica.settled())");
+  assert.deepEqual([await messages("ended"), await run(page, "counts.slice(0, counts.indexOf(4)).every((count) => count >= 2)")], [[1, 2, 3, 4], true]);
+});
+
+test("a busy file is waited for under Safari's name for that error", async () => {
+  const page = await newTab(`const own = FileSystemFileHandle.prototype.createSyncAccessHandle;
+    let busy = 10;
+    FileSystemFileHandle.prototype.createSyncAccessHandle = function () {
+      return busy-- > 0 ? Promise.reject(new DOMException("The object is in an invalid state.", "InvalidStateError")) : own.call(this);
+    };`);
+  await run(page, "(await open('busy'), await replica.append(1), replica.settled())");
+  assert.deepEqual(await messages("busy"), [1]);
+});
+
+test("a missing feature is named, or replaced by memory where that is allowed", async () => {
+  const outcome = "then(() => replica.append(1)).then(() => (replica.status.isInMemory ? 'memory' : 'files'), ({ kind, message }) => `${kind}: ${message}`)";
+  const refuse = "FileSystemFileHandle.prototype.createSyncAccessHandle = () => Promise.reject(new DOMException('', 'NotSupportedError'))";
+  /** @type {[inPage: string, inWorker: string, plain: RegExp, withMemory?: RegExp][]} */
+  const cases = [
+    ["delete globalThis.WebAssembly", "", /^Unsupported: WebAssembly/],
+    ["0", "delete globalThis.WebAssembly", /^Unsupported: .*WebAssembly/],
+    ["delete Navigator.prototype.locks", "", /^Unsupported: .*Web Locks/],
+    ["delete globalThis.BroadcastChannel", "", /^Unsupported: .*BroadcastChannel/],
+    ["delete Crypto.prototype.subtle", "", /^Unsupported: .*Web Crypto/],
+    ["0", "delete FileSystemFileHandle.prototype.createSyncAccessHandle", /^Unsupported: .*store files/, /^memory/],
+    ["0", refuse, /^Unsupported: .*store files/, /^memory/],
+    ["delete StorageManager.prototype.estimate", "Object.defineProperty(globalThis, 'indexedDB', { value: undefined })", /^files/],
+  ];
+  for (const [n, [inPage, inWorker, plain, withMemory = plain]] of cases.entries()) {
+    const page = await newTab(inWorker);
+    await run(page, inPage);
+    assert.match(await run(page, `open('missing ${n}').${outcome}`), plain);
+    assert.match(await run(page, `open('allowed ${n}', { memory: true }).${outcome}`), withMemory);
+    await page.close();
+  }
+});
