@@ -49,15 +49,15 @@ test: setup-rust setup-node ## install missing tools, then test every part, and 
 	@.ci/setup curl
 	@exec node tests/runner/main.mjs quick
 
-test-slow: setup ## all that `make test` leaves out: clusters, disks, Firefox, proxies, packaging, counts (SEED=)
+test-slow: setup ## all that `make test` leaves out: clusters, disks, Firefox, WebKit, proxies, packaging, counts (SEED=)
 	@exec node tests/runner/main.mjs slow $(SEED)
 
 test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@.ci/setup patroni
 	@exec .ci/test-long $(SEED)
 
-setup: setup-rust setup-node ## install the tools of all tests: also Firefox, nats-server, PostgreSQL, proxies, Python's packages
-	@.ci/setup firefox nats postgres proxies python curl faketime groff openssl strace xfs rust wasm32-wasip2
+setup: setup-rust setup-node ## install the tools of all tests: also Firefox, WebKitGTK, nats-server, PostgreSQL, proxies, Python's packages
+	@.ci/setup firefox webkit nats postgres proxies python curl faketime groff openssl strace xfs rust wasm32-wasip2
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)
