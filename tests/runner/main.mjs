@@ -31,7 +31,7 @@ const WITHOUT_DEADLINES = /^(crash|fuzz|public_api)::|^proglog_server::simulator
 /** The files of `www/test` that only the slow run has. */
 const SLOW_FILES = [
   ...["page", "page_streams", "tabs", "moments", "ship", "bench"], // long
-  ...["pack", "offline", "chat", "search", "proxies", "checks", "users", "dist", "providers"], // with other programs
+  ...["pack", "offline", "chat", "search", "proxies", "checks", "users", "dist", "providers", "webkit"], // with other programs
 ];
 const FIREFOX_FILES = ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private"];
 /** The files that have a stage of their own, or are for Firefox or `make test-long` alone. */

@@ -1,0 +1,255 @@
+// Tests the log, the replica and the demo in WebKitGTK, also in the situations of an iPhone. docs/browsers.md says what
+// this shows about Safari. With PAGE=files, the demo comes from its source files.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { mkdirSync } from "node:fs";
+import { join } from "node:path";
+import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+
+import { PROGRAM, Scratch, Server } from "./program.js";
+import { originOf, serve } from "./site.js";
+import { Browser } from "./webkit/browser.js";
+import { startFront } from "./webkit/front.js";
+
+/** @import { TestContext } from "node:test" */
+/** @import { Options, Replica } from "../src/replica.js" */
+/** @import { Tab } from "./webkit/browser.js" */
+
+/**
+ * The page's global object, for the scripts that run there. `shown` has the replica's values, with a "?" after pending
+ * ones, and `pendings` has each `status.pending` that it has reported.
+ *
+ * @type {{ log: import("../src/index.js").Log, replica: Replica, shown: string[], pendings: number[] }}
+ */
+const self = /** @type {any} */ (globalThis);
+
+/** How long a test waits for a condition. */
+const SHOWN_MS_MAX = Number(process.env["SHOWN_MS_MAX"] ?? 120_000);
+const IN_WEBKIT = { timeout: 2 * SHOWN_MS_MAX, skip: process.platform !== "linux" && "WebKitGTK needs Linux" };
+
+/** The same calls for a log and a replica. */
+const LOG = {
+  /** @type {(tab: Tab, name: string) => Promise<void>} */
+  open: (tab, name) => tab.evaluate(async (path, name) => void (self.log = await (await import(path)).Log.open(name)), "/src/index.js", name),
+  /** @param {Tab} tab @param {string} value */
+  append: (tab, value) => tab.evaluate(async (value) => void (await self.log.append(value)), value),
+  /** @param {Tab} tab */
+  values: (tab) =>
+    tab.evaluate(async () => {
+      const values = [];
+      for await (const { value } of self.log.scan()) values.push(new TextDecoder().decode(value));
+      return values;
+    }),
+};
+
+/** @type {typeof LOG} */
+const REPLICA = {
+  open: (tab, name) => openReplica(tab, urlOf(name)),
+  append: (tab, value) => tab.evaluate(async (value) => void (await self.replica.append(value)), value),
+  values: (tab) => tab.evaluate(() => self.shown),
+};
+
+const scratch = new Scratch();
+/** The package's files as they are. */
+const plainSite = await serve();
+/** The same, with the stand-in for access handles. */
+const site = await startFront(originOf(plainSite));
+/** @type {Server} */
+let server;
+
+before(async () => {
+  const origins = [plainSite, site].flatMap((it) => ["--allow-origin", originOf(it)]);
+  server = await Server.start(join(scratch.path, "server"), ["--engine", "native", ...origins], undefined, "ignore");
+});
+
+after(async () => {
+  plainSite.close();
+  site.close();
+  await server?.kill();
+  await scratch.remove();
+});
+
+test("a log keeps its records through a reload, is shared by two tabs, and exports what the program reads", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t);
+  const first = await browser.newTab(originOf(site));
+  await LOG.open(first, "orders");
+  await LOG.append(first, "paid");
+  assert.equal(await first.evaluate(async () => new TextDecoder().decode((await self.log.read(0n))?.value)), "paid");
+  await first.reload();
+  await LOG.open(first, "orders");
+  assert.deepEqual(await LOG.values(first), ["paid"]);
+
+  const second = await browser.newTab(originOf(site));
+  await LOG.open(second, "orders");
+  await LOG.append(second, "picked");
+  await LOG.append(first, "packed");
+  await second.close();
+  await LOG.append(first, "shipped");
+  assert.deepEqual(await LOG.values(first), ["paid", "picked", "packed", "shipped"]);
+
+  const tar = await first.evaluate(async () => [...new Uint8Array(await (await self.log.export()).arrayBuffer())]);
+  const directory = join(scratch.path, "export");
+  mkdirSync(directory);
+  execFileSync("tar", ["-x", "-C", directory], { input: Uint8Array.from(tar) });
+  assert.equal(execFileSync(PROGRAM, ["read", directory, "3"], { encoding: "utf8" }), "shipped\n");
+});
+
+test("two tabs share a replica, which keeps unsent records through a reload and sends each once", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t);
+  const first = await browser.newTab(originOf(site));
+  await openReplica(first, urlOf("tabs"), { online: false });
+  await REPLICA.append(first, "first");
+  await first.reload();
+  await openReplica(first, urlOf("tabs"), { online: false });
+  const second = await browser.newTab(originOf(site));
+  await openReplica(second, urlOf("tabs"), { online: false });
+  await REPLICA.append(second, "second");
+  await allShow(REPLICA, [first, second], ["first?", "second?"]);
+
+  await connectReplica(second);
+  await post("tabs", "elsewhere");
+  await allShow(REPLICA, [first, second], ["first", "second", "elsewhere"]);
+  await second.close();
+  await first.show();
+  await REPLICA.append(first, "alone");
+  await connectReplica(first);
+  await allShow(REPLICA, [first], ["first", "second", "elsewhere", "alone"]);
+  assert.deepEqual(await messages("tabs"), ["first", "second", "elsewhere", "alone"]);
+});
+
+test("without files, a log is unsupported, and the replicas of two tabs sync from memory", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t, { hasFiles: false });
+  const tabs = [await browser.newTab(originOf(plainSite)), await browser.newTab(originOf(plainSite))];
+  for (const [n, tab] of tabs.entries()) {
+    assert.match(await failureToOpen(tab, "Log", "none"), /^Unsupported: /);
+    await openReplica(tab, urlOf("memory"), { memory: true });
+    assert.equal(await tab.evaluate(() => self.replica.status.isInMemory), true);
+    await REPLICA.append(tab, `tab ${n}`);
+    await connectReplica(tab);
+  }
+  await allShow(REPLICA, tabs, ["tab 0", "tab 1"]);
+  assert.deepEqual(await messages("memory"), ["tab 0", "tab 1"]);
+});
+
+test("the demo's devices edit one list, offline and online, through a reload and in a second tab", IN_WEBKIT, async (t) => {
+  if (process.env["PAGE"] === "files") await server.serveFiles();
+  const front = await startFront(server.url);
+  const browser = await startBrowser(t);
+  t.after(() => front.close());
+  const first = await browser.newTab(originOf(front));
+  await click(first, ".demo [name=start]");
+  await demoShows(first, "live 0 pending: bread coffee lemons", "live 0 pending: bread coffee lemons");
+
+  await click(first, "[data-device=Phone] [name=network]");
+  await demoShows(first, "live 0 pending: bread coffee lemons", "offline 0 pending: bread coffee lemons");
+  await first.evaluate(() => {
+    const input = /** @type {HTMLInputElement} */ (document.querySelector("[data-device=Phone] [name=item]"));
+    input.value = "milk";
+    input.form?.requestSubmit();
+  });
+  await click(first, "[data-device=Laptop] [aria-label='Delete lemons']");
+  const isApart = (/** @type {Tab} */ tab) => demoShows(tab, "live 0 pending: bread coffee", "offline 1 pending: bread coffee lemons milk");
+  await isApart(first);
+  await first.reload();
+  await isApart(first);
+
+  const second = await browser.newTab(originOf(front));
+  await isApart(second);
+  await click(second, "[data-device=Phone] [name=network]");
+  for (const tab of [second, first]) {
+    await tab.show();
+    await demoShows(tab, "live 0 pending: bread coffee milk", "live 0 pending: bread coffee milk");
+  }
+});
+
+/**
+ * Starts a browser that ends with the test.
+ *
+ * @param {TestContext} t
+ * @param {import("./webkit/browser.js").Options} [options]
+ */
+async function startBrowser(t, options) {
+  const browser = await Browser.start(options);
+  t.after(() => browser.stop());
+  return browser;
+}
+
+/** @param {Tab} tab @param {string} url @param {Options} [options] */
+function openReplica(tab, url, options = {}) {
+  const script = async (/** @type {string} */ path, /** @type {string} */ url, /** @type {Options} */ options) => {
+    self.replica = await (await import(path)).Replica.open(url, { create: true, ...options });
+    self.pendings = [];
+    self.replica.onStatus(() => self.pendings.push(self.replica.status.pending));
+    self.replica.watch((shown, { value, isPending }) => [...shown, `${value}${isPending ? "?" : ""}`], /** @type {string[]} */ ([]), (shown) => (self.shown = shown));
+  };
+  return tab.evaluate(script, "/src/replica.js", url, options);
+}
+
+/** Connects the replica, and waits until it has settled. @param {Tab} tab */
+function connectReplica(tab) {
+  return tab.evaluate(async () => {
+    self.replica.connect();
+    await self.replica.settled();
+  });
+}
+
+/**
+ * Returns the kind and the message of the error that `open` throws.
+ *
+ * @param {Tab} tab
+ * @param {"Log" | "Replica"} className
+ * @param {unknown[]} args
+ */
+function failureToOpen(tab, className, ...args) {
+  const script = async (/** @type {string} */ path, /** @type {string} */ className, /** @type {unknown[]} */ args) =>
+    (await import(path))[className].open(...args).then(() => "opened", (/** @type {any} */ { kind, message }) => `${kind}: ${message}`);
+  return tab.evaluate(script, className === "Log" ? "/src/index.js" : "/src/replica.js", className, args);
+}
+
+/** @param {string} stream */
+function urlOf(stream) {
+  return `${server.ownUrl}v1/stream/${stream}`;
+}
+
+/** @param {string} stream */
+async function messages(stream) {
+  return (await fetch(`${urlOf(stream)}?offset=-1`)).json();
+}
+
+/** Appends as another device. @param {string} stream @param {string} value */
+async function post(stream, value) {
+  const answer = await fetch(urlOf(stream), { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(value) });
+  assert.ok(answer.ok, await answer.text());
+}
+
+/** Waits for an element, and clicks it. @param {Tab} tab @param {string} selector */
+async function click(tab, selector) {
+  await becomes(() => tab.evaluate((selector) => document.querySelector(selector)?.matches(":enabled"), selector), true);
+  await tab.evaluate((selector) => /** @type {HTMLElement} */ (document.querySelector(selector)).click(), selector);
+}
+
+/** Waits for the status and the items of the laptop, and those of the phone. @param {Tab} tab @param {string[]} expected */
+function demoShows(tab, ...expected) {
+  const script = () =>
+    Array.from(document.querySelectorAll(".device"), (device) => {
+      const items = Array.from(device.querySelectorAll("li bdi"), (it) => it.textContent);
+      return `${device.querySelector(".link")?.textContent}: ${items.join(" ")}`;
+    });
+  return becomes(() => tab.evaluate(script), expected);
+}
+
+/** @param {typeof LOG} subject @param {Tab[]} tabs @param {string[]} expected */
+async function allShow(subject, tabs, expected) {
+  for (const tab of tabs) await becomes(() => subject.values(tab), expected);
+}
+
+/** Waits until `get()` equals `expected`. @param {() => Promise<unknown>} get @param {unknown} expected */
+async function becomes(get, expected) {
+  const endMs = Date.now() + SHOWN_MS_MAX;
+  let last = await get();
+  for (; Date.now() < endMs && !isDeepStrictEqual(last, expected); last = await get()) await sleep(20);
+  assert.deepEqual(last, expected);
+}
