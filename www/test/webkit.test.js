@@ -3,7 +3,9 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { once } from "node:events";
 import { mkdirSync } from "node:fs";
+import { connect, createServer } from "node:net";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -14,6 +16,7 @@ import { originOf, serve } from "./site.js";
 import { Browser } from "./webkit/browser.js";
 import { startFront } from "./webkit/front.js";
 
+/** @import { AddressInfo, Socket } from "node:net" */
 /** @import { TestContext } from "node:test" */
 /** @import { Options, Replica } from "../src/replica.js" */
 /** @import { Tab } from "./webkit/browser.js" */
@@ -164,6 +167,132 @@ test("the demo's devices edit one list, offline and online, through a reload and
     await demoShows(tab, "live 0 pending: bread coffee milk", "live 0 pending: bread coffee milk");
   }
 });
+
+for (const [noun, subject] of Object.entries({ log: LOG, replica: REPLICA })) {
+  test(`a new tab opens a ${noun} beside a suspended one, which goes on when it wakes`, IN_WEBKIT, async (t) => {
+    const browser = await startBrowser(t);
+    const old = await browser.newTab(originOf(site));
+    await subject.open(old, "suspended");
+    await subject.append(old, "before");
+    const fresh = await browser.newTab(originOf(site));
+    // The hidden tab still works. A phone suspends it some seconds later.
+    await subject.append(old, "hidden");
+    await allShow(subject, [old], ["before", "hidden"]);
+    await suspendWhenIdle(old, fresh);
+
+    await subject.open(fresh, "suspended");
+    await subject.append(fresh, "beside");
+    await allShow(subject, [fresh], ["before", "hidden", "beside"]);
+    old.resume();
+    await old.show();
+    await subject.append(old, "woken");
+    await subject.append(fresh, "last");
+    const all = ["before", "hidden", "beside", "woken", "last"];
+    await allShow(subject, [old, fresh], all);
+    if (subject === REPLICA) assert.deepEqual(await messages("suspended"), all);
+  });
+}
+
+test("a log goes on when the storage process is killed, twice", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t);
+  const tab = await browser.newTab(originOf(site));
+  await LOG.open(tab, "killed");
+  await LOG.append(tab, "before");
+  for (const value of ["between", "after"]) {
+    await browser.killStorage();
+    await LOG.append(tab, value);
+  }
+  assert.deepEqual(await LOG.values(tab), ["before", "between", "after"]);
+  await tab.reload();
+  await LOG.open(tab, "killed");
+  assert.deepEqual(await LOG.values(tab), ["before", "between", "after"]);
+});
+
+test("a replica goes on when the storage process is killed, twice, and its pending count never falls", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t);
+  const tab = await browser.newTab(originOf(site));
+  await openReplica(tab, urlOf("killed"), { online: false });
+  await REPLICA.append(tab, "before");
+  for (const value of ["between", "after"]) {
+    await browser.killStorage();
+    await REPLICA.append(tab, value);
+  }
+  await allShow(REPLICA, [tab], ["before?", "between?", "after?"]);
+  await becomes(() => tab.evaluate(() => self.pendings.at(-1)), 3);
+  const pendings = await tab.evaluate(() => self.pendings);
+  assert.deepEqual(pendings, pendings.toSorted());
+
+  await connectReplica(tab);
+  await allShow(REPLICA, [tab], ["before", "between", "after"]);
+  assert.deepEqual(await messages("killed"), ["before", "between", "after"]);
+});
+
+test("a woken page whose connection has died silently catches up without a timeout", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t, { hasFiles: false });
+  const relay = await startRelay(t);
+  const tab = await browser.newTab(originOf(plainSite));
+  await openReplica(tab, `${relay.origin}/v1/stream/woken`, { memory: true, workerUrl: "/test/webkit/without_timeouts.js" });
+  await connectReplica(tab);
+  await post("woken", "awake");
+  await allShow(REPLICA, [tab], ["awake"]);
+  await browser.newTab(originOf(plainSite));
+  await becomes(() => tab.evaluate(() => document.visibilityState), "hidden");
+
+  tab.suspend();
+  assert.ok(relay.silence() > 0);
+  await post("woken", "asleep");
+  tab.resume();
+  await tab.show();
+  await allShow(REPLICA, [tab], ["awake", "asleep"]);
+});
+
+test("without WebAssembly, a log and a replica are unsupported", IN_WEBKIT, async (t) => {
+  const browser = await startBrowser(t, { hasWasm: false });
+  const tab = await browser.newTab(originOf(site));
+  assert.equal(await tab.evaluate(() => typeof WebAssembly), "undefined");
+  assert.match(await failureToOpen(tab, "Log", "none"), /^Unsupported: .*WebAssembly/);
+  assert.match(await failureToOpen(tab, "Replica", urlOf("none"), { memory: true }), /^Unsupported: .*WebAssembly/);
+});
+
+/**
+ * Relays connections to the server. `silence` makes the live connections drop all further bytes, and returns their number.
+ *
+ * @param {TestContext} t
+ */
+async function startRelay(t) {
+  /** @type {Map<Socket, Socket>} */
+  const live = new Map();
+  const relay = createServer((near) => {
+    const far = connect(Number(new URL(server.ownUrl).port), "127.0.0.1");
+    near.pipe(far).pipe(near);
+    near.on("data", (bytes) => bytes.includes("POST /v1/follow") && live.set(near, far));
+    near.on("error", () => {}).on("close", () => far.destroy());
+    far.on("error", () => near.destroy());
+  });
+  await once(relay.listen(0, "127.0.0.1"), "listening");
+  t.after(() => relay.close());
+  const silence = () => {
+    for (const socket of [...live].flat()) socket.unpipe().resume();
+    return live.size;
+  };
+  return { origin: `http://127.0.0.1:${/** @type {AddressInfo} */ (relay.address()).port}`, silence };
+}
+
+/**
+ * Suspends a hidden tab at a moment when it does not hold the files lock.
+ *
+ * @param {Tab} hidden
+ * @param {Tab} observer
+ */
+async function suspendWhenIdle(hidden, observer) {
+  const isIdle = () => observer.evaluate(async () => !(await navigator.locks.query()).held?.some(({ name }) => name?.endsWith(":files:")));
+  for (;;) {
+    await becomes(isIdle, true);
+    hidden.suspend();
+    if (await isIdle()) return;
+    hidden.resume();
+  }
+}
 
 /**
  * Starts a browser that ends with the test.
