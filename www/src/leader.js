@@ -63,6 +63,8 @@ export class Leader {
   #isToYield = false;
   /** Whether this leader released the lock so that a visible tab can lead. */
   hasYielded = false;
+  /** Awaited before a failed write is reported. Never resolves if the next worker must repeat the call. */
+  checkStorage = async () => {};
   #ended = new AbortController();
   /** @type {Asked[]} */
   #asked = [];
@@ -259,15 +261,15 @@ export class Leader {
     const asked = this.#asked.splice(0, end);
     try {
       const results = await log.append(asked.flatMap(({ args }) => args[0]));
+      if (results.some(({ error }) => isNotWritten(error))) await this.#noteFailedWrite();
       let at = 0;
       for (const { post, id, args, handed } of asked) {
         const result = results.slice(at, (at += args[0].length));
-        result.forEach(({ error }) => this.#note(error));
         post({ id, result, offsets: log.offsets, handed }, handed && [handed]);
       }
     } catch (error) {
       const sent = sendError(error);
-      this.#note(sent);
+      if (isNotWritten(sent)) await this.#noteFailedWrite();
       asked.forEach(({ post, id }) => post({ id, error: sent, offsets: log.offsets }));
     }
     return asked.map(({ post }) => post);
@@ -284,9 +286,9 @@ export class Leader {
     const succeed = (/** @type {unknown} */ result) => {
       post({ id, result, offsets: log.offsets }, result instanceof Uint8Array ? [result.buffer] : []);
     };
-    const fail = (/** @type {unknown} */ error) => {
+    const fail = async (/** @type {unknown} */ error) => {
       const sent = sendError(error);
-      this.#note(sent);
+      if (isNotWritten(sent)) await this.#noteFailedWrite();
       post({ id, error: sent, offsets: log.offsets });
     };
     // When another tab closes the log, only sync it: the files stay open for the remaining tabs.
@@ -296,14 +298,14 @@ export class Leader {
       if (typeof result === "function") result().then(succeed, fail);
       else succeed(result);
     } catch (error) {
-      fail(error);
+      await fail(error);
     }
     return [post];
   }
 
-  /** @param {SentError | undefined} error */
-  #note(error) {
-    if (error && NOT_WRITTEN.includes(error.kind)) this.#wasNotWritten = true;
+  #noteFailedWrite() {
+    this.#wasNotWritten = true;
+    return this.checkStorage();
   }
 
   /**
@@ -335,6 +337,11 @@ export class Leader {
       if (said.isWatching && !answered.includes(post)) post({});
     }
   }
+}
+
+/** @param {SentError | undefined} error */
+function isNotWritten(error) {
+  return error !== undefined && NOT_WRITTEN.includes(error.kind);
 }
 
 /**

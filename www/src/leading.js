@@ -65,6 +65,7 @@ async function lead(call) {
   };
   const leave = await own.enter();
   const term = (leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible));
+  if (!call.isInMemory) term.checkStorage = storageCheck();
   self.postMessage({ isOpening: true });
   try {
     term.start(await subject.open(call, load(wasmUrl), () => own.enter()));
@@ -84,6 +85,22 @@ function fail(error) {
   self.close();
 }
 
+/** Ends this worker. Its tab starts another, and repeats the unanswered calls. @returns {Promise<never>} */
+function loseStorage() {
+  self.postMessage({ hasLostStorage: true });
+  self.close();
+  return new Promise(() => {});
+}
+
+/**
+ * Returns a function that ends this worker if the storage process has ended since this call. A write may fail for that
+ * reason before IndexedDB reports it. WebKit then refuses all calls on the directory handles from before.
+ */
+function storageCheck() {
+  const root = navigator.storage?.getDirectory?.().catch(() => undefined);
+  return async () => void (await (await root)?.keys().next().catch(loseStorage));
+}
+
 /** @param {string} name @throws {ProglogError} if the log's files are gone */
 export async function checkFiles(name) {
   if (await hasFiles(name, subject.file)) return;
@@ -92,7 +109,7 @@ export async function checkFiles(name) {
 
 /**
  * Ends this worker when the browser closes the site's storage, because later writes would fail or be lost. The data may
- * be deleted, or only the storage process has ended; the next worker looks. Only IndexedDB reports this.
+ * be deleted, or only the storage process has ended; the next worker looks. Only IndexedDB has an event for this.
  *
  * @param {string} name
  */
@@ -101,10 +118,7 @@ function watchSiteData(name) {
   const request = globalThis.indexedDB?.open(WATCHED);
   request?.addEventListener("success", () => {
     const database = request.result;
-    database.onclose = () => {
-      self.postMessage({ hasLostStorage: true });
-      self.close();
-    };
+    database.onclose = loseStorage;
     // The site is deleting its own databases, as on logout. The log is unaffected, so close and watch again later.
     database.onversionchange = () => {
       database.close();
