@@ -198,10 +198,11 @@ test("a log goes on when the storage process is killed, twice", IN_WEBKIT, async
   const tab = await browser.newTab(originOf(site));
   await LOG.open(tab, "killed");
   await LOG.append(tab, "before");
-  for (const value of ["between", "after"]) {
-    await browser.killStorage();
-    await LOG.append(tab, value);
-  }
+  await killStorageAndRecover(browser, tab);
+  await LOG.append(tab, "between");
+  // This append does not wait for the recovery.
+  await browser.killStorage();
+  await LOG.append(tab, "after");
   assert.deepEqual(await LOG.values(tab), ["before", "between", "after"]);
   await tab.reload();
   await LOG.open(tab, "killed");
@@ -213,10 +214,11 @@ test("a replica goes on when the storage process is killed, twice, and its pendi
   const tab = await browser.newTab(originOf(site));
   await openReplica(tab, urlOf("killed"), { online: false });
   await REPLICA.append(tab, "before");
-  for (const value of ["between", "after"]) {
-    await browser.killStorage();
-    await REPLICA.append(tab, value);
-  }
+  await killStorageAndRecover(browser, tab);
+  await REPLICA.append(tab, "between");
+  // This append does not wait for the recovery.
+  await browser.killStorage();
+  await REPLICA.append(tab, "after");
   await allShow(REPLICA, [tab], ["before?", "between?", "after?"]);
   await becomes(() => tab.evaluate(() => self.pendings.at(-1)), 3);
   const pendings = await tab.evaluate(() => self.pendings);
@@ -285,13 +287,32 @@ async function startRelay(t) {
  * @param {Tab} observer
  */
 async function suspendWhenIdle(hidden, observer) {
-  const isIdle = () => observer.evaluate(async () => !(await navigator.locks.query()).held?.some(({ name }) => name?.endsWith(":files:")));
+  const isIdle = async () => !(await heldLocks(observer)).some((name) => name.endsWith(":files:"));
   for (;;) {
     await becomes(isIdle, true);
     hidden.suspend();
     if (await isIdle()) return;
     hidden.resume();
   }
+}
+
+/**
+ * Kills the storage process once the tab's worker watches it, and waits until the tab has replaced that worker by itself.
+ *
+ * @param {Browser} browser
+ * @param {Tab} tab
+ */
+async function killStorageAndRecover(browser, tab) {
+  const workerLock = async () => (await heldLocks(tab)).find((name) => name.includes(":worker:"));
+  await becomes(() => tab.evaluate(async () => (await indexedDB.databases()).length), 1);
+  const before = await workerLock();
+  await browser.killStorage();
+  await becomes(async () => ![before, undefined].includes(await workerLock()), true);
+}
+
+/** Returns the names of the Web Locks that the site's tabs and workers hold. @param {Tab} tab */
+function heldLocks(tab) {
+  return tab.evaluate(async () => (await navigator.locks.query()).held?.map(({ name = "" }) => name) ?? []);
 }
 
 /**
