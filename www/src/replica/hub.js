@@ -274,7 +274,7 @@ export class Hub {
 
   /** Notes the count of a closed replica that still waits to send, so that the next start need not open it. @param {Session} session */
   async #noteResting(session) {
-    const isResting = () => session.isUsable && !session.hasOpenFiles && session.users + session.replicas.length === 0;
+    const isResting = () => session.isUsable && !session.hasOpenFiles && (this.#isClosed || session.users + session.replicas.length === 0);
     if (!isResting()) return;
     // Let the files close first.
     await undefined;
