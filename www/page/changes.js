@@ -31,7 +31,7 @@ export async function refreshOnChanges(prefix, signal, refresh) {
     const since = mayWait() && (await ask({ prefix, since: "now" }, signal))?.cursor;
     const isCurrent = await refresh();
     const [soonest, polled] = [pause(REFRESHED_MS_MIN), pause(POLLED_MS)];
-    await (isCurrent && since && (await waitForChange(prefix, since, signal)) ? soonest : polled);
+    await (!isCurrent || (since && (await waitForChange(prefix, since, signal))) ? soonest : polled);
   }
 }
 

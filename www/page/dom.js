@@ -75,9 +75,24 @@ export async function visible() {
   }
 }
 
-/** @param {number} ms */
+/**
+ * Resolves like `promise`, or to undefined as soon as the page is shown again.
+ *
+ * @template T
+ * @param {Promise<T>} promise
+ * @returns {Promise<T | undefined>}
+ */
+export function untilShown(promise) {
+  return new Promise((resolve, reject) => {
+    const check = () => document.hidden || resolve(undefined);
+    document.addEventListener("visibilitychange", check);
+    void promise.then(resolve, reject).finally(() => document.removeEventListener("visibilitychange", check));
+  });
+}
+
+/** Ends early if the page is shown again, because a suspended page's timers stand still. @param {number} ms */
 export function pause(ms) {
-  return new Promise((resolve) => setTimeout(resolve, ms));
+  return untilShown(new Promise((resolve) => setTimeout(resolve, ms)));
 }
 
 /**

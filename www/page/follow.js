@@ -12,7 +12,7 @@ import { ServerError, request } from "./server.js";
  */
 
 /** Delay before reconnecting. Avoids a busy loop: responses for a closed or missing stream end at once. */
-const AGAIN_MS = 2000;
+const AGAIN_MS = 1000;
 
 /**
  * Calls `onBounds` whenever a stream's bounds change, until the signal is aborted. Reconnects after an error.

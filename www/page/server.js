@@ -2,6 +2,7 @@
 
 import { decodeFrames } from "../frame.js";
 import { escaped } from "./address.js";
+import { untilShown } from "./dom.js";
 import { session } from "./session.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -37,9 +38,12 @@ export class ServerError extends Error {
 export async function request(path, options = {}) {
   const { token } = session;
   const made = new Request(SERVER_URL + path, { cache: "no-store", ...options, headers: { ...session.headers, ...options.headers } });
-  const response = await fetch(made).catch(() => {
+  const answered = fetch(made).catch(() => {
     throw new ServerError(0, "the server does not answer");
   });
+  // Repeat an unanswered read when the page is shown again: its connection may have died silently.
+  const response = await (["GET", "HEAD"].includes(made.method) ? untilShown(answered) : answered);
+  if (!response) return request(path, options);
   if (response.ok) return response;
   // An answer that comes from a proxy may be something other than JSON.
   const { error = "the server gives no reason" } = (await response.json().catch(() => undefined)) ?? {};

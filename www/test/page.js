@@ -112,7 +112,8 @@ export function complaintsBut(...statuses) {
 }
 
 /**
- * Checks the page for accessibility violations (with axe) and horizontal overflow, at two widths and in both themes.
+ * Checks the page for accessibility violations (with axe), horizontal overflow, and fields that make a phone zoom, at two
+ * widths and in both themes.
  *
  * @param {string} name for the screenshots
  * @param {(width: number) => Promise<unknown>} [check] further checks for each width
@@ -124,6 +125,10 @@ export async function checkLooks(name, check) {
     await page.setViewportSize({ width, height: 900 });
     await check?.(width);
     await becomes(() => page.evaluate(() => document.documentElement.scrollWidth), width);
+    if (width === 390) {
+      const fields = page.locator("textarea, input:not([type=radio], [type=checkbox], [type=range])");
+      assert.deepEqual(await fields.evaluateAll((all) => all.filter((it) => parseFloat(getComputedStyle(it).fontSize) < 16).map((it) => it.outerHTML)), []);
+    }
     for (const colorScheme of /** @type {const} */ (["dark", "light"])) {
       await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
       await page.waitForFunction(() => document.getAnimations().length === 0);

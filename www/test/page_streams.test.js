@@ -34,11 +34,19 @@ test("a stream is created, appended to, followed, redacted, forked, closed and d
 
   await orders.getByRole("cell", { name: "order-7" }).click();
   await becomes(value, '{\n  "card": "visa"\n}');
-  await checkLooks("stream");
+  await checkLooks("stream", async () => {
+    const look = (/** @type {string} */ name) => button(name).evaluate((it) => [getComputedStyle(it).color, getComputedStyle(it).borderColor]);
+    for (const name of ["Redact", "End stream", "Delete stream"]) await becomes(() => look(name), await look("Go"));
+    const top = (/** @type {string} */ name) => button(name).evaluate((it) => it.getBoundingClientRect().top);
+    assert.ok((await top("Delete stream")) > (await top("Append")));
+  });
+  const keys = orders.getByRole("columnheader", { name: "Key" });
+  assert.ok(await keys.isVisible());
   await confirm("Redact");
   await said(region("Record 0"), "Redacted record 0.");
   await becomes(values, ['{"order": 8}', '{"order": 9}']);
   assert.doesNotMatch(await page.content(), /visa/);
+  assert.ok(await keys.isHidden());
 
   await button("Fork").click();
   await dialog().getByLabel("below this offset").fill("2");
@@ -216,10 +224,6 @@ test("the list waits for changes in one visible tab, and a busy server causes on
   assert.deepEqual(await names(), ["a", "b"]);
   assert.equal(refreshes, 2);
 
-  const hide = (/** @type {boolean} */ value) => {
-    Object.defineProperty(document, "hidden", { value, configurable: true });
-    document.dispatchEvent(new Event("visibilitychange"));
-  };
   await context.clock.resume();
   await Promise.all([first.waitForEvent("requestfailed", isWait), first.evaluate(hide, true)]);
   await send("DELETE", "stream/a");
@@ -233,6 +237,29 @@ test("the list waits for changes in one visible tab, and a busy server causes on
   await becomes(names, ["b", "c"]);
   await first.getByRole("link", { name: "c", exact: true }).waitFor();
   assert.deepEqual(complaints, []);
+});
+
+test("a page that is shown again is current without waiting for a timer or for its dead connections", async () => {
+  await startServer(NATIVE);
+  await send("PUT", "stream/a", "[0]");
+  await context.clock.install();
+  await newTab("#/streams/a");
+  await becomes(values, ["0"]);
+  let isDead = true;
+  await page.route(/\/v1\/(?!follow)/, (route) => (isDead ? undefined : route.continue()));
+  await Promise.all([page.waitForRequest(/\/v1\/records\//), page.waitForRequest(/\/v1\/changes/), send("POST", "stream/a", "1")]);
+  await page.evaluate(hide, true);
+  await context.clock.pauseAt(Date.now() + 3_600_000);
+  await send("POST", "stream/a", "2");
+  await send("PUT", "stream/b");
+  isDead = false;
+  await page.evaluate(hide, false);
+  await becomes(names, ["a", "b"]);
+  await becomes(async () => (await facts())[1], "3");
+  await becomes(async () => (await values()).slice(0, 2), ["0", "1"]);
+  // Only the pause between two updates of the rows remains.
+  await context.clock.runFor(100);
+  await becomes(values, ["0", "1", "2"]);
 });
 
 test("the list polls if the server has no feed of changes", async () => {
@@ -434,6 +461,12 @@ async function send(method, path, body, headers) {
   const response = await fetch(`${server.url}v1/${path}`, { method, body: body ?? null, headers: { "content-type": "application/json", ...headers } });
   assert.ok(response.ok, `${method} ${path}: ${await response.text()}`);
   return response;
+}
+
+/** Runs in a page. @param {boolean} value */
+function hide(value) {
+  Object.defineProperty(document, "hidden", { value, configurable: true });
+  document.dispatchEvent(new Event("visibilitychange"));
 }
 
 function dialog() {
