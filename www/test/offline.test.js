@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { mkdirSync, readFileSync, readdirSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -122,6 +122,11 @@ test("the manual's app opens and changes offline, agrees afterwards, logs out, a
   const eve = await visit("eve", nginx.origin);
   await add(eve, "rice");
   await shows(bob, "ul", "tea (ann)rice (eve)");
+  for (const ending of [".js", ".wasm"]) {
+    const name = readdirSync(join(app, "dist/assets")).find((it) => it.endsWith(ending));
+    const { status, headers } = await fetch(`${nginx.origin}/assets/${name}`, { method: "HEAD" });
+    assert.deepEqual([status, headers.get("content-encoding")], [200, "gzip"], name);
+  }
 
   // Logging out must erase the local list. Go offline first, so that the list cannot be downloaded again.
   await bob.evaluate(() => navigator.serviceWorker.ready);

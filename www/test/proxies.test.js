@@ -221,6 +221,11 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
         ok(again.status === 304 || (config.includes("proxy_cache") && again.ok), `${again.status}`);
         if (config === BARE[kind]) return;
 
+        if (kind === "nginx") {
+          const coding = async (/** @type {string} */ path) => (await send("HEAD", url + path)).headers.get("content-encoding");
+          deepEqual(await Promise.all(["main.js", "dist/proglog_bg.wasm", "v1/stream/a?offset=-1&live=sse"].map(coding)), ["gzip", "gzip", null]);
+        }
+
         await send("PUT", `${url}v1/stream/large`, Array(3).fill("x".repeat(600_000)));
         match((await send("HEAD", `${url}v1/stream/large`)).headers.get("stream-next-offset") ?? "", /_0+3$/);
       });
