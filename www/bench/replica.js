@@ -4,6 +4,7 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdirSync, readFileSync } from "node:fs";
+import { connect, createServer } from "node:net";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -21,6 +22,9 @@ import { Site, originOf, serve } from "../test/site.js";
 
 /** @type {Omit<Plan, "rounds">} */
 export const SIZES = { backlog: 10_000, records: 100_000, edits: 30, keystrokes: 250_000, replicas: 1000, open: 200 };
+
+/** The round trip between a device and its server, for edits. */
+const ROUND_TRIP_MS = 50;
 
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 
@@ -47,10 +51,12 @@ export async function measureReplica(directory, plan, tell = () => {}) {
     const sockets = spawn(process.execPath, [program], { env: { HOST: "127.0.0.1", PORT: `${port}` }, stdio: ["ignore", "pipe", "inherit"] });
     stops.push(() => sockets.kill());
     await once(sockets.stdout, "data");
+    const [farServer, farSockets] = [await startDelay(Number(new URL(server.url).port), stops), await startDelay(port, stops)];
 
     /** @type {(page: Page) => Call} */
     const callIn = (page) => (name, stream, count, subject = "") => {
-      const [path, work] = ["/replica_page.js", { url: `${server.url}v1/stream/${stream}`, socketUrl: `ws://127.0.0.1:${port}`, name: stream, count }];
+      const url = `${name === "edit" ? `http://${farServer}/` : server.url}v1/stream/${stream}`;
+      const [path, work] = ["/replica_page.js", { url, socketUrl: `ws://${farSockets}`, name: stream, count }];
       tell(`${name} ${stream} ${subject}`);
       return page.evaluate(async ({ path, name, work, subject }) => (await import(path))[name](work, subject), { path, name, work, subject });
     };
@@ -68,6 +74,26 @@ export async function measureReplica(directory, plan, tell = () => {}) {
   } finally {
     for (const stop of stops) await stop();
   }
+}
+
+/**
+ * Starts a relay to a local port that delays all bytes by half of `ROUND_TRIP_MS` in each direction. Returns its address.
+ *
+ * @param {number} port
+ * @param {(() => unknown)[]} stops
+ */
+async function startDelay(port, stops) {
+  const later = (/** @type {() => unknown} */ action) => setTimeout(action, ROUND_TRIP_MS / 2);
+  const relay = createServer({ noDelay: true }, (near) => {
+    const far = connect({ host: "127.0.0.1", port, noDelay: true });
+    for (const [from, to] of /** @type {const} */ ([[near, far], [far, near]])) {
+      from.on("data", (bytes) => later(() => to.write(bytes)));
+      from.on("close", () => later(() => to.end())).on("error", () => {});
+    }
+  });
+  stops.push(() => relay.close());
+  await once(relay.listen(0, "127.0.0.1"), "listening");
+  return new URL(originOf(relay)).host;
 }
 
 /** Calls a function of replica_page.js. @typedef {(name: string, stream: string, count: number, subject?: string) => Promise<any>} Call */
@@ -116,7 +142,7 @@ async function measureRows(call, { rounds, backlog, records, edits, keystrokes }
       theirs: () => call("newClient", "full", records),
     },
     {
-      titles: ["an edit shows on another device"],
+      titles: [`an edit shows on another device, with a round trip of ${ROUND_TRIP_MS} ms`],
       peer: "y-websocket",
       ratioMax: 2,
       ours: (/** @type {number} */ round) => call("edit", `edit-${round}`, edits, "proglog"),

@@ -142,7 +142,8 @@ export async function edit(work, subject) {
   let shown = () => {};
   to.observe(() => shown());
   for (let n = 0; n < work.count; n++) {
-    await new Promise((resolve) => setTimeout(resolve, 25));
+    // Pause for longer than a round trip, so that each edit is measured alone.
+    await new Promise((resolve) => setTimeout(resolve, 100));
     const began = performance.now();
     await new Promise((resolve) => {
       shown = () => resolve(undefined);

@@ -31,5 +31,7 @@ test("each subject of the benchmark appends, reads back and opens again", async 
 test("the replica and each of its peers do the benchmark's work", async () => {
   const { rows, quota } = await measureReplica(scratch.path, { rounds: 1, backlog: 20, records: 50, edits: 2, keystrokes: 100, replicas: 3, open: 2 });
   assert.ok(rows.length === 7 && quota.bytes > 0);
-  for (const { title, ours, theirs } of rows) assert.ok([...ours, ...theirs].every(Number.isFinite), title);
+  for (const { title, ours, theirs } of rows) {
+    assert.ok([...ours, ...theirs].every((ms) => Number.isFinite(ms) && (ms > 45 || !title.includes("round trip"))), title);
+  }
 });

@@ -222,7 +222,7 @@ export async function serve(directory = WWW, headers = {}) {
   return server;
 }
 
-/** @param {import("node:http").Server} server */
+/** @param {import("node:net").Server} server */
 export function originOf(server) {
   const address = server.address();
   return `http://127.0.0.1:${typeof address === "object" && address?.port}`;
