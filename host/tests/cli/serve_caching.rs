@@ -1,4 +1,4 @@
-//! Tests the caching headers of stream responses, and the handling of conditional requests.
+//! Tests the caching and CORS headers of responses, and the handling of conditional requests.
 
 use std::{fs, io::Read};
 
@@ -101,6 +101,45 @@ fn caches_may_reuse_only_messages_at_a_fixed_offset() {
     let other = get(&site, "a", &[("origin", "https://other.example")]);
     assert_eq!(other.header("access-control-allow-origin"), "");
     assert_eq!(other.header("vary"), "accept, origin");
+}
+
+#[test]
+fn the_origins_of_apps_can_be_allowed() {
+    let origins = "capacitor://localhost,ionic://localhost,tauri://localhost,http://tauri.localhost,\
+                   https://tauri.localhost,app://name,app://.,app://-,my-app+1://host:81";
+    let site = Site::new("native", &["--allow-origin", origins]);
+    let allowed = origins.split(',').map(|it| (it, true));
+    let others = ["null", "file://", "app://other", "http://localhost"].map(|it| (it, false));
+    for (origin, is_allowed) in allowed.chain(others) {
+        let headers = [
+            ("origin", origin),
+            ("sec-fetch-site", "cross-site"),
+            ("content-type", "application/json"),
+        ];
+        for (request, body) in [
+            ("OPTIONS /v1/stream/a", ""),
+            ("PUT /v1/stream/a", ""),
+            ("POST /v1/stream/a", "1"),
+            ("GET /v1/stream/a", ""),
+            ("GET /v1/changes", ""),
+            ("DELETE /v1/stream/a", ""),
+            ("POST /v1/follow", r#"{"streams":{"a":"-1"}}"#),
+            ("POST /", r#"{"record":""}"#),
+        ] {
+            let answer = site.send(request, &headers, body);
+            let granted = answer.header("access-control-allow-origin");
+            assert_eq!(granted, if is_allowed { origin } else { "" }, "{request}");
+            if !request.starts_with(['G', 'O']) {
+                let status = answer.status();
+                let is_right = if is_allowed {
+                    status < 300
+                } else {
+                    status == 403
+                };
+                assert!(is_right, "{origin} {request}: {status}");
+            }
+        }
+    }
 }
 
 #[test]

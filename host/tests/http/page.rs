@@ -124,6 +124,7 @@ fn pages_of_other_sites_may_not_append() {
         (&[host, ("origin", "http://127.0.0.1:9090")], 403),
         (&[host, ("origin", "https://example.org")], 403),
         (&[host, ("origin", "null")], 403),
+        (&[host, ("origin", "app://127.0.0.1:8080")], 403),
         (
             &[
                 host,

@@ -87,8 +87,10 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (text(&FETCH_SITE), text(&header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
+            // An app's page, such as capacitor://localhost, is not this server's even if the host is the same.
+            let authority = (origin.strip_prefix("http://")).or(origin.strip_prefix("https://"));
             // Trusting the proxy headers is safe: another site's page cannot send them without a preflight.
-            origin.split_once("://").map(|(_, authority)| authority) != text(&header::HOST)
+            authority.is_none_or(|it| Some(it) != text(&header::HOST))
                 && origin != forwarded::origin(headers, origin.starts_with("https:"))
         }
         (None, None) => false,

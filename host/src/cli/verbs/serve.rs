@@ -123,6 +123,9 @@ pub(crate) struct Serve {
     /// Let web pages of this origin read and append; may be repeated
     ///
     /// By default only the server's own page may do so. This does not restrict programs other than browsers.
+    ///
+    /// An app's origin works too, such as capacitor://localhost, tauri://localhost or app://name. That was tested with
+    /// their requests, not with real apps. Pages from file:// cannot be allowed.
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin, value_delimiter = ',')]
     allowed_origins: Vec<HeaderValue>,
     /// Let caches reuse the messages of streams for this long
@@ -489,20 +492,28 @@ fn parse_host(text: &str) -> Result<String, String> {
 
 /// Parses an origin. It must be written exactly as browsers send it, because it is compared byte by byte.
 fn parse_origin(text: &str) -> Result<HeaderValue, String> {
-    let advice = "give SCHEME://HOST or SCHEME://HOST:PORT, such as https://app.example";
-    let uri: Uri = text.parse().map_err(|_| advice.to_owned())?;
-    let is_origin = match (uri.scheme_str(), uri.authority(), uri.port_u16()) {
-        (Some("http"), _, Some(80)) | (Some("https"), _, Some(443)) => false,
-        (Some(scheme @ ("http" | "https")), Some(authority), _) => {
-            !text.contains('@') && text == format!("{scheme}://{authority}").to_ascii_lowercase()
+    if text == "null" || text.starts_with("file:") {
+        let message = "pages from files have the origin null, which any website can send too; \
+                       load the app from a scheme of its own, such as app://name";
+        return Err(message.to_owned());
+    }
+    let rewritten = text.parse().ok().and_then(|uri: Uri| {
+        let host = uri.host().filter(|it| !it.is_empty())?;
+        match (uri.scheme_str()?, uri.port_u16()) {
+            ("", _) | ("http", Some(80)) | ("https", Some(443)) => None,
+            (scheme, Some(port)) => Some(format!("{scheme}://{host}:{port}")),
+            (scheme, None) => Some(format!("{scheme}://{host}")),
         }
-        _ => false,
-    };
+    });
+    let is_origin = rewritten.is_some_and(|it| it.to_ascii_lowercase() == text);
     match HeaderValue::from_str(text) {
+        _ if text.contains('*') => Err("wildcards are not supported; name each origin".to_owned()),
         Ok(origin) if is_origin => Ok(origin),
-        _ => Err(format!(
-            "{advice}: in lower case, without a path, and without the scheme's default port"
-        )),
+        _ => Err(
+            "give SCHEME://HOST or SCHEME://HOST:PORT, such as https://app.example: \
+             in lower case, without a path, and without the scheme's default port"
+                .to_owned(),
+        ),
     }
 }
 
