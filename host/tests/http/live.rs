@@ -260,3 +260,42 @@ fn every_reader_of_events_gets_each_message_once(engine: &str) {
     paused();
     readers.into_iter().for_each(|it| it.join().unwrap());
 }
+
+#[test]
+fn only_webkit_gets_comments_after_a_burst() {
+    let live = Live::new("native");
+    let address = live.listen();
+    let mut readers = Vec::new();
+    for path in [
+        "stream/s?offset=now&live=sse",
+        "follow?stream=s",
+        "changes?since=now&live=sse",
+    ] {
+        for (version, expected) in [("605.1.15", 3), ("537.36", 0)] {
+            let mut socket = TcpStream::connect(address).unwrap();
+            let agent = format!("Mozilla/5.0 AppleWebKit/{version} (KHTML, like Gecko)");
+            let head = format!("GET /v1/{path} HTTP/1.1\r\nHost: test\r\nUser-Agent: {agent}");
+            write!(socket, "{head}\r\n\r\n").unwrap();
+            socket.peek(&mut [0]).unwrap();
+            readers.push((socket, path, expected));
+        }
+    }
+    // Let the first comment pass, so that the append has to start the comments again.
+    thread::sleep(Duration::from_millis(200));
+    live.append("[1,2]");
+    thread::scope(|scope| {
+        for (mut socket, path, expected) in readers {
+            scope.spawn(move || {
+                // Longer than any pause between comments, and shorter than that before a keep-alive.
+                let silence = Duration::from_secs(5);
+                socket.set_read_timeout(Some(silence)).unwrap();
+                let mut bytes = Vec::new();
+                socket.read_to_end(&mut bytes).unwrap_err();
+                let text = String::from_utf8(bytes).unwrap();
+                let (_, end) = text.rsplit_once("data:").unwrap();
+                assert!(end.contains("_0000000000000002"), "{path}: {text}");
+                assert_eq!(end.matches("\n:\n\n").count(), expected, "{path}: {text}");
+            });
+        }
+    });
+}

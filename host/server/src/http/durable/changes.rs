@@ -1,11 +1,8 @@
 //! `GET /v1/changes`: the streams below a prefix that have changed since a cursor, as a page or as events.
 
-use std::{convert::Infallible, ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use axum::{
-    body::{Body, Bytes},
-    response::Response,
-};
+use axum::{body::Bytes, http::request::Parts, response::Response};
 use futures_util::{future::OptionFuture, stream};
 use proglog::Offset;
 use proglog_engine::catalog::Removal;
@@ -18,7 +15,7 @@ use tokio::{
 use super::{
     broadcast::KEEP_ALIVE,
     cursor_text,
-    events::{event_response, last_event_id},
+    events::{COMMENT, event_response, last_event_id},
     formats::error_event,
     read::LONG_POLL,
 };
@@ -34,8 +31,6 @@ use crate::{
 };
 
 const PAGE_MAX: u64 = 1000;
-/// An event without content, which keeps the connection alive.
-const COMMENT: &[u8] = b":\n\n";
 /// The least time between two pages of a follower that is up to date. Changes in between share one page.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
@@ -119,7 +114,7 @@ pub(in crate::http) async fn changes(call: Call) -> Outcome<Response> {
     };
     let mut page = feed.find().await?;
     if live.as_deref() == Some("sse") {
-        return events(feed, &page, is_bearer(&call.head));
+        return events(feed, &page, &call.head);
     }
     if live.is_some() && is_quiet(&page) {
         let caller = feed.caller.clone();
@@ -134,7 +129,8 @@ pub(in crate::http) async fn changes(call: Call) -> Outcome<Response> {
 }
 
 /// Sends `first` and each later page as an event. A failure is the last event, except that of an expired bearer token.
-fn events(feed: Feed, first: &ChangePage, has_bearer: bool) -> Outcome<Response> {
+fn events(feed: Feed, first: &ChangePage, request: &Parts) -> Outcome<Response> {
+    let has_bearer = is_bearer(request);
     let state = Some((feed, Some(event(first)?)));
     let events = stream::unfold(state, move |state| async move {
         let (mut feed, first) = state?;
@@ -152,12 +148,9 @@ fn events(feed: Feed, first: &ChangePage, has_bearer: bool) -> Outcome<Response>
             (_, "token_expired") if has_bearer => COMMENT.into(),
             _ => error_event(&error),
         });
-        Some((
-            Ok::<_, Infallible>(bytes),
-            (!is_last).then_some((feed, None)),
-        ))
+        Some((bytes, (!is_last).then_some((feed, None))))
     });
-    Ok(event_response().map(|_| Body::from_stream(events)))
+    Ok(event_response(&request.headers, events))
 }
 
 fn event(page: &ChangePage) -> Outcome<Bytes> {

@@ -7,10 +7,10 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header},
     response::{IntoResponse, Response},
 };
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use tokio::{
     select,
-    time::{Instant, Sleep, sleep},
+    time::{Instant, Sleep, sleep, timeout},
 };
 
 use super::{
@@ -24,7 +24,7 @@ use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
     budget::BUDGET,
-    http::{access::is_bearer, call::Call, socket::Lender},
+    http::{access::is_bearer, call::Call, headers::ascii, socket::Lender},
     served::{Chunk, InUse, Read, Start},
     streams::Stream,
 };
@@ -33,6 +33,15 @@ use crate::{
 const EVENTS_FOR: Duration = Duration::from_secs(60);
 /// Sent last, after [`EVENTS_FOR`]. Makes `EventSource` reconnect after 1 second instead of the default 3 to 5.
 const RECONNECT: &[u8] = b"retry: 1000\n\n";
+/// A line that clients ignore.
+pub(super) const COMMENT: &[u8] = b":\n\n";
+/// The pauses before the comments that follow a burst of events for WebKit. One is not enough: a page that is busy when
+/// it arrives holds it back too.
+const RELEASE_PAUSES: &[Duration] = &[
+    Duration::from_millis(100),
+    Duration::from_millis(700),
+    Duration::from_secs(3),
+];
 /// Tells nginx to pass each event on at once.
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
@@ -56,12 +65,9 @@ pub(super) async fn events(
     if has_seen_closure && first.is_empty && first.is_last() {
         return Ok(no_more_events());
     }
-    let mut response = event_response();
-    add_skipped(response.headers_mut(), &first);
-    if format == Events::Base64 {
-        let encoding = HeaderValue::from_static("base64");
-        response.headers_mut().insert(SSE_DATA_ENCODING, encoding);
-    }
+    // A group would write past the body, which could then not add WebKit's comments.
+    let may_lend = (&call.head.method, call.head.version) == (&Method::GET, Version::HTTP_11)
+        && !is_webkit(&call.head.headers);
     let mut follower = Box::new(Follower {
         _in_use: log.in_use(),
         group: Group {
@@ -73,8 +79,7 @@ pub(super) async fn events(
         caller: call.caller.take(),
         // A token in the URL was removed when it was checked.
         has_token_in_header: is_bearer(&call.head),
-        lender: (call.lender.take())
-            .filter(|_| (&call.head.method, call.head.version) == (&Method::GET, Version::HTTP_11)),
+        lender: call.lender.take().filter(|_| may_lend),
         client_cursor,
         deadline: Instant::now() + EVENTS_FOR,
         timer: Box::pin(sleep(KEEP_ALIVE)),
@@ -84,21 +89,61 @@ pub(super) async fn events(
     });
     follower.add(&first, first_events);
     let events = stream::unfold(follower, async |mut follower| {
-        Some((Ok::<_, Infallible>(follower.next().await?), follower))
+        Some((follower.next().await?, follower))
     });
-    *response.body_mut() = Body::from_stream(events);
+    let mut response = event_response(&call.head.headers, events);
+    add_skipped(response.headers_mut(), &first);
+    if format == Events::Base64 {
+        let encoding = HeaderValue::from_static("base64");
+        response.headers_mut().insert(SSE_DATA_ENCODING, encoding);
+    }
     Ok(response)
 }
 
-/// Returns the head of a response with events.
-pub(super) fn event_response() -> Response {
-    [
+/// Returns a response with these events. `events` must not wait in the middle of an event.
+pub(super) fn event_response(
+    request: &HeaderMap,
+    events: impl stream::Stream<Item = Bytes> + Send + 'static,
+) -> Response {
+    let body = match is_webkit(request) {
+        true => Body::from_stream(with_releases(events).map(Ok::<_, Infallible>)),
+        false => Body::from_stream(events.map(Ok::<_, Infallible>)),
+    };
+    let headers = [
         (header::CONTENT_TYPE, "text/event-stream"),
         // `no-transform` forbids proxies to compress, which would delay events until a buffer is full.
         (header::CACHE_CONTROL, "no-cache, no-transform"),
         (ACCEL_BUFFERING, "no"),
-    ]
-    .into_response()
+    ];
+    (headers, body).into_response()
+}
+
+/// Returns whether the client is Safari, or any browser or web view on iOS. Chromium always claims WebKit 537.36.
+fn is_webkit(request: &HeaderMap) -> bool {
+    let agent = ascii(request, header::USER_AGENT).and_then(|it| it.split_once("AppleWebKit/"));
+    agent.is_some_and(|(_, version)| !version.starts_with("537.36"))
+}
+
+/// Adds comments when the events pause. WebKit's `fetch` can hold back the last bytes of a body until more arrive:
+/// <https://bugs.webkit.org/show_bug.cgi?id=322545>.
+fn with_releases(events: impl stream::Stream<Item = Bytes>) -> impl stream::Stream<Item = Bytes> {
+    let state = (Box::pin(events), RELEASE_PAUSES);
+    stream::unfold(state, |(mut events, pauses)| async move {
+        let bytes = match pauses {
+            [] => events.next().await?,
+            [pause, later @ ..] => match timeout(*pause, events.next()).await {
+                Ok(bytes) => bytes?,
+                Err(_) => return Some((COMMENT.into(), (events, later))),
+            },
+        };
+        let is_keep_alive = bytes == COMMENT || bytes.starts_with(b"event: control");
+        let pauses = if is_keep_alive {
+            pauses
+        } else {
+            RELEASE_PAUSES
+        };
+        Some((bytes, (events, pauses)))
+    })
 }
 
 /// Returns the answer that stops `EventSource` from reconnecting.

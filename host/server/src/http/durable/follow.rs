@@ -8,7 +8,6 @@
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
-    convert::Infallible,
     fmt::Write as _,
     mem,
     pin::{Pin, pin},
@@ -16,10 +15,7 @@ use std::{
     time::Duration,
 };
 
-use axum::{
-    body::{Body, Bytes},
-    response::Response,
-};
+use axum::{body::Bytes, response::Response};
 use futures_util::{
     StreamExt,
     future::{OptionFuture, join_all},
@@ -38,7 +34,7 @@ use tokio::{
 
 use super::{
     broadcast::KEEP_ALIVE,
-    events::{event_response, last_event_id, no_more_events, unknown_event_id},
+    events::{COMMENT, event_response, last_event_id, no_more_events, unknown_event_id},
     formats::{Events, error_event},
     notice::{Notice, Payload},
     request::parse_start,
@@ -263,10 +259,8 @@ async fn answer(
     for (index, error) in refusals {
         state.fail(index, &error, None);
     }
-    let events = stream::unfold(state, async |mut state| {
-        Some((Ok::<_, Infallible>(state.next().await?), state))
-    });
-    Ok(event_response().map(|_| Body::from_stream(events)))
+    let events = stream::unfold(state, async |mut state| Some((state.next().await?, state)));
+    Ok(event_response(&call.head.headers, events))
 }
 
 /// Verifies the per-stream tokens. Ends each stream whose verification fails, and returns its index and error.
@@ -535,7 +529,7 @@ impl Turns {
             Ok(_) = self.stopping.wait_for(|stopping| *stopping) => None,
             () = &mut self.keep_alive => {
                 self.keep_alive.as_mut().reset(Instant::now() + KEEP_ALIVE);
-                self.unsent.push_back(Bytes::from_static(b":\n\n"));
+                self.unsent.push_back(COMMENT.into());
                 return Ok(());
             }
             // The client may have disconnected, as devices do whenever they add a stream. Send a keep-alive now to find
