@@ -35,6 +35,19 @@ test("a long answer is whole although each response to the backend is lost once,
   assert.deepEqual(plain(run.ended.messages), plain(chat.messages));
 });
 
+test("a heartbeat follows the last piece of a burst, long before the regular one", async (t) => {
+  const [app, request] = [new App(), new Request("http://app.invalid/", { headers: { accept: "text/event-stream; turn=0123456789abcdef, */*" } })];
+  t.mock.method(globalThis, "setInterval", () => undefined);
+  const [{ readable, writable }, messages] = [new TransformStream(), [{ id: "q", role: /** @type {const} */ ("user"), parts: [] }]];
+  const response = await app.answers.write({ user: "alice", chat: app.id, request, messages }, () => readable);
+  const model = writable.getWriter();
+  for (const chunk of [START, delta("last")]) void model.write(chunk);
+  const reader = /** @type {ReadableStream} */ (response.body).pipeThrough(new TextDecoderStream()).getReader();
+  for (let text = ""; !/"last".*"alive"/s.test(text); ) text += (await reader.read()).value ?? assert.fail(text);
+  await model.close();
+  while (!(await reader.read()).done);
+});
+
 test("readers wait through a model's silence and an outage, but not for a dead backend", async (t) => {
   const advance = stopClock(t);
   const { chat, run } = await new App({ timeoutSeconds: 3 }).ask();

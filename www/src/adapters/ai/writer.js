@@ -11,6 +11,8 @@ import { stepOf } from "./transcript.js";
 const BATCH_CHARS_MAX = 32 << 10;
 /** Bounds the calls of an `onEnd` that itself replaces a message each time. */
 const REPAIRS_MAX = 2;
+/** WebKit can hold back the end of a response until more arrives (its bug 322545), so a heartbeat follows a pause this long. */
+const RELEASE_MS = 100;
 const DONE = JSON.stringify({ type: "done" });
 export const ALIVE = JSON.stringify({ type: "alive" });
 
@@ -22,6 +24,8 @@ export class Writer {
   #arrival = new AbortController();
   /** The response, while the page reads it. @type {ReadableStreamDefaultController<Uint8Array> | undefined} */
   #page;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #release;
   #isGenerating = true;
   stop = new AbortController();
 
@@ -166,6 +170,8 @@ export class Writer {
   /** @param {string} json */
   #tell(json) {
     this.#page?.enqueue(new TextEncoder().encode(`data: ${json}\n\n`));
+    clearTimeout(this.#release);
+    if (this.#page && json !== ALIVE) this.#release = setTimeout(() => this.#tell(ALIVE), RELEASE_MS);
   }
 
   #closePage() {
