@@ -10,6 +10,8 @@ import { Site, serve } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
+const NOTES = Number(process.env["PROGLOG_NOTES"] ?? 40);
+
 const scratch = new Scratch();
 /** @type {Site} */
 let site;
@@ -53,12 +55,12 @@ async function newTab(prelude) {
   const page = await site.newPage();
   const script = async (/** @type {any} */ { streams, prelude }) => {
     const [all, path] = [/** @type {any} */ (globalThis), "/src/replica.js"];
-    const [{ Replica }, own] = [await import(path), `${location.origin}/src/replica/worker.js`];
+    const [{ Device, Replica }, own] = [await import(path), `${location.origin}/src/replica/worker.js`];
     const blobOf = (/** @type {string} */ text) => URL.createObjectURL(new Blob([text], { type: "text/javascript" }));
     const url = prelude ? blobOf(`import "${blobOf(prelude)}"; import "${own}";`) : own;
-    all.workers = [];
+    const worker = () => all.workers[all.workers.push(new Worker(url, { type: "module" })) - 1];
+    Object.assign(all, { Device, worker, workers: [] });
     all.open = async (/** @type {string} */ stream, /** @type {object} */ options) => {
-      const worker = () => all.workers[all.workers.push(new Worker(url, { type: "module" })) - 1];
       all.replica = await Replica.open(streams + stream, { user: stream, create: true, worker, ...options });
       all.replica.watch((/** @type {any[]} */ list, /** @type {any} */ { value }) => [...list, value], [], (/** @type {any[]} */ list) => (all.shown = list));
     };
@@ -147,5 +149,41 @@ test("a missing feature is named, or replaced by memory where that is allowed", 
     assert.match(await run(page, `open('missing ${n}').${outcome}`), plain);
     assert.match(await run(page, `open('allowed ${n}', { memory: true }).${outcome}`), withMemory);
     await page.close();
+  }
+});
+
+test(`a new device opens ${NOTES} notes offline, and a start after 10 changes costs only those`, async (t) => {
+  const put = (/** @type {string} */ method, /** @type {number} */ n, /** @type {string} */ text) => {
+    return fetch(urlOf(`kept/${n}`), { method, headers: { "content-type": "application/json" }, body: JSON.stringify(text) });
+  };
+  for (let n = 0; n < NOTES; n++) await put("PUT", n, `text ${n}`);
+  /** Opens a device until it has settled, and returns what its worker has done. */
+  const visit = async () => {
+    const page = await newTab(`const counts = new BroadcastChannel("counts");
+      for (const [owner, name] of [[globalThis, "fetch"], [FileSystemSyncAccessHandle.prototype, "flush"]]) {
+        const own = owner[name];
+        owner[name] = function (...args) {
+          if (!String(args[0]).endsWith(".wasm")) counts.postMessage(name);
+          return own.apply(this, args);
+        };
+      }`);
+    await run(page, `void ((globalThis.counts = new BroadcastChannel("counts")).onmessage = ({ data }) => (counts[data] = (counts[data] ?? 0) + 1))`);
+    const sinceMs = Date.now();
+    await run(page, `(globalThis.device = await Device.open({ user: "kept", worker, keep: "${urlOf("kept/")}" }), await device.settled(), device.close())`);
+    const [requests, flushes] = await run(page, "[counts.fetch, counts.flush]");
+    t.diagnostic(`${requests} requests and ${flushes} flushes in ${Date.now() - sinceMs} ms`);
+    await page.close();
+    return { requests, flushes };
+  };
+  await visit();
+  for (let n = 0; n < 10; n++) await put("POST", n, "more");
+  const { requests, flushes } = await visit();
+  assert.ok(requests <= 20 && flushes <= 150, `${requests} requests and ${flushes} flushes`);
+
+  const page = await newTab();
+  await run(page, "open('kept/0', { user: 'kept', online: false })");
+  for (let n = 0; n < NOTES; n++) {
+    await run(page, `(globalThis.before = replica, globalThis.shown = undefined, await open("kept/${n}", { user: "kept", online: false }), before.close())`);
+    await becomes(() => run(page, "[replica.isDownloaded, shown]"), [true, [`text ${n}`, ...(n < 10 ? ["more"] : [])]]);
   }
 });
