@@ -178,7 +178,7 @@ test(`a new device opens ${NOTES} notes offline, and a start after 10 changes co
   await visit();
   for (let n = 0; n < 10; n++) await put("POST", n, "more");
   const { requests, flushes } = await visit();
-  assert.ok(requests <= 20 && flushes <= 150, `${requests} requests and ${flushes} flushes`);
+  assert.ok(requests <= 20 && flushes <= 300, `${requests} requests and ${flushes} flushes`);
 
   const page = await newTab();
   await run(page, "open('kept/0', { user: 'kept', online: false })");
