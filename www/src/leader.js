@@ -65,6 +65,8 @@ export class Leader {
   hasYielded = false;
   /** Awaited before a failed write is reported. Never resolves if the next worker must repeat the call. */
   checkStorage = async () => {};
+  /** Awaited before a tab hears from this leader, which may have been replaced while it was suspended. @type {() => Promise<unknown> | undefined} */
+  confirm = () => undefined;
   #ended = new AbortController();
   /** @type {Asked[]} */
   #asked = [];
@@ -96,8 +98,10 @@ export class Leader {
     this.#name = name;
     this.#postToPage = postToPage;
     this.#channel = new BroadcastChannel(scope(name));
-    this.#channel.addEventListener("message", ({ data }) => {
-      if (data.hello) this.#welcome(data);
+    this.#channel.addEventListener("message", async ({ data }) => {
+      if (!data.hello) return;
+      await this.confirm();
+      this.#welcome(data);
     });
     // Announce this leader now, so that other tabs restart their timeouts while the log is opening.
     this.#channel.postMessage({ leader: id });
@@ -222,6 +226,8 @@ export class Leader {
     while (!this.#isClosed && (this.#isToYield || this.#asked.length > 0)) {
       // First receive the messages that other tabs have already sent, so that their appends share the flush.
       if (this.#tabs.size > 0 && (this.#isToYield || this.#asked[0]?.call === "append")) await turn();
+      const confirmed = this.confirm();
+      if (confirmed) await confirmed;
       if (this.#isClosed) break;
       const log = /** @type {Led} */ (this.#log);
       if (this.#isToYield) {

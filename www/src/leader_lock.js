@@ -12,6 +12,7 @@ import { pause } from "./waiting.js";
 /** Begins the id of each worker whose lock may be stolen. */
 const STEALABLE = "rests-";
 const AGAIN_MS = 20;
+const HANDED_OVER_MS = 300;
 /** How often a visible tab checks whether the leader is still of an earlier version. */
 const EARLIER_AGAIN_MS = 1000;
 
@@ -70,6 +71,11 @@ export class LeaderLock {
     };
   }
 
+  /** Returns a promise if the lock may have been stolen unnoticed. It resolves once that is known. */
+  confirm() {
+    return this.#hasFiles || this.#isEnded ? undefined : this.#holder();
+  }
+
   release() {
     this.#isEnded = true;
     this.#queue.abort();
@@ -116,13 +122,25 @@ export class LeaderLock {
     }
   }
 
+  /** Returns the locks of whoever holds the log's lock. Notices a theft, whose news may still be on its way. */
+  async #holder() {
+    const [wasHeld, locks] = [this.#isHeld, await holderOf(scope(this.#name))];
+    const isOwn = locks.includes(scope(this.#name, "worker", workerId));
+    if (wasHeld && !isOwn) this.#lose();
+    return { locks, isOwn };
+  }
+
+  async #hasEarlierWorkers() {
+    const [{ held = [] }, workers] = [await navigator.locks.query(), scope(this.#name, "worker", "")];
+    return held.some(({ name = "" }) => name.startsWith(workers) && !name.startsWith(workers + STEALABLE));
+  }
+
   /** Makes sure of the log's lock, and waits until the files are not needed. Returns the delay before the next attempt. */
   async #holdFiles() {
     const [wasHeld, workers] = [this.#isHeld, scope(this.#name, "worker", STEALABLE)];
-    const locks = await holderOf(scope(this.#name));
-    const isOwn = locks.includes(scope(this.#name, "worker", workerId));
-    // The news of a theft may still be on its way.
-    if (wasHeld && !isOwn) this.#lose();
+    // A leader that is not suspended may be handing over to a tab of an earlier version right now.
+    if (!wasHeld && (await this.#hasEarlierWorkers()) && !this.#isHeld) await pause(HANDED_OVER_MS, this.#change.signal);
+    const { locks, isOwn } = await this.#holder();
     if (!this.#wantsFiles || this.#isHeld !== wasHeld) return 0;
     if (!wasHeld) {
       if (isOwn || !locks.some((lock) => lock.startsWith(workers))) return locks.length > 0 ? EARLIER_AGAIN_MS : AGAIN_MS;

@@ -65,6 +65,7 @@ async function lead(call) {
   };
   const leave = await own.enter();
   const term = (leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible));
+  term.confirm = () => own.confirm();
   if (!call.isInMemory) term.checkStorage = storageCheck();
   self.postMessage({ isOpening: true });
   try {

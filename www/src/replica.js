@@ -85,10 +85,5 @@ async function homeOf(options) {
   // Records in memory cannot be handed over to another tab, so each tab gets its own hub.
   const memory = { key: `:memory:${user}`, isInMemory: true, connect: () => open(`:memory:${user}${newId()}`, true) };
   const key = `:replicas:${user}`;
-  return { key, connect: () => open(key, false), space, ...(mayUseMemory && { fallback: memory }) };
-}
-
-async function space() {
-  const { quota, usage = 0 } = (await navigator.storage.estimate?.()) ?? {};
-  return quota === undefined ? undefined : { all: quota, free: quota - usage };
+  return { key, connect: () => open(key, false), ...(mayUseMemory && { fallback: memory }) };
 }

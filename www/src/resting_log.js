@@ -11,6 +11,8 @@ export class RestingLog {
   #opened;
   /** The offsets at the last closing. */
   #offsets;
+  /** The recovery report from before the first rest. @type {unknown} */
+  #report;
   #isVisible = true;
   #isInUse = false;
   #closed = Promise.resolve();
@@ -38,11 +40,13 @@ export class RestingLog {
 
   /** @param {string} call @param {any[]} args */
   perform(call, args) {
+    if (call === "recoveryReport" && this.#report) return this.#report;
     const needsFiles = call !== "look" && call !== "leave" && (call !== "sync" || this.#opened);
     return needsFiles ? this.#use((log) => /** @type {any} */ (log)[call](...args)) : undefined;
   }
 
   reopen() {
+    this.#report = undefined;
     return this.#use((log) => log.reopen());
   }
 
@@ -85,6 +89,7 @@ export class RestingLog {
 
   #rest() {
     const log = this.#opened?.log;
+    this.#report ??= log?.recoveryReport();
     // If the sync fails, keep the log open, so that the next call reports that records may be lost.
     const synced = log && log.offsets.durableOffset < log.offsets.nextOffset ? log.sync() : Promise.resolve();
     synced.then(() => (this.#isInUse ? undefined : this.close())).catch(() => {});

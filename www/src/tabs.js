@@ -369,10 +369,12 @@ export class Tab extends KnownOffsets {
     } else if (said.failed) {
       this.#workerEnded(signal, receiveError(said.failed));
     } else if (said.hasLostStorage) {
+      const ms = this.#noteEnd();
+      if (this.#ended) return;
       // The page may have lost its locks too. If the site's data is being deleted, the delay lets the next worker see that.
       this.#disconnect();
       this.isShared = true;
-      this.#connect(WORKER_AGAIN_MS).catch((error) => this.end(error));
+      this.#connect(ms + WORKER_AGAIN_MS).catch((error) => this.end(error));
     } else if (said.isOpening) {
       this.#isOwn = true;
       this.#leader = "";
@@ -403,14 +405,8 @@ export class Tab extends KnownOffsets {
    */
   #workerEnded(signal, error) {
     if (error && (error.kind !== "Io" || !this.#opening.wasOpen)) return this.end(error);
-    const nowMs = performance.now();
-    const earlier = this.#workersEndedMs.filter((ms) => ms > nowMs - WORKERS_MAX_MS);
-    this.#workersEndedMs = [...earlier, nowMs];
-    if (earlier.length + 1 >= WORKERS_MAX) {
-      error ??= new ProglogError("Io", `the log's worker ended several times in a row; open "${this.#opening.name}" again`);
-      if (!this.listener) return this.end(error);
-    }
-    if (error && (this.#isOwn || !this.#leader)) this.listener?.fail?.(error);
+    const ms = this.#noteEnd(error);
+    if (this.#ended) return;
     this.#worker = void this.#worker?.terminate();
     if (this.#isOwn) {
       this.#leader = "";
@@ -418,8 +414,21 @@ export class Tab extends KnownOffsets {
     }
     this.#canLead = false;
     this.isShared = true;
-    this.#startWorker(signal, earlier.length * WORKER_AGAIN_MS);
+    this.#startWorker(signal, ms);
     this.#hello();
+  }
+
+  /** Counts a worker's end, and reports it if that is due. Returns the delay for the next worker. @param {ProglogError} [error] */
+  #noteEnd(error) {
+    const nowMs = performance.now();
+    const earlier = this.#workersEndedMs.filter((ms) => ms > nowMs - WORKERS_MAX_MS);
+    this.#workersEndedMs = [...earlier, nowMs];
+    if (earlier.length + 1 >= WORKERS_MAX) {
+      error ??= new ProglogError("Io", `the log's worker ended several times in a row; open "${this.#opening.name}" again`);
+      if (!this.listener) this.end(error);
+    }
+    if (error && (this.#isOwn || !this.#leader)) this.listener?.fail?.(error);
+    return earlier.length * WORKER_AGAIN_MS;
   }
 
   /**

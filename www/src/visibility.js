@@ -1,7 +1,7 @@
 // What a page learns about being hidden and shown. Workers and Node.js count as visible.
 
 /** A hidden tab closes its files after this time without use. */
-export const REST_AFTER_MS = 250;
+export const REST_AFTER_MS = 100;
 
 export function isHidden() {
   return globalThis.document?.visibilityState === "hidden";

@@ -5,9 +5,8 @@ import { join } from "node:path";
 import { test } from "node:test";
 
 import { DiskFiles } from "../src/node/files.js";
-import { homeOf } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
-import { DeviceBase } from "../src/replica/device.js";
+import { Hub } from "../src/replica/hub.js";
 import { admin, ask, backUp, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
 
 /** @typedef {import("node:test").TestContext} TestContext */
@@ -135,13 +134,14 @@ test("a token gets the prefix, and limits what is kept", async () => {
   for (const keep of [server.url, urlOf("rights/*"), 7]) await assert.rejects(keeping("rights", { keep: /** @type {any} */ (keep) }), { kind: "InvalidArgument" });
 });
 
-test("downloads stop with a report before the storage is full, while records are still sent", async () => {
+test("downloads stop with a report before the storage is full, while records are still sent", async (t) => {
   await fill("full", 30);
   let free = 50 << 20;
-  const home = async (/** @type {any} */ options) => ({ ...(await homeOf(options)), space: async () => ({ all: 1 << 30, free }) });
-  /** @type {DeviceBase} */
-  const device = await new Promise((resolve) => new DeviceBase({ directory: directoryOf("full"), token: admin, keep: urlOf("full/") }, home, resolve));
-  opened.push(device);
+  const { perform } = Hub.prototype;
+  t.mock.method(Hub.prototype, "perform", /** @this {Hub} @param {Parameters<Hub["perform"]>} args */ async function (...args) {
+    return args[0] === "space" ? { all: 1 << 30, free } : perform.apply(this, args);
+  });
+  const device = await keeping("full");
   await until(() => device.status.error);
   assert.deepEqual([device.status.error?.kind, device.status.behind], ["StorageFull", 30]);
   const replica = await open("full/7", "full");

@@ -106,7 +106,7 @@ test("a visible tab takes over the shipping of a hidden one, which hangs", async
 test("a replica whose worker ends comes back without a network, and never counts too few records", async () => {
   const page = await newTab();
   await run(page, "(await open('ended', { online: false }), await replica.appendBatch([{ value: 1 }, { value: 2 }]))");
-  await run(page, "(globalThis.counts = [], void replica.onStatus(({ pending }) => counts.push(pending)))");
+  await run(page, "(globalThis.counts = [], [replica, await Device.open({ user: 'ended', worker })].forEach((one) => one.onStatus(({ pending }) => counts.push(pending))))");
   // The spare worker has its module.
   await becomes(async () => page.workers()[1]?.evaluate("performance.getEntriesByType('resource').some(({ name }) => name.endsWith('.wasm'))"), true);
   isOffline = true;

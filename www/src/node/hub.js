@@ -23,8 +23,7 @@ export async function homeOf({ directory, user = "", wasmUrl }) {
   if (directory === undefined) throw invalid("a replica in Node.js needs the option `directory`; give the path where it is stored");
   checkDirectory(directory);
   const path = join(resolve(directory), await nameOf(user));
-  const space = () => statfs(path).then(({ blocks, bavail, bsize }) => ({ all: blocks * bsize, free: bavail * bsize }));
-  return { key: path, isExclusive: true, space, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
+  return { key: path, isExclusive: true, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
 }
 
 /**
@@ -47,6 +46,7 @@ export async function openStorage(path, wasmUrl) {
       };
       return { files: DiskFiles.open(runner.directory, false), open: (options) => new ExportedLog(exports, `${GUEST_PATH}/${name}`, options, runner) };
     },
+    space: () => statfs(path).then(({ blocks, bavail, bsize }) => ({ all: blocks * bsize, free: bavail * bsize })),
     names: async () => readdirSync(path),
     async stamp(name) {
       if (!existsSync(join(path, name))) return undefined;

@@ -1,6 +1,7 @@
 // Starts the drains of a device's closed replicas: first for pending records, then for kept streams that are behind.
 
 import { retryMs } from "../sending.js";
+import { isHidden } from "../visibility.js";
 import { isLate, varied, within } from "../waiting.js";
 import { Drain } from "./drain.js";
 import { serverOf } from "./options.js";
@@ -15,6 +16,8 @@ import { Room } from "./room.js";
 const DRAINS_MAX = 4;
 /** A drain gives up its slot after this time, so that it cannot block the others. */
 const SLOW_MS = { send: 1000, download: 10_000 };
+/** A hidden tab leaves more downloads than this for later: it would have files open when it is suspended. */
+const HIDDEN_DOWNLOADS_MAX = 8;
 /** A refused download waits this many times as long as other failures, since each attempt opens files. */
 const REFUSED_FACTOR = 20;
 
@@ -30,6 +33,8 @@ export class Background {
   /** @type {Map<string, { drain: Drain, need: Need }>} */
   #drains = new Map();
   #slots = { send: DRAINS_MAX, download: DRAINS_MAX };
+  /** How many drains are sending, and have not stalled. */
+  #sending = 0;
   /** The replicas whose last drain has failed. `timer` is set during the pause. @type {Map<string, { count: number, error: ProglogError, timer?: any }>} */
   #failures = new Map();
 
@@ -42,7 +47,7 @@ export class Background {
     this.#client = client;
     this.#token = token;
     this.#changed = changed;
-    this.#room = new Room(client.space, changed);
+    this.#room = new Room(() => client.connection.call("space", []), changed);
   }
 
   /** Why some replica cannot be sent or downloaded. */
@@ -83,9 +88,10 @@ export class Background {
     const servers = [...this.#servers.values()].filter(({ reach }) => !reach.error);
     const downloads = [...this.#drains.values()].filter(({ need }) => need === "download");
     for (const { send } of servers) this.#startFrom(send, "send");
-    const mayDownload = this.#room.allows(downloads.length > 0 || servers.some(({ download }) => download.size > 0));
+    const count = servers.reduce((sum, { download }) => sum + download.size, downloads.length);
+    const mayDownload = this.#room.allows(count > 0 && (count <= HIDDEN_DOWNLOADS_MAX || !isHidden()));
     if (!mayDownload) for (const { drain } of downloads) drain.end();
-    else if (this.#slots.send === DRAINS_MAX) for (const { download } of servers) this.#startFrom(download, "download");
+    else if (this.#sending === 0) for (const { download } of servers) this.#startFrom(download, "download");
   }
 
   /** Ends all pauses, because the network may be back. */
@@ -136,6 +142,10 @@ export class Background {
         drain.end();
       };
       const ended = drain.ended.then(() => (this.#drains.delete(name), this.#queue(name), this.#changed()));
+      if (need === "send") {
+        this.#sending++;
+        void drain.stalled.then(() => (this.#sending--, this.#changed()));
+      }
       this.#slots[need]--;
       void isLate(within({ signals: [], ms: SLOW_MS[need] }, () => ended)).then(() => (this.#slots[need]++, this.#changed()));
     }

@@ -26,7 +26,6 @@ export class Client {
   /** @type {Promise<void> | undefined} */
   #closed;
   connection;
-  space;
   /** Fields that are added to every status. @type {{ isInMemory?: true }} */
   flags;
   /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../queue.js").Listener>} */
@@ -55,11 +54,10 @@ export class Client {
    * @param {Home} home
    * @param {Connection} connection
    */
-  constructor({ key, isExclusive, isInMemory, space }, connection) {
+  constructor({ key, isExclusive, isInMemory }, connection) {
     this.#key = key;
     this.#isExclusive = isExclusive;
     this.connection = connection;
-    this.space = space;
     this.flags = isInMemory ? { isInMemory } : {};
     // Never release an in-memory hub: stopping its worker would lose the records.
     if (isInMemory) this.#users++;

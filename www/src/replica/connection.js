@@ -102,6 +102,7 @@ export class Connection {
     [this.#followers, this.#rest, this.#next, this.#unwantedMs] = [new Map(followers.map((one) => [one.stream, one])), "", undefined, Infinity];
     const first = signerOf(followers);
     const [{ isOld }, isSlow] = [link, first.isLarge || first.isDownload()];
+    const slots = first.isLarge ? (first.isDownload() ? link.background : link.downloads) : undefined;
     const decoder = new TextDecoder();
     let isHeard = false;
     const take = (/** @type {Uint8Array} */ piece) => (isHeard = this.#take(decoder.decode(piece, { stream: true }), first.token) || isHeard);
@@ -113,7 +114,7 @@ export class Connection {
       });
     };
     try {
-      const answer = await (isSlow ? link.downloads.run(signal, request) : request());
+      const answer = await (slots?.run(signal, request) ?? request());
       if (signal.aborted) return;
       if (answer.status === 404) throw failure(answer, "it is too old for replicas, or no `proglog serve`; upgrade it, or check the URL");
       if (answer.status === 401) return this.#refuse(first.token, failure(answer).reason);

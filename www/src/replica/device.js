@@ -153,7 +153,7 @@ export class DeviceBase {
       if (call) return client.reply(target, call, () => tokenFor(target.url));
       const listed = new Map(replicas);
       for (const name of isAll ? this.#replicas.keys() : []) if (!listed.has(name)) listed.set(name, undefined);
-      for (const [name, one] of listed) this.#note(name, one);
+      for (const [name, one] of listed) this.#note(name, one, Boolean(feeds));
       const wasFailing = this.#feeds.some(({ error }) => error);
       this.#feeds = feeds ?? keep.map(() => ({ isUpToDate: false, error: { kind: "Unavailable", message: EARLIER } }));
       if (wasFailing && !this.#feeds.some(({ error }) => error)) this.#background.retry();
@@ -198,15 +198,15 @@ export class DeviceBase {
     return this.#wish.keep.some(({ url }) => listed?.url?.startsWith(url));
   }
 
-  /** @param {string} name @param {Listed | undefined} listed */
-  #note(name, listed) {
+  /** @param {string} name @param {Listed | undefined} listed @param {boolean} canKeep false for a leader of an earlier version */
+  #note(name, listed, canKeep) {
     this.#add(this.#replicas.get(name), -1);
     this.#add(listed, 1);
     if (listed) this.#replicas.set(name, listed);
     else this.#replicas.delete(name);
     if (listed?.error && (listed.pending || (!listed.isOpen && !listed.removal))) this.#errors.set(name, receiveError(listed.error));
     else this.#errors.delete(name);
-    this.#background.note(name, listed, this.#keeps(listed));
+    this.#background.note(name, listed, canKeep && this.#keeps(listed));
   }
 
   /** @param {Listed | undefined} listed @param {1 | -1} sign */

@@ -77,6 +77,8 @@ export class Hub {
         return this.#sessions.forEach((session) => session.update());
       case "open device":
         return later(this.#overview.attach({ ...first, post }));
+      case "space":
+        return later(Promise.resolve(this.#storage.space?.()));
       case "wake device":
         return this.#overview.restartFeeds();
       case "close device":
@@ -189,7 +191,7 @@ export class Hub {
    */
   async #attach(session, handle, cause) {
     const { handles } = session;
-    const known = handles.get(handle.id);
+    const [known, isPromoted] = [handles.get(handle.id), session.isDownload && !handle.isDownload];
     session.mayCreate ||= cause === "create" || Boolean(handle.isDownload && this.#catalogue.entries.get(session.name)?.isBehind);
     handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
@@ -198,7 +200,7 @@ export class Hub {
     const { isHeld } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
     for (const { id, post, isClosed } of handles.values()) if (isHeld && isClosed && handles.delete(id)) post({ news: { id, isHeld } });
     if (cause === "network" && session.url) this.#linkOf(session.url).hurry();
-    session.update(handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed)));
+    session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
   }

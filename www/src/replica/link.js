@@ -1,8 +1,8 @@
 // Shares the few connections that a browser allows to a server among any number of replicas.
 //
 // One *live* connection carries the notices of all streams. A stream with a large backlog moves to its own connection
-// until it has caught up, and a device's downloads share one. At most two downloads and two large uploads run at a time,
-// so that the browser's six connections are enough.
+// until it has caught up, and a device's downloads share one. Few large transfers run at a time, because a browser allows
+// only six connections.
 
 import { Slots } from "../waiting.js";
 import { Connection } from "./connection.js";
@@ -27,6 +27,8 @@ export class Link {
   sessions = new Set();
   shared = new Source();
   downloads = new Slots(LARGE_AT_ONCE);
+  /** For large streams that a device downloads, so that they do not hold up the open ones. */
+  background = new Slots(1);
   uploads = new Slots(LARGE_AT_ONCE);
   /** Whether the server is an older version that accepts only one token per request. */
   isOld = false;

@@ -1,6 +1,15 @@
 // An in-memory fallback for browsers without file storage. Implements only the OPFS methods that a hub uses.
 
+/** A device's downloads stop short of this size. */
+const QUOTA_BYTES = 128 << 20;
+/** The size of all files, including removed ones. */
+let usage = 0;
+
 export class MemoryDirectory {
+  static estimate() {
+    return { quota: QUOTA_BYTES, usage };
+  }
+
   /** @type {Map<string, MemoryDirectory | MemoryFile>} */
   #entries = new Map();
 
@@ -68,6 +77,7 @@ class MemoryFile {
   truncate(size) {
     const old = this.#bytes.fill(0, size, this.size);
     if (size > old.length) (this.#bytes = new Uint8Array(Math.max(size, 2 * old.length))).set(old);
+    usage += size - this.size;
     this.size = size;
     this.lastModified++;
   }

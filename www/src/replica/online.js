@@ -138,6 +138,9 @@ export class Online {
           throw new Passing(`the function \`${step.name}\` has failed: ${message}`);
         });
       }
+      case "open":
+        for (let ms; (ms = session.untilTurn()) > 0; ) await pause(ms, ended);
+        return;
       case "rest":
         this.#resume();
         return this.#woken();
@@ -200,7 +203,7 @@ export class Online {
       token,
       remote: this.#remote(token),
       isOpen: () => this.#session.replicas.length > 0,
-      isDownload: () => [...this.#session.handles.values()].every(({ isDownload }) => isDownload),
+      isDownload: () => this.#session.isDownload,
       begin() {
         const feed = syncing.connect();
         ({ notices } = feed);

@@ -15,6 +15,7 @@ import { REST_AFTER_MS } from "../visibility.js";
  * @property {(name: string) => Promise<string | undefined>} stamp returns a text that changes when the log is written to, or
  *   undefined if there is no such log
  * @property {(name: string) => Promise<void>} remove
+ * @property {() => Promise<{ all: number, free: number } | undefined>} [space] in bytes
  */
 
 /**
@@ -43,6 +44,10 @@ const OPEN_MAX = 8;
 const UNUSED_MS = 2000;
 const KEPT = 3;
 
+/** A hidden tab stores received records only in short turns, so that it is rarely suspended with open files. */
+const TURN_MS = 150;
+const TURNS_EVERY_MS = 2000;
+
 export class OpenFiles {
   #storage;
   #openMax;
@@ -60,6 +65,7 @@ export class OpenFiles {
   #timer;
   #isEnded = false;
   #isVisible = true;
+  #turnMs = -Infinity;
   /** Set until `IDLE_AFTER_MS` have passed. @type {any} */
   #starting = setTimeout(() => ((this.#starting = undefined), this.#openNext()), IDLE_AFTER_MS);
 
@@ -115,6 +121,14 @@ export class OpenFiles {
     const wasVisible = this.#isVisible;
     this.#isVisible = isVisible;
     if (wasVisible && !isVisible) for (const owner of this.#open.keys()) this.#close(owner);
+  }
+
+  /** Returns how long received records must wait before they are stored. */
+  untilTurn() {
+    const nowMs = performance.now();
+    if (this.#isVisible) return 0;
+    if (nowMs >= this.#turnMs + TURNS_EVERY_MS) this.#turnMs = nowMs;
+    return nowMs < this.#turnMs + TURN_MS ? 0 : this.#turnMs + TURNS_EVERY_MS - nowMs;
   }
 
   /** Closes all files, and opens none again. */

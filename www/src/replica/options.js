@@ -51,7 +51,6 @@ import { digest } from "../digest.js";
  * @property {boolean} [isExclusive] whether an open hub locks out other processes and keeps this process alive
  * @property {boolean} [isInMemory]
  * @property {Home} [fallback] is used if this one is unsupported
- * @property {() => Promise<{ all: number, free: number } | undefined>} [space] in bytes
  */
 
 /** The options that say where a user's replicas are. */

@@ -29,6 +29,7 @@ export class Overview {
   #keepers = new Map();
   /** Resolves once the catalogue has been checked against the files. @type {Promise<void> | undefined} */
   #checked;
+  #isChecked = false;
   /** Why outboxes could not be read, by name. @type {Map<string, import("../error.js").SentError>} */
   #errors = new Map();
   /** The JSON last sent to the devices, by replica name. @type {Map<string, string>} */
@@ -54,6 +55,7 @@ export class Overview {
     const checked = (this.#checked ??= this.#check());
     checked.catch(() => (this.#checked = undefined));
     await checked;
+    this.#isChecked = true;
     const hub = { catalogue: this.#catalogue, sessions: this.#sessions, givers: this.#givers, tell: (/** @type {string[]} */ names) => this.tell(names, true) };
     for (const prefix of device.keep ?? []) {
       if (!this.#keepers.has(prefix.name) && this.devices.has(device.id)) this.#keepers.set(prefix.name, new Keeper(prefix, hub)).get(prefix.name)?.start();
@@ -91,6 +93,8 @@ export class Overview {
     if (this.devices.size === 0) return;
     const replicas = names.flatMap((name) => {
       const listed = this.#listed(name);
+      // An unchecked entry may count too few records.
+      if (!this.#isChecked && !(listed && this.#sessions.get(name)?.isLoaded)) return [];
       const told = JSON.stringify(listed ?? null);
       return this.#told.get(name) === told ? [] : (this.#told.set(name, told), [[name, listed]]);
     });

@@ -23,7 +23,7 @@ export class Room {
   #watching;
 
   /**
-   * @param {import("./options.js").Home["space"]} space
+   * @param {NonNullable<import("./open_files.js").Storage["space"]>} space
    * @param {() => void} changed
    */
   constructor(space, changed) {
@@ -46,7 +46,7 @@ export class Room {
   /** @param {AbortSignal} ended */
   async #watch(ended) {
     for (; !ended.aborted; await pause(this.#isEnough ? RUNNING_MS : STOPPED_MS, ended)) {
-      const { all = 0, free = Infinity } = (await this.#space?.().catch(() => undefined)) ?? {};
+      const { all = 0, free = Infinity } = (await this.#space().catch(() => undefined)) ?? {};
       if (ended.aborted) return;
       this.#isEnough = free >= Math.min(Math.max(all / 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX) && performance.now() > this.#filledMs + FILLED_MS;
       this.error = this.#isEnough ? undefined : new ProglogError("StorageFull", "downloads have stopped, because the storage is nearly full; free some space, or keep fewer streams");

@@ -94,6 +94,16 @@ export class Session {
     return this.#online;
   }
 
+  /** Whether it is in use only to catch up in the background. */
+  get isDownload() {
+    return [...this.handles.values()].every(({ isDownload }) => isDownload);
+  }
+
+  /** Returns how long syncing must wait before it uses the files. Sending never waits. */
+  untilTurn() {
+    return this.copy.unsent > 0 ? 0 : this.#hub.files.untilTurn();
+  }
+
   get hasOpenFiles() {
     return this.#places !== undefined;
   }

@@ -47,6 +47,10 @@ serve({
         const [files, leave] = [await Files.open(Promise.resolve(Directory), name, parent), await enter()];
         return { files: { directory: files.directory, close: () => files.close().finally(leave) }, open: (options) => new ExportedLog(exports, name, options) };
       }),
+      async space() {
+        const { quota, usage = 0 } = memory ? MemoryDirectory.estimate() : ((await navigator.storage.estimate?.()) ?? {});
+        return quota === undefined ? undefined : { all: quota, free: quota - usage };
+      },
       names: () => inDirectory(async (parent) => {
         const names = [];
         for await (const name of parent.keys()) names.push(name);
