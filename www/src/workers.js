@@ -71,6 +71,6 @@ export async function once(makeWorker, call, args) {
 /** @param {string | undefined} message */
 export function workerFailed(message) {
   const reason = message || "its script could not be loaded";
-  const advice = "if your bundler left it out or the page restricts scripts, import proglog/inline, or give the option workerUrl";
+  const advice = "if your bundler left it out or the page restricts scripts, import proglog/inline or proglog/replica/inline, or give the option workerUrl";
   return new ProglogError("Io", `the log's worker failed: ${reason}; ${advice}`);
 }

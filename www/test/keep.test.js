@@ -34,8 +34,6 @@ async function visit(name, options) {
 async function offline(stream) {
   const replica = await open(stream, `${stream.split("/")[0]}`, { online: false });
   const { shown, isDownloaded } = replica;
-  // Do not leave it disconnected: the device would skip it.
-  replica.connect();
   await replica.close();
   return isDownloaded ? shown : "not here";
 }
@@ -64,6 +62,8 @@ test("a new device gets every note, and a later start costs only what has change
   assert.ok(behind.has(63) && behind.has(30));
   await device.close();
 
+  // A replica that was left disconnected is kept too.
+  assert.deepEqual(await offline("all/3"), ["text 3"]);
   for (const n of [3, 4]) await ask("POST", `stream/all/${n}`, "more");
   const { requests, openings } = count(t);
   assert.equal((await visit("all")).kept, 63);

@@ -272,12 +272,11 @@ test("the notes app: a note that is written and closed offline is counted, and o
   try {
     await visit(ann);
     await shows(ann, "[role=status]", "All sent");
+    // This note is in the list, but its text has not reached the server.
+    execFileSync(PROGRAM, ["append", `${own.url}v1/stream/notes/list`, "--key", "third"], { input: '"Third"' });
     await visit(bob);
-    await shows(bob, "ul", "My first New noteNew note");
-    // The outboxes of the list, of the first note and of the catalogue are there, and nothing is left to download.
-    const outboxes = "(async () => { let count = 0; for await (const user of (await (await navigator.storage.getDirectory()).getDirectoryHandle('proglog')).values()) for await (const name of user.keys()) count += name.endsWith('.outbox'); return count; })()";
-    while ((await bob.evaluate(outboxes)) !== 3) await sleep(25);
-    await shows(bob, "[role=status]", "All sent");
+    await shows(bob, "ul", "My first New noteNew noteThird");
+    await bob.waitForSelector("[role=status][aria-busy=false]");
     await again.stop();
     await visit(bob);
     await click(bob, "li button");

@@ -187,3 +187,15 @@ test(`a new device opens ${NOTES} notes offline, and a start after 10 changes co
     await becomes(() => run(page, "[replica.isDownloaded, shown]"), [true, [`text ${n}`, ...(n < 10 ? ["more"] : [])]]);
   }
 });
+
+test("downloads stop before a quota that the browser does not report, and leave room for the user's records", async () => {
+  for (let n = 0; n < 50; n++) await fetch(urlOf(`large/${n}`), { method: "PUT", body: new Uint8Array(1 << 20) });
+  const page = await newTab();
+  const session = await site.session(page);
+  await session.send("Storage.overrideQuotaForOrigin", { origin: site.origin, quotaSize: (await run(page, "(await navigator.storage.estimate()).usage")) + (60 << 20) });
+  await run(page, `void (globalThis.device = await Device.open({ user: "large", worker, keep: "${urlOf("large/")}" }))`);
+  await becomes(() => run(page, "device.status.error?.message.split(',')[0]"), "downloads have stopped");
+  await run(page, "(await open('mine', { user: 'large', online: false }), replica.append('x'.repeat(4 << 20)))");
+  assert.deepEqual(await run(page, "[device.status.pending, device.status.behind > 0]"), [1, true]);
+  await session.send("Storage.overrideQuotaForOrigin", { origin: site.origin });
+});

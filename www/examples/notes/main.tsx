@@ -58,9 +58,10 @@ function App() {
 /** The device sends the changes of closed notes too, and downloads all notes, so that each one opens offline. */
 function Progress() {
   const { device, status } = useDevice({ ...ACCESS, keep: `${NOTES}/` });
-  const { pending, behind, error, isInMemory } = status;
-  const text = [pending > 0 ? `${pending} unsent` : "All sent", behind && `${behind} to download`, isInMemory && "not stored here"];
-  return device && <span role="status" title={error?.message}>{text.filter(Boolean).join(", ")}</span>;
+  const { pending, behind, error, isUpToDate, isInMemory } = status;
+  const problem = error?.kind === "Unavailable" ? "offline" : error?.message;
+  const text = [pending > 0 ? `${pending} unsent` : "All sent", behind && `${behind} to download`, isInMemory && "not stored here", problem];
+  return device && <span role="status" aria-busy={!isUpToDate && !error} title={error?.message}>{text.filter(Boolean).join(", ")}</span>;
 }
 
 function Note({ url, isNew }: { url: string; isNew: boolean }) {
@@ -71,7 +72,11 @@ function Note({ url, isNew }: { url: string; isNew: boolean }) {
     const doc = new Y.Doc();
     const provider = new ProglogProvider(url, doc, { ...ACCESS, presence: false });
     doc.on("update", () => setValue(doc.getText().toString()));
-    doc.on("load", () => setText(doc.getText()));
+    doc.on("load", () => {
+      // A first change marks the note as written here, also after a reload.
+      if (isNew) doc.getMap("about").set("createdMs", Date.now());
+      setText(doc.getText());
+    });
     provider.on("error", console.error);
     provider.whenLoaded.then((replica) => {
       const update = () => setDownloaded(replica.isDownloaded);
@@ -82,7 +87,7 @@ function Note({ url, isNew }: { url: string; isNew: boolean }) {
     return () => doc.destroy();
   }, [url]);
   // A note that has neither been downloaded nor written here is not empty, but unknown.
-  if (text && !isDownloaded && !isNew && text.doc?.store.clients.size === 0) return <p>This note is not on this device yet.</p>;
+  if (text && !isDownloaded && text.doc?.store.clients.size === 0) return <p>This note is not on this device yet.</p>;
   return text && <textarea aria-label="Text" value={value} onChange={({ target }) => edit(text, target.value)} />;
 }
 

@@ -70,7 +70,7 @@ export class Background {
    */
   note(name, listed, isKept) {
     const { url, pending, isBehind, isOpen, isHeld } = listed ?? {};
-    const need = !url || isOpen || isHeld ? undefined : pending ? "send" : isBehind && isKept ? "download" : undefined;
+    const need = !url || isOpen || (pending && isHeld) ? undefined : pending ? "send" : isBehind && isKept ? "download" : undefined;
     const before = this.#needs.get(name);
     if (before && before.need !== need) this.#serverOf(before.url)[before.need].delete(name);
     if (need && url && listed) {

@@ -211,12 +211,12 @@ export class DeviceBase {
 
   /** @param {Listed | undefined} listed @param {1 | -1} sign */
   #add(listed, sign) {
-    const [sums, { pending = 0, refused = 0, isBehind, isHeld, removal }] = [this.#sums, { ...listed }];
+    const [sums, { pending = 0, refused = 0, isBehind, removal }] = [this.#sums, { ...listed }];
     sums.pending += sign * pending;
     sums.refused += sign * refused;
     if (!this.#keeps(listed)) return;
     sums[removal ? "removed" : "kept"] += sign;
-    if (isBehind && !isHeld) sums.behind += sign;
+    if (isBehind) sums.behind += sign;
   }
 
   /** Starts the drains that are due, and updates the status. */

@@ -196,9 +196,12 @@ export class Hub {
     handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
-    // Disconnecting a replica also stops its drains.
-    const { isHeld } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
-    for (const { id, post, isClosed } of handles.values()) if (isHeld && isClosed && handles.delete(id)) post({ news: { id, isHeld } });
+    // Disconnecting a replica also stops its drains. Once it is closed, it may be downloaded if that sends nothing.
+    const { isHeld, pending } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
+    const mayDownload = session.replicas.length === 0 && !(session.isLoaded ? session.copy.unsent : pending);
+    for (const { id, post, isClosed, isDownload } of handles.values()) {
+      if (isHeld && isClosed && !(isDownload && mayDownload) && handles.delete(id)) post({ news: { id, isHeld } });
+    }
     if (cause === "network" && session.url) this.#linkOf(session.url).hurry();
     session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.

@@ -124,7 +124,7 @@ export class Keeper {
     const query = new URLSearchParams({ prefix: decodeURIComponent(this.url.slice(at)), ...(since && { since }), ...(this.feed.isUpToDate && { live: "long-poll" }) });
     /** @type {Uint8Array[]} */
     const pieces = [];
-    const remote = new Remote(`${this.url.slice(0, at)}-`, headersOf(token), "token");
+    const remote = new Remote(`${this.url}*`, headersOf(token), "token");
     const answer = await remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => pieces.push(piece));
     if (this.#signer.note(token, answer.status)) return this.#ask(since, signal);
     if ([404, 501].includes(answer.status)) {
@@ -169,11 +169,11 @@ export class Keeper {
 
   /** Ends a reset: the streams that it has not named are gone, or may no longer be read. @param {Set<string>} named */
   #markUnnamed(named) {
-    return this.#entries.flatMap(([name, { url = "", bookmark, removal }]) => {
+    return this.#entries.flatMap(([name, { url = "", bookmark, removal, pending }]) => {
       if (named.has(name) || removal) return [];
       if (bookmark !== undefined) return this.#mark({ name, url }, /** @type {Change} */ ({ removal: "unknown" }), named);
       // The feed has never named this one. It may be new here, so let its own connection tell.
-      if (!this.#hub.sessions.has(name)) this.#hub.catalogue.note(name, { isBehind: true });
+      if (!pending && !this.#hub.sessions.has(name)) this.#hub.catalogue.note(name, { isBehind: true });
       return [name];
     });
   }

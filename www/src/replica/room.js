@@ -4,7 +4,7 @@ import { ProglogError } from "../error.js";
 import { pause } from "../waiting.js";
 
 /** Downloads leave a tenth of the space free, within these bounds. */
-const RESERVE_BYTES_MIN = 16 << 20;
+export const RESERVE_BYTES_MIN = 16 << 20;
 const RESERVE_BYTES_MAX = 256 << 20;
 /** How often the space is checked while downloads run, and while they are stopped. */
 const RUNNING_MS = 200;

@@ -8,6 +8,7 @@ import { serve } from "../leading.js";
 import { whenUnlocked } from "../open_file.js";
 import { Hub } from "./hub.js";
 import { MemoryDirectory } from "./memory.js";
+import { RESERVE_BYTES_MIN } from "./room.js";
 
 /** An empty file. If it is missing later, the browser has deleted the data of the site. */
 const MARK = "mark";
@@ -49,7 +50,10 @@ serve({
       }),
       async space() {
         const { quota, usage = 0 } = memory ? MemoryDirectory.estimate() : ((await navigator.storage.estimate?.()) ?? {});
-        return quota === undefined ? undefined : { all: quota, free: quota - usage };
+        if (quota === undefined) return undefined;
+        // Chromium may report a fixed amount of free space, whatever is left. Then only an attempt tells.
+        const isFull = !memory && (quota - usage) % 2 ** 30 === 0 && !(await inDirectory((parent) => hasRoom(parent, home)));
+        return { all: quota, free: isFull ? 0 : quota - usage };
       },
       names: () => inDirectory(async (parent) => {
         const names = [];
@@ -65,3 +69,17 @@ serve({
     });
   },
 });
+
+/** Returns whether the quota allows the least reserve. Writes nothing. @param {FileSystemDirectoryHandle} parent @param {string} name */
+async function hasRoom(parent, name) {
+  const file = await openFileOf(parent, name, MARK, true);
+  try {
+    file.truncate(RESERVE_BYTES_MIN);
+    return true;
+  } catch {
+    return false;
+  } finally {
+    file.truncate(0);
+    file.close();
+  }
+}
