@@ -10,6 +10,8 @@ import { SOURCE_FILES } from "./sources.js";
 
 /** The directory of all logs, with a subdirectory for each. */
 const ROOT = "proglog";
+/** A directory in `ROOT` with an empty file of a random name. That name tells the site's data from data that has replaced it. */
+const SITE = "site";
 /** The files with the copies of the module's manifest. */
 const COPIES = ["manifest-0", "manifest-1", "manifest-2"];
 
@@ -105,14 +107,23 @@ async function numbersIn(directory) {
   return numbers;
 }
 
+/** Returns a text that changes when the site's data is deleted. */
+export async function siteId() {
+  const directory = await (await rootDirectory(false)).getDirectoryHandle(SITE, { create: true });
+  for await (const id of directory.keys()) return id;
+  return (await directory.getFileHandle(crypto.randomUUID(), { create: true })).name;
+}
+
 /**
  * Returns whether the browser has the files of a log.
  *
  * @param {string} name
  * @param {string} [file] a file that is created with the log
+ * @param {string} [site] an earlier result of `siteId`
  */
-export async function hasFiles(name, file = COPIES[0]) {
+export async function hasFiles(name, file = COPIES[0], site) {
   try {
+    if (site) await (await (await rootDirectory(false)).getDirectoryHandle(SITE)).getFileHandle(site);
     await (await logDirectory(name, false)).getFileHandle(/** @type {string} */ (file));
     return true;
   } catch (error) {

@@ -3,7 +3,7 @@
 
 import init from "../dist/proglog.js";
 import { ProglogError, sendError } from "./error.js";
-import { hasFiles, logDirectory } from "./files.js";
+import { hasFiles, logDirectory, siteId } from "./files.js";
 import { Leader } from "./leader.js";
 import { LeaderLock, workerId } from "./leader_lock.js";
 import { hold, newId, scope } from "./scope.js";
@@ -40,6 +40,8 @@ function load(wasmUrl) {
 let lock;
 /** @type {Leader | undefined} */
 let leader;
+/** The `siteId` from when the tab opened the log. @type {string | undefined} */
+let site;
 /** Whether this worker's page is visible. */
 let isVisible = true;
 /** An empty database, opened only to detect when the browser deletes this site's data. */
@@ -104,7 +106,7 @@ function storageCheck() {
 
 /** @param {string} name @throws {ProglogError} if the log's files are gone */
 export async function checkFiles(name) {
-  if (await hasFiles(name, subject.file)) return;
+  if (await hasFiles(name, subject.file, site)) return;
   throw new ProglogError("Closed", `the browser has deleted the data of this site, and the log "${name}" with it; reload the page to begin a new one`);
 }
 
@@ -131,6 +133,7 @@ function watchSiteData(name) {
 /** @param {OpenCall} call */
 async function open(call) {
   const { name, wasmUrl, wasOpen, isInMemory } = call;
+  ({ site } = call);
   load(wasmUrl).catch(() => {});
   // Find the directory now, so that the log opens faster later.
   if (!wasOpen && !isInMemory) logDirectory(name).catch(() => {});
@@ -157,7 +160,11 @@ async function answer({ data }) {
   // The error makes the tab drop this spare worker.
   if (call === "load") return load(args[0]).catch(reportError);
   if (call === "claim") return lock?.claim();
-  if (call === "watch") return void setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);
+  if (call === "watch") {
+    setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);
+    // Ignore errors: a deletion is then noticed only while the log's files are missing.
+    return siteId().then((id) => self.postMessage({ site: (site = id) }), () => {});
+  }
   if (call === "show") {
     [isVisible] = args;
     lock?.show(isVisible);

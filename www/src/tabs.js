@@ -23,7 +23,7 @@ import { Workers, workerFailed } from "./workers.js";
  * `mayUseMemory` makes opening fail at once if the browser stores no files. After `wasOpen`, missing files count as deleted.
  *
  * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined,
- *   mayUseMemory?: boolean | undefined, wasOpen?: boolean }} Opening
+ *   mayUseMemory?: boolean | undefined, wasOpen?: boolean, site?: string }} Opening
  */
 
 /**
@@ -366,6 +366,8 @@ export class Tab extends KnownOffsets {
       this.#canLead = true;
       if (!this.#leader) this.#live();
       this.#hello();
+    } else if (said.site) {
+      this.#opening.site = said.site;
     } else if (said.failed) {
       this.#workerEnded(signal, receiveError(said.failed));
     } else if (said.hasLostStorage) {

@@ -42,8 +42,9 @@ const messages = async (/** @type {string} */ stream) => (await fetch(`${urlOf(s
 
 /** @param {() => Promise<unknown>} get @param {unknown} expected */
 async function becomes(get, expected) {
-  for (const end = Date.now() + 60_000; Date.now() < end && JSON.stringify(await get()) !== JSON.stringify(expected); ) await sleep(20);
-  assert.deepEqual(await get(), expected);
+  let found = await get();
+  for (const end = Date.now() + 60_000; Date.now() < end && JSON.stringify(found) !== JSON.stringify(expected); found = await get()) await sleep(20);
+  assert.deepEqual(found, expected);
 }
 
 /**
@@ -59,7 +60,7 @@ async function newTab(prelude) {
     const blobOf = (/** @type {string} */ text) => URL.createObjectURL(new Blob([text], { type: "text/javascript" }));
     const url = prelude ? blobOf(`import "${blobOf(prelude)}"; import "${own}";`) : own;
     const worker = () => all.workers[all.workers.push(new Worker(url, { type: "module" })) - 1];
-    Object.assign(all, { Device, worker, workers: [] });
+    Object.assign(all, { Device, Replica, worker, workers: [] });
     all.open = async (/** @type {string} */ stream, /** @type {object} */ options) => {
       all.replica = await Replica.open(streams + stream, { user: stream, create: true, worker, ...options });
       all.replica.watch((/** @type {any[]} */ list, /** @type {any} */ { value }) => [...list, value], [], (/** @type {any[]} */ list) => (all.shown = list));
@@ -90,6 +91,16 @@ test("a hidden tab holds no files between its tasks, and still appends, sends an
   await becomes(() => fileUsers(page), 0);
 });
 
+test("a hidden tab leaves a long download until it is shown", async () => {
+  for (let n = 0; n < 12; n++) await fetch(urlOf(`later/${n}`), { method: "PUT", body: "text" });
+  const page = await newTab();
+  await (await site.newEmptyPage()).bringToFront();
+  await run(page, `void (globalThis.device = await Device.open({ user: "later", keep: "${urlOf("later/")}" }))`);
+  await becomes(async () => [await run(page, "device.status.behind"), await fileUsers(page)], [12, 0]);
+  await page.bringToFront();
+  await run(page, "device.settled()");
+});
+
 test("a visible tab takes over the shipping of a hidden one, which hangs", async () => {
   await fetch(urlOf("shipped"), { method: "PUT", headers: { "content-type": "application/json" } });
   const ship = `(globalThis.log = await proglog.Log.open('shipped'), await log.append('1'), void log.syncTo("${urlOf("shipped")}"))`;
@@ -117,6 +128,25 @@ test("a replica whose worker ends comes back without a network, and never counts
   isOffline = false;
   await run(page, "(await replica.append(4), replica.connect(), replica.settled())");
   assert.deepEqual([await messages("ended"), await run(page, "counts.slice(0, counts.indexOf(4)).every((count) => count >= 2)")], [[1, 2, 3, 4], true]);
+});
+
+test("deleted site data is reported even if another tab has created the files again", async () => {
+  const page = await newTab();
+  await run(page, "(await open('deleted', { online: false }), await replica.append(1))");
+  await run(page, "(await (await (await navigator.storage.getDirectory()).getDirectoryHandle('proglog')).removeEntry('site', { recursive: true }), workers[0].terminate())");
+  await becomes(() => run(page, "[replica.status.error?.kind, replica.status.pending]"), ["Closed", 1]);
+});
+
+test("a device that was frozen during a logout closes, and downloads nothing", async () => {
+  await fetch(urlOf("left/1"), { method: "PUT", body: "secret" });
+  const page = await newTab();
+  await run(page, `(globalThis.device = await Device.open({ user: "left", keep: "${urlOf("left/")}" }), device.settled())`);
+  const [session, other] = [await site.session(page), await newTab()];
+  await other.bringToFront();
+  await session.send("Page.setWebLifecycleState", { state: "frozen" });
+  await run(other, "Replica.removeAll({ user: 'left' })");
+  await session.send("Page.setWebLifecycleState", { state: "active" });
+  await becomes(() => run(page, "device.replicas().then((all) => all.length, ({ kind }) => kind)"), "Closed");
 });
 
 test("a busy file is waited for under Safari's name for that error", async () => {

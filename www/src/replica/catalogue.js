@@ -74,7 +74,12 @@ export class Catalogue {
 
   /** @param {number} rank */
   async load(rank) {
-    if (!this.#stored) await this.#use(rank, () => {});
+    if (!this.#stored) await this.create(rank);
+  }
+
+  /** @param {number} rank */
+  create(rank) {
+    return this.#use(rank, () => {});
   }
 
   /**

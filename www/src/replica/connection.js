@@ -3,8 +3,7 @@
 
 import { Passing } from "../answer.js";
 import { fromBase64 } from "../base64.js";
-import { retryMs } from "../sending.js";
-import { varied, within } from "../waiting.js";
+import { hedged } from "./hurry.js";
 import { NO_BYTES } from "./records.js";
 import { checked, failure } from "./syncing.js";
 
@@ -30,8 +29,6 @@ import { checked, failure } from "./syncing.js";
 
 /** Idle timeout. The server sends a keep-alive comment every 15 s. */
 const SILENT_MS_MAX = 19_000;
-/** While the link is hurried, a request that fails or has no answer is repeated within this time. */
-const HURRIED_MS = 1000;
 /** A restart waits for a partly received notice, unless no bytes have arrived for this long. */
 const FLOWING_MS = 2000;
 /** The notice size limit requested for the shared live connection. */
@@ -109,7 +106,7 @@ export class Connection {
     const request = () => {
       if (!this.#silence) this.#watch();
       const body = bodyOf(followers, first, isOld);
-      return hedged(signal, () => link.isHurried && !isSlow, (signal, win) => {
+      return hedged(signal, () => link.hurry.isOn && !isSlow, (signal, win) => {
         return first.remote.request("follow", { method: "POST", body }, undefined, signal, (piece) => win() && take(piece));
       });
     };
@@ -201,49 +198,13 @@ export class Connection {
       follower.cursor = undefined;
       if (error) follower.fail(error);
     }
-    // A server that answers with an error gets the full backoff.
-    const isHurried = this.#link.isHurried && error instanceof Passing && !("status" in error);
-    const ms = Math.min(retryMs(this.#failures++), isHurried ? HURRIED_MS : Infinity);
-    this.#link.plan(varied(ms + 2 * (error instanceof Passing ? error.waitMs : 0)));
+    this.#link.plan(this.#link.hurry.pauseMs(this.#failures++, error));
   }
 
   #watch() {
     clearTimeout(this.#silence);
     this.#silence = setTimeout(() => this.#fail(new Passing(`the server has sent nothing for ${SILENT_MS_MAX / 1000} s`)), SILENT_MS_MAX);
   }
-}
-
-/**
- * Makes a request. While it has no answer, also tries anew from time to time, because its connection may have died while
- * the page was suspended. The first attempt goes on meanwhile, as the network may only be slow.
- *
- * @template T
- * @param {AbortSignal} signal
- * @param {() => boolean} mayRepeat
- * @param {(signal: AbortSignal, win: () => boolean) => Promise<T>} attempt `win` ends the others, or returns false if one has won
- * @returns {Promise<T>}
- */
-function hedged(signal, mayRepeat, attempt) {
-  return new Promise((resolve, reject) => {
-    /** The first attempt and the latest. @type {AbortController[]} */
-    const attempts = [];
-    const start = () => {
-      attempts.splice(1)[0]?.abort();
-      const own = new AbortController();
-      attempts.push(own);
-      const win = () => {
-        if (own.signal.aborted) return false;
-        clearTimeout(timer);
-        for (const other of attempts.splice(0)) if (other !== own) other.abort();
-        return true;
-      };
-      timer = setTimeout(() => mayRepeat() && start(), HURRIED_MS);
-      within({ signals: [signal, own.signal] }, (signal) => attempt(signal, win)).then((answer) => win() && resolve(answer), (error) => win() && reject(error));
-    };
-    /** @type {ReturnType<typeof setTimeout>} */
-    let timer;
-    start();
-  });
 }
 
 /** Returns the follower whose token is most likely to be accepted for the request. @param {Follower[]} followers at least one */

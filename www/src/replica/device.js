@@ -61,6 +61,7 @@ export class DeviceBase {
   #errors = new Map();
   /** One for each kept prefix. @type {import("./keeper.js").Feed[]} */
   #feeds = [];
+  #wasAttached = false;
   #stopListening = () => {};
   /** Resolves when the present leader has listed the replicas. @type {Promise<void>} */
   #listed = Promise.resolve();
@@ -173,8 +174,9 @@ export class DeviceBase {
 
   #attach() {
     // A leader from an earlier package version ignores this call and returns undefined.
-    const attached = this.#client.connection.call("open device", [undefined, this.#wish]).then((isListed) => {
+    const attached = this.#client.connection.call("open device", [undefined, this.#wish, this.#wasAttached]).then((isListed) => {
       if (!isListed) throw new ProglogError("Unavailable", EARLIER);
+      this.#wasAttached = true;
     });
     const note = (/** @type {any} */ error) => {
       if (this.#listed !== listed) return;

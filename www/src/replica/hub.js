@@ -6,6 +6,7 @@
 import { ProglogError, sendError } from "../error.js";
 import { Calls } from "./calls.js";
 import { Catalogue } from "./catalogue.js";
+import { Hurry } from "./hurry.js";
 import { Link } from "./link.js";
 import { APPEND, CALL, IDLE, OpenFiles } from "./open_files.js";
 import { serverOf } from "./options.js";
@@ -76,7 +77,7 @@ export class Hub {
         }
         return this.#sessions.forEach((session) => session.update());
       case "open device":
-        return later(this.#overview.attach({ ...first, post }));
+        return later(this.#attachDevice({ ...first, post }, second));
       case "space":
         return later(Promise.resolve(this.#storage.space?.()));
       case "wake device":
@@ -202,10 +203,22 @@ export class Hub {
     for (const { id, post, isClosed, isDownload } of handles.values()) {
       if (isHeld && isClosed && !(isDownload && mayDownload) && handles.delete(id)) post({ news: { id, isHeld } });
     }
-    if (cause === "network" && session.url) this.#linkOf(session.url).hurry();
+    if (cause === "network" && session.url) this.#linkOf(session.url).hurry = new Hurry();
     session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
+  }
+
+  /** @param {import("./session.js").Handle} device @param {boolean} wasAttached whether an earlier leader has had it */
+  async #attachDevice(device, wasAttached) {
+    const { devices } = this.#overview;
+    devices.set(device.id, device);
+    // Only a logout removes the catalogue. A tab that was suspended then has not heard of it.
+    const isThere = (await this.#storage.stamp(this.#catalogue.name)) !== undefined;
+    if (!isThere && wasAttached) this.#overview.dismiss(({ id }) => id === device.id);
+    if (!isThere && devices.has(device.id)) await this.#catalogue.create(CALL);
+    if (devices.has(device.id)) await this.#overview.list(device);
+    return true;
   }
 
   /**

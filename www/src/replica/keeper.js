@@ -3,8 +3,8 @@
 
 import { senseless } from "../answer.js";
 import { Remote } from "../remote.js";
-import { retryMs } from "../sending.js";
-import { pause, varied } from "../waiting.js";
+import { pause } from "../waiting.js";
+import { Hurry, hedged } from "./hurry.js";
 import { STREAMS, targetOf } from "./options.js";
 import { join, partsOf, textOf } from "./records.js";
 import { checked, failure, reasonOf } from "./syncing.js";
@@ -38,6 +38,7 @@ export class Keeper {
   #hub;
   #signer = new Signer(new Source(), () => this.#hub.givers(this), () => []);
   #stop = new AbortController();
+  #hurry = new Hurry();
   /** The naming of each replica that is behind, unless an earlier leader got it. @type {Map<string, { change: Change, isReset: boolean, online: unknown }>} */
   #namings = new Map();
 
@@ -51,7 +52,7 @@ export class Keeper {
   /** Starts, or begins again from the saved cursor. */
   start() {
     this.end();
-    this.feed = { ...this.feed, isUpToDate: false };
+    [this.feed, this.#hurry] = [{ ...this.feed, isUpToDate: false }, new Hurry()];
     void this.#run((this.#stop = new AbortController()).signal);
   }
 
@@ -109,7 +110,7 @@ export class Keeper {
         if (signal.aborted) return;
         this.feed = { isUpToDate: false, error: reasonOf(error) };
         tell([]);
-        await pause(Math.max(varied(retryMs(failures++)), /** @type {any} */ (error).waitMs ?? 0), signal);
+        await pause(this.#hurry.pauseMs(failures++, error), signal);
       }
     }
   }
@@ -125,7 +126,9 @@ export class Keeper {
     /** @type {Uint8Array[]} */
     const pieces = [];
     const remote = new Remote(`${this.url}*`, headersOf(token), "token");
-    const answer = await remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => pieces.push(piece));
+    const answer = await hedged(signal, () => this.#hurry.isOn && !query.has("live"), (signal, win) => {
+      return remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => win() && pieces.push(piece));
+    });
     if (this.#signer.note(token, answer.status)) return this.#ask(since, signal);
     if ([404, 501].includes(answer.status)) {
       throw Object.assign(failure(answer, "it has no feed of changes; `keep` needs proglog 0.4.0 with a directory or PostgreSQL"), { kind: "Unsupported" });

@@ -6,6 +6,7 @@
 
 import { Slots } from "../waiting.js";
 import { Connection } from "./connection.js";
+import { Hurry } from "./hurry.js";
 import { Source } from "./tokens.js";
 
 /** @typedef {import("./connection.js").Follower} Follower */
@@ -19,8 +20,6 @@ const TOKENS_BYTES_MAX = 1 << 20;
 const NAME_BYTES_MAX = 1024;
 /** How long an unfollowed stream may stay in a request before the request is restarted without it. */
 const TIDIED_AFTER_MS = 1000;
-/** For this long after a page is shown or the network changes, a working network is noticed within two seconds. */
-const HURRIED_MS = 30_000;
 
 export class Link {
   /** The replicas that are connected. @type {Set<import("./session.js").Session>} */
@@ -41,16 +40,8 @@ export class Link {
   #dueMs = Infinity;
   /** The earliest time of the next reconnect. Each reconnect delays the next by 1 ms per stream that it rereads. */
   #calmMs = 0;
-  #hurriedMs = performance.now();
-
-  /** Whether the user is probably waiting for this server. A new link counts too, as a shown page may be a new leader. */
-  get isHurried() {
-    return performance.now() < this.#hurriedMs + HURRIED_MS;
-  }
-
-  hurry() {
-    this.#hurriedMs = performance.now();
-  }
+  /** A new link is in a hurry too, since a page that is shown may be a new leader. */
+  hurry = new Hurry();
 
   /**
    * @param {Follower} follower

@@ -49,9 +49,8 @@ export class Overview {
     this.#outboxes = outboxes;
   }
 
-  /** Sends the list of all replicas to a device. Then resolves to true. @param {Handle} device */
-  async attach(device) {
-    this.devices.set(device.id, device);
+  /** Sends the list of all replicas to a device, and follows the prefixes that it keeps. @param {Handle} device */
+  async list(device) {
     const checked = (this.#checked ??= this.#check());
     checked.catch(() => (this.#checked = undefined));
     await checked;
@@ -63,7 +62,6 @@ export class Overview {
     const replicas = this.#catalogue.names.map((name) => [name, this.#listed(name)]);
     this.#told.clear();
     device.post({ news: { id: device.id, replicas, feeds: this.#feedsOf(device), isAll: true } });
-    return true;
   }
 
   /** Forgets some devices, and the prefixes that only they keep. @param {(device: Handle) => boolean} isGone */
@@ -102,10 +100,10 @@ export class Overview {
     for (const device of this.devices.values()) device.post({ news: { id: device.id, replicas, feeds: this.#feedsOf(device) } });
   }
 
-  /** Closes the device in all tabs, so that its token is no longer used. */
-  dismiss() {
-    for (const { id, post } of this.devices.values()) post({ news: { id, replicas: [], isAll: true, removed: true } });
-    this.detach(() => true);
+  /** Closes the device in all tabs, so that its token is no longer used. @param {(device: Handle) => boolean} [isMeant] */
+  dismiss(isMeant = () => true) {
+    for (const { id, post } of [...this.devices.values()].filter(isMeant)) post({ news: { id, replicas: [], isAll: true, removed: true } });
+    this.detach(isMeant);
   }
 
   /** @param {Keeper} keeper */
