@@ -79,7 +79,7 @@ export class Remote {
    * @param {{ method?: string, body?: any, headers?: Record<string, string> }} request
    * @param {number | undefined} ms time limit for the answer to begin, and for each piece of it
    * @param {AbortSignal} ended
-   * @param {(piece: Uint8Array) => unknown} take gets the body of a successful answer
+   * @param {(piece: Uint8Array) => unknown} take gets the body of a successful answer, and an empty piece as soon as that begins
    */
   async request(route, request, ms, ended, take) {
     const url = new URL(this.url.origin + this.url.pathname.replace(STREAM_PATH, "$1v1/") + route);
@@ -126,6 +126,7 @@ export class Remote {
         response = await fetch(url, { ...request, body: sent, credentials, cache, redirect: "manual", signal });
         if (take && response.ok) {
           const reader = response.body?.getReader();
+          await take(new Uint8Array());
           for (let piece; (piece = (await reader?.read())?.value) && !signal.aborted; renew()) await take(piece);
           return { status: response.status, text: "", etag: response.headers.get("etag"), type: response.headers.get("content-type") };
         }

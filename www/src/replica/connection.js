@@ -107,7 +107,7 @@ export class Connection {
       if (!this.#silence) this.#watch();
       const body = bodyOf(followers, first, isOld);
       return hedged(signal, () => link.hurry.isOn && !isSlow, (signal, win) => {
-        return first.remote.request("follow", { method: "POST", body }, undefined, signal, (piece) => win() && take(piece));
+        return first.remote.request("follow", { method: "POST", body }, undefined, signal, (piece) => win() && piece.length > 0 && take(piece));
       });
     };
     try {
