@@ -65,9 +65,9 @@ export class Keeper {
     const { name, online, copy } = session;
     const [entry, naming] = [this.#hub.catalogue.entries.get(name), this.#namings.get(name)];
     if (!entry?.isBehind || !session.isUsable || !online || !entry.url?.startsWith(this.url)) return;
-    const [isFresh, { state, isGone, error }] = [online !== naming?.online, online.syncing];
+    const [isFresh, { state, isGone, isUnauthorized, error }] = [online !== naming?.online, online.syncing];
     const hasAll = (isFresh && state === "live") || (naming && covers(copy.bookmark, naming.change, naming.isReset));
-    const isOver = entry.removal ? error?.kind === "Refused" : isFresh && isGone;
+    const isOver = entry.removal ? error?.kind === "Refused" && !isUnauthorized : isFresh && isGone;
     if (!hasAll && !isOver) return;
     this.#namings.delete(name);
     const removal = hasAll ? undefined : (entry.removal ?? (copy.recovery.phase === "missing" ? "unknown" : undefined));
@@ -157,12 +157,12 @@ export class Keeper {
     const { catalogue, sessions } = this.#hub;
     const [entry, session, { removal }] = [catalogue.entries.get(name), sessions.get(name), change];
     named?.add(name);
-    if (removal && (!entry || entry.removal)) return [];
+    const bookmark = session?.isUsable ? session.copy.bookmark : (entry?.bookmark ?? "");
+    if (removal && (!entry || (entry.removal && !bookmark))) return [];
     if (removal && entry?.bookmark === "" && entry.stamp === undefined && !session) {
       catalogue.drop(name);
       return [name];
     }
-    const bookmark = session?.isUsable ? session.copy.bookmark : (entry?.bookmark ?? "");
     const isBehind = !covers(bookmark, change, Boolean(named)) || undefined;
     catalogue.note(name, { url, bookmark, isBehind, removal: /** @type {any} */ (removal) });
     if (isBehind) this.#namings.set(name, { change, isReset: Boolean(named), online: session?.online });
@@ -173,8 +173,8 @@ export class Keeper {
   /** Ends a reset: the streams that it has not named are gone, or may no longer be read. @param {Set<string>} named */
   #markUnnamed(named) {
     return this.#entries.flatMap(([name, { url = "", bookmark, removal, pending }]) => {
-      if (named.has(name) || removal) return [];
-      if (bookmark !== undefined) return this.#mark({ name, url }, /** @type {Change} */ ({ removal: "unknown" }), named);
+      if (named.has(name)) return [];
+      if (bookmark !== undefined || removal) return this.#mark({ name, url }, /** @type {Change} */ ({ removal: removal ?? "unknown" }), named);
       // The feed has never named this one. It may be new here, so let its own connection tell.
       if (!pending && !this.#hub.sessions.has(name)) this.#hub.catalogue.note(name, { isBehind: true });
       return [name];

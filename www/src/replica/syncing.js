@@ -83,6 +83,8 @@ export class Syncing {
   #isLive = false;
   /** Whether the last notice said that the stream does not exist. */
   isGone = false;
+  /** Whether the last notice refused the token itself, so that another may work. */
+  isUnauthorized = false;
   /** Whether the pull has a backlog or is rate-limited. Pushes may then run before the pull has caught up. */
   #isDelayed = false;
   /** The last sequence pushed in this session. A higher one on the server may predate a restore of this device. */
@@ -237,7 +239,7 @@ export class Syncing {
       return true;
     }
     const isCleared = GONE.includes(`${notice.kind}`) && this.#copy.recovery.hasStream;
-    this.isGone = false;
+    [this.isGone, this.isUnauthorized] = [false, notice.status === 401];
     if (!notice.status || isCleared || notice.next_offset !== undefined || notice.resumeOffset) yield OPEN;
     if (feed !== this.#feed) return true;
     return yield* (notice.status ? this.#refused(feed, notice) : this.#receive(feed, notice));
