@@ -816,3 +816,13 @@ test("a record that is damaged on the server is skipped and reported", async () 
   await replica.settled();
   assert.deepEqual([replica.shown, replica.status.error?.kind], [["one", "three"], "Corrupt"]);
 });
+
+test("a part of a batch that is sent again does not join the next batch", async () => {
+  const replica = await open("parted", "parted", { resend: (lost) => lost.filter(({ value }) => value === "first") });
+  await replica.appendBatch([{ value: "first" }, { value: "second" }]);
+  await sync(replica);
+  await createAgain("parted");
+  await replica.append("x".repeat(200_000));
+  await sync(replica);
+  assert.deepEqual(await messages("parted"), ["first"]);
+});

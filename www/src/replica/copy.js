@@ -490,7 +490,10 @@ export class Copy {
     if (this.recovery.doubted.length > 0) this.state.epoch++;
     this.recovery.conclude(last, lost, resent);
     const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
-    if (again.length > 0) this.#copy([...again, ...this.pending]);
+    // A batch whose last records are not sent again must not take in the next batch.
+    const endOf = (/** @type {Stored | undefined} */ record) => record && record.offset + record.remaining;
+    const batched = again.map((record, n) => (endOf(record) === endOf(again[n + 1]) ? record : { ...record, remaining: 0 }));
+    if (again.length > 0) this.#copy([...batched, ...this.pending]);
     this.#trim();
   }
 
