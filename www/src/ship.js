@@ -6,7 +6,7 @@ import { Pushing } from "./pushing.js";
 import { Remote } from "./remote.js";
 import { scope } from "./scope.js";
 import { REQUEST_BYTES } from "./sending.js";
-import { onNetworkChange } from "./visibility.js";
+import { NETWORK, SHOWN, listen } from "./visibility.js";
 import { drive, isLate, varied, within } from "./waiting.js";
 
 /** @typedef {import("./base.js").Calls} Calls */
@@ -165,7 +165,7 @@ class Shipping {
 
 /** Resolves when the network may be back. @param {AbortSignal} signal */
 function online(signal) {
-  return new Promise((resolve) => signal.addEventListener("abort", onNetworkChange(() => resolve(undefined))));
+  return new Promise((resolve) => signal.addEventListener("abort", listen([...NETWORK, ...SHOWN], () => resolve(undefined))));
 }
 
 /** @param {unknown} error */

@@ -7,16 +7,20 @@ export function isHidden() {
   return globalThis.document?.visibilityState === "hidden";
 }
 
+/** The events after which connections may have died, or have become possible. */
+export const [NETWORK, SHOWN] = [["online", "offline"], ["visibilitychange"]];
+
 /**
- * Calls `listener` when connections may have died or become possible: the network has changed, or the page is shown
- * again. Returns a function that stops listening.
+ * Calls `listener` for these events, but not for the page being hidden. Returns a function that stops listening.
  *
+ * @param {string[]} types
  * @param {() => void} listener
  */
-export function onNetworkChange(listener) {
+export function listen(types, listener) {
   const listening = new AbortController();
-  const { signal } = listening;
-  for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, () => listener(), { signal });
-  globalThis.document?.addEventListener("visibilitychange", () => isHidden() || listener(), { signal });
+  for (const type of types) {
+    const isShown = SHOWN.includes(type);
+    (isShown ? globalThis.document : globalThis)?.addEventListener?.(type, () => (isShown && isHidden()) || listener(), { signal: listening.signal });
+  }
   return () => listening.abort();
 }

@@ -3,7 +3,7 @@
 import { isBytes } from "../../frame.js";
 import { asArgument, checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
-import { onNetworkChange } from "../visibility.js";
+import { NETWORK, listen } from "../visibility.js";
 import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
@@ -361,26 +361,19 @@ export class ReplicaBase {
       throw error;
     }
     listener.rejoin = () => {
-      // The new leader may take a while to resume syncing this replica.
-      this.#doubtLive();
+      // Stop reporting "live", because the new leader may take a while to resume syncing this replica.
+      if (this.#reported.state === "live") this.#show({ ...this.#reported, state: "catching-up" });
       this.#attach(wish, "leader");
     };
     // Attach again if the leader changed meanwhile, because the old leader may have handled the first attach.
     if (hasNewLeader) listener.rejoin();
-    this.#stopListening = onNetworkChange(() => {
-      this.#doubtLive();
-      this.#attach(wish, "network");
-    });
+    this.#stopListening = listen(NETWORK, () => this.#attach(wish, "network"));
     if (!isOnline) return this;
     if (this.status.state === "offline") this.#show({ ...this.#reported, state: "catching-up" });
     wish.isOnline = true;
     // Delay connecting by one call, so that an immediate subscriber first sees the locally stored records.
     this.#ask("look").then(() => this.#attach(wish), () => {});
     return this;
-  }
-
-  #doubtLive() {
-    if (this.#reported.state === "live" && this.#wish.isOnline) this.#show({ ...this.#reported, state: "catching-up" });
   }
 
   /** @param {ProglogError} error */

@@ -2,6 +2,7 @@
 
 import { toBase64 } from "../base64.js";
 import { Queue } from "../queue.js";
+import { NETWORK, SHOWN, listen } from "../visibility.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 
@@ -19,6 +20,7 @@ export class Client {
   #writer = `r${toBase64(crypto.getRandomValues(new Uint8Array(9))).replace(/[+/]/g, "_")}`;
   #records = 0;
   #isExclusive;
+  #stopListening;
   /** The call queues, by replica name. @type {Map<string, Queue>} */
   #queues = new Map();
   /** Drains that are not counted in `#users`. @type {Set<import("./drain.js").Drain>} */
@@ -61,6 +63,8 @@ export class Client {
     this.flags = isInMemory ? { isInMemory } : {};
     // Never release an in-memory hub: stopping its worker would lose the records.
     if (isInMemory) this.#users++;
+    const wake = (/** @type {boolean} */ isShown) => () => void connection.call("wake", [undefined, isShown]).catch(() => {});
+    this.#stopListening = [listen(NETWORK, wake(false)), listen(SHOWN, wake(true))];
     const { listeners } = this;
     connection.listener = {
       hear: (news) => listeners.get(news.id)?.hear(news),
@@ -135,5 +139,6 @@ export class Client {
   #forget() {
     if (!this.#isEnded) clients.delete(this.#key);
     this.#isEnded = true;
+    this.#stopListening.forEach((stop) => stop());
   }
 }

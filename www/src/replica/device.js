@@ -2,7 +2,7 @@
 
 import { checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
-import { onNetworkChange } from "../visibility.js";
+import { NETWORK, SHOWN, listen } from "../visibility.js";
 import { Background } from "./background.js";
 import { removals } from "./base.js";
 import { tokenOf } from "./callbacks.js";
@@ -42,7 +42,8 @@ import { Status } from "./status.js";
  * @property {"deleted" | "expired" | "unknown" | undefined} [removal] only if it is kept: why the server no longer gives its stream
  */
 
-/** @typedef {import("./overview.js").Listed} Listed */
+// An imported type is not exported, so the published types do not pull in the worker's.
+/** @import { Listed } from "./overview.js" */
 
 const EARLIER = "a tab with an earlier version of proglog has the replicas; reload or close it";
 
@@ -163,10 +164,7 @@ export class DeviceBase {
     };
     const fail = (/** @type {ProglogError} */ error) => ((this.#error = error), this.#update());
     client.listeners.set(this.#wish.id, { hear, fail, rejoin: () => this.#attach(), end: (reason) => this.#end(reason, reason) });
-    this.#stopListening = onNetworkChange(() => {
-      this.#background.retry();
-      client.connection.call("wake device", []).catch(() => {});
-    });
+    this.#stopListening = listen([...NETWORK, ...SHOWN], () => this.#background.retry());
     await this.#attach();
     if (this.#ended) throw this.#ended;
     return this;

@@ -2,7 +2,7 @@
 // and a device starts one for each replica that needs it. A device also starts *downloads*, which last until it ends them.
 
 import { receiveError } from "../error.js";
-import { onNetworkChange } from "../visibility.js";
+import { NETWORK, listen } from "../visibility.js";
 import { tokenOf } from "./callbacks.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
@@ -50,7 +50,7 @@ export class Drain {
       if (status.pending === 0 && !isDownload) this.end();
     };
     client.listeners.set(wish.id, { hear, rejoin: () => this.#attach("leader"), end: () => this.end() });
-    this.#stopListening = onNetworkChange(() => void this.#attach("network"));
+    this.#stopListening = listen(NETWORK, () => void this.#attach("network"));
     this.#progress();
     this.begun = this.#attach();
   }

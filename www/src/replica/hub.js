@@ -80,7 +80,10 @@ export class Hub {
         return later(this.#attachDevice({ ...first, post }, second));
       case "space":
         return later(Promise.resolve(this.#storage.space?.()));
-      case "wake device":
+      case "wake":
+        for (const link of this.#links.values()) link.hurry = new Hurry();
+        // Reconnect if the page is shown. After a change of the network, each replica asks for that itself.
+        if (first) for (const session of this.#sessions.values()) if (session.online) session.update(true);
         return this.#overview.restartFeeds();
       case "close device":
         this.#overview.detach(({ id }) => id === first);
@@ -203,7 +206,6 @@ export class Hub {
     for (const { id, post, isClosed, isDownload } of handles.values()) {
       if (isHeld && isClosed && !(isDownload && mayDownload) && handles.delete(id)) post({ news: { id, isHeld } });
     }
-    if (cause === "network" && session.url) this.#linkOf(session.url).hurry = new Hurry();
     session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
