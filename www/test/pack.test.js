@@ -170,7 +170,7 @@ test("under a policy of the directives that the manual names, each of which is n
     for (const directives of lacking) {
       await withPolicy(directives, async (origin) => {
         const { error } = await outcomeOf(await (await browser.newContext()).newPage(), `${origin}/index.html`);
-        assert.match(error ?? `all went well with ${directives}`, /^ProglogError: .*(worker failed|CSP|Content Security Policy|fetch)/);
+        assert.match(error ?? `all went well with ${directives}`, /^ProglogError: .*(worker failed|CSP|content security policy|fetch)/i);
       });
     }
   }
@@ -192,7 +192,7 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what the manual shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 7);
+  assert.equal(SHOWN.length, 8);
   const [start = "", more = "", node = ""] = SHOWN;
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);

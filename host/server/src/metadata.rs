@@ -11,19 +11,19 @@ use proglog::{FsBackend, Offset, Options};
 use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
+pub use crate::streams::commands::offline::{Removal, remove_records};
+#[doc(hidden)]
 pub use crate::streams::{
     catalog::mark_changed,
     commands::{
         direct::DirectStreams,
         offline::{
-            Removal, check_not_closed, exchange_positions, export_effects, import_effects,
-            keep_senders, last_sent, remove_records, stream_home, takes_only_json,
+            check_not_closed, exchange_positions, export_effects, import_effects, keep_senders,
+            last_sent, stream_home, takes_only_json,
         },
         online::Remover,
     },
 };
-#[doc(hidden)]
-#[doc(hidden)]
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,
