@@ -188,6 +188,11 @@ impl Family {
         if current.as_ref().is_some_and(|it| self.mark.is_of(&it.part)) {
             return Ok(current.map(sure));
         }
+        if let Some(renamed) = &renamed
+            && let Some(copy) = self.find_copy_before_replacement(renamed)?
+        {
+            return Ok(Some(sure(copy)));
+        }
         let found = match renamed {
             Some(renamed) if renamed.part.rotation.is_some() => Some(sure(renamed)),
             // The marked inode has an unrelated name, so it may be an editor's backup. Prefer a rotated part that
@@ -236,10 +241,7 @@ impl Family {
         current: &OpenPart,
         doubtful: &mut Option<Part>,
     ) -> io::Result<Option<OpenPart>> {
-        let mut copies: Vec<_> = self.later_copies().collect();
-        if !self.drop_earlier(&mut copies)? {
-            copies.retain(|it| it.has_time_of_lines() || self.mark.is_in_first_part());
-        }
+        let mut copies = self.copies_since_mark()?;
         while let Some(copy) = order::take_earliest(&mut copies, &self.parts) {
             if let Some(copy) = self.open_if_marked(copy)? {
                 // Refresh the current file's size, because the copy may be newer than the cached metadata.
@@ -251,6 +253,38 @@ impl Family {
             }
         }
         Ok(None)
+    }
+
+    /// Like [`Family::find_copy_before_truncation`], for a marked file that rsync or an editor has replaced since. The
+    /// evidence is a later file that continues `old`, while an earlier copy with the marked content does not.
+    pub(crate) fn find_copy_before_replacement(
+        &self,
+        old: &OpenPart,
+    ) -> io::Result<Option<OpenPart>> {
+        if (self.listed(&old.part)).is_some_and(|it| it.rotation.is_some()) {
+            return Ok(None);
+        }
+        let (mut copies, mut found) = (self.copies_since_mark()?, None);
+        while let Some(copy) = order::take_earliest(&mut copies, &self.parts) {
+            match self.open_if_marked(copy)? {
+                Some(copy) if copy.begins_with(old)? => return Ok(found),
+                Some(copy) if found.is_none() && !old.begins_with(&copy)? => found = Some(copy),
+                _ => {}
+            }
+        }
+        match &self.current {
+            Some(current) if found.is_some() && current.open()?.begins_with(old)? => Ok(found),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns those [later copies](Family::later_copies) that cannot be earlier parts.
+    fn copies_since_mark(&self) -> io::Result<Vec<&Part>> {
+        let mut copies: Vec<_> = self.later_copies().collect();
+        if !self.drop_earlier(&mut copies)? {
+            copies.retain(|it| it.has_time_of_lines() || self.mark.is_in_first_part());
+        }
+        Ok(copies)
     }
 
     /// Finds a copy of the marked part, compressed or not. `is_in_current` says whether the current file has the marked

@@ -326,6 +326,11 @@ fn variable(name: &str, default: u64) -> u64 {
 }
 
 #[test]
+fn a_file_that_is_truncated_refilled_and_replaced_loses_no_line() {
+    run(101_449_352);
+}
+
+#[test]
 fn every_line_is_appended_once_or_a_note_says_why_not() {
     const THREADS: usize = 10;
     let (first, rounds) = (variable("SEED", 0), variable("ROUNDS", 100));

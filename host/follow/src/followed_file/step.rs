@@ -96,6 +96,15 @@ impl FollowedFile {
                         .push(notes::not_truncated(&self.path, &copy.path));
                 }
             }
+            if !is_marked
+                && !part.is_decompressed
+                && !matches!(read, Read::Changed)
+                && let Some(copy) =
+                    (self.family(context, false)?).find_copy_before_replacement(part)?
+            {
+                self.switch_to(copy, false);
+                return Ok(None);
+            }
             match read {
                 Read::Batch(batch) => return Ok(Some(Step::Batch(batch))),
                 Read::End(end) if is_marked => return Ok(Some(self.end(stamp, end.ends_in_hole))),
