@@ -100,12 +100,14 @@ host-examples: component ## build the examples of hosts that are not ours, which
 check-benchmarks: setup-rust ## check that the benchmarks, which are workspaces of their own, compile (ALL=1 adds the peers)
 	@exec .ci/check-benchmarks $(if $(ALL),all)
 
-instructions: setup-rust ## check that common operations take no more instructions than before
-	@echo '==> Counting instructions'
-	@exec .ci/instructions
+PROFILE ?= release
 
-instructions-update: setup-rust ## write the new instruction counts to core/benches/instructions.txt
-	@exec .ci/instructions update
+instructions: setup-rust ## check that common operations take no more instructions and system calls than before (PROFILE=dev)
+	@echo '==> Counting instructions'
+	@exec .ci/instructions check '$(PROFILE)'
+
+instructions-update: setup-rust ## write the new counts to core/benches/instructions.txt (PROFILE=dev)
+	@exec .ci/instructions update '$(PROFILE)'
 
 public-api: setup-rust ## update the lists of the public API, which a test checks
 	@PROGLOG_UPDATE_PUBLIC_API=1 cargo test --workspace --features external-tests --test public_api
@@ -142,11 +144,14 @@ bench-tail: setup-rust ## measure how soon a subscription gets a new record
 # QUICK=1 runs a short form of all rows.
 # LONG= leaves out the rows that need a log of 10 GiB.
 # ROUNDS=5 measures each row five times instead of three.
+# PAIRED=180 instead lets the subjects of each row take turns for that many seconds, which shows a gain of a few percent.
+# SUBJECTS='proglog;okaywal' measures only these.
 # AGAINST=5a7169e compares only with the library of that commit, in turns, and does not write BENCHMARKS.md.
 ROWS ?=
 QUICK ?=
 LONG ?= 1
 ROUNDS ?=
+PAIRED ?=
 AGAINST ?=
 
 bench-browser: setup-rust setup-node ## compare the log in Chromium with IndexedDB and SQLite, and the replica with its peers (ROWS=replica)
@@ -156,18 +161,19 @@ bench-browser: setup-rust setup-node ## compare the log in Chromium with Indexed
 
 # `make bench-server`, `make bench-nats` and `make bench-postgres` take ROWS and ROUNDS too, and:
 # SUBJECTS=wasm,peer measures only these.
-# PORT=18400 is the first of the ten ports that they use.
+# PORT=18400 is the first port that they use. Each subject takes ten.
+# PAIRED=180 and AGAINST=PROGRAM, for `make bench-server`: short turns, and the wasm engine of another build as `other`.
 # STREAMS=50000 puts fewer than a million streams into PostgreSQL.
 STREAMS ?= 1000000
 SUBJECTS ?=
 PORT ?=
 
 # A thousand readers need more file descriptors than the usual soft limit.
-bench-server: ## compare the server with its peer, Redis and NATS, and write docs/benchmarks.md (ROWS=, SUBJECTS=, ROUNDS=)
+bench-server: ## compare the server with its peer, Redis and NATS, and write docs/benchmarks.md (ROWS=, SUBJECTS=, PAIRED=, AGAINST=)
 bench-nats: ## measure the nats engine beside the native one and a bare NATS client (ROWS=, SUBJECTS=, ROUNDS=)
 bench-postgres: ## measure the postgres engine beside a bare client, and with a million streams (ROWS=, ROUNDS=, STREAMS=)
 bench-server: TOOLS = peer redis npm
-bench-server: MODE = $(if $(ROWS)$(SUBJECTS),,--output .)
+bench-server: MODE = $(if $(ROWS)$(SUBJECTS),,--output .) $(if $(PAIRED),--paired $(PAIRED)) $(if $(AGAINST),--against '$(AGAINST)')
 bench-nats: MODE = --nats
 bench-postgres: TOOLS = postgres
 bench-postgres: MODE = --postgres $(STREAMS) --dir /var/tmp
@@ -192,9 +198,9 @@ bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `c
 bench: BUILD = --release --no-default-features $(if $(AGAINST),,--features awaited$(if $(filter-out awaited,$(or $(ROWS),all)), --features peers)) \
 	$(if $(findstring engine_,$(or $(ROWS),engine_)),--features wasm)
 bench: export PROGLOG_THIS_PROCESSOR = 1
-bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=, AGAINST=)
+bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, SUBJECTS=, PAIRED=, QUICK=1, AGAINST=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'
 	@$(if $(AGAINST),other=$$(tests/bench/build-with '$(AGAINST)' $(BUILD)) &&) \
 		cargo run $(BUILD) --manifest-path tests/bench/Cargo.toml -- --output . $(if $(AGAINST),--against "$$other") \
-		$(if $(ROWS),--only '$(ROWS)') $(if $(ROUNDS),--rounds $(ROUNDS)) \
-		$(if $(QUICK),--quick,$(if $(LONG),--long))
+		$(if $(ROWS),--only '$(ROWS)') $(if $(SUBJECTS),--subjects '$(SUBJECTS)') \
+		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PAIRED),--paired $(PAIRED)) $(if $(QUICK),--quick,$(if $(LONG),--long))

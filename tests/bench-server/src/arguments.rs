@@ -5,7 +5,7 @@ use std::{env, path::PathBuf, time::Duration};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::{
-    rows::{self, Row},
+    rows::{self, Goal, Row},
     servers::Subject,
 };
 
@@ -15,13 +15,15 @@ Usage: proglog-bench-server [OPTIONS]
   --nats             Run the rows of `make bench-nats`, not those of `make bench-server`
   --postgres N       Run the rows of `make bench-postgres`, with N streams in the row `among-many`
   --rows A,B         Run only rows whose name contains one of these
-  --subjects A,B     Run only these: wasm, native, peer, redis, nats; with --nats also on-nats, on-nats-3, nats-3,
+  --subjects A,B     Run only these: wasm, native, other, peer, redis, nats; with --nats also on-nats, on-nats-3, nats-3,
                      join-1, join-3; with --postgres also on-postgres, on-postgres-3, postgres
   --rounds N         Measure everything this often [default: 3]
+  --paired S         Instead, give each row S seconds, in which its subjects take turns in short slices
+  --against PROGRAM  Add the subject `other`: the wasm engine of another build, or of the same one to see the noise
   --seconds S        For a rough figure: end each load after this time, and do not sync the disk before it
   --proglog PROGRAM  [default: target/release-lto/proglog]
   --peer PROGRAM     [default: target/peer/bin/durable-streams-server]
-  --port PORT        First of ten ports on 127.0.0.1 [default: 18400]
+  --port PORT        First port on 127.0.0.1; each subject of a row takes ten [default: 18400]
   --dir DIR          Put the data into DIR/bench-server-PORT, which is removed afterwards [default: .]
   --output ROOT      Write the table into ROOT/docs/benchmarks.md, and draw the plots
 
@@ -30,9 +32,13 @@ NATS_SERVER is the path of nats-server [default: target/nats/bin/nats-server].";
 pub struct Arguments {
     /// The chosen rows, each with the chosen subjects.
     pub rows: Vec<Row>,
+    /// All rows, among which a chosen one finds its baseline.
+    all: Vec<Row>,
     /// The subject to which the others are compared.
     pub base: Subject,
     pub rounds: usize,
+    pub paired: Option<Duration>,
+    pub against: Option<PathBuf>,
     pub time: Option<Duration>,
     pub proglog: PathBuf,
     pub peer: PathBuf,
@@ -46,8 +52,11 @@ impl Arguments {
     pub fn parse() -> Result<Option<Self>> {
         let mut arguments = Self {
             rows: rows::of_server(),
+            all: Vec::new(),
             base: Subject::Peer,
             rounds: 3,
+            paired: None,
+            against: None,
             time: None,
             proglog: "target/release-lto/proglog".into(),
             peer: "target/peer/bin/durable-streams-server".into(),
@@ -75,11 +84,9 @@ impl Arguments {
                 "--rows" => rows = Some(value()?),
                 "--subjects" => subjects = Some(value()?),
                 "--rounds" => arguments.rounds = value()?.parse().with_context(invalid)?,
-                "--seconds" => {
-                    arguments.time = Some(Duration::try_from_secs_f64(
-                        value()?.parse().with_context(invalid)?,
-                    )?)
-                }
+                "--paired" => arguments.paired = Some(seconds(&value()?).with_context(invalid)?),
+                "--against" => arguments.against = Some(value()?.into()),
+                "--seconds" => arguments.time = Some(seconds(&value()?).with_context(invalid)?),
                 "--proglog" => arguments.proglog = value()?.into(),
                 "--peer" => arguments.peer = value()?.into(),
                 "--port" => arguments.port = value()?.parse().with_context(invalid)?,
@@ -89,6 +96,16 @@ impl Arguments {
                 _ => bail!("unknown argument {flag}\n\n{USAGE}"),
             }
         }
+        ensure!(
+            arguments.base == Subject::Peer || arguments.paired.is_none(),
+            "--paired suspends servers, which would end their leases on NATS or PostgreSQL; use --rounds"
+        );
+        let has_other = |row: &&mut Row| row.subjects.contains(&Subject::Wasm);
+        for row in arguments.rows.iter_mut().filter(has_other) {
+            row.subjects
+                .extend(arguments.against.as_ref().map(|_| Subject::Other));
+        }
+        arguments.all.clone_from(&arguments.rows);
         if let Some(parts) = rows {
             arguments.choose_rows(&parts)?;
         }
@@ -96,6 +113,15 @@ impl Arguments {
             arguments.choose_subjects(&names)?;
         }
         Ok(Some(arguments))
+    }
+
+    /// Returns the row with whose figures those of `row` are compared, if it is another.
+    pub fn baseline_of(&self, row: &Row) -> Option<&Row> {
+        let id = row.lines.iter().find_map(|line| match line.goal {
+            Goal::RatioToRow(_, id) => Some(id),
+            _ => None,
+        })?;
+        self.all.iter().find(|it| it.id == id)
     }
 
     fn choose_rows(&mut self, parts: &str) -> Result<()> {
@@ -128,4 +154,9 @@ impl Arguments {
         self.rows.retain(|row| !row.subjects.is_empty());
         Ok(())
     }
+}
+
+fn seconds(text: &str) -> Option<Duration> {
+    let time = Duration::try_from_secs_f64(text.parse().ok()?).ok();
+    time.filter(|it| !it.is_zero())
 }

@@ -92,12 +92,39 @@ pub enum Work {
     },
 }
 
+impl Work {
+    /// Returns the length of a turn in the paired mode, or `None` if the workload cannot be cut short.
+    pub fn slice(self) -> Option<Duration> {
+        match self {
+            Self::Append { streams: 1 }
+            | Self::AppendBatches
+            | Self::CatchUp { .. }
+            | Self::Create { .. }
+            | Self::Events => Some(Duration::from_secs(1)),
+            // A server makes a checkpoint when it is resumed, so shorter turns would have more than a steady load has.
+            Self::Append { streams: 10_000.. } => Some(4 * TIME),
+            Self::Append { .. }
+            | Self::AppendBesideChecks { .. }
+            | Self::AskBackend
+            | Self::Chats => Some(TIME),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the next slice can use the same server.
+    pub fn is_repeatable(self) -> bool {
+        !matches!(self, Self::Create { .. } | Self::Events)
+    }
+}
+
 /// One measurement.
 pub struct Load<'a> {
     pub server: &'a mut Server,
     pub clients: usize,
     /// Overrides the workload's default duration.
     pub time: Option<Duration>,
+    /// How often the workload has run on this server. Only the first run prepares the streams.
+    pub earlier_runs: usize,
 }
 
 impl Load<'_> {
@@ -284,7 +311,9 @@ impl Load<'_> {
         let mut clients = try_join_all((0..self.clients).map(open)).await?;
         let ask = backend::asking(MESSAGE.1);
         // Discard the first run, which warms up the JIT compiler of Node.js.
-        self.measure(&mut clients, &ask, self.wait(TIME)).await?;
+        if self.earlier_runs == 0 {
+            self.measure(&mut clients, &ask, self.wait(TIME)).await?;
+        }
         self.measure(&mut clients, &ask, self.wait(TIME)).await
     }
 
@@ -319,7 +348,7 @@ impl Load<'_> {
     /// Runs long enough for most chats to be removed during the measurement.
     async fn chats(&self) -> Result<Figures> {
         self.settle().await?;
-        let (mut clients, next) = (Vec::new(), Cell::new(0));
+        let (mut clients, next) = (Vec::new(), Cell::new(self.earlier_runs << 20));
         for user in 0..self.clients {
             clients.push(self.server.connect(user).await?);
         }
@@ -345,7 +374,7 @@ impl Load<'_> {
             json_batch(),
         );
         let batches = CATCH_UP_BATCHES / streams;
-        for at in 0..batches * streams {
+        for at in (0..batches * streams).filter(|_| self.earlier_runs == 0) {
             writer
                 .append(at / batches, (JSON, batch.as_bytes()))
                 .await?;
@@ -455,6 +484,9 @@ impl Load<'_> {
 
     /// Creates streams before a measurement.
     async fn prepare(&self, streams: usize, content_type: &str) -> Result<()> {
+        if self.earlier_runs > 0 {
+            return Ok(());
+        }
         let mut clients = Client::open_many(self.server, streams.min(64)).await?;
         Tally::begin()
             .drive(&mut clients, creating(streams, content_type), pending())
@@ -465,6 +497,9 @@ impl Load<'_> {
     /// Drains the journal and syncs the disk, so that earlier work does not slow the measurement. Skips the sync if
     /// `self.time` is set, because syncing is slow while other programs write to the disk.
     async fn settle(&self) -> Result<()> {
+        if self.earlier_runs > 0 {
+            return Ok(());
+        }
         self.server.empty_journal().await?;
         match self.time {
             Some(_) => Ok(()),

@@ -35,33 +35,43 @@ const DETAILS: [(&str, Figure); 7] = [
     ("turnovers", Figure::Turnovers),
 ];
 
+/// The lines that get a plot, by row and figure.
+const PLOTTED: [(&str, Figure); 3] = [
+    ("1-stream", Figure::Rate),
+    ("10k-streams", Figure::Rate),
+    ("events", Figure::ProcessorUs),
+];
+
 pub struct Report<'a> {
-    pub rows: &'a [Row],
+    pub rows: Vec<Measured<'a>>,
     pub base: Subject,
-    /// The figures of each round, by row and subject. A failed measurement has empty `Figures`.
+}
+
+pub struct Measured<'a> {
+    pub row: &'a Row,
+    /// The figures of each round, by subject and by this row or its baseline. A failed measurement has no figures.
     pub rounds: BTreeMap<(&'static str, Subject), Vec<Figures>>,
 }
 
 impl Report<'_> {
     pub fn tables(&self) -> String {
-        format!("{}\n{}", markdown(&self.goals(), 1), self.details())
+        format!("{}\n{}", markdown(&self.goals(true), 1), self.details())
     }
 
-    /// Writes the figures and ratios into the document, and draws a plot of each line that has a ratio as its goal.
+    /// Writes the figures and ratios into the document, and draws the plots.
     pub fn write(&self, root: &Path) -> Result<()> {
-        let mut table = self.goals();
+        let mut table = self.goals(false);
         for cells in &mut table {
             cells.truncate(cells.len() - GOAL_COLUMNS.len());
         }
         let mut text = markdown(&table, 1);
         fs::create_dir_all(root.join(PLOTS))?;
-        for row in self.rows {
-            for (index, line) in row.lines.iter().enumerate() {
-                if matches!(line.goal, Goal::Ratio(_) | Goal::RatioToRow(..)) {
-                    let path = format!("{PLOTS}/{}-{index}.svg", row.id);
-                    fs::write(root.join(&path), self.plot(row, line))?;
-                    text += &format!("\n![{}](../{path})\n", line.title);
-                }
+        for measured in &self.rows {
+            let Row { id, lines, .. } = measured.row;
+            for line in (lines.iter()).filter(|it| PLOTTED.contains(&(id, it.figure))) {
+                let path = format!("{PLOTS}/{id}.svg");
+                fs::write(root.join(&path), measured.plot(line))?;
+                text += &format!("\n![{}](../{path})\n", line.title);
             }
         }
         let document = fs::read_to_string(root.join(DOCUMENT))?;
@@ -72,9 +82,12 @@ impl Report<'_> {
         Ok(fs::write(root.join(DOCUMENT), document)?)
     }
 
-    /// Returns the table with a column for each subject.
-    fn goals(&self) -> Vec<Vec<String>> {
-        let subjects: BTreeSet<Subject> = self.rounds.keys().map(|(_, subject)| *subject).collect();
+    /// Returns the table with a column for each subject, or for all but [`Subject::Other`].
+    fn goals(&self, with_other: bool) -> Vec<Vec<String>> {
+        let rows = self.rows.iter().map(|it| it.row);
+        let mut subjects = BTreeSet::from_iter(rows.flat_map(|it| it.subjects.iter().copied()));
+        subjects.retain(|it| with_other || *it != Subject::Other);
+        let has_other = subjects.contains(&Subject::Other);
         let judged: Vec<Subject> = subjects
             .iter()
             .copied()
@@ -89,17 +102,21 @@ impl Report<'_> {
                 .iter()
                 .map(|it| format!("{} to {}", it.name(), self.base.name())),
         );
+        head.extend(has_other.then(|| "wasm to other".to_owned()));
         head.extend(GOAL_COLUMNS.map(str::to_owned));
         let mut table = vec![head];
-        for row in self.rows {
-            for line in &row.lines {
+        for measured in &self.rows {
+            for line in &measured.row.lines {
                 let mut cells = vec![line.title.to_owned()];
-                cells.extend(subjects.iter().map(|it| self.cell(row, *it, line.figure)));
-                let ratios = judged.iter().map(|it| self.ratio(row, line, *it));
-                cells.extend(ratios.map(|it| it.map(ratio_text).unwrap_or_default()));
+                cells.extend(subjects.iter().map(|it| measured.cell(*it, line.figure)));
+                let other = (measured.row.id, Subject::Other);
+                let gain = has_other.then(|| measured.advantage(line.figure, Subject::Wasm, other));
+                let ratios = judged.iter().map(|it| measured.ratio(line, *it, self.base));
+                let texts = ratios.chain(gain).map(|it| it.map(Spread::ratio_text));
+                cells.extend(texts.map(Option::unwrap_or_default));
                 cells.extend([
                     goal_text(line.goal),
-                    self.verdict(row, line, &judged).to_owned(),
+                    measured.verdict(line, &judged, self.base).to_owned(),
                 ]);
                 table.push(cells);
             }
@@ -113,19 +130,21 @@ impl Report<'_> {
             .into_iter()
             .chain(DETAILS.map(|(title, _)| title));
         let mut table = vec![head.map(str::to_owned).collect()];
-        for row in self.rows {
-            for subject in &row.subjects {
-                let mut cells = vec![row.id.to_owned(), subject.name().to_owned()];
-                cells.extend(DETAILS.map(|(_, figure)| self.cell(row, *subject, figure)));
+        for measured in &self.rows {
+            for subject in &measured.row.subjects {
+                let mut cells = vec![measured.row.id.to_owned(), subject.name().to_owned()];
+                cells.extend(DETAILS.map(|(_, figure)| measured.cell(*subject, figure)));
                 table.push(cells);
             }
         }
         markdown(&table, 2)
     }
+}
 
-    fn plot(&self, row: &Row, line: &Line) -> String {
+impl Measured<'_> {
+    fn plot(&self, line: &Line) -> String {
         let bar = |subject: &Subject| {
-            let spread = self.spread(row, *subject, line.figure)?;
+            let spread = self.spread(*subject, line.figure)?;
             Some(Bar {
                 name: subject.name(),
                 class: if subject.is_proglog() {
@@ -134,11 +153,13 @@ impl Report<'_> {
                     "peer"
                 },
                 spread,
-                number: number(spread.median),
+                number: number(spread.middle),
             })
         };
-        let bars: Vec<Bar<'_>> = row.subjects.iter().filter_map(bar).collect();
-        let most = bars.iter().map(|it| it.spread.max).fold(0.0, f64::max);
+        let bars: Vec<Bar<'_>> = (self.row.subjects.iter().filter(|it| **it != Subject::Other))
+            .filter_map(bar)
+            .collect();
+        let most = bars.iter().map(|it| it.spread.high).fold(0.0, f64::max);
         let better = if line.figure == Figure::Rate {
             "more"
         } else {
@@ -148,15 +169,16 @@ impl Report<'_> {
     }
 
     /// Returns the text of the "met" column. It is empty if no engine fails the goal but a figure is missing.
-    fn verdict(&self, row: &Row, line: &Line, engines: &[Subject]) -> &'static str {
+    fn verdict(&self, line: &Line, engines: &[Subject], base: Subject) -> &'static str {
         let is_met = |engine: &Subject| match line.goal {
             Goal::None => None,
-            Goal::AtMost(most) => Some(self.spread(row, *engine, line.figure)?.median <= most),
+            Goal::AtMost(most) => Some(self.spread(*engine, line.figure)?.middle <= most),
             Goal::Ratio(least) | Goal::RatioToRow(least, _) | Goal::RatioToSubject(least, _) => {
-                Some(self.ratio(row, line, *engine)?.median >= least)
+                Some(self.ratio(line, *engine, base)?.middle >= least)
             }
         };
-        let measured = engines.iter().filter(|it| row.subjects.contains(it));
+        let is_judged = |it: &&Subject| self.row.subjects.contains(it) && **it != Subject::Other;
+        let measured = engines.iter().filter(is_judged);
         let verdicts: Vec<Option<bool>> = measured.map(is_met).collect();
         if verdicts.contains(&Some(false)) {
             "**no**"
@@ -167,31 +189,46 @@ impl Report<'_> {
         }
     }
 
-    /// Compares a subject with the line's baseline, round by round. A ratio above 1 means that the subject is better.
-    fn ratio(&self, row: &Row, line: &Line, subject: Subject) -> Option<Spread> {
-        let own = self.numbers(row.id, subject, line.figure)?;
-        let other = match line.goal {
-            Goal::RatioToRow(_, id) => self.numbers(id, subject, line.figure)?,
-            Goal::RatioToSubject(_, other) => self.numbers(row.id, other, line.figure)?,
-            _ => self.numbers(row.id, self.base, line.figure)?,
+    /// Compares a subject with the line's baseline, which by default is `base`.
+    fn ratio(&self, line: &Line, subject: Subject, base: Subject) -> Option<Spread> {
+        let baseline = match line.goal {
+            Goal::RatioToRow(_, id) => (id, subject),
+            Goal::RatioToSubject(_, other) => (self.row.id, other),
+            _ => (self.row.id, base),
         };
-        match line.figure {
+        self.advantage(line.figure, subject, baseline)
+    }
+
+    /// Compares a subject with another, round by round. A ratio above 1 means that `subject` is better.
+    fn advantage(
+        &self,
+        figure: Figure,
+        subject: Subject,
+        (id, other): (&'static str, Subject),
+    ) -> Option<Spread> {
+        let own = self.numbers(self.row.id, subject, figure)?;
+        let other = self.numbers(id, other, figure)?;
+        match figure {
             Figure::Rate => Spread::of_ratio(&own, &other),
             _ => Spread::of_ratio(&other, &own),
         }
     }
 
-    fn cell(&self, row: &Row, subject: Subject, figure: Figure) -> String {
-        let mut rounds = self.rounds.get(&(row.id, subject)).into_iter().flatten();
-        match self.spread(row, subject, figure) {
-            Some(spread) => number(spread.median),
+    fn cell(&self, subject: Subject, figure: Figure) -> String {
+        let mut rounds = self
+            .rounds
+            .get(&(self.row.id, subject))
+            .into_iter()
+            .flatten();
+        match self.spread(subject, figure) {
+            Some(spread) => number(spread.middle),
             None if rounds.any(Figures::is_empty) => "failed".to_owned(),
             None => String::new(),
         }
     }
 
-    fn spread(&self, row: &Row, subject: Subject, figure: Figure) -> Option<Spread> {
-        Spread::of(&self.numbers(row.id, subject, figure)?)
+    fn spread(&self, subject: Subject, figure: Figure) -> Option<Spread> {
+        Spread::of(&self.numbers(self.row.id, subject, figure)?)
     }
 
     /// Returns the value of `figure` in each round, or `None` if a round lacks it.
@@ -208,13 +245,6 @@ fn goal_text(goal: Goal) -> String {
         Goal::RatioToRow(least, id) => format!("≥ {least} of its own {id}"),
         Goal::RatioToSubject(least, other) => format!("≥ {least:.1} of {}", other.name()),
         Goal::AtMost(most) => format!("≤ {}", number(most)),
-    }
-}
-
-fn ratio_text(Spread { median, min, max }: Spread) -> String {
-    match min < max {
-        true => format!("{median:.2} ({min:.2}–{max:.2})"),
-        false => format!("{median:.2}"),
     }
 }
 

@@ -11,6 +11,7 @@ use crate::{
 };
 
 /// One benchmark: a workload, and the subjects to run it against.
+#[derive(Clone)]
 pub struct Row {
     pub id: &'static str,
     pub clients: usize,
@@ -27,6 +28,7 @@ pub struct Row {
 }
 
 /// A line of the report: one of a row's figures.
+#[derive(Clone)]
 pub struct Line {
     pub title: &'static str,
     pub figure: Figure,
@@ -55,22 +57,22 @@ pub fn of_server() -> Vec<Row> {
     let of_users = |id, rule, work, title, goal| Row { has_jwts: true, rule, ..row(id, 64, work, &[Wasm, Native], &[(title, Rate, goal)]) };
     vec![
         row("1-client", 1, append(1), all, &[("appends a second: 1 client, 1 stream", Rate, Ratio(1.2))]),
-        row("1-stream", 64, append(1), all, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
-        row("64-streams", 64, append(64), all, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
+        row("1-stream", 64, append(1), http, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
+        row("64-streams", 64, append(64), http, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
         row("1k-streams", 64, append(1000), all, &[("appends a second: 64 clients, 1,000 streams", Rate, Ratio(1.1))]),
         of_users("jwt", Rule::None, append(1000), "appends a second: the same, with a JWT in each request", RatioToRow(0.9, "1k-streams")),
         of_users("authors", Rule::Authors, append(1000), "appends a second: with JWTs and authors", RatioToRow(0.95, "jwt")),
         of_users("hanging", Rule::Hanging, Work::AppendBesideChecks { streams: 1000 }, "appends a second: with JWTs, while 500 checks of another stream hang", RatioToRow(0.95, "jwt")),
         of_users("backend", Rule::Checks, Work::AskBackend, "checks a second: a backend in Node.js alone, 64 clients", Goal::None),
         of_users("checked", Rule::Checks, append(1000), "appends a second: with JWTs, each checked by that backend", RatioToRow(0.5, "backend")),
-        row("10k-streams", 64, append(10_000), all, &[
+        row("10k-streams", 64, append(10_000), http, &[
             ("appends a second: 64 clients, 10,000 streams", Rate, Ratio(1.1)),
             ("p99 of an append, ms: 64 clients, 10,000 streams", P99Ms, Ratio(1.0)),
         ]),
         Row {
             descriptors_max: Some(1024),
             // Leave out the peer, which needs a file descriptor for each stream.
-            ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native, Redis, Nats(1)], &[
+            ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native], &[
                 ("appends a second: 64 clients, 100,000 streams", Rate, RatioToRow(0.7, "1k-streams")),
                 ("peak memory, MiB: 100,000 busy streams", MemoryMibMax, AtMost(512.0)),
                 ("memory of an idle stream, bytes", IdleStreamBytes, AtMost(1024.0)),

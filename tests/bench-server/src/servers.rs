@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
 use crate::{
@@ -21,6 +22,8 @@ use crate::{
     wire::Connection,
 };
 
+/// How many consecutive ports a subject may use.
+pub const PORTS: usize = 10;
 /// The time between two requests for a server's metrics.
 pub const POLL: Duration = Duration::from_millis(50);
 pub const CHECKPOINTS: &str = "proglog_checkpoints_total";
@@ -33,6 +36,8 @@ pub const MEMORY_MIB_MAX: f64 = 256.0;
 pub enum Subject {
     Wasm,
     Native,
+    /// The wasm engine of the program that `--against` names.
+    Other,
     /// proglog on the nats engine, with this many replicas.
     OnNats(u16),
     /// This many servers with `--join`, sharing one NATS node.
@@ -53,6 +58,7 @@ impl Subject {
         match self {
             Self::Wasm => "wasm",
             Self::Native => "native",
+            Self::Other => "other",
             Self::OnNats(1) => "on-NATS",
             Self::OnNats(_) => "on-NATS-3",
             Self::Joined(1) => "join-1",
@@ -102,14 +108,19 @@ pub struct Server {
 
 impl Server {
     /// Starts a subject in an empty directory.
-    pub async fn start(arguments: &Arguments, subject: Subject, row: &Row) -> Result<Self> {
-        let port = arguments.port;
+    pub async fn start(
+        arguments: &Arguments,
+        subject: Subject,
+        row: &Row,
+        port: u16,
+    ) -> Result<Self> {
         let mut server = Self {
             subject,
             port,
             program: match subject {
                 Subject::Peer => arguments.peer.clone(),
                 Subject::Redis => "redis-server".into(),
+                Subject::Other => arguments.against.clone().context("--against is missing")?,
                 _ => arguments.proglog.clone(),
             },
             descriptors_max: row.descriptors_max,
@@ -153,7 +164,8 @@ impl Server {
             Subject::Redis => format!(
                 "--bind 127.0.0.1 --port {port} --appendonly yes --appendfsync always --dir"
             ),
-            Subject::Wasm | Subject::Native => format!("{serve} {} --dir", self.subject.name()),
+            Subject::Wasm | Subject::Other => format!("{serve} wasm --dir"),
+            Subject::Native => format!("{serve} native --dir"),
             Subject::OnNats(_) | Subject::Nats(_) => {
                 format!("{serve} nats --nats-assume-synced --dir")
             }
@@ -173,7 +185,7 @@ impl Server {
             (Subject::OnPostgres(_), _) => {
                 command.env("PROGLOG_POSTGRES_URL", self.postgres_url()?)
             }
-            (Subject::Wasm | Subject::Native, Some(limit)) => {
+            (Subject::Wasm | Subject::Native | Subject::Other, Some(limit)) => {
                 command.args(["--descriptors-max", &limit.to_string()])
             }
             _ => &mut command,
@@ -357,6 +369,14 @@ impl Server {
         run(Command::new("sync").arg("-f").arg(&self.directory.0))
     }
 
+    pub fn suspend(&self) -> Result<()> {
+        (self.processes.iter().chain(&self.nodes)).try_for_each(|it| it.signal(Signal::STOP))
+    }
+
+    pub fn resume(&self) -> Result<()> {
+        (self.processes.iter().chain(&self.nodes)).try_for_each(|it| it.signal(Signal::CONT))
+    }
+
     /// Sends `SIGKILL`, and waits for the servers to exit.
     pub fn kill(&mut self) {
         self.processes.clear();
@@ -365,7 +385,7 @@ impl Server {
     /// Sends `SIGTERM`, and waits for the server to exit.
     pub async fn stop(&mut self) -> Result<()> {
         let mut process = self.processes.pop().context("the server is not running")?;
-        run(Command::new("sh").args(["-c", &format!("kill {}", process.0.id())]))?;
+        process.signal(Signal::TERM)?;
         while process.0.try_wait()?.is_none() {
             sleep(POLL).await;
         }
@@ -402,6 +422,10 @@ impl Process {
             sleep(Duration::from_millis(2)).await;
         }
         Ok(process)
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.0), signal)?)
     }
 
     /// Returns the resident memory.

@@ -33,14 +33,14 @@ pub fn judge(goal: &Goal, outcome: &Outcome) -> Verdict {
                     Spread::of_ratio(theirs, ours)
                 };
                 let Some(ratio) = ratio else { continue };
-                if worst.is_none_or(|(spread, _)| ratio.median < spread.median) {
+                if worst.is_none_or(|(spread, _)| ratio.middle < spread.middle) {
                     worst = Some((ratio, other));
                 }
             }
             Verdict {
                 spread: worst.map(|(spread, _)| spread),
                 to: worst.map(|(_, name)| name),
-                met: worst.map(|(spread, _)| spread.median >= *factor),
+                met: worst.map(|(spread, _)| spread.middle >= *factor),
             }
         }
         Check::Slowdown { own, factor, other } => {
@@ -53,7 +53,7 @@ pub fn judge(goal: &Goal, outcome: &Outcome) -> Verdict {
             Verdict {
                 spread,
                 to: Some(other),
-                met: spread.map(|spread| spread.median <= *factor),
+                met: spread.map(|spread| spread.middle <= *factor),
             }
         }
         Check::Limit { own, most } => {
@@ -61,7 +61,7 @@ pub fn judge(goal: &Goal, outcome: &Outcome) -> Verdict {
             Verdict {
                 spread,
                 to: None,
-                met: spread.map(|spread| spread.median <= *most),
+                met: spread.map(|spread| spread.middle <= *most),
             }
         }
     }

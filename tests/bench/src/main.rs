@@ -25,32 +25,41 @@ mod workload;
 #[cfg(feature = "wasm")]
 mod engines;
 
-use std::{fs, path::PathBuf, time::Instant};
+use std::{
+    collections::BTreeSet,
+    fs,
+    num::NonZero,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, bail};
 
 use crate::{
     rows::{Only, Row},
-    runner::{NUMBER, Outcome, Runner},
+    runner::{Length, NUMBER, Outcome, Runner},
     workload::Given,
 };
 
 const USAGE: &str = "\
-bench [--only ROW,ROW…] [--rounds N] [--quick] [--long] [--against PROGRAM] [--directory DIR] [--output DIR]
+bench [OPTION…]
 
-  --only       only these rows; see --list
+  --only       only these rows, separated by commas; see --list
+  --subjects   only the subjects with these names, separated by semicolons
   --rounds     how often each subject is run (3; with --quick once)
+  --paired     instead, for how many seconds the subjects of each row take turns
   --quick      a short form: smaller logs, shorter parts; its numbers say little
   --long       the rows that need a log of 10 GiB, too
   --against    compare only with this program, as built with the library of another commit
   --directory  where the logs are made: on the disk that is to be measured
-  --output     where BENCHMARKS.md and tests/bench/plots/ are written; not with --only or --against
+  --output     where BENCHMARKS.md and tests/bench/plots/ are written; only for all rows and subjects
   --list       the rows";
 
 #[derive(Default)]
 struct Arguments {
     only: Vec<String>,
-    rounds: Option<usize>,
+    subjects: Vec<String>,
+    length: Option<Length>,
     quick: bool,
     long: bool,
     list: bool,
@@ -81,7 +90,15 @@ fn parse(mut given: impl Iterator<Item = String>) -> Result<Arguments> {
                 let rows = rows.split([',', ' ']).filter(|id| !id.is_empty());
                 arguments.only.extend(rows.map(str::to_owned));
             }
-            "--rounds" => arguments.rounds = Some(value()?.parse()?),
+            "--subjects" => arguments.subjects = value()?.split(';').map(str::to_owned).collect(),
+            "--rounds" => {
+                let rounds: NonZero<usize> = value()?.parse().context("--rounds needs a number")?;
+                arguments.length = Some(Length::Rounds(rounds.get()));
+            }
+            "--paired" => {
+                let seconds = value()?.parse().context("--paired needs seconds")?;
+                arguments.length = Some(Length::Paired(Duration::from_secs(seconds)));
+            }
             "--against" => arguments.against = Some(value()?.into()),
             "--directory" => arguments.directory = Some(value()?.into()),
             "--output" => arguments.output = Some(value()?.into()),
@@ -120,12 +137,14 @@ fn all(arguments: Arguments) -> Result<()> {
     if arguments.against.is_some() {
         rows.iter_mut().for_each(Row::compare_with_other_commit);
     }
-    let is_whole = arguments.only.is_empty() && arguments.against.is_none();
+    if !arguments.subjects.is_empty() {
+        choose_subjects(&mut rows, &arguments.subjects)?;
+    }
+    let is_whole =
+        arguments.only.is_empty() && arguments.subjects.is_empty() && arguments.against.is_none();
 
-    let rounds = arguments
-        .rounds
-        .unwrap_or(if arguments.quick { 1 } else { 3 })
-        .max(1);
+    let rounds = if arguments.quick { 1 } else { 3 };
+    let length = arguments.length.unwrap_or(Length::Rounds(rounds));
     let directory = match arguments.directory {
         Some(directory) => directory.join("proglog-bench-data"),
         // Use the target directory, because /tmp may be in memory instead of on a disk.
@@ -140,7 +159,7 @@ fn all(arguments: Arguments) -> Result<()> {
     let mut runner = Runner::new(
         directory.clone(),
         arguments.quick,
-        rounds,
+        length,
         arguments.against,
     )?;
     let mut outcomes: Vec<Outcome> = Vec::new();
@@ -157,7 +176,7 @@ fn all(arguments: Arguments) -> Result<()> {
     println!("{}", report::goals(&outcomes));
     if let (Some(output), true) = (arguments.output, is_whole) {
         let run = report::Run {
-            rounds,
+            length,
             seconds,
             quick: arguments.quick,
             long: arguments.long,
@@ -170,6 +189,18 @@ fn all(arguments: Arguments) -> Result<()> {
             output.join("BENCHMARKS.md").display()
         );
     }
+    Ok(())
+}
+
+fn choose_subjects(rows: &mut Vec<Row>, names: &[String]) -> Result<()> {
+    let known = BTreeSet::from_iter(rows.iter().flat_map(|it| &it.contenders).map(|it| it.name));
+    if let Some(unknown) = names.iter().find(|it| !known.contains(it.as_str())) {
+        bail!("the rows have no subject {unknown:?}, only {known:?}");
+    }
+    for row in &mut *rows {
+        (row.contenders).retain(|it| names.iter().any(|name| name == it.name));
+    }
+    rows.retain(|row| !row.contenders.is_empty());
     Ok(())
 }
 

@@ -26,7 +26,7 @@ pub fn bars(outcome: &Outcome) -> Option<String> {
                     Group::Peer => "peer",
                 },
                 spread,
-                number: number(spread.median, row.unit),
+                number: number(spread.middle, row.unit),
             })
         })
         .collect();
@@ -37,7 +37,7 @@ pub fn bars(outcome: &Outcome) -> Option<String> {
     let most = bars
         .iter()
         .filter(|bar| bar.name != "memcpy")
-        .map(|bar| bar.spread.max)
+        .map(|bar| bar.spread.high)
         .fold(0.0, f64::max);
     let title = format!("{}, {}", row.title, axis(outcome));
     Some(svg::draw(&title, &bars, most))

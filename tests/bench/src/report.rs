@@ -14,7 +14,7 @@ use crate::{
     plot,
     proglog::{PROGLOG, RESERVED},
     rows::{Check, Goal, Unit},
-    runner::Outcome,
+    runner::{Length, Outcome},
     stats::Spread,
     subject::Group,
     workload::Workload,
@@ -22,7 +22,7 @@ use crate::{
 
 /// The settings and circumstances of a run.
 pub struct Run {
-    pub rounds: usize,
+    pub length: Length,
     pub seconds: u64,
     pub quick: bool,
     pub long: bool,
@@ -63,7 +63,7 @@ const READING: &str = "\
 ## How to read the figures
 
 Compare the ratios, not the numbers themselves: the speed of this machine changes by a third within minutes. Each
-subject is measured once a round, and a ratio compares two measurements of the same round. Figures are medians, with
+subject is measured once a round, and a ratio compares the means of the same rounds. Other figures are medians, with
 their ranges. Rates are records a second, or MiB a second for records of 64 KiB. Times are milliseconds.
 
 * Each measurement is a new process, and most take 200 ms. Appends go to a new log. Reads come from the page cache,
@@ -81,7 +81,10 @@ their ranges. Rates are records a second, or MiB a second for records of 64 KiB.
 ";
 
 fn head(run: &Run) -> String {
-    let mut command = format!("make bench ROUNDS={}", run.rounds);
+    let mut command = match run.length {
+        Length::Rounds(rounds) => format!("make bench ROUNDS={rounds}"),
+        Length::Paired(time) => format!("make bench PAIRED={}", time.as_secs()),
+    };
     if run.quick {
         command.push_str(" QUICK=1");
     }
@@ -163,7 +166,7 @@ fn said(program: &str, arguments: &[&str]) -> String {
 /// Returns a table of all goals with their results.
 pub fn goals(outcomes: &[Outcome]) -> String {
     let mut text = "## Goals\n\n\
-        | workload | goal | proglog | ratio, median (min–max) | compared with | met |\n|-|-|-|-|-|-|\n"
+        | workload | goal | proglog | ratio (95 % interval) | compared with | met |\n|-|-|-|-|-|-|\n"
         .to_owned();
     let mut counts = [0; 2];
     for outcome in outcomes {
@@ -173,7 +176,7 @@ pub fn goals(outcomes: &[Outcome]) -> String {
             let result = outcome.of(own).and_then(Spread::of);
             let result = result.map_or("-".to_owned(), |s| spread(s, outcome.row.unit));
             let ratio = match (verdict.to, verdict.spread) {
-                (Some(_), Some(s)) => format!("{:.2} ({:.2}–{:.2})", s.median, s.min, s.max),
+                (Some(_), Some(s)) => s.ratio_text(),
                 _ => String::new(),
             };
             let met = match verdict.met {
@@ -310,11 +313,12 @@ pub fn table(outcome: &Outcome) -> String {
             }
         };
         let _ = write!(text, "| {name} | {number} |");
-        if let Some((_, ours)) = own {
+        if let Some((own_name, ours)) = own {
             let theirs = numbers.as_ref().ok();
             let ratio = theirs.and_then(|theirs| advantage(ours, theirs, row.unit));
-            let ratio = ratio.filter(|_| contender.kind.group != Group::Proglog);
-            let _ = write!(text, " {} |", ratio.map_or(String::new(), ratio_text));
+            let ratio = ratio.filter(|_| contender.name != own_name);
+            let ratio = ratio.map_or(String::new(), Spread::ratio_text);
+            let _ = write!(text, " {ratio} |");
         }
         if with_kept {
             let kept = numbers
@@ -338,20 +342,20 @@ pub fn table(outcome: &Outcome) -> String {
 }
 
 fn ratio_text(ratio: Spread) -> String {
-    let digits = if ratio.median < 10.0 { 2 } else { 0 };
-    format!("{:.digits$}", ratio.median)
+    let digits = if ratio.middle < 10.0 { 2 } else { 0 };
+    format!("{:.digits$}", ratio.middle)
 }
 
 /// Formats a median with its range.
 fn spread(spread: Spread, unit: Unit) -> String {
-    if spread.min == spread.max {
-        return number(spread.median, unit);
+    if spread.low == spread.high {
+        return number(spread.middle, unit);
     }
     format!(
         "{} ({}–{})",
-        number(spread.median, unit),
-        number(spread.min, unit),
-        number(spread.max, unit)
+        number(spread.middle, unit),
+        number(spread.low, unit),
+        number(spread.high, unit)
     )
 }
 

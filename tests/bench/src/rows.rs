@@ -641,6 +641,19 @@ fn engines() -> Vec<Row> {
             slower("wasm ÷ native by calls ≤ 1.5 ×", 1.5),
         ),
         engine_row(
+            "engine_longest",
+            "Engines: the longest append, at 100 MiB a second",
+            Unit::Milliseconds,
+            Workload::LongestAppend,
+            Goal {
+                text: "wasm ≤ 50 ms",
+                check: Check::Limit {
+                    own: WASM.name,
+                    most: 50.0,
+                },
+            },
+        ),
+        engine_row(
             "engine_open",
             "Engines: open an instance",
             Unit::Milliseconds,

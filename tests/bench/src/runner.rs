@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use crate::{
     rows::{Contender, OTHER_COMMIT, Row},
+    stats::shuffled,
     subject::Group,
     workload::Data,
 };
@@ -23,13 +24,21 @@ use crate::{
 /// The prefix with which a measurement's process prints its result.
 pub const NUMBER: &str = "number ";
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// A contender whose measurement takes longer than this is measured only twice.
+/// A contender whose measurement takes longer than this is measured only twice, unless the run is paired.
 const SLOW: Duration = Duration::from_secs(4);
+
+/// How long the contenders of a row take turns.
+#[derive(Clone, Copy)]
+pub enum Length {
+    Rounds(usize),
+    /// As many rounds as fit into this time.
+    Paired(Duration),
+}
 
 pub struct Runner {
     directory: PathBuf,
     quick: bool,
-    rounds: usize,
+    length: Length,
     /// The program that measures [`OTHER_COMMIT`].
     against: Option<PathBuf>,
     /// The logs prepared for measurements: each one's directory, and the result of creating it.
@@ -53,7 +62,7 @@ impl Runner {
     pub fn new(
         directory: PathBuf,
         quick: bool,
-        rounds: usize,
+        length: Length,
         against: Option<PathBuf>,
     ) -> Result<Self> {
         remove(&directory)?;
@@ -64,24 +73,31 @@ impl Runner {
         Ok(Self {
             directory,
             quick,
-            rounds,
+            length,
             against,
             made: BTreeMap::new(),
         })
     }
 
-    /// Measures every contender of a row once per round. Each round begins with a different contender.
+    /// Measures every contender of a row once per round. Each round has another order.
     pub fn run(&mut self, row: Row) -> Outcome {
-        let rounds = if row.once { 1 } else { self.rounds };
+        let (length, began) = (self.length, Instant::now());
+        let has_round = |round: &usize| match length {
+            _ if row.once => *round == 0,
+            Length::Rounds(rounds) => *round < rounds,
+            Length::Paired(time) => *round < 2 || began.elapsed() < time,
+        };
         let mut numbers = vec![Ok(Vec::new()); row.contenders.len()];
         let mut slow = vec![false; row.contenders.len()];
-        for round in 0..rounds {
-            for turn in 0..row.contenders.len() {
-                let at = (turn + round) % row.contenders.len();
+        for round in (0..).take_while(has_round) {
+            if numbers.iter().all(Result::is_err) {
+                break;
+            }
+            for at in shuffled(row.contenders.len()) {
                 let Ok(of_contender) = &mut numbers[at] else {
                     continue;
                 };
-                if round >= 2 && slow[at] {
+                if round >= 2 && slow[at] && matches!(length, Length::Rounds(_)) {
                     continue;
                 }
                 let start = Instant::now();

@@ -39,6 +39,8 @@ pub enum Workload {
     BatchSync,
     /// Appends batches without a sync.
     EngineBatch,
+    /// Finds the longest append, under a steady load without syncs.
+    LongestAppend,
     Synced {
         threads: u64,
     },
@@ -223,6 +225,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         } => append(kind, given, promise, value_bytes),
         Workload::BatchSync => batches(kind, given, true),
         Workload::EngineBatch => batches(kind, given, false),
+        Workload::LongestAppend => longest_append(kind, given),
         Workload::Synced { threads: 1 } => synced(kind, given),
         Workload::Synced { threads } => synced_shared(kind, given, threads),
         Workload::Awaited { tasks } => awaited(kind, given, tasks),
@@ -289,6 +292,24 @@ fn batches(kind: &Kind, given: &Given<'_>, sync: bool) -> Result<f64> {
     let per_second = stage.per_second();
     subject.close()?;
     Ok(per_second)
+}
+
+/// Appends 100 MiB a second in batches of 100 records, until five segments are full. Returns the time of the longest
+/// batch, in milliseconds.
+fn longest_append(kind: &Kind, given: &Given<'_>) -> Result<f64> {
+    const RECORDS: u64 = 100;
+    let setup = given.setup(Promise::Buffered, 1 << 10, given.scaled(330 * MIB));
+    let values = Values::new(setup.value_bytes);
+    let mut subject = (kind.open)(&setup)?;
+    let (start, mut longest) = (Instant::now(), Duration::ZERO);
+    for batch in 0..setup.records / RECORDS {
+        thread::sleep(Duration::from_millis(batch).saturating_sub(start.elapsed()));
+        let began = Instant::now();
+        subject.append_batch(&values, batch * RECORDS..(batch + 1) * RECORDS)?;
+        longest = longest.max(began.elapsed());
+    }
+    subject.close()?;
+    Ok(longest.as_secs_f64() * 1e3)
 }
 
 /// Measures appends that each wait for a sync, in records per second.

@@ -89,7 +89,7 @@ impl Load<'_> {
             Client::Http(http).create(streams + start, BYTES).await?;
             creations.push(ms_since(began));
         }
-        let median = |times: &[f64]| Spread::of(times).map(|it| it.median).context("no start");
+        let median = |times: &[f64]| Spread::of(times).map(|it| it.middle).context("no start");
         Ok(Figures::from([
             (Figure::RestartMs, median(&starts)?),
             (Figure::ListMs, median(&lists)?),
