@@ -1,87 +1,168 @@
-//! Sends requests to a server in this process, so that `.ci/instructions` can count their instructions.
+//! Counts the instructions and system calls that a server spends on a request, for `.ci/instructions`.
 //!
-//! `requests SCENARIO DIRECTORY COUNT` prepares a stream, and then sends `COUNT` requests on one connection. `requests`
-//! alone lists the scenarios with their counts. The server has the native engine and one thread for its connections, so
-//! that a request takes the same code path however busy the machine is.
+//! `requests PROGRAM DIRECTORY [SCENARIO…]` runs `PROGRAM serve` under callgrind, and prints a line for each scenario:
+//! its name, its instructions and its system calls. Under callgrind, reading the clock is a system call too.
+//! The profiles stay in `DIRECTORY`, for `callgrind_annotate`.
 
 use std::{
     env,
     error::Error,
-    future::pending,
+    fs,
     io::{self, BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
-    sync::Arc,
+    process::{Child, Command, Stdio},
     thread,
+    time::Duration,
 };
-
-use proglog::Options;
-use proglog_engine::Mode;
-use proglog_server::{
-    EngineKind, StreamLimits, Streams,
-    http::{App, GRACE, Guards, HttpOptions},
-};
-use tokio::{net::TcpListener, runtime::Builder};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
+type Connection = BufReader<TcpStream>;
 
 /// The number of messages in a batch, and in the stream that is read.
 const MESSAGES: usize = 100;
 
+/// Each of `clients` sends a request, and then each reads its answer. This is repeated `rounds` times.
+struct Scenario<'a> {
+    name: &'a str,
+    clients: usize,
+    rounds: usize,
+    method: &'a str,
+    body: &'a str,
+}
+
 fn main() -> Result<()> {
+    let [program, directory, chosen @ ..] = &Vec::from_iter(env::args().skip(1))[..] else {
+        return Err("usage: requests PROGRAM DIRECTORY [SCENARIO…]".into());
+    };
     let message = format!(r#"{{"text":"{}"}}"#, "x".repeat(245));
     let batch = format!("[{}]", [&*message; MESSAGES].join(","));
     let scenarios = [
-        ("http_append", 1000, request("POST", &message)),
-        ("http_batch", 200, request("POST", &batch)),
-        ("http_read", 200, request("GET", "")),
+        ("http_append", 1, 1000, "POST", &*message),
+        ("http_append_64", 64, 100, "POST", &message),
+        ("http_batch", 1, 200, "POST", &batch),
+        ("http_read", 1, 200, "GET", ""),
     ];
-    let [scenario, directory, count] = &Vec::from_iter(env::args().skip(1))[..] else {
-        for (name, count, _) in scenarios {
-            println!("{name} {count}");
+    let server = Server::start(program, directory.as_ref())?;
+    for (name, clients, rounds, method, body) in scenarios {
+        if !chosen.is_empty() && !chosen.iter().any(|it| it == name) {
+            continue;
         }
-        return Ok(());
-    };
-    let found = scenarios.iter().find(|it| it.0 == scenario);
-    let (.., counted) = found.ok_or("unknown scenario")?;
-    let mut connection = BufReader::new(TcpStream::connect(serve(directory.as_ref())?)?);
-    ask(&mut connection, &request("PUT", &batch))?;
-    // Send one extra request as part of the preparation, because the first request opens the stream.
-    (0..=count.parse::<u32>()?).try_for_each(|_| ask(&mut connection, counted))
+        let scenario = Scenario {
+            name,
+            clients,
+            rounds,
+            method,
+            body,
+        };
+        ask(&mut [server.connect()?], &request("PUT", name, &batch), 1)?;
+        let [instructions, calls] = server.count(&scenario)?;
+        println!("{name} {instructions:.0} {calls:.1}");
+    }
+    Ok(())
 }
 
-/// Starts a server that runs until the process ends.
-fn serve(directory: &Path) -> Result<SocketAddr> {
-    let (kind, runtime) = (
-        EngineKind::Native,
-        Builder::new_current_thread().enable_all().build()?,
-    );
-    let root = proglog_server::open(kind, directory, Mode::Write, Options::new())?;
-    let streams = Streams::open(directory, kind, Options::new(), StreamLimits::default());
-    let options = HttpOptions::for_records(1 << 20);
-    let app = App::with_streams(
-        Arc::new(root),
-        options,
-        Arc::new(streams),
-        Guards::default(),
-    );
-    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
-    let address = listener.local_addr()?;
-    thread::spawn(move || runtime.block_on(app.serve(listener, pending(), GRACE)));
-    Ok(address)
+/// A server under callgrind, killed on drop.
+struct Server<'a> {
+    process: Child,
+    address: SocketAddr,
+    directory: &'a Path,
 }
 
-fn request(method: &str, body: &str) -> String {
+impl<'a> Server<'a> {
+    fn start(program: &str, directory: &'a Path) -> Result<Self> {
+        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let process = Command::new("valgrind")
+            .args(["--tool=callgrind", "--fair-sched=yes"])
+            .arg(format!("--log-file={}/valgrind", directory.display()))
+            .args(["--instr-atstart=no", "--collect-systime=yes"])
+            .arg(format!("--callgrind-out-file={}/dump", directory.display()))
+            .args([program, "serve", "--listen", &address.to_string(), "--dir"])
+            .arg(directory.join("data"))
+            .stdout(Stdio::null())
+            .spawn()?;
+        let mut server = Self {
+            process,
+            address,
+            directory,
+        };
+        while server.connect().is_err() {
+            if let Some(status) = server.process.try_wait()? {
+                return Err(format!("the server has ended: {status}").into());
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+        server.control("--instr=on")?;
+        Ok(server)
+    }
+
+    fn connect(&self) -> io::Result<Connection> {
+        TcpStream::connect(self.address).map(BufReader::new)
+    }
+
+    /// Returns the instructions and the system calls of one request.
+    fn count(&self, scenario: &Scenario<'_>) -> Result<[f64; 2]> {
+        let connections = (0..scenario.clients).map(|_| self.connect());
+        let mut connections = connections.collect::<io::Result<Vec<_>>>()?;
+        let request = request(scenario.method, scenario.name, scenario.body);
+        ask(&mut connections, &request, scenario.rounds / 10)?;
+        self.control("--zero")?;
+        ask(&mut connections, &request, scenario.rounds)?;
+        self.control("--dump")?;
+
+        let is_dump = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("dump.");
+        let dump = fs::read_dir(self.directory)?.flatten().find(is_dump);
+        let profile = self.directory.join(scenario.name);
+        fs::rename(dump.ok_or("callgrind wrote no profile")?.path(), &profile)?;
+        let text = fs::read_to_string(profile)?;
+        let totals = text.lines().find_map(|it| it.strip_prefix("totals: "));
+        let mut totals = totals.ok_or("the profile has no totals")?.split(' ');
+        let mut next = || -> Result<f64> {
+            let total: f64 = totals.next().ok_or("a total is missing")?.parse()?;
+            Ok(total / (scenario.rounds * scenario.clients) as f64)
+        };
+        Ok([next()?, next()?])
+    }
+
+    fn control(&self, option: &str) -> Result<()> {
+        let id = self.process.id().to_string();
+        let output = Command::new("callgrind_control")
+            .args([option, &id])
+            .output()?;
+        match output.status.success() {
+            true => Ok(()),
+            false => Err(format!("callgrind_control {option}: {output:?}").into()),
+        }
+    }
+}
+
+impl Drop for Server<'_> {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn request(method: &str, stream: &str, body: &str) -> String {
     format!(
-        "{method} /v1/stream/s HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
+        "{method} /v1/stream/{stream} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     )
 }
 
-/// Sends a request, and reads its answer, which must be a success.
-fn ask(connection: &mut BufReader<TcpStream>, request: &str) -> Result<()> {
-    connection.get_mut().write_all(request.as_bytes())?;
+fn ask(connections: &mut [Connection], request: &str, rounds: usize) -> Result<()> {
+    for _ in 0..rounds {
+        for connection in &mut *connections {
+            connection.get_mut().write_all(request.as_bytes())?;
+        }
+        connections.iter_mut().try_for_each(read_answer)?;
+    }
+    Ok(())
+}
+
+/// Reads an answer, which must be a success.
+fn read_answer(connection: &mut Connection) -> Result<()> {
     let (mut line, mut body_bytes) = (String::new(), 0);
     connection.read_line(&mut line)?;
     if !line.starts_with("HTTP/1.1 20") {

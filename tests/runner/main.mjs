@@ -112,7 +112,7 @@ async function runSlow() {
       nodeJob("search", { PROGLOG_SEED: seed, PROGLOG_SEEDS: "1", PROGLOG_POSTGRES_SEEDS: "1", PROGLOG_PLANTED: "0" }),
     ],
     more: (programs) => SEARCHES.flatMap(([tests, variable, size]) => searchJobs(programs, tests, { [variable]: seed, ...size })),
-    checks: [...["doc", "lint", "check-benchmarks", "instructions", "host-examples"].map(make), nodeJob("hosts")],
+    checks: [...["doc", "lint", "check-benchmarks", "instructions PROFILE=dev", "host-examples"].map(make), nodeJob("hosts")],
     protocol: "streams_stored",
   });
 }
@@ -182,7 +182,7 @@ function seedOfCommit() {
   }
 }
 
-/** @param {string} target */
-function make(target) {
-  return commandJob(["make", "--no-print-directory", target]);
+/** @param {string} words the target and its settings */
+function make(words) {
+  return commandJob(["make", "--no-print-directory", ...words.split(" ")]);
 }
