@@ -31,6 +31,8 @@ const SYNCS_AWAKE: u32 = 2;
 const SYNCS_BEFORE_PREPARING: u64 = 8;
 /// The minimum number of bytes to preallocate after the last record while appends are running.
 const PREPARE_BYTES_MIN: u64 = 64 << 10;
+/// Limits preallocation to this multiple of all synced bytes, so that a log with few records takes little space.
+const PREPARED_PER_SYNCED: u64 = 8;
 /// Limits preallocation to this multiple of the bytes in the last sync. Writing the zeros delays syncs, so the limit
 /// keeps that delay proportional to their size.
 const SYNCS_PREPARED: u64 = 2048;
@@ -307,13 +309,15 @@ impl<B: Backend> Shared<B> {
         if !has_worker && synced.bytes > SYNCED_BYTES_MAX_ALONE {
             return Ok(());
         }
-        let ahead = (2 * synced.bytes_in_all)
+        let ahead = (PREPARED_PER_SYNCED * synced.bytes_in_all)
             .min(SYNCS_PREPARED * synced.bytes)
             .max(PREPARE_BYTES_MIN)
             .min(self.options.prepare_bytes_max)
             .min(bytes_max);
         let segment_end = self.options.segment_bytes_max;
-        if reader.prepared_to() >= (end + ahead / 2).min(segment_end) {
+        // Each preparation stalls a sync, so wait until the space is nearly used up.
+        let left_min = (ahead / 8).max(2 * synced.bytes).min(ahead / 2);
+        if reader.prepared_to() >= (end + left_min).min(segment_end) {
             return Ok(());
         }
         let to = end + ahead;
