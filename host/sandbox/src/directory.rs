@@ -24,7 +24,10 @@ use wasi_common::{
     sync::{Dir, ambient_authority, dir::Dir as Files, file::File},
 };
 
-use super::files::{OpenFile, for_guest};
+use super::{
+    files::{OpenFile, for_guest},
+    write_back::WriteBack,
+};
 use crate::{Mode, Result};
 
 /// The directory exposed to a guest. The guest can access regular files by bare file name, but not links or
@@ -226,7 +229,8 @@ impl WasiDir for GuestDir {
         // Duplicate the descriptor instead of reopening the path, which may now refer to another file.
         let same = file.try_clone().map_err(for_guest)?;
         *lock(&shared.opened) = Some(OpenFile {
-            file: shared.host.adopt(same.into_std(), path),
+            file: Arc::new(shared.host.adopt(same.into_std(), path)),
+            write_back: WriteBack::default(),
             reads: read,
             writes: write,
             bytes_read: Arc::clone(&shared.bytes_read),

@@ -18,9 +18,12 @@ use proglog::{BackendFile, FsFile};
 use proglog_wasm::abi::Span;
 use wasi_common::{Error, snapshots::preview_1::types::Errno};
 
+use super::write_back::WriteBack;
+
 /// A file that the guest has open, and the operations that are allowed on it.
 pub(super) struct OpenFile {
-    pub(super) file: FsFile,
+    pub(super) file: Arc<FsFile>,
+    pub(super) write_back: WriteBack,
     pub(super) reads: bool,
     pub(super) writes: bool,
     /// Counts the bytes read from all files of the guest.
@@ -65,17 +68,23 @@ impl OpenFiles {
     }
 
     /// Handles `fd_pwrite` in the same way as [`OpenFiles::read`] handles `fd_pread`.
-    pub(super) fn write(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
-        let file = self.files.get(&fd).filter(|file| file.writes)?;
+    pub(super) fn write(&mut self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
+        let file = self.files.get_mut(&fd).filter(|file| file.writes)?;
         let (part, done) = transfer.ranges(memory)?;
         let (bytes, position) = (part.len(), transfer.at.cast_unsigned());
         let written = file.file.write_at(&memory[part], position);
+        if written.is_ok() {
+            let end = position.saturating_add(bytes as u64);
+            file.write_back.wrote(&file.file, position..end);
+        }
         Some(finish(memory, done, written.map(|()| bytes)))
     }
 
     /// Handles `fd_datasync` and `fd_sync`. Returns `None` if `fd` is not a known open file.
-    pub(super) fn sync(&self, fd: i32) -> Option<i32> {
-        Some(errno_of(self.files.get(&fd)?.file.sync()))
+    pub(super) fn sync(&mut self, fd: i32) -> Option<i32> {
+        let file = self.files.get_mut(&fd)?;
+        file.write_back = WriteBack::after_sync();
+        Some(errno_of(file.file.sync()))
     }
 }
 
@@ -216,10 +225,10 @@ mod tests {
     #[test]
     fn forbidden_operations_are_left_to_wasi_common() {
         let mut bytes = memory(16, 4);
-        let (_directory, files) = opened(true, false);
+        let (_directory, mut files) = opened(true, false);
         assert_eq!(files.write(&mut bytes, FD, transfer(0)), None);
         assert_eq!(files.read(&mut bytes, FD, transfer(0)), Some(0));
-        let (_directory, files) = opened(false, true);
+        let (_directory, mut files) = opened(false, true);
         assert_eq!(files.read(&mut bytes, FD, transfer(0)), None);
         assert_eq!(files.write(&mut bytes, FD, transfer(0)), Some(0));
         assert_eq!(files.write(&mut bytes, FD + 1, transfer(0)), None);
@@ -227,7 +236,7 @@ mod tests {
 
     #[test]
     fn addresses_out_of_bounds_are_left_to_wasi_common() {
-        let (directory, files) = opened(true, true);
+        let (directory, mut files) = opened(true, true);
         let parts = [
             (16, 0),
             (16, 49),

@@ -21,6 +21,7 @@ mod ticker;
 mod timer;
 mod turns;
 mod wasi;
+mod write_back;
 
 use std::{
     ops::Range,

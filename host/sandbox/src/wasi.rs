@@ -212,7 +212,7 @@ fn fd_close(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
 }
 
 fn fd_sync(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
-    if let Some(errno) = caller.data().files.sync(fd) {
+    if let Some(errno) = caller.data_mut().files.sync(fd) {
         return Ok(errno);
     }
     call!(caller, fd_sync(fd))
