@@ -22,6 +22,8 @@ const GATHER: Duration = Duration::from_micros(120);
 /// Wait for more than one job only after a batch of at least this size. After a smaller batch, the wait costs as much
 /// time as the shared sync saves.
 const GATHERED_MIN: usize = 8;
+/// A batch that takes less time than this shows a fast disk. On a busy processor, that includes waiting for a core.
+const FAST: Duration = Duration::from_millis(2);
 
 pub(crate) trait Worker: Send + Sync + 'static {
     type Job: Send + 'static;
@@ -134,7 +136,7 @@ impl<J> Queue<J> {
         let enough = match jobs.last {
             Batch { jobs, .. } if jobs < GATHERED_MIN => 1,
             // On a fast disk, wait for half of the clients: one half is then served while the other waits for a sync.
-            Batch { took, .. } if took < 4 * GATHER => all / 2,
+            Batch { took, .. } if took < FAST => all / 2,
             _ => all,
         };
         jobs.enough = Some(enough);
