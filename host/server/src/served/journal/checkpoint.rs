@@ -29,7 +29,7 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 const QUIET: Duration = Duration::from_millis(50);
 /// Under load, a checkpoint begins a second after the first entry, plus this much per log. This keeps checkpoints to a
 /// small share of the time.
-const DELAY_PER_LOG: Duration = Duration::from_micros(300);
+const DELAY_PER_LOG: Duration = Duration::from_millis(1);
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(20);
 /// A checkpoint also begins once this many new logs need directories, because delaying those saves no work.
