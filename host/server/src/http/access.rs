@@ -5,7 +5,12 @@ use std::borrow::Cow;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use super::{call::Call, cors::allowed_origin, forwarded, headers::ascii};
+use super::{
+    call::Call,
+    cors::allowed_origin,
+    forwarded,
+    headers::{ascii, rare},
+};
 use crate::{
     Outcome, ServerError,
     access::{Right, URL_SECONDS_MAX, missing_token},
@@ -84,7 +89,8 @@ pub(super) fn ask_for_bearer(headers: &mut HeaderMap) {
 /// `http.CrossOriginProtection`. Only browsers send `Sec-Fetch-Site` or `Origin`.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let text = |name: &HeaderName| ascii(headers, name);
-    match (text(&FETCH_SITE), text(&header::ORIGIN)) {
+    let site = rare(headers, &FETCH_SITE).and_then(|it| it.to_str().ok());
+    match (site, text(&header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
             // An app's page, such as capacitor://localhost, is not this server's even if the host is the same.

@@ -205,7 +205,7 @@ impl Call {
         is_list: bool,
         parse: impl FnOnce(Vec<u8>) -> Outcome<T> + Send + 'static,
     ) -> Outcome<(T, Share)> {
-        let separators = is_list.then(|| memchr::memchr2_iter(b',', b'\n', &body.0).count());
+        let separators = is_list.then(|| count_separators(&body.0));
         let memory = append_memory(body.0.len(), separators.unwrap_or(0) + 1).await?;
         let bytes = body.0.len();
         self.compute(bytes, move || Ok((parse(body.0)?, memory)))
@@ -223,6 +223,17 @@ impl Call {
             false => Box::pin(blocking::run(&self.server.calls, work)).await,
         }
     }
+}
+
+/// Counts commas and newlines. Sums of eight bits let the compiler check many bytes at once.
+fn count_separators(body: &[u8]) -> usize {
+    let count = |chunk: &[u8]| -> u8 {
+        chunk
+            .iter()
+            .map(|it| u8::from(matches!(it, b',' | b'\n')))
+            .sum()
+    };
+    body.chunks(128).map(|it| usize::from(count(it))).sum()
 }
 
 /// Fails if `count` has reached the record limit per request. `whole` and `parts` are nouns for the error message.

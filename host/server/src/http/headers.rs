@@ -10,6 +10,11 @@ pub(super) fn ascii(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str
     headers.get(name)?.to_str().ok()
 }
 
+/// Returns the first value of a header that most requests lack. Comparing their few names is faster than hashing one.
+pub(super) fn rare<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a HeaderValue> {
+    headers.get(headers.keys().find(|it| *it == name)?)
+}
+
 /// Returns the elements of a header's list, which may be spread over several lines.
 pub(super) fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(name).into_iter();

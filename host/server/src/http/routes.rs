@@ -189,7 +189,11 @@ impl Routes {
         };
         let mut params = Params::default();
         for (name, value) in found.params.iter() {
-            let Ok(value) = percent_decode_str(value).decode_utf8() else {
+            let decoded = match value.contains('%') {
+                true => percent_decode_str(value).decode_utf8(),
+                false => Ok(value.into()),
+            };
+            let Ok(value) = decoded else {
                 return refuse(ServerError::invalid(format!(
                     "the {name} in the path is not valid UTF-8"
                 )));

@@ -186,7 +186,7 @@ fn values(body: &[u8]) -> Outcome<Vec<Range<usize>>> {
     let invalid = |error: &dyn fmt::Display| {
         ServerError::invalid(format!("the body is not valid JSON: {error}"))
     };
-    let text = str::from_utf8(without_bom(body)).map_err(|it| invalid(&it))?;
+    let text = simdutf8::compat::from_utf8(without_bom(body)).map_err(|it| invalid(&it))?;
     let mut json = serde_json::Deserializer::from_str(text);
     let parts = match text.trim_ascii_start().starts_with('[') {
         true => json.deserialize_seq(Elements(body)),

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
+    http::headers::rare,
     http::{call::STREAM_PATH, forwarded, query::whole_number},
     served::{Cursor, Messages, Start},
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
@@ -33,11 +34,12 @@ pub(super) fn cursor_bytes(Cursor { life, offset }: Cursor) -> [u8; 2 * DIGITS +
     let high = life
         .saturating_mul(LIFE_FACTOR)
         .saturating_add(offset.0 / GROUP);
-    let mut text = [b'_'; 2 * DIGITS + 1];
-    for (digits, mut number) in text.chunks_mut(DIGITS + 1).zip([high, offset.0]) {
-        for digit in digits[..DIGITS].iter_mut().rev() {
-            (*digit, number) = (b'0' + (number % 10) as u8, number / 10);
-        }
+    let mut text = [b'0'; 2 * DIGITS + 1];
+    text[DIGITS] = b'_';
+    for (digits, number) in text.chunks_mut(DIGITS + 1).zip([high, offset.0]) {
+        let mut buffer = itoa::Buffer::new();
+        let number = buffer.format(number % GROUP).as_bytes();
+        digits[DIGITS - number.len()..DIGITS].copy_from_slice(number);
     }
     text
 }
@@ -150,9 +152,7 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
 }
 
 pub(super) fn is_true(headers: &HeaderMap, name: &HeaderName) -> bool {
-    headers
-        .get(name)
-        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
+    rare(headers, name).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
 /// Parses a header that holds a retention limit, which must not be 0.
@@ -179,9 +179,7 @@ fn number(headers: &HeaderMap, name: &HeaderName) -> Outcome<Option<u64>> {
 }
 
 pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Outcome<Option<&'a str>> {
-    let text = headers
-        .get(name)
-        .map(|value| std::str::from_utf8(value.as_bytes()));
+    let text = rare(headers, name).map(|value| std::str::from_utf8(value.as_bytes()));
     text.transpose()
         .map_err(|_| ServerError::invalid(format!("{name} is not valid UTF-8")))
 }
