@@ -9,10 +9,9 @@ use std::{
     error::Error,
     fs,
     io::{self, BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     path::Path,
     process::{Child, Command, Stdio},
-    thread,
     time::Duration,
 };
 
@@ -38,10 +37,10 @@ fn main() -> Result<()> {
     let message = format!(r#"{{"text":"{}"}}"#, "x".repeat(245));
     let batch = format!("[{}]", [&*message; MESSAGES].join(","));
     let scenarios = [
-        ("http_append", 1, 1000, "POST", &*message),
-        ("http_append_64", 64, 100, "POST", &message),
-        ("http_batch", 1, 200, "POST", &batch),
-        ("http_read", 1, 200, "GET", ""),
+        ("http_append", 1, 500, "POST", &*message),
+        ("http_append_64", 64, 50, "POST", &message),
+        ("http_batch", 1, 100, "POST", &batch),
+        ("http_read", 1, 100, "GET", ""),
     ];
     let server = Server::start(program, directory.as_ref())?;
     for (name, clients, rounds, method, body) in scenarios {
@@ -71,33 +70,33 @@ struct Server<'a> {
 
 impl<'a> Server<'a> {
     fn start(program: &str, directory: &'a Path) -> Result<Self> {
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        let process = Command::new("valgrind")
+        let mut process = Command::new("valgrind")
             .args(["--tool=callgrind", "--fair-sched=yes"])
-            .arg(format!("--log-file={}/valgrind", directory.display()))
             .args(["--instr-atstart=no", "--collect-systime=yes"])
+            .arg(format!("--log-file={}/valgrind", directory.display()))
             .arg(format!("--callgrind-out-file={}/dump", directory.display()))
-            .args([program, "serve", "--listen", &address.to_string(), "--dir"])
+            .arg(vgdb_prefix(directory))
+            .args([program, "serve", "--listen=127.0.0.1:0", "--disk-reserve=0"])
+            .arg("--dir")
             .arg(directory.join("data"))
-            .stdout(Stdio::null())
+            .stdout(Stdio::piped())
             .spawn()?;
-        let mut server = Self {
+        let mut line = String::new();
+        BufReader::new(process.stdout.as_mut().ok_or("no output")?).read_line(&mut line)?;
+        let address = line.split(' ').find_map(|it| it.strip_prefix("http://"));
+        let server = Self {
+            address: address.ok_or("the server did not start")?.parse()?,
             process,
-            address,
             directory,
         };
-        while server.connect().is_err() {
-            if let Some(status) = server.process.try_wait()? {
-                return Err(format!("the server has ended: {status}").into());
-            }
-            thread::sleep(Duration::from_millis(100));
-        }
-        server.control("--instr=on")?;
+        server.control("instrumentation on")?;
         Ok(server)
     }
 
     fn connect(&self) -> io::Result<Connection> {
-        TcpStream::connect(self.address).map(BufReader::new)
+        let stream = TcpStream::connect(self.address)?;
+        stream.set_read_timeout(Some(Duration::from_secs(300)))?;
+        Ok(BufReader::new(stream))
     }
 
     /// Returns the instructions and the system calls of one request.
@@ -105,11 +104,20 @@ impl<'a> Server<'a> {
         let connections = (0..scenario.clients).map(|_| self.connect());
         let mut connections = connections.collect::<io::Result<Vec<_>>>()?;
         let request = request(scenario.method, scenario.name, scenario.body);
-        ask(&mut connections, &request, scenario.rounds / 10)?;
-        self.control("--zero")?;
-        ask(&mut connections, &request, scenario.rounds)?;
-        self.control("--dump")?;
+        ask(&mut connections, &request, scenario.rounds / 5)?;
+        // Take the least of several counts: on a busy machine, timers and switches between threads add to them.
+        let mut least = [f64::MAX; 2];
+        for _ in 0..3 {
+            self.control("zero")?;
+            ask(&mut connections, &request, scenario.rounds)?;
+            self.control("dump")?;
+            let [instructions, calls] = self.read_profile(scenario)?;
+            least = [least[0].min(instructions), least[1].min(calls)];
+        }
+        Ok(least)
+    }
 
+    fn read_profile(&self, scenario: &Scenario<'_>) -> Result<[f64; 2]> {
         let is_dump = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("dump.");
         let dump = fs::read_dir(self.directory)?.flatten().find(is_dump);
         let profile = self.directory.join(scenario.name);
@@ -124,14 +132,16 @@ impl<'a> Server<'a> {
         Ok([next()?, next()?])
     }
 
-    fn control(&self, option: &str) -> Result<()> {
-        let id = self.process.id().to_string();
-        let output = Command::new("callgrind_control")
-            .args([option, &id])
+    fn control(&self, command: &str) -> Result<()> {
+        let output = Command::new("vgdb")
+            .arg(vgdb_prefix(self.directory))
+            .arg(format!("--pid={}", self.process.id()))
+            .arg("--cmd-time-out=300")
+            .args(command.split(' '))
             .output()?;
         match output.status.success() {
             true => Ok(()),
-            false => Err(format!("callgrind_control {option}: {output:?}").into()),
+            false => Err(format!("vgdb {command}: {output:?}").into()),
         }
     }
 }
@@ -141,6 +151,10 @@ impl Drop for Server<'_> {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+fn vgdb_prefix(directory: &Path) -> String {
+    format!("--vgdb-prefix={}/vgdb", directory.display())
 }
 
 fn request(method: &str, stream: &str, body: &str) -> String {

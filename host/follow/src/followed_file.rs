@@ -51,6 +51,8 @@ pub(crate) struct FollowedFile {
     passed: Vec<Part>,
     /// The part before the marked one, with the size up to which it was read.
     previous: Option<Part>,
+    /// The last part that had left the followed path, and was found not to have been truncated before that.
+    checked: Option<Part>,
     /// Whether `target` and `directory` come from the log and may be outdated.
     is_restored: bool,
     /// Whether the file has not been read since its position was restored. Any rotation may have happened meanwhile.

@@ -18,7 +18,8 @@ Usage: proglog-bench-server [OPTIONS]
   --subjects A,B     Run only these: wasm, native, other, peer, redis, nats; with --nats also on-nats, on-nats-3, nats-3,
                      join-1, join-3; with --postgres also on-postgres, on-postgres-3, postgres
   --rounds N         Measure everything this often [default: 3]
-  --paired S         Instead, give each row S seconds, in which its subjects take turns in short slices
+  --paired S         Instead, give each row S seconds, in which its subjects take turns in short slices. Rows
+                     that cannot be cut into slices keep their rounds
   --against PROGRAM  Add the subject `other`: the wasm engine of another build, or of the same one to see the noise
   --seconds S        For a rough figure: end each load after this time, and do not sync the disk before it
   --proglog PROGRAM  [default: target/release-lto/proglog]
@@ -100,7 +101,7 @@ impl Arguments {
             arguments.base == Subject::Peer || arguments.paired.is_none(),
             "--paired suspends servers, which would end their leases on NATS or PostgreSQL; use --rounds"
         );
-        let has_other = |row: &&mut Row| row.subjects.contains(&Subject::Wasm);
+        let has_other = |row: &&mut Row| row.subjects.contains(&Subject::Wasm) && !row.is_long;
         for row in arguments.rows.iter_mut().filter(has_other) {
             row.subjects
                 .extend(arguments.against.as_ref().map(|_| Subject::Other));

@@ -96,11 +96,9 @@ impl Work {
     /// Returns the length of a turn in the paired mode, or `None` if the workload cannot be cut short.
     pub fn slice(self) -> Option<Duration> {
         match self {
-            Self::Append { streams: 1 }
-            | Self::AppendBatches
-            | Self::CatchUp { .. }
-            | Self::Create { .. }
-            | Self::Events => Some(Duration::from_secs(1)),
+            Self::Append { streams: 1 } | Self::AppendBatches | Self::CatchUp { .. } => {
+                Some(Duration::from_secs(1))
+            }
             // A server makes a checkpoint when it is resumed, so shorter turns would have more than a steady load has.
             Self::Append { streams: 10_000.. } => Some(4 * TIME),
             Self::Append { .. }
@@ -109,11 +107,6 @@ impl Work {
             | Self::Chats => Some(TIME),
             _ => None,
         }
-    }
-
-    /// Returns whether the next slice can use the same server.
-    pub fn is_repeatable(self) -> bool {
-        !matches!(self, Self::Create { .. } | Self::Events)
     }
 }
 
@@ -124,7 +117,7 @@ pub struct Load<'a> {
     /// Overrides the workload's default duration.
     pub time: Option<Duration>,
     /// How often the workload has run on this server. Only the first run prepares the streams.
-    pub earlier_runs: usize,
+    pub earlier_runs: u32,
 }
 
 impl Load<'_> {
@@ -348,7 +341,7 @@ impl Load<'_> {
     /// Runs long enough for most chats to be removed during the measurement.
     async fn chats(&self) -> Result<Figures> {
         self.settle().await?;
-        let (mut clients, next) = (Vec::new(), Cell::new(self.earlier_runs << 20));
+        let (mut clients, next) = (Vec::new(), Cell::new((self.earlier_runs as usize) << 20));
         for user in 0..self.clients {
             clients.push(self.server.connect(user).await?);
         }

@@ -24,6 +24,8 @@ pub struct Row {
     pub rule: Rule,
     /// Whether the NATS engine's block cache is enabled.
     pub has_cache: bool,
+    /// Whether a measurement takes minutes. The row then has one round, and no [`Subject::Other`].
+    pub is_long: bool,
     pub lines: Vec<Line>,
 }
 
@@ -71,6 +73,7 @@ pub fn of_server() -> Vec<Row> {
         ]),
         Row {
             descriptors_max: Some(1024),
+            is_long: true,
             // Leave out the peer, which needs a file descriptor for each stream.
             ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native], &[
                 ("appends a second: 64 clients, 100,000 streams", Rate, RatioToRow(0.7, "1k-streams")),
@@ -188,6 +191,7 @@ fn row(
         has_jwts: false,
         rule: Rule::None,
         has_cache: true,
+        is_long: false,
         lines: lines.iter().map(line).collect(),
     }
 }

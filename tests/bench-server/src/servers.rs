@@ -4,13 +4,14 @@ use std::{
     env,
     fs::{self, File},
     net::{TcpListener, TcpStream},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use tokio::time::sleep;
 
 use crate::{
@@ -414,6 +415,9 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output);
+        // A suspended server would otherwise outlive an interrupted benchmark, and keep its port.
+        // SAFETY: the closure makes one system call, and neither allocates nor locks.
+        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
         let mut process = Self(command.spawn().with_context(|| format!("{command:?}"))?);
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
             if let Some(status) = process.0.try_wait()? {

@@ -17,16 +17,19 @@ use crate::{
 
 /// The timeout for starting a server, and for one measurement.
 const TIME_MAX: Duration = Duration::from_secs(600);
-/// A server is replaced after this many slices. That bounds its files, and averages out a process's luck.
-const SLICES_MAX: usize = 20;
+/// A server is replaced once it has served this long. That bounds its files, and averages out a process's luck.
+const SERVED_MAX: Duration = Duration::from_secs(20);
+const WARM_UP: Duration = Duration::from_secs(1);
+/// The fewest rounds that give a useful interval.
+const ROUNDS_MIN: usize = 3;
 
 /// A subject with its workload: that of the row, or that of the row's baseline.
 struct Contender<'a> {
     row: &'a Row,
     subject: Subject,
     port: u16,
-    /// The suspended server, and how many slices it has served.
-    kept: Option<(Server, usize)>,
+    /// The suspended server, and how often it has run the workload.
+    kept: Option<(Server, u32)>,
     rounds: Vec<Figures>,
 }
 
@@ -52,8 +55,8 @@ pub async fn measure<'a>(arguments: &'a Arguments, row: &'a Row) -> Measured<'a>
     let slice = arguments.paired.and(row.work.slice());
     let (began, mut rounds) = (Instant::now(), 0);
     while match arguments.paired.filter(|_| slice.is_some()) {
-        Some(time) => began.elapsed() < time,
-        None => rounds < arguments.rounds,
+        Some(time) => began.elapsed() < time || rounds < ROUNDS_MIN,
+        None => rounds < if row.is_long { 1 } else { arguments.rounds },
     } {
         rounds += 1;
         let mut has_failed = false;
@@ -89,28 +92,32 @@ impl Contender<'_> {
         arguments: &Arguments,
         slice: Option<Duration>,
     ) -> Result<Figures> {
-        let time = slice.or(arguments.time);
-        let is_kept = slice.is_some() && self.row.work.is_repeatable();
-        let (mut server, mut slices) = match self.kept.take().filter(|it| it.1 <= SLICES_MAX) {
-            Some(kept) => kept,
-            None => {
-                let started = Server::start(arguments, self.subject, self.row, self.port);
-                let started = timeout(TIME_MAX, started).await;
-                (started.context("the server did not start")??, 0)
-            }
-        };
+        let kept = self.kept.take().zip(slice);
+        let (mut server, mut runs) =
+            match kept.filter(|((_, runs), slice)| *slice * (runs - 1) < SERVED_MAX) {
+                Some((kept, _)) => kept,
+                None => {
+                    let started = Server::start(arguments, self.subject, self.row, self.port);
+                    let started = timeout(TIME_MAX, started).await;
+                    (started.context("the server did not start")??, 0)
+                }
+            };
+        if slice.is_none() {
+            return self.run(&mut server, arguments.time, 0).await;
+        }
+        if runs == 0 {
+            // The first run also prepares the streams.
+            self.run(&mut server, Some(WARM_UP), 0).await?;
+            server.empty_journal().await?;
+            server.sync_disk()?;
+            runs = 1;
+        }
         server.resume()?;
-        if is_kept && slices == 0 {
-            // Prepare the streams, and warm up.
-            self.run(&mut server, time, 0).await?;
-            slices = 1;
-        }
-        let figures = self.run(&mut server, time, slices).await?;
-        if is_kept {
-            // Work that a server has put off must wait for its own next slice.
-            server.suspend()?;
-            self.kept = Some((server, slices + 1));
-        }
+        let figures = self.run(&mut server, slice, runs).await?;
+        // Work that a server has put off must wait for its own next slice, and its unwritten pages must not slow another's.
+        server.suspend()?;
+        server.sync_disk()?;
+        self.kept = Some((server, runs + 1));
         Ok(figures)
     }
 
@@ -118,7 +125,7 @@ impl Contender<'_> {
         &self,
         server: &mut Server,
         time: Option<Duration>,
-        earlier_runs: usize,
+        earlier_runs: u32,
     ) -> Result<Figures> {
         let mut load = Load {
             server,

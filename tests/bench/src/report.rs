@@ -63,7 +63,8 @@ const READING: &str = "\
 ## How to read the figures
 
 Compare the ratios, not the numbers themselves: the speed of this machine changes by a third within minutes. Each
-subject is measured once a round, and a ratio compares the means of the same rounds. Other figures are medians, with
+subject is measured once a round, and a ratio compares the means of the same rounds, with its 95 % confidence interval.
+Other figures are medians, with
 their ranges. Rates are records a second, or MiB a second for records of 64 KiB. Times are milliseconds.
 
 * Each measurement is a new process, and most take 200 ms. Appends go to a new log. Reads come from the page cache,
@@ -215,7 +216,7 @@ fn peers(outcomes: &[Outcome]) -> String {
             advantage(ours, theirs, outcome.row.unit)
         });
         if ratios.iter().flatten().count() > PEERS.len() / 2 {
-            let cells = ratios.map(|ratio| ratio.map_or("-".to_owned(), ratio_text));
+            let cells = ratios.map(|ratio| ratio.map_or("-".to_owned(), Spread::ratio_text));
             let _ = writeln!(text, "| {} | {} |", outcome.row.title, cells.join(" | "));
         }
     }
@@ -235,7 +236,7 @@ fn floors(outcomes: &[Outcome]) -> String {
             let name = judge(goal, outcome).to?;
             let other = row.contenders.iter().find(|it| it.name == name)?;
             let own = contender_of(goal);
-            let ratio = ratio_text(advantage(outcome.of(own)?, outcome.of(name)?, row.unit)?);
+            let ratio = advantage(outcome.of(own)?, outcome.of(name)?, row.unit)?.ratio_text();
             (other.kind.group == Group::Floor)
                 .then(|| format!("| {} | {name} | {ratio} |\n", title(outcome, own)))
         };
@@ -339,11 +340,6 @@ pub fn table(outcome: &Outcome) -> String {
     }
     text.push('\n');
     text
-}
-
-fn ratio_text(ratio: Spread) -> String {
-    let digits = if ratio.middle < 10.0 { 2 } else { 0 };
-    format!("{:.digits$}", ratio.middle)
 }
 
 /// Formats a median with its range.

@@ -85,7 +85,7 @@ impl Runner {
         let has_round = |round: &usize| match length {
             _ if row.once => *round == 0,
             Length::Rounds(rounds) => *round < rounds,
-            Length::Paired(time) => *round < 2 || began.elapsed() < time,
+            Length::Paired(time) => *round < 3 || began.elapsed() < time,
         };
         let mut numbers = vec![Ok(Vec::new()); row.contenders.len()];
         let mut slow = vec![false; row.contenders.len()];

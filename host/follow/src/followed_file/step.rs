@@ -96,14 +96,14 @@ impl FollowedFile {
                         .push(notes::not_truncated(&self.path, &copy.path));
                 }
             }
-            if !is_marked
-                && !part.is_decompressed
-                && !matches!(read, Read::Changed)
-                && let Some(copy) =
-                    (self.family(context, false)?).find_copy_before_replacement(part)?
-            {
-                self.switch_to(copy, false);
-                return Ok(None);
+            let is_checked = (self.checked.as_ref()).is_some_and(|it| it.is_same_file(&part.part));
+            if !(is_marked || is_checked || part.is_decompressed || matches!(read, Read::Changed)) {
+                let family = self.family(context, true)?;
+                if let Some(copy) = family.find_copy_before_replacement(part)? {
+                    self.switch_to(copy, false);
+                    return Ok(None);
+                }
+                self.checked = Some(part.part.clone());
             }
             match read {
                 Read::Batch(batch) => return Ok(Some(Step::Batch(batch))),

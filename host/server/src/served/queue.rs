@@ -22,7 +22,7 @@ const GATHER: Duration = Duration::from_micros(120);
 /// Wait for more than one job only after a batch of at least this size. After a smaller batch, the wait costs as much
 /// time as the shared sync saves.
 const GATHERED_MIN: usize = 8;
-/// A batch that takes less time than this shows a fast disk. On a busy processor, that includes waiting for a core.
+/// A shorter batch indicates a fast disk. The limit allows for waiting for a core.
 const FAST: Duration = Duration::from_millis(2);
 
 pub(crate) trait Worker: Send + Sync + 'static {
