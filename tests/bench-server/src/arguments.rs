@@ -1,6 +1,6 @@
 //! Parses the command line.
 
-use std::{env, path::PathBuf, time::Duration};
+use std::{env, fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -18,14 +18,14 @@ Usage: proglog-bench-server [OPTIONS]
   --subjects A,B     Run only these: wasm, native, other, peer, redis, nats; with --nats also on-nats, on-nats-3, nats-3,
                      join-1, join-3; with --postgres also on-postgres, on-postgres-3, postgres
   --rounds N         Measure everything this often [default: 3]
-  --paired S         Instead, give each row S seconds, in which its subjects take turns in short slices. Rows
+  --paired S         Instead, give each row S seconds or three rounds, in which its subjects take turns in short slices. Rows
                      that cannot be cut into slices keep their rounds
   --against PROGRAM  Add the subject `other`: the wasm engine of another build, or of the same one to see the noise
   --seconds S        For a rough figure: end each load after this time, and do not sync the disk before it
   --proglog PROGRAM  [default: target/release-lto/proglog]
   --peer PROGRAM     [default: target/peer/bin/durable-streams-server]
   --port PORT        First port on 127.0.0.1; each subject of a row takes ten [default: 18400]
-  --dir DIR          Put the data into DIR/bench-server-PORT, which is removed afterwards [default: .]
+  --dir DIR          Put the data into DIR/bench-server-PORT, which is removed at the end or by the next run [default: .]
   --output ROOT      Write the table into ROOT/docs/benchmarks.md, and draw the plots
 
 NATS_SERVER is the path of nats-server [default: target/nats/bin/nats-server].";
@@ -73,7 +73,7 @@ impl Arguments {
                     .next()
                     .with_context(|| format!("{flag} needs a value"))
             };
-            let invalid = || format!("{flag} needs a number");
+            let invalid = || format!("{flag} needs a number above 0");
             match flag.as_str() {
                 "--nats" => (arguments.rows, arguments.base) = (rows::of_nats(), Subject::Native),
                 "--postgres" => {
@@ -101,6 +101,9 @@ impl Arguments {
             arguments.base == Subject::Peer || arguments.paired.is_none(),
             "--paired suspends servers, which would end their leases on NATS or PostgreSQL; use --rounds"
         );
+        if let Some(other) = &arguments.against {
+            fs::metadata(other).with_context(|| format!("--against {}", other.display()))?;
+        }
         let has_other = |row: &&mut Row| row.subjects.contains(&Subject::Wasm) && !row.is_long;
         for row in arguments.rows.iter_mut().filter(has_other) {
             row.subjects
@@ -145,7 +148,7 @@ impl Arguments {
             let mut subjects = self.rows.iter().flat_map(|row| &row.subjects);
             ensure!(
                 subjects.any(|it| is_named(it, name)),
-                "no chosen row has the subject {name}"
+                "no chosen row has the subject {name}; --help lists the subjects, and `other` needs --against"
             );
         }
         for row in &mut self.rows {

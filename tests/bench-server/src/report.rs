@@ -32,7 +32,7 @@ const DETAILS: [(&str, Figure); 7] = [
     ("p99, ms", Figure::P99Ms),
     ("processor, µs each", Figure::ProcessorUs),
     ("seconds", Figure::Seconds),
-    ("turnovers", Figure::Turnovers),
+    ("checkpoints", Figure::Turnovers),
 ];
 
 /// The lines that get a plot, by row and figure.

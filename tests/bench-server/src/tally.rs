@@ -115,7 +115,11 @@ impl Tally {
         ]);
         let mut whole_seconds = self.units_by_second.into_inner();
         whole_seconds.pop();
-        let slowest = whole_seconds.into_iter().reduce(f64::min);
+        let has_several = whole_seconds.len() > 1;
+        let slowest = whole_seconds
+            .into_iter()
+            .reduce(f64::min)
+            .filter(|_| has_several);
         figures.extend(slowest.map(|it| (Figure::SlowestSecond, it)));
         let mut latencies_ms = self.latencies_ms.into_inner();
         latencies_ms.sort_unstable_by(f32::total_cmp);

@@ -76,7 +76,11 @@ pub async fn measure<'a>(arguments: &'a Arguments, row: &'a Row) -> Measured<'a>
             break;
         }
     }
-    eprintln!("{}: {rounds} rounds in {:.0?}", row.id, began.elapsed());
+    eprintln!(
+        "{}: round {rounds} ended after {:.0?}",
+        row.id,
+        began.elapsed()
+    );
     let results = contenders.into_iter();
     let rounds = results.map(|it| ((it.row.id, it.subject), it.rounds));
     Measured {

@@ -47,7 +47,7 @@ bench [OPTION…]
   --only       only these rows, separated by commas; see --list
   --subjects   only the subjects with these names, separated by semicolons
   --rounds     how often each subject is run (3; with --quick once)
-  --paired     instead, for how many seconds the subjects of each row take turns
+  --paired     instead, for how many seconds the subjects of each row take turns, for three rounds or more
   --quick      a short form: smaller logs, shorter parts; its numbers say little
   --long       the rows that need a log of 10 GiB, too
   --against    compare only with this program, as built with the library of another commit
@@ -72,6 +72,10 @@ fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.first().map(String::as_str) {
         Some(what @ ("fill" | "measure")) => measurement(what, &arguments[1..]),
+        Some("-h" | "--help") => {
+            println!("{USAGE}");
+            Ok(())
+        }
         _ => all(parse(arguments.into_iter())?),
     }
 }
@@ -92,12 +96,15 @@ fn parse(mut given: impl Iterator<Item = String>) -> Result<Arguments> {
             }
             "--subjects" => arguments.subjects = value()?.split(';').map(str::to_owned).collect(),
             "--rounds" => {
-                let rounds: NonZero<usize> = value()?.parse().context("--rounds needs a number")?;
+                let rounds: NonZero<usize> = value()?
+                    .parse()
+                    .context("--rounds needs a number above 0")?;
                 arguments.length = Some(Length::Rounds(rounds.get()));
             }
             "--paired" => {
-                let seconds = value()?.parse().context("--paired needs seconds")?;
-                arguments.length = Some(Length::Paired(Duration::from_secs(seconds)));
+                let seconds: NonZero<u64> =
+                    value()?.parse().context("--paired needs seconds above 0")?;
+                arguments.length = Some(Length::Paired(Duration::from_secs(seconds.get())));
             }
             "--against" => arguments.against = Some(value()?.into()),
             "--directory" => arguments.directory = Some(value()?.into()),
@@ -134,7 +141,8 @@ fn all(arguments: Arguments) -> Result<()> {
             named(row)
         }
     });
-    if arguments.against.is_some() {
+    if let Some(other) = &arguments.against {
+        fs::metadata(other).with_context(|| format!("--against {}", other.display()))?;
         rows.iter_mut().for_each(Row::compare_with_other_commit);
     }
     if !arguments.subjects.is_empty() {
