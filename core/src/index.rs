@@ -357,10 +357,11 @@ impl<F: BackendFile> Index<F> {
         if let Err(e) = file.sync() {
             // After a failed sync the page cache may hold entries that the disk lacks. Mark the file by giving it a
             // length that is not a multiple of 12, so that the next open rewrites all entries.
-            let bytes = file
-                .len()
-                .map(|bytes| bytes + 1 + u64::from(bytes % ENTRY_BYTES == ENTRY_BYTES - 1));
-            let _ = bytes.and_then(|bytes| file.set_len(bytes));
+            // If a full disk refuses another byte, cut one off.
+            let _ = file.len().and_then(|bytes| match bytes % ENTRY_BYTES {
+                0 => (file.set_len(bytes + 1)).or_else(|_| file.set_len(bytes.saturating_sub(1))),
+                _ => Ok(()),
+            });
             return Err(Error::io("sync", &self.name, e));
         }
         writing.begun = writing.written > 0;

@@ -82,6 +82,12 @@ fn other_seeded_workloads_survive_every_stop() {
     sound(seeds(1_000_000..1_000_008), 10_000);
 }
 
+/// An index's sync fails on a full disk, and truncations later rely on that index to keep the beginning of a batch.
+#[test]
+fn an_index_that_a_full_disk_failed_to_sync_is_written_again() {
+    sound([Workload::Seeded(68_211_254)].into_iter(), 100);
+}
+
 #[test]
 fn seeded_outboxes_deliver_each_event_once() {
     let first = number("PROGLOG_CRASH_SEED", 0);
