@@ -41,7 +41,7 @@ static SYNCER: LazyLock<SyncSender<Weak<FsFile>>> = LazyLock::new(|| {
     sender
 });
 
-/// What a guest has written to a file since it last synced it.
+/// Tracks a file's writes since the guest's last sync.
 #[derive(Default)]
 pub(super) struct WriteBack {
     /// How many more bytes may be written while a sync is expected.

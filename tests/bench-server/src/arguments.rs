@@ -104,7 +104,7 @@ impl Arguments {
         if let Some(other) = &arguments.against {
             fs::metadata(other).with_context(|| format!("--against {}", other.display()))?;
         }
-        let has_other = |row: &&mut Row| row.subjects.contains(&Subject::Wasm) && !row.is_long;
+        let has_other = |row: &&mut Row| row.subjects.contains(&Subject::Wasm);
         for row in arguments.rows.iter_mut().filter(has_other) {
             row.subjects
                 .extend(arguments.against.as_ref().map(|_| Subject::Other));

@@ -24,8 +24,6 @@ pub struct Row {
     pub rule: Rule,
     /// Whether the NATS engine's block cache is enabled.
     pub has_cache: bool,
-    /// Whether a measurement takes minutes. The row then has one round, and no [`Subject::Other`].
-    pub is_long: bool,
     pub lines: Vec<Line>,
 }
 
@@ -59,23 +57,22 @@ pub fn of_server() -> Vec<Row> {
     let of_users = |id, rule, work, title, goal| Row { has_jwts: true, rule, ..row(id, 64, work, &[Wasm, Native], &[(title, Rate, goal)]) };
     vec![
         row("1-client", 1, append(1), all, &[("appends a second: 1 client, 1 stream", Rate, Ratio(1.2))]),
-        row("1-stream", 64, append(1), http, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
-        row("64-streams", 64, append(64), http, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
+        row("1-stream", 64, append(1), all, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
+        row("64-streams", 64, append(64), all, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
         row("1k-streams", 64, append(1000), all, &[("appends a second: 64 clients, 1,000 streams", Rate, Ratio(1.1))]),
         of_users("jwt", Rule::None, append(1000), "appends a second: the same, with a JWT in each request", RatioToRow(0.9, "1k-streams")),
         of_users("authors", Rule::Authors, append(1000), "appends a second: with JWTs and authors", RatioToRow(0.95, "jwt")),
         of_users("hanging", Rule::Hanging, Work::AppendBesideChecks { streams: 1000 }, "appends a second: with JWTs, while 500 checks of another stream hang", RatioToRow(0.95, "jwt")),
         of_users("backend", Rule::Checks, Work::AskBackend, "checks a second: a backend in Node.js alone, 64 clients", Goal::None),
         of_users("checked", Rule::Checks, append(1000), "appends a second: with JWTs, each checked by that backend", RatioToRow(0.5, "backend")),
-        row("10k-streams", 64, append(10_000), http, &[
+        row("10k-streams", 64, append(10_000), all, &[
             ("appends a second: 64 clients, 10,000 streams", Rate, Ratio(1.1)),
             ("p99 of an append, ms: 64 clients, 10,000 streams", P99Ms, Ratio(1.0)),
         ]),
         Row {
             descriptors_max: Some(1024),
-            is_long: true,
             // Leave out the peer, which needs a file descriptor for each stream.
-            ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native], &[
+            ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native, Redis, Nats(1)], &[
                 ("appends a second: 64 clients, 100,000 streams", Rate, RatioToRow(0.7, "1k-streams")),
                 ("peak memory, MiB: 100,000 busy streams", MemoryMibMax, AtMost(512.0)),
                 ("memory of an idle stream, bytes", IdleStreamBytes, AtMost(1024.0)),
@@ -191,7 +188,6 @@ fn row(
         has_jwts: false,
         rule: Rule::None,
         has_cache: true,
-        is_long: false,
         lines: lines.iter().map(line).collect(),
     }
 }

@@ -56,7 +56,7 @@ pub async fn measure<'a>(arguments: &'a Arguments, row: &'a Row) -> Measured<'a>
     let (began, mut rounds) = (Instant::now(), 0);
     while match arguments.paired.filter(|_| slice.is_some()) {
         Some(time) => began.elapsed() < time || rounds < ROUNDS_MIN,
-        None => rounds < if row.is_long { 1 } else { arguments.rounds },
+        None => rounds < arguments.rounds,
     } {
         rounds += 1;
         let mut has_failed = false;
