@@ -137,14 +137,17 @@ async function open(call) {
   load(wasmUrl).catch(() => {});
   // Find the directory now, so that the log opens faster later.
   if (!wasOpen && !isInMemory) logDirectory(name).catch(() => {});
-  if (wasOpen && !isInMemory) {
-    await checkFiles(name);
-    setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
-  }
   // Hold a lock for this worker's lifetime. The tab detects the worker's end when the browser releases it.
   const started = hold(scope(name, "worker", workerId));
   const announce = () => self.postMessage({ started: workerId, needsSpare: subject.needsSpare && !/^(blob|data):/.test(location.href) });
-  await Promise.all([started.then(announce), lead(call)]);
+  const checkAndLead = async () => {
+    if (wasOpen && !isInMemory) {
+      await checkFiles(name);
+      setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
+    }
+    await lead(call);
+  };
+  await Promise.all([started.then(announce), checkAndLead()]);
 }
 
 /** Starts handling the page's messages. @param {Subject} given */
@@ -158,7 +161,7 @@ async function answer({ data }) {
   const { id, call, args } = data;
   if (call === "open") return open(args[0]).catch(fail);
   // The error makes the tab drop this spare worker.
-  if (call === "load") return load(args[0]).catch(reportError);
+  if (call === "load") return load(args[0]).then(() => self.postMessage({}), reportError);
   if (call === "claim") return lock?.claim();
   if (call === "watch") {
     setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);

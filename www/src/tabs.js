@@ -54,6 +54,8 @@ const WORKERS_MAX = 5;
 const WORKERS_MAX_MS = 10_000;
 /** Each recent end of a worker delays the next one by this time. */
 const WORKER_AGAIN_MS = 300;
+/** If a worker has not started after this time, the tab checks whether another can. */
+const DOUBTED_AFTER_MS = 2000;
 /** The delay between a page closing and another page retrying its saved appends. */
 const KEPT_AFTER_MS = 100;
 /** Batches in this size range are transferred to the tab's own worker in a reusable buffer. */
@@ -346,6 +348,20 @@ export class Tab extends KnownOffsets {
     });
     this.#show();
     worker.postMessage({ call: "open", args: [this.#opening] });
+    this.#doubtWorker(signal);
+  }
+
+  /**
+   * Replaces a worker that has not started when a later one has loaded. It holds no lock yet, so nothing else shows its end.
+   *
+   * @param {AbortSignal} signal
+   */
+  #doubtWorker(signal) {
+    const worker = this.#worker;
+    const isStarting = () => worker && worker === this.#worker && !this.#canLead;
+    // The first worker of all tabs may be on a slow network, which a second download would not help.
+    if (!this.#opening.wasOpen || !isStarting()) return;
+    this.#workers.keepSpare(this.#opening.wasmUrl, DOUBTED_AFTER_MS, () => isStarting() && this.#workerEnded(signal));
   }
 
   /**
@@ -363,6 +379,7 @@ export class Tab extends KnownOffsets {
       });
       ended.catch(() => {});
       if (said.needsSpare && !this.#opening.isInMemory) this.#workers.keepSpare(this.#opening.wasmUrl);
+      else this.#workers.end();
       this.#canLead = true;
       if (!this.#leader) this.#live();
       this.#hello();
@@ -493,6 +510,7 @@ export class Tab extends KnownOffsets {
     // Start watching only now that the files exist, because missing files are treated as deleted site data.
     if (!this.#opening.wasOpen && !this.#opening.isInMemory) this.#worker?.postMessage({ call: "watch", args: [this.name] });
     this.#opening.wasOpen = true;
+    this.#doubtWorker(this.connection);
     const unanswered = [...this.#waiting];
     this.listener?.rejoin();
     for (const [id, waiting] of unanswered) {

@@ -23,8 +23,13 @@ export class Workers {
     return worker;
   }
 
-  /** Starts the spare worker soon, and again later if it cannot be loaded. @param {string | undefined} wasmUrl */
-  keepSpare(wasmUrl, ms = SPARE_AFTER_MS) {
+  /**
+   * Starts the spare worker after `ms`, and again later if it cannot be loaded.
+   *
+   * @param {string | undefined} wasmUrl
+   * @param {() => void} [onLoad]
+   */
+  keepSpare(wasmUrl, ms = SPARE_AFTER_MS, onLoad) {
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => {
       if (this.#spare) return;
@@ -33,8 +38,9 @@ export class Workers {
         if (spare !== this.#spare) return;
         event.preventDefault();
         this.end();
-        this.keepSpare(wasmUrl, Math.min(2 * ms, 60_000));
+        this.keepSpare(wasmUrl, Math.min(2 * ms, 60_000), onLoad);
       });
+      spare.addEventListener("message", () => spare === this.#spare && onLoad?.());
       spare.postMessage({ call: "load", args: [wasmUrl] });
     }, ms);
   }

@@ -127,6 +127,21 @@ test("when workers are killed and the leader's tab is closed, each record arrive
   assert.deepEqual(counts, [...counts].sort((a, b) => a - b));
 });
 
+test("a worker that ends before it has started is replaced, and so is a spare that has ended", async () => {
+  const [first, second] = [await site.newEmptyPage(), await site.newEmptyPage()];
+  await open(first, "unstarted", { user: "unstarted" });
+  await run(second, `void (globalThis.workers = [], workers.push = (worker) => (
+    workers.length === 0 && worker.terminate(), Array.prototype.push.call(workers, worker)))`);
+  await run(second, `void Object.defineProperty(document, "visibilityState", { value: "hidden" })`);
+  await open(second, "unstarted", { user: "unstarted" });
+  await first.close();
+  await run(second, "replicas.unstarted.append('one')");
+  await becomes(() => run(second, "workers.length"), 3);
+  await run(second, "workers.reverse().forEach((worker) => worker.terminate())");
+  await run(second, "replicas.unstarted.append('two')");
+  await becomes(() => messages("unstarted"), ["one", "two"]);
+});
+
 test("what a tab appends while it is closed arrives once, and its closed replica is sent by the device of another tab", async () => {
   const [stays, closes] = [await site.newEmptyPage(), await site.newEmptyPage()];
   for (const page of [stays, closes]) await open(page, "closing", { user: "e" });
