@@ -297,7 +297,7 @@ impl Family {
             };
             // A short mark can match another program's file by chance, so also require a plausible name.
             let is_named = !is_in_current
-                || self.is_expected(rotation)
+                || self.is_expected(rotation) && !self.is_outside_series(part, rotation)
                 || part.is_compressed()
                 || rotation.style == Style::Sibling;
             // Exclude an earlier part that merely shares a long prefix with the current file.
@@ -352,6 +352,19 @@ impl Family {
         }
         copies.retain(|it| !it.is_same_file(previous) && order::follows(it, previous, &self.parts));
         Ok(true)
+    }
+
+    /// Returns whether compressed parts are named like `part`, but with counters far from its own.
+    fn is_outside_series(&self, part: &Part, rotation: &Rotation) -> bool {
+        let is_alike = |it: &&Part| {
+            (it.rotation.as_ref()).is_some_and(|it| it.is_in_series_with(rotation))
+                && it.is_compressed()
+                && it.is_beside(part)
+        };
+        let mut archives = self.parts.iter().filter(is_alike).peekable();
+        !rotation.is_likely()
+            && archives.peek().is_some()
+            && !archives.any(|it| is_in_series(part, it, &self.parts))
     }
 
     fn is_expected(&self, rotation: &Rotation) -> bool {

@@ -98,8 +98,8 @@ pub(crate) struct Batch {
     /// The part before the new part, if it could still grow.
     previous: Option<Part>,
     is_of_current: bool,
-    /// Whether the followed symlink was switched back to a former target, and the lines come from that target.
-    is_return: bool,
+    /// Whether a link was switched, and the lines come from a part of its new target.
+    is_of_new_target: bool,
     pub(crate) notes: Vec<String>,
 }
 
@@ -239,7 +239,7 @@ impl FollowedFile {
                 .or(self.part.take().filter(|it| batch.mark.is_of(&it.part)));
         }
         (self.mark, self.part_number, self.offset) = (batch.mark, batch.part_number, Some(last));
-        if is_new_part && batch.is_of_current || batch.is_return {
+        if is_new_part && batch.is_of_current || batch.is_of_new_target {
             self.resolve();
         }
         (self.has_mark, self.has_tried_lines, self.is_changed) = (true, false, true);

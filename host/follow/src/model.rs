@@ -331,6 +331,16 @@ fn a_file_that_is_truncated_refilled_and_replaced_loses_no_line() {
 }
 
 #[test]
+fn another_programs_file_with_the_same_first_line_is_not_taken_for_a_copy() {
+    run(6539);
+}
+
+#[test]
+fn a_release_of_which_only_rotated_parts_were_read_is_finished_after_a_rollback() {
+    run(7494);
+}
+
+#[test]
 fn every_line_is_appended_once_or_a_note_says_why_not() {
     const THREADS: usize = 10;
     let (first, rounds) = (variable("SEED", 0), variable("ROUNDS", 100));

@@ -159,7 +159,8 @@ impl FollowedFile {
                 self.must_store |= self.former.insert(old, self.mark);
                 self.is_changed |= self.must_store;
             }
-            batch.is_return = resumed.is_some();
+            batch.is_of_new_target =
+                resumed.is_some() || is_switched && !self.is_beside_target(next);
             // Do not track late lines after a link switch: they are read if the link is switched back.
             let open = (self.part.as_ref()).filter(|it| !it.is_decompressed && !is_switched);
             batch.previous = last.zip(open).map(|(last, open)| Part {

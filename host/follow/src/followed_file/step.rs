@@ -190,7 +190,7 @@ impl FollowedFile {
             part: None,
             first_of: None,
             previous: None,
-            is_return: false,
+            is_of_new_target: false,
             is_of_current: same.is_some(),
             notes: Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it))),
             lines,
