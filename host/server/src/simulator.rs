@@ -201,6 +201,8 @@ fn rare_faults_stay_mended() {
     for run in without_journal
         .into_iter()
         .chain(seeds.map(Run::without_operator))
+        // A stream is deleted a second time before the catalog knows its forks.
+        .chain([Run::new(109_715_103)])
     {
         if let (Err(violation), _) = run.execute(false) {
             panic!("{}", run.report(violation));

@@ -280,15 +280,17 @@ impl CheckedRun {
     fn audit(&self, stream: usize) -> Checked {
         let read = call("GET", "records", stream, "?from=0").header("accept", Some(LINES));
         let (answer, mut stored) = (self.simulation.ask(&read), BTreeSet::new());
-        for (offset, line) in answer.body.lines().enumerate() {
+        for line in answer.body.lines() {
             let record: Value = serde_json::from_str(line).unwrap();
+            // A failed write can leave a gap.
+            let offset = &record["offset"];
             let message @ (sender, number) = message_of(&record);
             let mut allowed = self.accepted.get(&message).into_iter().flatten();
             let rule = match () {
                 () if self.senders[sender].refused.contains(&number) => {
                     "a refused record is stored"
                 }
-                () if !allowed.any(|it| it.is_none_or(|it| it == offset)) => {
+                () if !allowed.any(|it| it.is_none_or(|it| *offset == it)) => {
                     "no verdict allows a record"
                 }
                 () if record["user"] != format!("user {sender}") => "a record lacks its author",

@@ -68,6 +68,7 @@ fn rare_faults_stay_mended() {
         23,   // The records of a deleted stream are erased after the storage has lost the deletion.
         119,  // A read from the beginning meets that erasure, and reports an empty stream.
         2829, // A fork that lost commits have restored leaves its source's list, and a redaction misses it.
+        6071, // The closing record is redacted between a server's look at the log and its read.
     ];
     seeds.into_iter().for_each(check);
 }

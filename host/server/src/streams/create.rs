@@ -306,7 +306,9 @@ impl Streams {
     /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
     fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
         create.objection.clone().map_or(Ok(()), Err)?;
-        let source = match create.fork.as_ref().map(|from| self.get(&from.name)) {
+        let load =
+            |from: &ForkFrom| (self.load(&from.name, false)).and_then(|()| self.get(&from.name));
+        let source = match create.fork.as_ref().map(load) {
             Some(Err(ServerError::Deleted)) => {
                 let message = "the source was deleted; fork one of its forks instead";
                 return Err(ServerError::protocol(409, "deleted", message));

@@ -92,7 +92,7 @@ impl Streams {
     /// Starts deleting a stream. Returns it if its files must still be moved aside, or `None` if the deletion is done.
     fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
         // Ignore errors: damage is noted, and `get` meets any other error again.
-        let found = self.load_stream(name).ok().flatten();
+        let found = self.load(name, false).ok().and_then(|()| self.cached(name));
         match (self.get(name), found) {
             (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
                 if ends.is_some() && !stream.is_leaving() {
@@ -139,7 +139,7 @@ impl Streams {
 
     /// Removes a stream whose name the caller has claimed.
     pub(super) fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
-        self.load_forks()?;
+        self.load_forks_of(stream)?;
         if self.begin_removal(stream)? {
             (self.finish_removals(&[stream]).into_iter()).collect::<Result<()>>()?;
             self.remove_due(Vec::from_iter(self.source_of(stream)));

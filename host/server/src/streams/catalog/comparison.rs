@@ -16,7 +16,7 @@ use crate::{
     home::{CONFIG_FILE, directory_name},
     lock,
     streams::{
-        Config, READ_AT_ONCE, home_of,
+        Config, READ_AT_ONCE, Stream, home_of,
         metadata::{checkpoint, lost, summary},
         stream::Origin,
     },
@@ -52,8 +52,8 @@ impl Streams {
         };
         while own.stage() < wanted && go_on() {
             let uncompared = &mut *lock(&self.comparison);
-            let knew_forks = self.knows_forks();
-            match own.stage() {
+            let before = own.stage();
+            match before {
                 stage if stage >= wanted => {}
                 Stage::Unread => own.read(),
                 Stage::Read => *uncompared = self.list_streams(own)?,
@@ -69,7 +69,8 @@ impl Streams {
                 }
             }
             // Until now, a deleted stream has stayed in its place, in case it has forks.
-            if !knew_forks && self.knows_forks() && lock(&self.found_unreadable).is_none() {
+            if own.stage() > before && self.knows_forks() && lock(&self.found_unreadable).is_none()
+            {
                 self.remove_due(self.all());
             }
         }
@@ -84,6 +85,36 @@ impl Streams {
     pub(in crate::streams) fn load_forks(&self) -> Result<()> {
         self.load_catalog(Stage::Read)?;
         (self.own_catalog()).map_or(Ok(()), |it| self.load_catalog(it.stage_of_forks()))
+    }
+
+    /// Like [`Streams::load_forks`], and removes the descendants of `source` if they are all deleted. An earlier run may have left
+    /// them in their places, and their rows show that only after the comparison.
+    pub(in crate::streams) fn load_forks_of(&self, source: &Stream) -> Result<()> {
+        self.load_forks()?;
+        let Some(own) = self.own_catalog().filter(|_| !self.has_known_fork(source)) else {
+            return Ok(());
+        };
+        let (mut sources, mut ended) = (vec![source.config.id], BTreeMap::new());
+        while let Some(id) = sources.pop() {
+            for fork in own.forks_of(id).iter().filter_map(|it| self.find(it)) {
+                let id = fork.config.id;
+                if !fork.is_ending() {
+                    return Ok(());
+                } else if ended.insert(id, fork).is_none() {
+                    sources.push(id);
+                }
+            }
+        }
+        self.remove_due(ended.into_values().collect());
+        Ok(())
+    }
+
+    /// Returns whether the catalog is sure that a fork of `source` is not deleted. Always `true` on a joined server.
+    pub(in crate::streams) fn has_known_fork(&self, source: &Stream) -> bool {
+        self.own_catalog().is_none_or(|own| {
+            own.stage() == Stage::Compared
+                && own.has_fork(source.config.id, |it| !it.facts.is_deleted)
+        })
     }
 
     pub(in crate::streams) fn knows_forks(&self) -> bool {

@@ -60,7 +60,8 @@ impl Streams {
                 || self.own_catalog().is_some_and(|it| it.may_have(name));
             return may_exist && self.damage_of(name).is_none();
         };
-        stream.is_deleted() && !self.knows_forks() || is_use && self.must_store_use(&stream)
+        stream.is_ending() && !self.has_known_fork(&stream)
+            || is_use && self.must_store_use(&stream)
     }
 
     /// Brings a stream into a single server's memory. Set `is_use` if the request renews its time to live.
@@ -68,9 +69,9 @@ impl Streams {
         let Some((stream, own)) = self.load_stream(name)?.zip(self.own_catalog()) else {
             return Ok(());
         };
-        if stream.is_deleted() {
+        if stream.is_ending() {
             // The answer depends on whether it has forks.
-            self.load_forks()?;
+            self.load_forks_of(&stream)?;
         } else if is_use && self.must_store_use(&stream) {
             stream.log().touch();
             own.note_use(&stream);

@@ -76,6 +76,9 @@ pub(crate) struct Checkpoint {
     /// The offsets that the checkpoint covered but that were missing from the log at load time.
     #[serde(skip)]
     pub(super) missing: Option<Range<Offset>>,
+    /// Whether the load met a gap after `end`.
+    #[serde(skip)]
+    has_passed_gap: bool,
     /// The offset after the last record that `state` includes.
     #[serde(skip)]
     pub(in crate::streams) next: Offset,
@@ -156,7 +159,8 @@ impl Checkpoint {
                 Self::finish_cut(engine, rewritable, home, own)?;
                 continue;
             }
-            if loaded.as_ref().is_ok_and(|it| it.missing.is_some()) {
+            // A gap may be newer than the file. The look then finds a new edition, and the caller loads again.
+            if (loaded.as_ref()).is_ok_and(|it| it.missing.is_some() || it.has_passed_gap) {
                 log.look()?;
                 log.catch_up()?;
             }
@@ -240,6 +244,7 @@ impl Checkpoint {
         }
         // A file written by an earlier version may lack producers. Rewrite it to include those just found.
         this.is_stale |= seen_below < this.end && !home.is_joined();
+        this.has_passed_gap = found.absent_below.is_some();
         this.advance(next, found, home);
         // A stream checkpoints its replayed records on close. The log at `/` never closes, so count them as unstored.
         this.unstored_bytes = if own == NO_HEADERS {
@@ -263,6 +268,8 @@ impl Checkpoint {
         let is_overtaken = from < next && engine.lowest_offset()? > from;
         let found = match found {
             Err(_) if is_overtaken && home.is_joined() => return Ok(None),
+            // Only the file has the effects of a record that another server has just removed.
+            Ok(found) if found.absent_below.is_some() && home.is_joined() => return Ok(None),
             found => found?,
         };
         self.state.note_unseen(found.absent_below);
