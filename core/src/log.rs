@@ -485,7 +485,7 @@ impl<B: Backend> Log<B> {
         self.append_batch_with(drafts.iter().map(Draft::record), options)
     }
 
-    /// Appends [`Drafts`](crate::Drafts) unchanged, in one write, provided that the log would encode their records
+    /// Appends [`Drafts`](crate::Drafts) unchanged, provided that the log would encode their records
     /// identically. For a large batch this is faster than [`Log::append_drafts`], which copies and re-encodes them.
     ///
     /// Appends nothing and returns `None` if the drafts are empty, were encoded for another offset, do not match the

@@ -264,7 +264,7 @@ impl<B: Backend> Shared<B> {
             };
             if let Some(mut writer) = self.with_room(writer, drafts.records, bytes)? {
                 let before = writer.active.store_bytes();
-                let appended = writer.active.append_verbatim(&drafts);
+                let appended = writer.active.append_verbatim(&drafts, durability);
                 let offsets = self.poison_if_begun(appended, &writer, before)?;
                 return self
                     .wait_for_durability(writer, offsets, bytes, durability)

@@ -6,10 +6,13 @@ use bytes::Bytes;
 
 use super::{Batch, Segment};
 use crate::{
-    Backend, Error, Frames, Header, NewRecord, Offset, Options, Record, Result,
+    Backend, Durability, Error, Frames, Header, NewRecord, Offset, Options, Record, Result,
     error::BoxedError,
     format::{Check, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
 };
+
+/// Buffered drafts up to this size share large, aligned writes, which cost the kernel less than the copy costs.
+const BUFFERED_BYTES_MAX: usize = 128 << 10;
 
 /// Records that are encoded into one buffer for [`Log::append_drafts`](crate::Log::append_drafts). The buffer can be
 /// sent elsewhere first, for example to another process.
@@ -111,21 +114,46 @@ impl<B: Backend> Segment<B> {
         })
     }
 
-    /// Writes the result of [`Segment::verbatim`] directly to the file, bypassing the buffer. The caller must first
-    /// check that there is [room](Self::has_room_for) for them. After an error nothing more may be appended.
+    /// Appends the result of [`Segment::verbatim`]. The caller must first check that there is [room](Self::has_room_for)
+    /// for them. After an error nothing more may be appended.
     pub(crate) fn append_verbatim(
         &mut self,
         drafts: &Verbatim<'_>,
+        durability: Durability,
     ) -> Result<Range<Offset>, BoxedError> {
         let Self { reader, writer, .. } = self;
-        // Flush before adding index entries, so that a full disk leaves the segment unchanged.
-        writer.flush(&reader.store)?;
-        let mut position = writer.end();
-        for frame in split(drafts.frames) {
-            reader.index.push(position)?;
-            position += frame.len() as u64;
+        let (store, mut rest) = (&reader.store, drafts.frames);
+        // Adds the index entries of the frames that fit into `room`, and returns the size of those frames.
+        let index = |frames: &[u8], start: u64, room: usize| {
+            let mut bytes = 0;
+            for frame in split(frames) {
+                if frame.len() > room - bytes {
+                    break;
+                }
+                reader.index.push(start + bytes as u64)?;
+                bytes += frame.len();
+            }
+            Ok::<_, BoxedError>(bytes)
+        };
+        let is_buffered = durability == Durability::Buffered && rest.len() <= BUFFERED_BYTES_MAX;
+        while let Some(first) = split(rest).next().filter(|_| is_buffered)
+            && let start = writer.end()
+            && let Some(spare) = writer.spare(store, first.len(), false)?
+        {
+            let row;
+            (row, rest) = rest.split_at(index(rest, start, spare.len())?);
+            spare[..row.len()].copy_from_slice(row);
+            writer.fill(store, row.len());
+            if !rest.is_empty() {
+                writer.turn_over_in_batch(store)?;
+            }
         }
-        writer.write(&reader.store, drafts.frames)?;
+        if !rest.is_empty() {
+            // Flush before adding index entries, so that a full disk leaves the segment unchanged.
+            writer.flush(store)?;
+            index(rest, writer.end(), rest.len())?;
+            writer.write(store, rest)?;
+        }
         let first = self.next;
         (self.next, self.timestamp_ms_min) = (first.plus(drafts.records), drafts.latest_ms);
         Ok(first..self.next)
