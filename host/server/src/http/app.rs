@@ -169,7 +169,7 @@ impl Server {
                     let (head, body) = request.into_parts();
                     Either::Left(route.answer(Call {
                         server: Arc::clone(self),
-                        head,
+                        head: Box::new(head),
                         body,
                         caller: None,
                         lender,

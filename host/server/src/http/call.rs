@@ -35,7 +35,8 @@ const STORED_HEADERS: [&str; 3] = ["content-type", "stream-expires-at", "stream-
 
 pub(super) struct Call {
     pub(super) server: Arc<Server>,
-    pub(super) head: Parts,
+    /// Boxed, because a call is moved many times.
+    pub(super) head: Box<Parts>,
     pub(super) body: Body,
     /// `None` if the server or the route needs no token.
     pub(super) caller: Option<Arc<Caller>>,

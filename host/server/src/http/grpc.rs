@@ -78,7 +78,7 @@ impl Client {
             ));
         }
         let (server, caller) = (call.server, call.caller);
-        let request = HttpRequest::from_parts(call.head, call.body);
+        let request = HttpRequest::from_parts(*call.head, call.body);
         Ok((Self { server, caller }, request))
     }
 

@@ -314,6 +314,10 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Between requests, hyper's own read notices a client that leaves.
+        if self.progress.is_between.load(Relaxed) && !self.progress.is_unflushed.load(Relaxed) {
+            return Poll::Ready(Ok(()));
+        }
         // hyper calls this only after writing its whole buffer, so a completed flush means that no output is pending.
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
         (self.progress.is_unflushed).store(flushed.is_pending(), Relaxed);

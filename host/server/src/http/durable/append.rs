@@ -1,6 +1,6 @@
 //! Appends messages to a stream, or closes it.
 
-use std::{fmt, iter, ops::Range};
+use std::{fmt, iter, ops::Range, sync::Arc};
 
 use axum::{
     http::{StatusCode, header},
@@ -30,7 +30,7 @@ use crate::{
     },
     served::{Messages, Need},
     state::{Effect, ProducerSeq},
-    streams::media_type,
+    streams::{Stream, media_type},
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
@@ -47,18 +47,18 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     let streams = call.server.streams()?;
     // In a directory, the catalog need not store this use: after a kill, the stream's files show it.
     let is_use = streams.home().disk.is_none();
-    if streams.must_load(call.name(), is_use) {
-        Box::pin(joined::confirm(
-            &call.server,
-            call.name(),
-            Need {
+    let stream = match streams.get_loaded(call.name(), is_use) {
+        Some(stream) => stream,
+        None => {
+            let need = Need {
                 is_use,
                 ..Need::end()
-            },
-        ))
-        .await?;
-    }
-    append_body(&mut call, body).await
+            };
+            Box::pin(joined::confirm(&call.server, call.name(), need)).await?;
+            stream_of(&call)?
+        }
+    };
+    append_body(&mut call, stream, body).await
 }
 
 /// Appends on a joined server, optimistically using the cached stream. The storage itself rejects an append to a
@@ -73,19 +73,19 @@ async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
     if let Err(NoSuchStream) = call.stream() {
         joined::load(&call.server, call.name()).await?;
     }
-    if call.stream().is_ok_and(|it| it.is_far_from_expiry()) {
-        match append_body(&mut call, Charged(body.0.clone(), None)).await {
+    if let Some(stream) = call.stream().ok().filter(|it| it.is_far_from_expiry()) {
+        match append_body(&mut call, stream, Charged(body.0.clone(), None)).await {
             Err(NoSuchStream | Deleted | Closed { .. } | ContentType(_) | Invalid(_)) => {}
             answer => return answer,
         }
     }
     joined::confirm(&call.server, call.name(), need).await?;
-    append_body(&mut call, body).await
+    let stream = stream_of(&call)?;
+    append_body(&mut call, stream, body).await
 }
 
-async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
-    let (stream, headers, has_messages) =
-        (stream_of(call)?, &call.head.headers, !body.0.is_empty());
+async fn append_body(call: &mut Call, stream: Arc<Stream>, body: Charged) -> Outcome<Response> {
+    let (headers, has_messages) = (&call.head.headers, !body.0.is_empty());
     call.check_stored_headers()?;
     let durability = match call.head.uri.query() {
         Some(query) => Query::parse_only(query, &["durability"])?.durability()?,

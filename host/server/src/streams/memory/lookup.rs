@@ -33,6 +33,12 @@ impl Streams {
         }
     }
 
+    /// Returns what [`Streams::get`] would, if that is a stream that needs no [load](Streams::load). Looks the name up only once.
+    pub(crate) fn get_loaded(&self, name: &str, is_use: bool) -> Option<Arc<Stream>> {
+        self.check_not_replaced().ok()?;
+        (self.cached(name)).filter(|it| !(it.is_ending() || is_use && self.must_store_use(it)))
+    }
+
     /// Returns the stream with this name if it is in memory, even if it has expired or is being deleted.
     pub(crate) fn cached(&self, name: &str) -> Option<Arc<Stream>> {
         self.named().get(name).cloned()
