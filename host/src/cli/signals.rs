@@ -98,6 +98,11 @@ impl Stopped {
         if cfg!(fuzzing) {
             return Ok(Self(Arc::default()));
         }
+        // A runtime takes six descriptors, and tokio panics if it lacks those of its signal socket.
+        #[cfg(unix)]
+        for pair in [(); 3].map(|()| std::os::unix::net::UnixStream::pair()) {
+            pair.map_err(|error| unwatched(&error))?;
+        }
         let runtime = Builder::new_current_thread().enable_io().build();
         let runtime = runtime.map_err(|error| unwatched(&error))?;
         let mut signals = runtime.block_on(async { Signals::take() })?;
