@@ -27,7 +27,18 @@ struct Request {
 fn any_joined_server_answers_like_a_single_one_on_nats() {
     seeds::for_each("SERVERS", 8, |rng| {
         let nodes = Nodes::deaf();
-        compare(&nodes, &serve(&nodes, "--dir alone"), rng, request);
+        // NATS removes whole blocks, and only a joined server puts all batches of a shipment to `/` into one.
+        let mut have_other_blocks = false;
+        compare(&nodes, &serve(&nodes, "--dir alone"), rng, |rng, step| {
+            loop {
+                let request = request(rng, step);
+                have_other_blocks |= request.line == "POST /producers/ZA/records"
+                    && proglog::Drafts::count(&request.body) > 1;
+                if !(have_other_blocks && request.line.starts_with("DELETE /v1/records?before")) {
+                    return request;
+                }
+            }
+        });
     });
 }
 
@@ -63,7 +74,7 @@ fn compare(
     store: &dyn Store,
     single: &Server,
     rng: &mut Rng,
-    draw: impl Fn(&mut Rng, usize) -> Request,
+    mut draw: impl FnMut(&mut Rng, usize) -> Request,
 ) {
     let mut joined = join::<3>(store, "");
     for step in 0..STEPS {
