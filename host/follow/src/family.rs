@@ -523,11 +523,11 @@ impl Family {
         Ok(false)
     }
 
-    /// Returns a non-empty rotated part, other than `first`, that is older than the mark.
-    pub(crate) fn before(&self, first: &Part) -> Option<&Part> {
+    /// Returns the non-empty rotated parts, other than `first`, that are older than the mark.
+    pub(crate) fn before(&self, first: &Part) -> impl Iterator<Item = &Part> {
         let is_typical = |it: &&Part| it.rotation.as_ref().is_some_and(Rotation::is_typical);
         let is_older = |it: &&Part| !self.mark.may_precede(it) || !self.mark.precedes(it);
-        let mut older = self.parts.iter().filter(is_typical).filter(is_older);
-        older.find(|it| it.bytes > 0 && !it.is_same_file(first))
+        let older = self.parts.iter().filter(is_typical).filter(is_older);
+        older.filter(move |it| it.bytes > 0 && !it.is_same_file(first))
     }
 }

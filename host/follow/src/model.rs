@@ -341,6 +341,11 @@ fn a_release_of_which_only_rotated_parts_were_read_is_finished_after_a_rollback(
 }
 
 #[test]
+fn a_file_that_is_copied_and_truncated_after_its_directory_has_moved_is_still_read() {
+    run(20_377);
+}
+
+#[test]
 fn every_line_is_appended_once_or_a_note_says_why_not() {
     const THREADS: usize = 10;
     let (first, rounds) = (variable("SEED", 0), variable("ROUNDS", 100));

@@ -601,6 +601,26 @@ fn a_link_that_is_switched_back_repeats_no_line() {
 }
 
 #[test]
+fn the_earlier_parts_of_a_links_new_target_are_named() {
+    let files = Files::new();
+    let (link, file) = (files.path("current"), files.path("current/app.log"));
+    for (release, line) in [("green", "g1\n"), ("blue", "b1\n")] {
+        fs::create_dir(files.path(release)).unwrap();
+        add(&files.path(release).join("app.log"), line);
+        tick();
+    }
+    symlink("blue", &link).unwrap();
+    assert_eq!(files.resume_with(&file, &[]), "");
+    fs::remove_file(&link).unwrap();
+    symlink("green", &link).unwrap();
+    fs::rename(&file, files.path("green/app.log.1")).unwrap();
+    add(&file, "g2\n");
+    let note = files.resume_with(&file, &[]);
+    assert!(note.contains("green/app.log.1 are left out"), "{note}");
+    assert_eq!(files.lines(), "b1 g2");
+}
+
+#[test]
 fn a_match_with_a_position_goes_on_and_others_that_are_left_out_are_named() {
     let files = Files::new();
     let (pattern, dated) = (files.path("*"), files.path("app-20261226.log"));

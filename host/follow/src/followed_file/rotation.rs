@@ -161,6 +161,12 @@ impl FollowedFile {
             }
             batch.is_of_new_target =
                 resumed.is_some() || is_switched && !self.is_beside_target(next);
+            // The link may have pointed to this target before, too briefly for a read.
+            let is_first_visit = batch.is_of_new_target && !is_known;
+            let home = in_real_directory(&next.path);
+            let is_beside = |it: &&Part| is_first_visit && it.path.parent() == home.parent();
+            let older = family.before(next).find(is_beside);
+            let explained = explained.or(older.map(|it| notes::left_out(&next.path, &it.path)));
             // Do not track late lines after a link switch: they are read if the link is switched back.
             let open = (self.part.as_ref()).filter(|it| !it.is_decompressed && !is_switched);
             batch.previous = last.zip(open).map(|(last, open)| Part {
@@ -259,6 +265,7 @@ impl FollowedFile {
                 }
                 _ => family
                     .before(next)
+                    .next()
                     .map(|it| notes::left_out(&self.path, &it.path)),
             },
             None if !is_read && !self.is_drained => Some(notes::lost(&self.path, Some(&next.path))),

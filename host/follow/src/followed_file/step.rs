@@ -61,6 +61,12 @@ impl FollowedFile {
     ) -> Result<Option<Step>, Trouble> {
         let current = Part::at(&self.path)?;
         self.part.as_mut().map_or(Ok(()), OpenPart::refresh)?;
+        // The file or its directory may have moved since it was opened.
+        if let Some((open, current)) = self.part.as_mut().zip(current.as_ref())
+            && open.part.is_same_file(current)
+        {
+            open.part.path.clone_from(&current.path);
+        }
         let is_marked = current.as_ref().is_some_and(|it| self.mark.is_of(it));
         if is_marked && self.is_restored {
             self.resolve();
