@@ -16,7 +16,7 @@ import { scope } from "./scope.js";
 
 /**
  * The message with which a tab introduces itself. `hello` is its id. `isWatching` subscribes it to offset changes.
- * `canLead` means that its worker is waiting for the log's lock.
+ * `canLead` means that its worker has started, and so waits for the log's lock or soon will.
  *
  * @typedef {{ hello: string, isWatching: boolean, isVisible: boolean, canLead: boolean }} Hello
  */

@@ -82,7 +82,7 @@ export class Tab extends KnownOffsets {
   #leader = "";
   /** Whether this tab's worker has the lock. It may still be opening the log. */
   #isOwn = false;
-  /** Whether this tab's worker waits for the lock. */
+  /** Whether this tab's worker has started. */
   #canLead = false;
   #heardMs = 0;
   #asked = 0;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Drafts, Durability, Error, Gap, GapCause, Header, Log,
-    MemoryBackend, NewRecord, Offset, Options,
+    Access, Backend, BackendFile, Clock, Drafts, Durability, Error, Fault, FaultBackend, Gap,
+    GapCause, Header, Log, MemoryBackend, NewRecord, Offset, Options,
 };
 
 const DURABILITIES: [Durability; 3] = [
@@ -144,6 +144,42 @@ fn drafts_become_what_a_batch_becomes_wherever_they_were_expected() {
         assert!(drafted.len() > 2, "the log has only one segment");
     }
     assert!(verbatim > 20, "{verbatim} batches were appended verbatim");
+}
+
+#[test]
+fn buffered_drafts_share_writes_and_stay_whole_batches_whichever_write_fails() {
+    let (options, bytes) = (Options::new().clock(Clock::NONE), vec![7; 40_000]);
+    // One batch begins with a record that bypasses the buffer, and one has such a record in its middle.
+    let value_at = |offset: u64| &bytes[..if offset % 1550 == 1000 { 40_000 } else { 256 }];
+    let assert_whole = |log: &Log<FaultBackend>| {
+        let next = log.next_offset().0;
+        assert_eq!(next % 100, 0);
+        assert!((0..next).all(|it| log.read(Offset(it)).unwrap().value() == value_at(it)));
+        next
+    };
+    // Returns the number of operations, and of the records that a kill leaves.
+    let run = |fault: Option<(u64, Fault)>| {
+        let disk = FaultBackend::new();
+        let log = Log::open_on(disk.clone(), options.clone()).unwrap();
+        let before = disk.operations();
+        fault.inspect(|&(at, fault)| disk.fail(before + at, fault));
+        let appended = (0..4000).step_by(100).try_for_each(|first| {
+            let records = (first..first + 100).map(|it| NewRecord::new(value_at(it)));
+            let drafts = written(&Vec::from_iter(records), first, &options);
+            (log.append_verbatim(&drafts, Durability::Buffered)).map(|it| assert!(it.is_some()))
+        });
+        assert_eq!(appended.is_err(), fault.is_some(), "{fault:?}");
+        assert!(fault.is_some() || assert_whole(&log) == 4000);
+        let reopened = Log::open_on(disk.killed(), options.clone()).unwrap();
+        (disk.operations() - before, assert_whole(&reopened))
+    };
+    let (operations, kept) = run(None);
+    assert!(operations < 10 && kept > 3000, "{operations}, {kept}");
+    for at in 0..operations {
+        for fault in [Fault::Error, Fault::Half, Fault::Full] {
+            assert!(run(Some((at, fault))).1 <= kept);
+        }
+    }
 }
 
 #[test]

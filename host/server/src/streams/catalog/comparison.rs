@@ -105,7 +105,11 @@ impl Streams {
                 }
             }
         }
-        self.remove_due(ended.into_values().collect());
+        if !ended.is_empty() {
+            // Wait for a step of the comparison, which may be removing them already.
+            let _no_step = lock(&self.comparison);
+            self.remove_due(ended.into_values().collect());
+        }
         Ok(())
     }
 

@@ -76,9 +76,9 @@ pub(crate) struct Checkpoint {
     /// The offsets that the checkpoint covered but that were missing from the log at load time.
     #[serde(skip)]
     pub(super) missing: Option<Range<Offset>>,
-    /// Whether the load met a gap after `end`.
+    /// The end of the last gap that the load met after `end`.
     #[serde(skip)]
-    has_passed_gap: bool,
+    gap_end: Option<Offset>,
     /// The offset after the last record that `state` includes.
     #[serde(skip)]
     pub(in crate::streams) next: Offset,
@@ -149,6 +149,7 @@ impl Checkpoint {
         let Some(log) = engine.joined() else {
             return load();
         };
+        let mut seen_gap = None;
         // Another server may write the file at any time, so retry until the log does not change during a load.
         loop {
             let (lowest, next) = (engine.lowest_offset()?, log.published());
@@ -160,7 +161,10 @@ impl Checkpoint {
                 continue;
             }
             // A gap may be newer than the file. The look then finds a new edition, and the caller loads again.
-            if (loaded.as_ref()).is_ok_and(|it| it.missing.is_some() || it.has_passed_gap) {
+            // Look only once for each gap, or another server's appends would keep this loop going.
+            let gap = loaded.as_ref().ok().and_then(|it| it.gap_end);
+            let has_new_gap = gap > std::mem::replace(&mut seen_gap, gap);
+            if has_new_gap || loaded.as_ref().is_ok_and(|it| it.missing.is_some()) {
                 log.look()?;
                 log.catch_up()?;
             }
@@ -244,7 +248,7 @@ impl Checkpoint {
         }
         // A file written by an earlier version may lack producers. Rewrite it to include those just found.
         this.is_stale |= seen_below < this.end && !home.is_joined();
-        this.has_passed_gap = found.absent_below.is_some();
+        this.gap_end = found.absent_below;
         this.advance(next, found, home);
         // A stream checkpoints its replayed records on close. The log at `/` never closes, so count them as unstored.
         this.unstored_bytes = if own == NO_HEADERS {
