@@ -346,6 +346,11 @@ fn a_file_that_is_copied_and_truncated_after_its_directory_has_moved_is_still_re
 }
 
 #[test]
+fn a_release_that_was_read_is_not_read_again_after_a_rollback_and_a_kill() {
+    run(31_090);
+}
+
+#[test]
 fn every_line_is_appended_once_or_a_note_says_why_not() {
     const THREADS: usize = 10;
     let (first, rounds) = (variable("SEED", 0), variable("ROUNDS", 100));

@@ -621,6 +621,29 @@ fn the_earlier_parts_of_a_links_new_target_are_named() {
 }
 
 #[test]
+fn a_links_old_target_is_finished_although_the_new_one_has_an_older_part() {
+    let files = Files::new();
+    let (link, file) = (files.path("current"), files.path("current/app.log"));
+    let write = |release: &str, line: &str| {
+        let file = files.path(release).join("app.log");
+        tick();
+        fs::create_dir_all(files.path(release)).unwrap();
+        let _ = fs::rename(&file, file.with_added_extension("1"));
+        add(&file, line);
+    };
+    write("blue", "b1\n");
+    symlink("blue", &link).unwrap();
+    files.resume_with(&file, &[]);
+    write("green", "g1\n");
+    write("blue", "b2\n");
+    fs::remove_file(&link).unwrap();
+    symlink("green", &link).unwrap();
+    write("green", "g2\n");
+    files.resume_with(&file, &[]);
+    assert_eq!(files.lines(), "b1 g1 b2 g2");
+}
+
+#[test]
 fn a_match_with_a_position_goes_on_and_others_that_are_left_out_are_named() {
     let files = Files::new();
     let (pattern, dated) = (files.path("*"), files.path("app-20261226.log"));

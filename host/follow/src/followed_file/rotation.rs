@@ -12,8 +12,8 @@ use crate::{
     context::Context,
     family::{Family, Found},
     mark::WINDOW_BYTES,
-    name::Style,
-    notes,
+    name::{Rotation, Style},
+    notes, order,
     part::Part,
     paths::in_real_directory,
 };
@@ -57,7 +57,10 @@ impl FollowedFile {
             return Ok(Some(Step::Waits));
         }
         let is_at_home = |it: &Part| it.path.parent() == in_real_directory(&self.path).parent();
-        if self.is_restored && !self.path.is_symlink() && last.as_ref().is_some_and(is_at_home) {
+        let is_settled = |it: &Part| {
+            is_at_home(it) && (self.new_target().is_none() || self.is_past_target(&family, it))
+        };
+        if self.is_restored && !self.path.is_symlink() && last.as_ref().is_some_and(is_settled) {
             self.resolve();
         }
         let watched = last.clone().or(open).filter(|it| !it.is_compressed());
@@ -160,7 +163,7 @@ impl FollowedFile {
                 self.is_changed |= self.must_store;
             }
             batch.is_of_new_target =
-                resumed.is_some() || is_switched && !self.is_beside_target(next);
+                resumed.is_some() || is_switched && self.is_past_target(family, next);
             // The link may have pointed to this target before, too briefly for a read.
             let is_first_visit = batch.is_of_new_target && !is_known;
             let home = in_real_directory(&next.path);
@@ -221,6 +224,20 @@ impl FollowedFile {
             (None, None) => Step::Missing { has_part: is_found },
             _ => self.end(stamp, false),
         })
+    }
+
+    /// Returns whether `next` and all later parts are away from the link's old target.
+    fn is_past_target(&self, family: &Family, next: &Part) -> bool {
+        let is_part = |it: &Rotation| it.style == Style::Former || it.is_typical();
+        let left_at = (self.target.as_ref()).and_then(|it| self.former.mark_of(it));
+        let is_unread = |it: &Part| {
+            self.is_beside_target(it)
+                && it.rotation.as_ref().is_some_and(is_part)
+                && left_at.is_none_or(|mark| !mark.is_of(it) && mark.precedes(it))
+                && order::follows(it, next, &family.parts)
+        };
+        !self.is_beside_target(next)
+            && (family.is_current(next) || !family.parts.iter().any(is_unread))
     }
 
     fn is_beside_target(&self, part: &Part) -> bool {
