@@ -300,7 +300,8 @@ fn a_restart_keeps_cursors_and_lost_commits_reset_them() {
 
 #[test]
 fn a_removal_that_is_forgotten_or_cannot_be_recorded_resets_older_cursors() {
-    let postgres = Postgres::shared();
+    // An open transaction of another test would hold the cursors back, and so reset `quiet` too.
+    let postgres = Postgres::start(&[]);
     let servers = [serve(&postgres, "--dir shop")];
     let server = &servers[0];
     for name in ["a", "b", "c", "full", "old"] {
