@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::failure::Failure;
 
@@ -98,12 +98,7 @@ impl Stopped {
         if cfg!(fuzzing) {
             return Ok(Self(Arc::default()));
         }
-        // A runtime takes six descriptors, and tokio panics if it lacks those of its signal socket.
-        #[cfg(unix)]
-        for pair in [(); 3].map(|()| std::os::unix::net::UnixStream::pair()) {
-            pair.map_err(|error| unwatched(&error))?;
-        }
-        let runtime = Builder::new_current_thread().enable_io().build();
+        let runtime = build_runtime(Builder::new_current_thread().enable_io());
         let runtime = runtime.map_err(|error| unwatched(&error))?;
         let mut signals = runtime.block_on(async { Signals::take() })?;
         let stopped = Arc::new(AtomicUsize::new(0));
@@ -131,6 +126,15 @@ impl Stopped {
         let exit = u8::try_from(self.0.load(Ordering::Relaxed)).ok()?;
         (exit != 0).then(|| ExitCode::from(exit))
     }
+}
+
+/// Builds a runtime, or fails without its six descriptors. tokio would panic for want of those of its signal socket.
+pub(crate) fn build_runtime(builder: &mut Builder) -> io::Result<Runtime> {
+    #[cfg(unix)]
+    for pair in [(); 3].map(|()| std::os::unix::net::UnixStream::pair()) {
+        pair?;
+    }
+    builder.build()
 }
 
 fn unwatched(error: &io::Error) -> Failure {

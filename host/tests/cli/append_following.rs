@@ -943,18 +943,3 @@ fn a_match_that_may_be_a_renamed_part_gets_a_note() {
     assert!(resume().contains("app.log.1.old is appended as a file of its own"));
     assert_eq!(resume(), "");
 }
-
-#[test]
-fn too_few_descriptors_are_an_error_and_no_panic() {
-    let directory = tempfile::tempdir().unwrap();
-    let successes = Vec::from_iter((10..32).map(|limit| {
-        let script = format!(r#"ulimit -n {limit} && exec "$0" append "$1" --engine native"#);
-        let mut command = Command::new("sh");
-        command.args(["-c", &script, env!("CARGO_BIN_EXE_proglog")]);
-        let output = command.arg(directory.path().join(limit.to_string()));
-        let output = output.output().unwrap();
-        assert!(!stderr(&output).contains("panicked"), "{limit}: {output:?}");
-        output.status.success()
-    }));
-    assert!(!successes[0] && successes[successes.len() - 1]);
-}

@@ -270,3 +270,20 @@ fn an_engine_that_cannot_start_names_the_one_that_can() {
     let output = append("native");
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
 }
+
+#[test]
+fn too_few_descriptors_are_an_error_and_no_panic() {
+    let directory = tempdir().unwrap();
+    let succeeds = |limit: u32, words: &str| {
+        let script = format!(r#"ulimit -n {limit} && exec "$0" {words} "$1" --engine native"#);
+        let mut command = Command::new("sh");
+        command.args(["-c", &script, env!("CARGO_BIN_EXE_proglog")]);
+        let output = command.arg(directory.path().join(limit.to_string()));
+        let output = output.output().unwrap();
+        assert!(!stderr(&output).contains("panicked"), "{limit}: {output:?}");
+        output.status.success()
+    };
+    let successes = Vec::from_iter((10..32).map(|limit| succeeds(limit, "append")));
+    assert!(!successes[0] && successes[successes.len() - 1]);
+    assert!(!(4..9).any(|limit| succeeds(limit, "serve --listen 127.0.0.1:0 --dir")));
+}

@@ -47,7 +47,7 @@ use crate::cli::{
     open::{engine::EngineArgs, open_to_serve},
     options::{StorageArgs, parse_bytes, parse_duration},
     output::note,
-    signals::{Hangups, Signals},
+    signals::{Hangups, Signals, build_runtime},
     stderr,
     text::visible,
 };
@@ -214,7 +214,7 @@ pub(crate) struct Serve {
 impl Serve {
     pub(crate) fn run(&self) -> Done {
         let runtime = log_without_waiting(self.log_format, self.log_level)
-            .and_then(|()| Builder::new_multi_thread().enable_all().build())
+            .and_then(|()| build_runtime(Builder::new_multi_thread().enable_all()))
             .map_err(|error| Failure::new("io", format!("could not start threads: {error}")))?;
         let done = runtime.block_on(self.serve());
         // Do not wait for blocking tasks: any that still run at this point are stuck.
