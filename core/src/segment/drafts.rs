@@ -11,7 +11,7 @@ use crate::{
     format::{Check, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
 };
 
-/// Buffered drafts up to this size share large, aligned writes, which cost the kernel less than the copy costs.
+/// Buffered drafts up to this size share large, aligned writes, which save the kernel more than the copy costs.
 const BUFFERED_BYTES_MAX: usize = 128 << 10;
 
 /// Records that are encoded into one buffer for [`Log::append_drafts`](crate::Log::append_drafts). The buffer can be

@@ -44,9 +44,8 @@ pub(super) struct GuestOpener {
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;
 /// If a batch's values total at least this many bytes, the host encodes the frames and the guest writes them verbatim.
-/// For a smaller batch, asking the guest for its next offset costs more than that saves.
 const VERBATIM_BYTES_MIN: usize = 16 << 10;
-/// Replaces `VERBATIM_BYTES_MIN` for a batch that is synced at once, and so gains nothing from the guest's buffer.
+/// Replaces `VERBATIM_BYTES_MIN` for a batch that is synced at once.
 const SYNCED_VERBATIM_BYTES_MIN: usize = 1 << 10;
 /// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
 /// directory.
