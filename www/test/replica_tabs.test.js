@@ -29,7 +29,8 @@ after(async () => {
 afterEach(() => site.closePages());
 
 /**
- * Opens a replica in a page. Updates the page's globals `replicas[stream]`, `shown[stream]` (its values) and `workers`.
+ * Opens a replica in a page. Updates the page's globals `replicas[stream]`, `shown[stream]` (its values), `workers` (all
+ * that were started, spares too) and `used` (those that were told to open the log).
  *
  * @param {Page} page
  * @param {string} stream
@@ -40,8 +41,15 @@ function open(page, stream, options, host = server) {
   const script = async (/** @type {any} */ { url, stream, rebases, ...options }) => {
     const [path, all] = ["/src/replica.js", /** @type {any} */ (globalThis)];
     const { Device, Replica } = await import(path);
-    Object.assign(all, { Device, Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [] });
-    const worker = () => all.workers[all.workers.push(new Worker(all.script ?? "/src/replica/worker.js", { type: "module" })) - 1];
+    Object.assign(all, { Device, Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [], used: all.used ?? [] });
+    class Noted extends Worker {
+      /** @override @param {any} message @param {any} [transfer] */
+      postMessage(message, transfer) {
+        if (message.call === "open") all.used.push(this);
+        super.postMessage(message, transfer);
+      }
+    }
+    const worker = () => all.workers[all.workers.push(new Noted(all.script ?? "/src/replica/worker.js", { type: "module" })) - 1];
     const rebase = (/** @type {any[]} */ pending) => pending.map((entry) => ({ ...entry, value: `${entry.value} rebased` }));
     const replica = (all.replicas[stream] = await Replica.open(url, { create: true, worker, ...options, ...(rebases && { rebase }) }));
     const add = (/** @type {string[]} */ list, /** @type {any} */ { value, isPending }) => [...list, isPending ? `${value}?` : value];
@@ -94,7 +102,7 @@ test("tabs share one copy, and the leader syncs the replicas of another tab, and
   await run(second, "replicas.own.append('mine')");
   await fetch(`${server.url}v1/stream/own`, { method: "PUT", headers: { "content-type": "application/json" }, body: '["theirs"]' });
   await run(second, "Promise.all(Object.values(replicas).map((replica) => (replica.connect(), replica.settled())))");
-  assert.deepEqual([await messages("own"), await run(second, "[shown.own, workers.length]")], [["theirs", "mine rebased"], [["theirs", "mine rebased"], 1]]);
+  assert.deepEqual([await messages("own"), await run(second, "[shown.own, used.length]")], [["theirs", "mine rebased"], [["theirs", "mine rebased"], 1]]);
   await becomes(() => run(first, "[shown.shared, replicas.shared.status.state]"), [["offline"], "live"]);
   // Two tabs follow two streams, and the server has one reader per stream.
   const readers = async () => (await (await fetch(`${server.url}v1/streams`)).json()).streams.map((/** @type {any} */ { waiting }) => waiting);
@@ -116,7 +124,7 @@ test("when workers are killed and the leader's tab is closed, each record arrive
     const n = await run(second, "n");
     await becomes(() => run(second, `n > ${n + 5}`), true);
   };
-  for (const end of [() => run(first, "workers.at(-1).terminate()"), () => run(second, "workers.at(-1).terminate()"), () => first.close()]) {
+  for (const end of [() => run(first, "used.at(-1).terminate()"), () => run(second, "used.at(-1).terminate()"), () => first.close()]) {
     await goesOn();
     await end();
   }
@@ -136,7 +144,7 @@ test("a worker that ends before it has started is replaced, and so is a spare th
   await open(second, "unstarted", { user: "unstarted" });
   await first.close();
   await run(second, "replicas.unstarted.append('one')");
-  await becomes(() => run(second, "workers.length"), 3);
+  await becomes(() => run(second, "workers.length >= 3"), true);
   await run(second, "workers.reverse().forEach((worker) => worker.terminate())");
   await run(second, "replicas.unstarted.append('two')");
   await becomes(() => messages("unstarted"), ["one", "two"]);
