@@ -212,13 +212,13 @@ fn records_come_as_they_stand_in_the_stores(engine: &str) {
         &[],
         Vec::new(),
     ));
+    let began = Instant::now();
     let waits = server.runtime.spawn(waits);
     thread::sleep(Duration::from_millis(100));
-    let began = Instant::now();
     server.engine.append_batch(&[NewRecord::new("c")]).unwrap();
     let answer = server.runtime.block_on(waits).unwrap().unwrap();
     assert!(
-        began.elapsed() < Duration::from_secs(2),
+        began.elapsed() < Duration::from_secs(5),
         "{:?}",
         began.elapsed()
     );

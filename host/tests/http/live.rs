@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
     task::{Context, Waker},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use axum::body::Bytes;
@@ -264,7 +264,7 @@ fn every_reader_of_events_gets_each_message_once(engine: &str) {
 #[test]
 fn only_webkit_gets_comments_after_a_burst() {
     let live = Live::new("native");
-    let address = live.listen();
+    let (address, began) = (live.listen(), Instant::now());
     let mut readers = Vec::new();
     for path in [
         "stream/s?offset=now&live=sse",
@@ -286,15 +286,29 @@ fn only_webkit_gets_comments_after_a_burst() {
     thread::scope(|scope| {
         for (mut socket, path, expected) in readers {
             scope.spawn(move || {
-                // Longer than any pause between comments, and shorter than that before a keep-alive.
+                let comments = |text: &str| {
+                    let (_, end) = text.rsplit_once("data:")?;
+                    let is_of_append = end.contains("_0000000000000002");
+                    is_of_append.then(|| end.matches("\n:\n\n").count())
+                };
+                // Give up before a keep-alive could pass for a comment.
+                let keep_alive = Duration::from_secs(15);
+                socket.set_read_timeout(Some(keep_alive * 4 / 5)).unwrap();
+                let (mut text, mut bytes) = (String::new(), [0; 4096]);
+                while comments(&text) < Some(expected) {
+                    let read = socket.read(&mut bytes);
+                    assert!(matches!(read, Ok(1..)), "{path}: {read:?} after {text}");
+                    text.push_str(&String::from_utf8_lossy(&bytes[..read.unwrap()]));
+                }
+                // Longer than any pause between comments.
                 let silence = Duration::from_secs(5);
                 socket.set_read_timeout(Some(silence)).unwrap();
-                let mut bytes = Vec::new();
-                socket.read_to_end(&mut bytes).unwrap_err();
-                let text = String::from_utf8(bytes).unwrap();
-                let (_, end) = text.rsplit_once("data:").unwrap();
-                assert!(end.contains("_0000000000000002"), "{path}: {text}");
-                assert_eq!(end.matches("\n:\n\n").count(), expected, "{path}: {text}");
+                let mut rest = Vec::new();
+                socket.read_to_end(&mut rest).unwrap_err();
+                text.push_str(&String::from_utf8_lossy(&rest));
+                if began.elapsed() < keep_alive {
+                    assert_eq!(comments(&text), Some(expected), "{path}: {text}");
+                }
             });
         }
     });

@@ -34,6 +34,14 @@ impl Postgres {
         );
     }
 
+    /// Forgets the outages if all are short. A server that stalls for some seconds notes one.
+    pub(super) fn forget_stalls(&self) {
+        self.sql(
+            "UPDATE proglog.presence SET outage_ends_ms = '{}', outage_lengths_ms = '{}'
+            WHERE 3600000 > ALL (outage_lengths_ms)",
+        );
+    }
+
     /// Waits until all clients have disconnected, then returns the numbers of rows read and transactions committed.
     fn work_done(&self) -> [u64; 2] {
         let clients = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND usename = 'app'";
@@ -249,9 +257,10 @@ fn a_stop_of_all_servers_postpones_expiry_but_a_restart_or_a_command_does_not() 
             201
         );
         drop(server);
+        postgres.forget_stalls();
         postgres.age();
     };
-    let outages = "SELECT unnest(outage_lengths_ms) / 3600000 FROM proglog.presence";
+    let outages = "SELECT length_ms / 3600000 FROM proglog.presence, unnest(outage_lengths_ms) length_ms WHERE length_ms >= 3600000";
     create(start());
     // Stand in for another server, which has rested for two hours.
     postgres.sql(

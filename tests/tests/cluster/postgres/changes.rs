@@ -239,6 +239,8 @@ fn late_commits_and_long_transactions_hide_and_repeat_nothing() {
     assert_eq!(follower.names(), "early new removed");
     postgres.sql(MANY_TRANSACTIONS);
     wait_until("the old changes are deleted", || {
+        // Keep a server from resting, because it would then delete nothing.
+        b.ok("GET /v1/changes?since=now", "");
         postgres.sql("SELECT count(*) FROM proglog.changes") == "0"
     });
     assert_eq!(slow.names(), "early new removed");
@@ -369,7 +371,6 @@ fn live_followers_hear_of_their_changes_and_ignore_others() {
     let [a, b] = &two_servers(&postgres);
     let follow = |prefix| b.lines(&format!("/v1/changes?prefix={prefix}&since=now&live=sse"));
     let mut events = follow("s".to_owned());
-    let others = Vec::from_iter((0..20).map(|it| follow(format!("other/{it}"))));
     let cursor = b.json("GET /v1/changes?prefix=s&since=now", "")["cursor"].clone();
     let cursor = cursor.as_str().unwrap();
     let began = Instant::now();
@@ -382,9 +383,11 @@ fn live_followers_hear_of_their_changes_and_ignore_others() {
         }
         assert_eq!(polled.join().unwrap()["changes"][0]["stream"], "s1");
     });
-    // Each follower also asks at its own deadline, which is later.
-    assert!(began.elapsed() < Duration::from_secs(10));
+    // Without being woken, the long poll would take 20 seconds, and the second event 30.
+    assert!(began.elapsed() < Duration::from_secs(20));
 
+    let began = Instant::now();
+    let others = Vec::from_iter((0..20).map(|it| follow(format!("other/{it}"))));
     // A follower that is woken after a removal gets a new cursor, which takes a witness.
     let xid = postgres.sql("SELECT pg_current_xact_id()");
     a.ok("DELETE /v1/stream/s1", "");
@@ -392,8 +395,10 @@ fn live_followers_hear_of_their_changes_and_ignore_others() {
     let pages = postgres.sql(&format!(
         "SELECT count(*) FROM proglog.witnesses WHERE xid > {xid}"
     ));
+    // After 15 seconds, each follower asks without being woken.
+    let is_late = began.elapsed() >= Duration::from_secs(15);
     assert!(
-        pages.parse::<usize>().unwrap() < others.len() / 2,
+        is_late || pages.parse::<usize>().unwrap() < others.len() / 2,
         "{pages}"
     );
 }

@@ -158,7 +158,8 @@ fn an_idle_server_lets_the_database_sleep_until_something_is_due() {
     wait_for_rest(&relay, &server);
     // Other servers must not take the rest for an outage.
     let presence = "SELECT until_ms - seen_ms > 3600000 FROM proglog.presence";
-    assert_eq!(postgres.sql(presence), "t");
+    wait_until("the rest is noted", || postgres.sql(presence) == "t");
+    postgres.forget_stalls();
     let connections = "SELECT count(*) <= 1 FROM pg_stat_activity WHERE application_name = 'proglog' AND datname = current_database()";
     wait_until("only one connection is left", || {
         postgres.sql(connections) == "t"
