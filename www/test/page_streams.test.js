@@ -243,7 +243,8 @@ test("a page that is shown again is current without waiting for a timer or for i
   await startServer(NATIVE);
   await send("PUT", "stream/a", "[0]");
   await context.clock.install();
-  await newTab("#/streams/a");
+  // Wait for the list's long poll. If an earlier request of the list died, it would never ask for changes again.
+  await Promise.all([newTab("#/streams/a"), context.waitForEvent("request", (it) => it.url().includes("live=long-poll"))]);
   await becomes(values, ["0"]);
   let isDead = true;
   await page.route(/\/v1\/(?!follow)/, (route) => (isDead ? undefined : route.continue()));

@@ -201,14 +201,16 @@ test(`a new device opens ${NOTES} notes offline, and a start after 10 changes co
     const sinceMs = Date.now();
     await run(page, `(globalThis.device = await Device.open({ user: "kept", worker, keep: "${urlOf("kept/")}" }), await device.settled(), device.close())`);
     const [requests, flushes] = await run(page, "[counts.fetch, counts.flush]");
-    t.diagnostic(`${requests} requests and ${flushes} flushes in ${Date.now() - sinceMs} ms`);
+    const seconds = (Date.now() - sinceMs) / 1000;
+    t.diagnostic(`${requests} requests and ${flushes} flushes in ${seconds} s`);
     await page.close();
-    return { requests, flushes };
+    return { requests, flushes, seconds };
   };
   await visit();
   for (let n = 0; n < 10; n++) await put("POST", n, "more");
-  const { requests, flushes } = await visit();
-  assert.ok(requests <= 20 && flushes <= 300, `${requests} requests and ${flushes} flushes`);
+  const { requests, flushes, seconds } = await visit();
+  // Each second can add a request: a slow one is repeated, or restarted without a finished stream.
+  assert.ok(requests <= 20 + seconds && flushes <= 300, `${requests} requests and ${flushes} flushes in ${seconds} s`);
 
   const page = await newTab();
   await run(page, "open('kept/0', { user: 'kept', online: false })");

@@ -731,7 +731,10 @@ test("it downloads the records that the server had removed, if a restore brings 
   await backUp();
   await summarize("returned");
   let connections = 0;
-  intercept(t, async (url) => (url.endsWith("/follow") && ++connections === 2 ? restore().then(() => undefined) : undefined));
+  /** @type {Promise<undefined> | undefined} */
+  let restored;
+  // Hold back later requests too, because one without an answer is repeated after a second.
+  intercept(t, (url) => (url.endsWith("/follow") && ++connections >= 2 ? (restored ??= restore().then(() => undefined)) : undefined));
   await sync(replica);
   assert.deepEqual(replica.shown, ["first", "a", "b"]);
 });

@@ -63,8 +63,9 @@ const run = (page, expression) => page.evaluate(`(async () => ${expression})()`)
 
 /** Waits until `get()` equals `expected`. @param {() => Promise<unknown>} get @param {unknown} expected */
 async function becomes(get, expected) {
-  for (const end = Date.now() + 120_000; Date.now() < end && JSON.stringify(await get()) !== JSON.stringify(expected); ) await sleep(20);
-  assert.deepEqual(await get(), expected);
+  let found = await get();
+  for (const end = Date.now() + 120_000; Date.now() < end && JSON.stringify(found) !== JSON.stringify(expected); found = await get()) await sleep(20);
+  assert.deepEqual(found, expected);
 }
 
 const messages = async (/** @type {string} */ stream) => (await fetch(`${server.url}v1/stream/${stream}?offset=-1`)).json();
@@ -143,8 +144,9 @@ test("a worker that ends before it has started is replaced, and so is a spare th
   await run(second, `void Object.defineProperty(document, "visibilityState", { value: "hidden" })`);
   await open(second, "unstarted", { user: "unstarted" });
   await first.close();
-  await run(second, "replicas.unstarted.append('one')");
+  // Wait for the replacement and its spare first, because an append waits only 10 s for a leader that is gone.
   await becomes(() => run(second, "workers.length >= 3"), true);
+  await run(second, "replicas.unstarted.append('one')");
   await run(second, "workers.reverse().forEach((worker) => worker.terminate())");
   await run(second, "replicas.unstarted.append('two')");
   await becomes(() => messages("unstarted"), ["one", "two"]);
