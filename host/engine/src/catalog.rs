@@ -65,6 +65,11 @@ pub trait Catalog: Sync {
     fn removed(&self, _name: &str) -> Result<Option<RemovedName>> {
         Ok(None)
     }
+    /// Returns an upper bound on the [`Keys::life`] of the removed streams called `name`, so that a joined server can
+    /// give their successor a higher one.
+    fn removed_life(&self, name: &str) -> Result<u64> {
+        Ok(self.removed(name)?.map_or(0, |it| it.life))
+    }
     /// Erases the leftovers of abandoned creations and removals. May be slow.
     fn erase_abandoned(&self) -> Result<()>;
     /// Returns the recent times at which the streams became available again, oldest first.

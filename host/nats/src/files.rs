@@ -20,6 +20,8 @@ use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
+/// The file with the highest life number of all streams that joined servers have erased, as (log, file).
+pub(super) const REMOVED_LIFE: (&str, &str) = ("///", "life");
 /// A dummy file, as (log, file). [`Files::confirm`] writes it to prove that a read was not stale.
 const CONFIRMATION: (&str, &str) = ("//", "read");
 /// How many changed files are read one by one before a consumer fetches the rest in bulk.

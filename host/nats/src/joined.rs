@@ -17,7 +17,7 @@ use std::{
 
 use proglog::{Durability, Frame, Options};
 use proglog_engine::{
-    catalog::Catalog,
+    catalog::{Catalog, Keys},
     home::{JoinedHome, Wake, Watching},
     joined::{is_lost_race, lost_race},
 };
@@ -28,7 +28,7 @@ use crate::{
     Result, STREAMS,
     block::Head,
     claim::Claim,
-    files::{Files, OWNER},
+    files::{Files, OWNER, REMOVED_LIFE},
     jet_stream::JetStream,
     lock, random,
 };
@@ -119,6 +119,23 @@ impl Joined {
         let owner = self.files().read(OWNER.0, OWNER.1)?.unwrap_or_default();
         let era = String::from_utf8_lossy(&owner);
         Ok(era.strip_prefix(JOINED).and_then(|it| it.parse().ok()))
+    }
+
+    /// Raises [`REMOVED_LIFE`] to the latest life of this home's stream.
+    fn note_removed_life(&self) -> Result<()> {
+        let (log, file) = REMOVED_LIFE;
+        let life = (self.read(CONFIG_FILE)?).map_or(0, |it| Keys::of(&it).life);
+        // Each lost race means that another server has raised the number, so this loop ends soon.
+        loop {
+            let version = self.files().version(log)?;
+            if self.removed_life("")? >= life {
+                return Ok(());
+            }
+            match (self.files()).write_if(log, file, life.to_string().as_bytes(), version) {
+                Err(error) if is_lost_race(&error) => {}
+                written => return written.map(drop),
+            }
+        }
     }
 
     /// Writes [`DISCARDED`] to `stream.json` if the files are still at `version`. Returns the new version.
@@ -359,7 +376,8 @@ impl JoinedHome for Joined {
     }
 
     fn erase_if(&self, version: u64) -> Result<()> {
-        let lease = match self.take_lease(version) {
+        let noted = self.note_removed_life();
+        let lease = match noted.and_then(|()| self.take_lease(version)) {
             // On a full cluster, delete without the lease: deletion frees space, and no creation can succeed meanwhile.
             Err(error) if error.kind() == ErrorKind::Full => version,
             lease => lease?,

@@ -33,6 +33,7 @@ on_each_store!(plain:
     all_servers_know_the_redacted_offsets_of_a_mirrored_stream,
     a_server_without_the_earlier_parts_of_a_batch_says_that_another_may_have_them,
     a_restored_stream_refuses_the_cursors_that_it_has_lost,
+    a_successor_has_a_higher_life_although_its_server_never_saw_the_stream,
 );
 on_each_store!(deaf:
     a_reader_that_hears_nothing_still_gets_the_append,
@@ -394,6 +395,27 @@ fn a_restored_stream_refuses_the_cursors_that_it_has_lost(store: &dyn Store) {
     assert_eq!(b.status(&format!("GET /v1/stream/s?offset={lost}")), 409);
 }
 
+fn a_successor_has_a_higher_life_although_its_server_never_saw_the_stream(store: &dyn Store) {
+    let [old] = join(store, "");
+    old.ok("PUT /v1/stream/s", "1");
+    let directory = tempfile::tempdir().unwrap();
+    succeeds(mirror(store, directory.path(), "--from", "shop"));
+    // Lives run ahead of the clock after a burst of creations, or if another server's clock is ahead.
+    let file = directory.path().join("streams/s/stream.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    config["lives"]["begun"][0]["number"] = json!(500_000_000_000_u64);
+    fs::write(&file, config.to_string()).unwrap();
+    succeeds(mirror(store, directory.path(), "--to", "copy"));
+    let a = serve(store, "--dir copy --join");
+    a.ok("POST /v1/stream/s", "2");
+    let removed = a.end("s").unwrap();
+    a.ok("DELETE /v1/stream/s", "");
+    let b = serve(store, "--dir copy --join");
+    b.ok("PUT /v1/stream/s", "[3,4]");
+    let successor = b.end("s").unwrap();
+    assert!(successor > removed, "{successor} after {removed}");
+}
+
 #[test]
 fn a_creation_takes_a_few_requests() {
     let nodes = Nodes::start(1, SYNCED);
@@ -406,7 +428,7 @@ fn a_creation_takes_a_few_requests() {
     let background = 100 + 8 * (2 + began.elapsed().as_secs());
     // Each creation also makes three publishes, which are not counted here.
     let calls = observer.subjects().len() as u64;
-    assert!(calls <= 3 * 100 + background, "{calls}");
+    assert!(calls <= 4 * 100 + background, "{calls}");
 }
 
 #[test]

@@ -80,6 +80,7 @@ fn planted_bugs_are_caught() {
         (Bug::DeniesStoredChange, history::REPEATED_CHANGE),
         (Bug::KeepsEra, history::WRONG_READ),
         (Bug::KeepsLease, history::UNASKED_CHANGE),
+        (Bug::ForgetsLives, history::WRONG_READ),
         (Bug::HidesAppends, follower::WRONG_COPY),
         (Bug::KeepsCursor, follower::WRONG_COPY),
     ] {

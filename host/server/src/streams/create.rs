@@ -332,12 +332,7 @@ impl Streams {
             }
             inherited_part = inherit(&mut config, source, from)?;
         }
-        let life = self.settings.clock.next_life(config.lives.latest());
-        if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
-            fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
-        }
-        config.lives.begin(life, config.own_start());
-        let mut bounds = first_bounds(&config, create.messages.count(), create.is_closed);
+        let first_count = create.messages.count();
         let requests = [
             inherited_part,
             first_request(create.messages, create.is_closed),
@@ -357,12 +352,10 @@ impl Streams {
                 .map(|_| self.named().set_building(name, id))
         };
         set_building(Some(config.id));
-        let filled = self.fill(
-            &unfinished,
-            &config,
-            source.as_deref().zip(edition),
-            &requests,
-        );
+        let filled = self.begin_first_life(&mut config).and_then(|()| {
+            let source = source.as_deref().zip(edition);
+            self.fill(&unfinished, &config, source, &requests)
+        });
         let built = filled
             .inspect_err(|_| _ = set_building(None))
             .and_then(|end| {
@@ -388,6 +381,7 @@ impl Streams {
             self.removed_files.adopt(&unfinished);
         }
         let end = built?;
+        let mut bounds = first_bounds(&config, first_count, create.is_closed);
         let stream = Stream::new(config, home, &self.settings, Origin::New, (usage, None));
         if let Some(end) = end {
             (bounds.next, bounds.bytes, bounds.revision) =
@@ -396,6 +390,19 @@ impl Streams {
             stream.log().assume(bounds);
         }
         Ok(stream)
+    }
+
+    /// Begins a new stream's own first life. The caller must hold the name, so that all its earlier streams are removed.
+    fn begin_first_life(&self, config: &mut Config) -> Outcome<()> {
+        // Another server may have removed a stream that this one has never seen.
+        let removed = (self.home().joined()).map(|it| it.catalog().removed_life(&config.name));
+        let after = config.lives.latest().max(removed.unwrap_or(Ok(0))?);
+        let life = self.settings.clock.next_life(after);
+        if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
+            fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
+        }
+        config.lives.begin(life, config.own_start());
+        Ok(())
     }
 
     /// Writes a new stream's files. Returns the end of its log, unless an engine has written that.

@@ -8,7 +8,7 @@ use proglog_engine::{
 };
 
 use super::{database::Database, home::MemoryHome};
-use crate::Result;
+use crate::{Result, lock};
 
 impl MemoryHome {
     pub(super) fn entries(&self, database: &Database) -> impl Iterator<Item = Entry> {
@@ -77,6 +77,12 @@ impl Catalog for MemoryHome {
             }
             Ok(())
         })
+    }
+
+    /// Is no statement of its own: the caller's lease on the name keeps other servers from changing what it needs.
+    fn removed_life(&self, _: &str) -> Result<u64> {
+        let database = lock(&self.connection.database);
+        Ok(database.rows.get("").map_or(0, |it| it.removed_life))
     }
 
     fn erase_abandoned(&self) -> Result<()> {

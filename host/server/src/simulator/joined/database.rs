@@ -29,6 +29,8 @@ pub(super) enum Bug {
     HidesAppends,
     /// A cursor of changes stays usable after lost commits.
     KeepsCursor,
+    /// The lives of removed streams are not remembered.
+    ForgetsLives,
 }
 
 /// A log with its files. See `proglog.logs` in host/postgres.
@@ -55,6 +57,8 @@ pub(super) struct Row {
     pub(super) check_ms: Option<u64>,
     /// In the row of the log at `/`: the name and the era of each change of a stream.
     pub(super) changes: Arc<Vec<(String, u64)>>,
+    /// In the row of the log at `/`: the highest life of an erased stream.
+    pub(super) removed_life: u64,
 }
 
 #[derive(Clone)]
@@ -120,6 +124,15 @@ impl Database {
         };
         row.edition.era = self.era;
         self.rows.entry(name.to_owned()).or_insert(row).id == id
+    }
+
+    pub(super) fn erase(&mut self, name: &str) {
+        let keys = self.rows.remove(name).and_then(|it| it.keys);
+        if let Some((keys, root)) = keys.zip(self.rows.get_mut(""))
+            && self.bug != Some(Bug::ForgetsLives)
+        {
+            root.removed_life = root.removed_life.max(keys.life);
+        }
     }
 
     pub(super) fn log(&mut self, id: u64) -> Result<&mut Row> {

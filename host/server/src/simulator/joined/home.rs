@@ -134,7 +134,10 @@ impl MemoryHome {
     pub(super) fn erase_where(&self, condition: impl FnOnce(&Row) -> bool) -> Result<bool> {
         self.connection.commit("erase", |it| {
             let is_met = it.rows.get(&self.name).is_some_and(condition);
-            Ok(is_met && it.rows.remove(&self.name).is_some())
+            if is_met {
+                it.erase(&self.name);
+            }
+            Ok(is_met)
         })
     }
 

@@ -35,9 +35,8 @@ use crate::{
     },
 };
 
-/// The time that each statement takes: one tick of the clock that numbers lives. With less, two servers can give the
-/// same life to a deleted stream and to its successor.
-const STATEMENT_MS: u64 = 10;
+/// The time that each statement takes, for even and for odd seeds. With 0, lives run ahead of the clock that numbers them.
+const STATEMENT_MS: [u64; 2] = [0, 10];
 /// A step with more statements than this is taken to be endless.
 const STATEMENTS_MAX: u32 = 1500;
 /// Long enough for a server to evict its unused streams.
@@ -51,6 +50,7 @@ thread_local! {
 pub(super) struct Run {
     this: Weak<Self>,
     database: Arc<Mutex<Database>>,
+    statement_ms: u64,
     /// Each is locked while it runs a step.
     servers: [Mutex<Option<Server>>; 2],
     script: Mutex<Script>,
@@ -104,6 +104,7 @@ impl Run {
                 bug,
                 ..Database::default()
             })),
+            statement_ms: STATEMENT_MS[usize::from(seed % 2 == 1)],
             servers: Default::default(),
             script: Mutex::new(Script {
                 random: Rng::with_seed(!seed),
@@ -302,7 +303,7 @@ impl Run {
 
 impl Observer for Run {
     fn before(&self, server: usize, statement: &'static str, is_commit: bool) -> Fate {
-        lock(&self.database).now_ms += STATEMENT_MS;
+        lock(&self.database).now_ms += self.statement_ms;
         // Faults matter most around commits, and while the outcome of one is in doubt.
         let weight = match statement {
             "fence" => 10,
