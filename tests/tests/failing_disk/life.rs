@@ -1,12 +1,14 @@
 //! Runs a log through a series of steps, on a machine whose disk may fail in one of them.
 
+use std::{thread, time::Duration};
+
 use fastrand::Rng;
 
 use crate::{
     disk::{Counts, Fault},
     held::Held,
     machine::Machine,
-    process::{Found, LogProcess, Seen, Task},
+    process::{Found, LogProcess, SMALL_SEGMENT_BYTES, Seen, Task},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +21,8 @@ enum Step {
     AppendBatch(u64),
     /// Appends this number of records, then syncs them together.
     AppendThenSync(u64),
+    /// Appends about 8 MB without a sync, slowly enough that the engine writes them to the disk in the background.
+    Flow,
     Compact,
     /// Removes about half of the records.
     TruncateBefore,
@@ -31,8 +35,18 @@ enum Step {
     CutPower,
 }
 
-/// Segments are so small that most steps with several records start a new segment.
-const STEPS: [Step; 24] = [
+/// The steps of a run, and the size of its segments.
+#[derive(Clone, Copy)]
+pub(crate) struct Plan(&'static [Step], u64);
+
+pub(crate) const SMALL: Plan = Plan(&SMALL_STEPS, SMALL_SEGMENT_BYTES);
+/// The disk fails in the background, where no caller gets the error.
+pub(crate) const STEADY: Plan = Plan(
+    &[Step::Open, Step::Flow, Step::Kill, Step::Open, Step::Flow],
+    6 << 20,
+);
+
+const SMALL_STEPS: [Step; 24] = [
     Step::Open,
     Step::Append(3),
     Step::AppendBatch(5),
@@ -68,6 +82,7 @@ pub(crate) struct Life<'a> {
     machine: &'a mut Machine,
     process: Option<LogProcess>,
     native: bool,
+    plan: Plan,
     held: Held,
     /// The number of the next record.
     number: u64,
@@ -82,12 +97,13 @@ pub(crate) struct Life<'a> {
 
 impl<'a> Life<'a> {
     /// Starts the machine with an empty file system. `seed` decides the random choices, such as the last step.
-    pub(crate) fn new(machine: &'a mut Machine, native: bool, seed: u64) -> Self {
+    pub(crate) fn new(machine: &'a mut Machine, native: bool, plan: Plan, seed: u64) -> Self {
         machine.begin();
         Self {
             machine,
             process: None,
             native,
+            plan,
             held: Held::default(),
             number: 0,
             rng: Rng::with_seed(seed),
@@ -100,7 +116,7 @@ impl<'a> Life<'a> {
     /// Runs all steps without a fault. Returns the disk operation counts of each step.
     pub(crate) fn count(mut self) -> Result<Vec<Counts>, String> {
         let mut counts = Vec::new();
-        for step in STEPS {
+        for &step in self.plan.0 {
             self.machine.disk.take_counts();
             self.step(step).map_err(|e| self.tell(&e))?;
             let counted = self.machine.disk.take_counts();
@@ -122,21 +138,22 @@ impl<'a> Life<'a> {
     }
 
     fn live_and_end(&mut self, fault: Fault, at: usize) -> Result<(), String> {
-        STEPS[..at].iter().try_for_each(|&step| self.step(step))?;
+        let steps = self.plan.0;
+        steps[..at].iter().try_for_each(|&step| self.step(step))?;
         self.history.push(format!("{fault:?}"));
         self.machine.fail(fault);
         self.failures_left = FAILURES_MAX;
-        self.step(STEPS[at])?;
+        self.step(steps[at])?;
         self.heal();
         if !self.has_failed {
             self.failures_left = 0;
         }
-        let end = self.rng.usize(at..STEPS.len());
-        let mut rest = STEPS[at + 1..=end].iter();
+        let end = self.rng.usize(at..steps.len());
+        let mut rest = steps[at + 1..=end].iter();
         rest.try_for_each(|&step| self.step(step))?;
 
         self.history.push("The end".to_owned());
-        if matches!(STEPS[end], Step::Close | Step::Kill | Step::CutPower) {
+        if matches!(steps[end], Step::Close | Step::Kill | Step::CutPower) {
             self.open(None)?;
         }
         self.append(1, true)?;
@@ -161,6 +178,12 @@ impl<'a> Life<'a> {
             Step::AppendThenSync(records) => {
                 (0..records).try_for_each(|_| self.append(1, false))?;
                 self.perform(&Task::Sync)?;
+            }
+            Step::Flow => {
+                for _ in 0..36 {
+                    self.append(64, false)?;
+                    thread::sleep(Duration::from_millis(10));
+                }
             }
             Step::Compact => self.perform(&Task::Compact)?,
             Step::TruncateBefore => {
@@ -207,6 +230,7 @@ impl<'a> Life<'a> {
             directory: self.machine.directory(),
             native: self.native,
             to_write: true,
+            segment_bytes: self.plan.1,
         };
         loop {
             if let Ok(seen) = self.try_to(&task) {

@@ -22,6 +22,8 @@ use serde::{Deserialize, Serialize};
 const PROCESS: &str = "PROGLOG_FAILING_DISK_PROCESS";
 /// The time limit for a task. No task should take nearly as long.
 const TASK_MAX: Duration = Duration::from_secs(60);
+/// So small that most steps with several records start a new segment.
+pub(crate) const SMALL_SEGMENT_BYTES: u64 = 24_000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Task {
@@ -30,6 +32,7 @@ pub(crate) enum Task {
         directory: PathBuf,
         native: bool,
         to_write: bool,
+        segment_bytes: u64,
     },
     /// Appends the records with these numbers as a batch.
     Append {
@@ -188,6 +191,7 @@ fn perform(log: &mut Opened, task: &Task) -> proglog_host::Result<Seen> {
             directory,
             native,
             to_write,
+            segment_bytes,
         } => {
             *log = None;
             let engine = match native {
@@ -198,14 +202,14 @@ fn perform(log: &mut Opened, task: &Task) -> proglog_host::Result<Seen> {
                 true => Mode::Write,
                 false => Mode::Read,
             };
-            *log = Some(open(engine, directory, mode, options())?);
+            *log = Some(open(engine, directory, mode, options(*segment_bytes))?);
         }
         Task::Close => {
             log.take().expect("the log is open").close()?;
             return Ok(Seen::default());
         }
         Task::Repair { directory } => {
-            Log::repair(directory, options())?;
+            Log::repair(directory, options(SMALL_SEGMENT_BYTES))?;
             return Ok(Seen::default());
         }
         _ => {}
@@ -236,11 +240,11 @@ fn perform(log: &mut Opened, task: &Task) -> proglog_host::Result<Seen> {
     Ok(seen)
 }
 
-pub(crate) fn options() -> Options {
+pub(crate) fn options(segment_bytes: u64) -> Options {
     Options::new()
         .clock(Clock::NONE)
-        .segment_bytes_max(24_000)
-        .index_bytes_max(12 * 60)
+        .segment_bytes_max(segment_bytes)
+        .index_bytes_max(segment_bytes / 400 * 12)
 }
 
 fn append(log: &dyn Engine, numbers: &[u64], synced: bool) -> proglog_host::Result<()> {

@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     disk::{Counts, Fault, Operation},
-    life::Life,
+    life::{Life, SMALL, STEADY},
     machine::{FileSystem, Machine},
     streams::ServerLife,
 };
 
-/// The number of faults to try for each pair of file system and engine, with a log and with a server.
+/// The number of faults to try for each pair of file system and engine, with a log, with a steady load on it, and with
+/// a server.
 const LOG_ROUNDS: usize = 25;
+const STEADY_ROUNDS: usize = 3;
 const SERVER_ROUNDS: usize = 3;
 
 /// A fault, and the step in which it happens.
@@ -28,8 +30,25 @@ struct Case {
 pub(crate) fn of_log(kind: FileSystem, native: bool) -> Result<(), String> {
     search(
         (kind, native, LOG_ROUNDS),
-        |machine| Life::new(machine, native, 0).count(),
-        |machine, case| Life::new(machine, native, case.seed).live_with(case.fault, case.step),
+        |machine| Life::new(machine, native, SMALL, 0).count(),
+        |machine, case| {
+            Life::new(machine, native, SMALL, case.seed).live_with(case.fault, case.step)
+        },
+    )
+}
+
+pub(crate) fn of_steady_load(kind: FileSystem, native: bool) -> Result<(), String> {
+    search(
+        (kind, native, STEADY_ROUNDS),
+        |machine| {
+            let mut counts = Life::new(machine, native, STEADY, 0).count()?;
+            // Only the first flow gets faults: `of_log` has the other steps.
+            (counts[0], counts[3], counts[4]) = Default::default();
+            Ok(counts)
+        },
+        |machine, case| {
+            Life::new(machine, native, STEADY, case.seed).live_with(case.fault, case.step)
+        },
     )
 }
 

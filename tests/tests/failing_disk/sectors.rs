@@ -9,7 +9,7 @@ use proglog_tests::seeds;
 use crate::{
     disk::{PAGE_BYTES, Pages},
     machine::{FileSystem, Machine},
-    process::{Found, LogProcess, Seen, Task, options},
+    process::{Found, LogProcess, SMALL_SEGMENT_BYTES, Seen, Task, options},
 };
 
 /// The number of unreadable pages to try for each pair of file system and engine.
@@ -100,7 +100,7 @@ impl WrittenLog {
         }
         drop(process);
 
-        let log = Log::open_read_only(&directory, options()).unwrap();
+        let log = Log::open_read_only(&directory, options(SMALL_SEGMENT_BYTES)).unwrap();
         let places: Vec<_> = (0..RECORDS)
             .map(|offset| {
                 let place = log.locate(Offset(offset)).unwrap();
@@ -185,6 +185,7 @@ fn open(machine: &Machine, native: bool, to_write: bool) -> Task {
         directory: machine.directory(),
         native,
         to_write,
+        segment_bytes: SMALL_SEGMENT_BYTES,
     }
 }
 
