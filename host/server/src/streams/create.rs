@@ -394,10 +394,13 @@ impl Streams {
 
     /// Begins a new stream's own first life. The caller must hold the name, so that all its earlier streams are removed.
     fn begin_first_life(&self, config: &mut Config) -> Outcome<()> {
-        // Another server may have removed a stream that this one has never seen.
-        let removed = (self.home().joined()).map(|it| it.catalog().removed_life(&config.name));
-        let after = config.lives.latest().max(removed.unwrap_or(Ok(0))?);
-        let life = self.settings.clock.next_life(after);
+        let (clock, mut after) = (&self.settings.clock, config.lives.latest());
+        // Another server may have had a stream of this name, which is now removed or lost.
+        if let Some(joined) = self.home().joined() {
+            after = after.max(joined.catalog().removed_life(&config.name)?);
+            clock.note_era(joined.era());
+        }
+        let life = clock.next_life(after);
         if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
             fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
         }

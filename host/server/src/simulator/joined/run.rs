@@ -35,8 +35,10 @@ use crate::{
     },
 };
 
-/// The time that each statement takes, for even and for odd seeds. With 0, lives run ahead of the clock that numbers them.
-const STATEMENT_MS: [u64; 2] = [0, 10];
+/// The time that each statement takes: one tick of the clock that numbers lives.
+const STATEMENT_MS: u64 = 10;
+/// The time that passes when commits are lost.
+const FAILOVER_MS: u64 = SECOND_MS;
 /// A step with more statements than this is taken to be endless.
 const STATEMENTS_MAX: u32 = 1500;
 /// Long enough for a server to evict its unused streams.
@@ -50,7 +52,6 @@ thread_local! {
 pub(super) struct Run {
     this: Weak<Self>,
     database: Arc<Mutex<Database>>,
-    statement_ms: u64,
     /// Each is locked while it runs a step.
     servers: [Mutex<Option<Server>>; 2],
     script: Mutex<Script>,
@@ -65,6 +66,9 @@ struct Script {
     connections: [Option<Arc<Connection>>; 2],
     /// The stream that most requests go to.
     focus: &'static str,
+    /// Whether statements take no time, so that lives run ahead of the clock. Such a run has no forks: streams of two
+    /// names can then share a life, which a fork would bring to one name (see docs/limits.md).
+    is_burst: bool,
     requests: u32,
     statements: u32,
     /// Kills the server at this value of `statements`.
@@ -104,7 +108,6 @@ impl Run {
                 bug,
                 ..Database::default()
             })),
-            statement_ms: STATEMENT_MS[usize::from(seed % 2 == 1)],
             servers: Default::default(),
             script: Mutex::new(Script {
                 random: Rng::with_seed(!seed),
@@ -112,6 +115,7 @@ impl Run {
                 history: History::new(),
                 connections: Default::default(),
                 focus: NAMES[0],
+                is_burst: seed.is_multiple_of(4),
                 requests: 0,
                 statements: 0,
                 kill_at: None,
@@ -277,6 +281,7 @@ impl Run {
 
     fn lose_commits(&self, script: &mut Script) {
         let count = pick(&mut script.random, &[0, 1, 1, 2, 3, 5, 8, 13]);
+        lock(&self.database).now_ms += FAILOVER_MS;
         lock(&self.database).restore(script.history.lose(count));
         let left = format!("{:?}", script.history.streams());
         script.note(format_args!(
@@ -303,7 +308,6 @@ impl Run {
 
 impl Observer for Run {
     fn before(&self, server: usize, statement: &'static str, is_commit: bool) -> Fate {
-        lock(&self.database).now_ms += self.statement_ms;
         // Faults matter most around commits, and while the outcome of one is in doubt.
         let weight = match statement {
             "fence" => 10,
@@ -311,6 +315,9 @@ impl Observer for Run {
             _ => 1,
         };
         let mut script = self.script();
+        if !script.is_burst {
+            lock(&self.database).now_ms += STATEMENT_MS;
+        }
         let chances = script.chances;
         let happens =
             |script: &mut Script, chance: u32| script.random.u32(..1000) < chance * weight;
@@ -403,7 +410,7 @@ impl Script {
             68..76 => Action::Delete,
             76..83 => Action::Cut(offset.max(1)),
             83..92 => Action::Redact(offset),
-            92..96 if source != name => {
+            92..96 if source != name && !self.is_burst => {
                 let at = self
                     .bookmark(source)
                     .filter(|_| one_in(&mut self.random, 3));
