@@ -158,11 +158,12 @@ fn producers_stay_within_the_budget_and_reads_load_none(engine: &str) {
     site.create("s", &[], "");
     (0..4000)
         .for_each(|it| assert_eq!(site.produce("s?durability=buffered", &id(it), 0, "1"), 200));
-    for name in &names {
-        site.create(name, &[], "");
-        site.copy(&site.url("s"), &site.url(name), &[]);
-    }
+    names.iter().for_each(|it| site.create(it, &[], ""));
     site.stop();
+    // Copy without the server, which would take a request for each record.
+    for name in &names {
+        site.copy(&site.file("s", ""), &site.file(name, ""), &[]);
+    }
     site.start();
     // All these producers take over 30 MiB.
     let before = memory_mib(&site, "RssAnon");
