@@ -7,7 +7,7 @@ import { count, counted, duration, reason, size } from "./text.js";
 
 /** @typedef {import("./browser.js").BrowserLog} BrowserLog */
 
-/** The worker is killed after appending for a random time in this range. */
+/** The worker is killed a random time in this range after the first acknowledgement. */
 const SENT_MS_MIN = 100;
 const SENT_MS_MAX = 400;
 const SENT_AT_ONCE = 8;
@@ -55,11 +55,14 @@ export class PowerCutDemo {
     const acknowledged = new Map();
     let isSending = true;
     let sent = 0;
+    let onAcknowledged = () => {};
+    const first = new Promise((resolve) => (onAcknowledged = () => resolve(undefined)));
     const send = async () => {
       while (isSending) {
         const value = `record ${++sent} of ${run}, appended while the plug is pulled ${"·".repeat(sent % 40)}`;
         try {
           acknowledged.set(await log.appendEach([{ value: toBytes(value) }], "synced"), value);
+          onAcknowledged();
         } catch (error) {
           if (isSending) throw error;
         }
@@ -68,7 +71,7 @@ export class PowerCutDemo {
     const sending = Promise.all(Array.from({ length: SENT_AT_ONCE }, send));
     // Race the delay against the appends, so that a failed append is reported at once.
     const ms = SENT_MS_MIN + Math.random() * (SENT_MS_MAX - SENT_MS_MIN);
-    await Promise.race([sending, pause(ms)]);
+    await Promise.race([sending, first.then(() => pause(ms))]);
     isSending = false;
     const killed = performance.now();
     log.kill();
