@@ -152,7 +152,8 @@ async function tryChat(t, language) {
   }
 
   await t.test("a finished answer's pieces expire, and an answer whose backend has died stays as far as it came", async () => {
-    await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 6, ttlSeconds: 6 });
+    // The backend answers a GET with 503 if the server needs more than a third of the timeout.
+    await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 15, ttlSeconds: 15 });
     await page.goto(`${app.url}?user=carol`);
     await ask(page, "one");
     await app.release(1);
@@ -164,11 +165,14 @@ async function tryChat(t, language) {
     await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 6, ttlSeconds: 3600 });
     await ask(page, "two");
     await app.release(1);
-    await shows(page, "streaming", "one", WHOLE, "two", "1 ");
+    // The asking page can get a piece before the server has stored it, so wait for a page that reads from the server.
+    await other.goto(`${app.url}?user=carol`);
+    for (const each of [page, other]) await shows(each, "streaming", "one", WHOLE, "two", "1 ");
+    await other.close();
     app.backend?.kill("SIGKILL");
     await shows(page, "error", "one", WHOLE, "two", "1 ", "the backend has stopped in the middle of the answer; ask again");
     await until(async () => (await read(finished)).status === 404);
-    await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 6, ttlSeconds: 3600 });
+    await app.startBackend({ tokenSeconds: 600, timeoutSeconds: 30, ttlSeconds: 3600 });
     await until(async () => !(await (await app.call("GET", "carol")).json()).running);
     await page.reload();
     await shows(page, "ready", "one", WHOLE, "two", "1 ");

@@ -138,10 +138,8 @@ log.syncTo(${JSON.stringify(server.url)}, { onProgress: ({ error }) => error && 
     const giveUp = setTimeout(() => child.kill(), 120_000);
     /** @type {string[]} */
     const lines = [];
-    for await (const line of createInterface({ input: child.stdout })) {
-      lines.push(line);
-      if (lines.length === 2) child.kill();
-    }
+    for await (const line of createInterface({ input: child.stdout })) if (lines.push(line) === 2) break;
+    child.kill();
     clearTimeout(giveUp);
     server.close();
     assert.deepEqual(lines, ["Unavailable", "Unavailable"]);

@@ -343,13 +343,26 @@ test("a large batch is given to the worker once, whole or not at all", async () 
 });
 
 test("appends that wait together share a flush, and what they cost is told", async () => {
-  const [single, together, batch, scanned] = await page.evaluate(async () => {
-    const log = await proglog.Log.open("fast");
+  const { single, together, batch, scanned } = await page.evaluate(async () => {
+    const script = `import "${location.origin}/src/worker.js";
+      const { flush } = FileSystemSyncAccessHandle.prototype;
+      FileSystemSyncAccessHandle.prototype.flush = function () {
+        postMessage({ isFlush: true });
+        return flush.call(this);
+      };`;
+    let flushes = 0;
+    const log = await proglog.Log.open("fast", {
+      worker: () => {
+        const worker = new Worker(URL.createObjectURL(new Blob([script], { type: "text/javascript" })), { type: "module" });
+        worker.addEventListener("message", ({ data }) => data.isFlush && flushes++);
+        return worker;
+      },
+    });
     const value = new Uint8Array(100).fill(1);
     const time = async (/** @type {number} */ records, /** @type {() => Promise<unknown>} */ call) => {
-      const began = performance.now();
+      const [began, before] = [performance.now(), flushes];
       await call();
-      return Math.round((records * 1000) / (performance.now() - began));
+      return { rate: Math.round((records * 1000) / (performance.now() - began)), flushes: flushes - before };
     };
     await log.append(value);
     const single = await time(300, async () => {
@@ -365,10 +378,10 @@ test("appends that wait together share a flush, and what they cost is told", asy
       if (count !== 105_301) throw new Error(`${count} records`);
     });
     await log.close();
-    return [single, together, batch, scanned];
+    return { single, together, batch, scanned };
   });
-  console.log(`durable records a second: ${single} one by one, ${together} together, ${batch} in batches; scanned ${scanned}`);
-  assert.ok(together > single);
+  console.log(`durable records a second: ${single.rate} one by one, ${together.rate} together, ${batch.rate} in batches; scanned ${scanned.rate}`);
+  assert.ok(single.flushes >= 300 && together.flushes < 300, `${single.flushes} flushes one by one, ${together.flushes} together`);
 });
 
 /**

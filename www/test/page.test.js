@@ -236,6 +236,7 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
 
   await press("Pull the plug", "Enter");
   await said(region("Pull the plug"), "Every acknowledged record is in the log exactly once.");
+  await plugEnabled();
   await opened(page);
 
   await press("Ship to the server", "Enter");
@@ -268,7 +269,7 @@ test("a worker that is ended in the middle of appends loses nothing that was ack
     assert.ok(number("Found afterwards") <= number("Sent"), JSON.stringify(told));
     assert.equal(number("Damage"), 0);
     records += number("Found afterwards");
-    await page.getByRole("button", { name: "Pull the plug" }).and(page.locator(":enabled")).waitFor();
+    await plugEnabled();
   }
   await read(log, "0");
   await said(log, "Read record 0.");
@@ -310,8 +311,14 @@ test("what is shipped is on the server once, and what is downloaded the server o
   assert.equal(execFileSync(PROGRAM, ["read", directory, "101", "--raw"], { encoding: "utf8" }), "last");
 
   // After the log was deleted, its offsets begin at 0 again. The server must not take the new records for old ones.
-  await ship.getByRole("button", { name: "Delete this browser’s log" }).click();
-  await ship.getByRole("button", { name: "Press again" }).click();
+  const question = await ship.getByRole("button", { name: "Delete this browser’s log" }).evaluate((/** @type {HTMLElement} */ button) => {
+    // Click twice in one task, because the second click must come within 5 s.
+    button.click();
+    const question = button.textContent;
+    button.click();
+    return question;
+  });
+  assert.match(question ?? "", /^Press again/);
   await said(ship, "Deleted. The log is empty");
   await append(log, "anew", "");
   await said(log, "Appended record 0.");
@@ -430,6 +437,7 @@ test("the view is for everyone: wide and narrow, light and dark", async () => {
   await said(region("The server"), /404/);
   await page.getByRole("button", { name: "Pull the plug" }).click();
   await said(region("Pull the plug"), "acknowledged");
+  await plugEnabled();
   await read(log, "0");
   await shows("This browser, record 0:");
   await checkLooks("disk", (width) => becomes(() => page.locator(".row").first().locator(".digits span").count(), width > 700 ? 16 : 8));
@@ -510,6 +518,11 @@ async function read(log, offset) {
 /** Waits until the section "On disk" shows the record with this description. @param {string} about */
 async function shows(about) {
   await region("On disk").locator(".about").filter({ hasText: about }).waitFor();
+}
+
+/** Waits until the button "Pull the plug" is enabled again. It takes the focus then, up to 2.2 s after its report. */
+async function plugEnabled() {
+  await page.getByRole("button", { name: "Pull the plug" }).and(page.locator(":enabled")).waitFor();
 }
 
 /** Returns the offsets of the records in the list. @param {Locator} log */

@@ -321,6 +321,8 @@ test("a long stream is scrolled, jumped through, filtered and followed, with few
     await becomes(value, `{\n  "n": ${offset}\n}`);
     await becomes(topOffset, offset);
   }
+  // The rows above the chosen one come with a second request.
+  await becomes(async () => (await offsets()).includes(6), true);
   await tabTo("7");
   await page.keyboard.press("ArrowUp");
   await region("Record 6").waitFor();

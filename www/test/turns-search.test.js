@@ -187,8 +187,11 @@ class World extends Backend {
     const last = this.open({ messages: chat }, { follows: false });
     await until(async () => (await last.sendMessage({ text: "last" }), (last.messages = await this.answers.messages(this.who)), !last.error)).catch(() => assert.ifError(last.error));
     await Promise.all(this.written);
-    const agree = () => this.#tabs.forEach((tab) => assert.deepEqual(shown(tab), [true, ...comparable(chat)]));
-    await until(async () => (chat = plain(await this.answers.messages(this.who))) && Promise.resolve().then(agree).then(() => true, () => sleep(50, false))).catch(agree);
+    const agree = async () => {
+      chat = plain(await this.answers.messages(this.who));
+      for (const tab of this.#tabs) assert.deepEqual(shown(tab), [true, ...comparable(chat)]);
+    };
+    await until(() => agree().then(() => true, () => sleep(50, false))).catch(agree);
 
     const kept = chat.map(textOf);
     assert.deepEqual([...this.#accepted].filter((it) => !kept.includes(it) && !this.#excused.has(it)), [], "accepted questions are lost");
