@@ -14,8 +14,8 @@ const SEGMENT_BYTES_MAX = 64 << 10;
 export class BrowserLog {
   /** @type {Log | undefined} */
   #log;
-  /** The latest worker. If it ends, the log starts another. @type {Worker | undefined} */
-  #worker;
+  /** The workers since the last kill. After a slow start, the one in use may not be the latest. @type {Worker[]} */
+  #workers = [];
 
   name = NAME;
   /** @type {Durability} */
@@ -27,8 +27,9 @@ export class BrowserLog {
     this.#log = await Log.open(NAME, {
       segmentBytesMax: SEGMENT_BYTES_MAX,
       worker: () => {
-        this.#worker = new Worker(new URL("../src/worker.js", import.meta.url), { type: "module", name: "proglog" });
-        return this.#worker;
+        const worker = new Worker(new URL("../src/worker.js", import.meta.url), { type: "module", name: "proglog" });
+        this.#workers.push(worker);
+        return worker;
       },
     });
   }
@@ -43,9 +44,9 @@ export class BrowserLog {
     return this.#log?.role;
   }
 
-  /** Kills this tab's worker, even in the middle of a write. */
+  /** Kills this tab's worker, even in the middle of a write. The log then starts another. */
   kill() {
-    this.#worker?.terminate();
+    for (const worker of this.#workers.splice(0)) worker.terminate();
   }
 
   /** Deletes the log, then opens it again. Opens it even if the deletion failed because another tab has it open. */

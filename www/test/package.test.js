@@ -1,4 +1,4 @@
-// Tests the package in a real Chromium, where a log is in the origin private file system.
+// Tests the package in a real browser, where a log is in the origin private file system.
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -8,7 +8,7 @@ import { after, afterEach, before, beforeEach, test } from "node:test";
 import { fileURLToPath } from "node:url";
 
 import { PROGRAM, Scratch, nativeStore } from "./program.js";
-import { IN_CHROMIUM, Site } from "./site.js";
+import { IN_CHROMIUM, IS_FIREFOX, Site } from "./site.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const VECTORS = join(WWW, "..", "tests", "vectors");
@@ -22,8 +22,8 @@ let site;
 let page;
 
 before(async () => {
-  // Do not use a private window, because it keeps files in memory.
-  site = await Site.startPlain(join(scratch.path, "profile"));
+  // In Chromium, `Site.start` gives a private window, which keeps files in memory.
+  site = await (IS_FIREFOX ? Site.start() : Site.startPlain(join(scratch.path, "profile")));
 });
 
 after(async () => {

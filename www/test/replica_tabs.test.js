@@ -39,17 +39,11 @@ afterEach(() => site.closePages());
  */
 function open(page, stream, options, host = server) {
   const script = async (/** @type {any} */ { url, stream, rebases, ...options }) => {
-    const [path, all] = ["/src/replica.js", /** @type {any} */ (globalThis)];
-    const { Device, Replica } = await import(path);
+    const all = /** @type {any} */ (globalThis);
+    const [{ Device, Replica }, { NotedWorker }] = await Promise.all(["/src/replica.js", "/test/noted_worker.js"].map((path) => import(path)));
     Object.assign(all, { Device, Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [], used: all.used ?? [] });
-    class Noted extends Worker {
-      /** @override @param {any} message @param {any} [transfer] */
-      postMessage(message, transfer) {
-        if (message.call === "open") all.used.push(this);
-        super.postMessage(message, transfer);
-      }
-    }
-    const worker = () => all.workers[all.workers.push(new Noted(all.script ?? "/src/replica/worker.js", { type: "module" })) - 1];
+    const onUse = (/** @type {Worker} */ worker) => all.used.push(worker);
+    const worker = () => all.workers[all.workers.push(new NotedWorker(all.script ?? "/src/replica/worker.js", onUse)) - 1];
     const rebase = (/** @type {any[]} */ pending) => pending.map((entry) => ({ ...entry, value: `${entry.value} rebased` }));
     const replica = (all.replicas[stream] = await Replica.open(url, { create: true, worker, ...options, ...(rebases && { rebase }) }));
     const add = (/** @type {string[]} */ list, /** @type {any} */ { value, isPending }) => [...list, isPending ? `${value}?` : value];

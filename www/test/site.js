@@ -66,6 +66,7 @@ export class Site {
    * @param {import("node:http").Server} [server] by default a new one, and so a new origin with empty storage
    */
   static async startPlain(profile, server) {
+    if (IS_FIREFOX) throw new Error("this site runs only in Chromium; give the test the options IN_CHROMIUM");
     server ??= await serve();
     const args = [...ARGS, `--disable-features=${WINDOW_FEATURES}`, "--remote-debugging-port=0", `--user-data-dir=${profile}`, "about:blank"];
     const process = spawn(CHROMIUM, args, { stdio: "ignore", detached: true });

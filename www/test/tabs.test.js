@@ -28,7 +28,9 @@ afterEach(() => site.closePages());
 function open(page, name) {
   return page.evaluate(async (name) => {
     const shown = /** @type {any} */ (globalThis);
-    const worker = () => (shown.worker = new Worker("/test/stuck.js", { type: "module" }));
+    const path = "/test/noted_worker.js";
+    const { NotedWorker } = await import(path);
+    const worker = () => new NotedWorker("/test/stuck.js", (/** @type {Worker} */ used) => (shown.worker = used));
     shown.log = await proglog.Log.open(name, { worker });
     return shown.log.role;
   }, name);
