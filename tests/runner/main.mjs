@@ -56,7 +56,7 @@ const SEARCHES = [
   [/^cli::(serve|journal)_kills::wasm::/, "PROGLOG_KILL_SEED"],
   [/^cluster::joined::compared::.*_on_nats$/, "PROGLOG_SERVERS_SEED", { PROGLOG_SERVERS_ROUNDS: "1" }],
   [/^cluster::joined::compared::any_server_on_postgres/, "PROGLOG_REWRITES_SEED", { PROGLOG_REWRITES_ROUNDS: "1" }],
-  [/^failing_disk::nothing_acknowledged_is_lost::ext4_wasm$/, "PROGLOG_FAILING_DISK_SEED"],
+  [/^failing_disk::(nothing_acknowledged|a_failure_in_the_background).*::ext4_wasm$/, "PROGLOG_FAILING_DISK_SEED"],
 ];
 
 const FOREGROUND = { width: availableParallelism(), isNice: false };

@@ -19,6 +19,9 @@ pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 pub const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
 /// Caps the time until a stream's next expiry check, because a very long TTL could overflow the deadline.
 pub const CHECK_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// The highest life number that a server takes from its clock or from a removed stream. Well below 10¹², the limit that
+/// the text form of an offset imposes on life numbers.
+pub const LIFE_MAX: u64 = 900_000_000_000;
 /// Upper bound on the life number that a server assigns to a stream whose configuration lists no lives.
 const DERIVED_LIFE_MAX: u64 = 1_000_000_000;
 

@@ -6,7 +6,10 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use proglog_engine::{home::SUMMARY_FILE, joined::lost_race};
+use proglog_engine::{
+    home::SUMMARY_FILE,
+    joined::{is_lost_race, lost_race},
+};
 use serde_json::json;
 
 use super::{
@@ -20,8 +23,8 @@ use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
-/// The file with the highest life number of all streams that joined servers have erased, as (log, file).
-pub(super) const REMOVED_LIFE: (&str, &str) = ("///", "life");
+/// The file with the highest life of the streams that joined servers have erased, as (log, file).
+const REMOVED_LIFE: (&str, &str) = ("///", "life");
 /// A dummy file, as (log, file). [`Files::confirm`] writes it to prove that a read was not stale.
 const CONFIRMATION: (&str, &str) = ("//", "read");
 /// How many changed files are read one by one before a consumer fetches the rest in bulk.
@@ -198,6 +201,29 @@ impl Files {
     pub(super) fn version(&self, log: &str) -> Result<u64> {
         let last = self.ask(|stream| stream.last(&all_of(log)))?;
         Ok(last.map_or(0, |it| it.sequence))
+    }
+
+    /// Returns the number in [`REMOVED_LIFE`] and that file's version, with one request. A stale leader may answer it.
+    pub(super) fn removed_life(&self) -> Result<(u64, u64)> {
+        let last = self.ask(|stream| stream.last(&all_of(REMOVED_LIFE.0)))?;
+        let life = |it: &Message| serde_json::from_slice(&it.payload).unwrap_or(0);
+        Ok(last.map_or((0, 0), |it| (life(&it), it.sequence)))
+    }
+
+    /// Raises the number in [`REMOVED_LIFE`] to `life`.
+    pub(super) fn raise_removed_life(&self, life: u64) -> Result<()> {
+        let (log, file) = REMOVED_LIFE;
+        // Each lost race means that another server has raised the number, so this loop ends soon.
+        loop {
+            let (stored, version) = self.removed_life()?;
+            if stored >= life {
+                return Ok(());
+            }
+            match self.write_if(log, file, life.to_string().as_bytes(), version) {
+                Err(error) if is_lost_race(&error) => {}
+                written => return written.map(drop),
+            }
+        }
     }
 
     /// Returns the JetStream sequence of `file`, if the file was written after `sequence`.

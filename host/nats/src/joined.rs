@@ -10,14 +10,17 @@ mod catalog;
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     thread,
     time::{Duration, Instant},
 };
 
 use proglog::{Durability, Frame, Options};
 use proglog_engine::{
-    catalog::{Catalog, Keys},
+    catalog::{Catalog, Keys, LIFE_MAX},
     home::{JoinedHome, Wake, Watching},
     joined::{is_lost_race, lost_race},
 };
@@ -28,7 +31,7 @@ use crate::{
     Result, STREAMS,
     block::Head,
     claim::Claim,
-    files::{Files, OWNER, REMOVED_LIFE},
+    files::{Files, OWNER},
     jet_stream::JetStream,
     lock, random,
 };
@@ -52,6 +55,8 @@ struct Membership {
     /// The shared claim on the log at `/`. It excludes writers that run without `--join`.
     claim: OnceLock<Claim>,
     index: catalog::Index,
+    /// The highest life of the streams that this server has erased. A full cluster may not have stored it yet.
+    removed_life: AtomicU64,
 }
 
 enum Role {
@@ -121,20 +126,11 @@ impl Joined {
         Ok(era.strip_prefix(JOINED).and_then(|it| it.parse().ok()))
     }
 
-    /// Raises [`REMOVED_LIFE`] to the latest life of this home's stream.
-    fn note_removed_life(&self) -> Result<()> {
-        let (log, file) = REMOVED_LIFE;
-        let life = (self.read(CONFIG_FILE)?).map_or(0, |it| Keys::of(&it).life);
-        // Each lost race means that another server has raised the number, so this loop ends soon.
-        loop {
-            let version = self.files().version(log)?;
-            if self.removed_life("")? >= life {
-                return Ok(());
-            }
-            match (self.files()).write_if(log, file, life.to_string().as_bytes(), version) {
-                Err(error) if is_lost_race(&error) => {}
-                written => return written.map(drop),
-            }
+    /// Stores [`Membership::removed_life`]. Returns `false` if the cluster is too full for that.
+    fn store_removed_life(&self) -> Result<bool> {
+        match (self.files()).raise_removed_life(self.server.removed_life.load(SeqCst)) {
+            Err(error) if error.kind() == ErrorKind::Full => Ok(false),
+            stored => stored.map(|()| true),
         }
     }
 
@@ -376,8 +372,11 @@ impl JoinedHome for Joined {
     }
 
     fn erase_if(&self, version: u64) -> Result<()> {
-        let noted = self.note_removed_life();
-        let lease = match noted.and_then(|()| self.take_lease(version)) {
+        let life = self.read(CONFIG_FILE)?.map(|it| Keys::of(&it).life);
+        let life = life.filter(|it| *it <= LIFE_MAX).unwrap_or(0);
+        self.server.removed_life.fetch_max(life, SeqCst);
+        let is_life_stored = self.store_removed_life()?;
+        let lease = match self.take_lease(version) {
             // On a full cluster, delete without the lease: deletion frees space, and no creation can succeed meanwhile.
             Err(error) if error.kind() == ErrorKind::Full => version,
             lease => lease?,
@@ -387,6 +386,9 @@ impl JoinedHome for Joined {
             Err(error) if is_lost_race(&error) => Ok(()),
             cleared => {
                 cleared?;
+                if !is_life_stored {
+                    self.store_removed_life()?;
+                }
                 self.files().remove_below(&self.home.name, lease + 1)?;
                 self.server.index.remove(&self.home.name, lease);
                 Ok(())

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Sequencer};
 use proglog_harness::{Server, wait_until};
 use serde_json::{Value, json};
@@ -465,18 +466,27 @@ fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
 fn small_streams_can_be_deleted_on_a_full_node() {
     let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 3000000 }"));
     let [a, b] = &join(&nodes, "");
-    for name in ["small", "large"] {
+    for name in ["large", "small"] {
         a.ok(&format!("PUT /v1/stream/{name}"), "0");
         b.ok(&format!("POST /v1/stream/{name}"), "1");
     }
-    let body = format!("\"{}\"", "x".repeat(400_000));
-    wait_until("the node is full", || {
-        a.ask("POST /v1/stream/large", &[], &body).0 == 507
-    });
+    let life: u64 = a.end("small").unwrap()[..12].parse().unwrap();
+    for bytes in [400_000, 20_000, 1000, 1] {
+        let body = format!("\"{}\"", "x".repeat(bytes));
+        wait_until("the node is full", || {
+            a.ask("POST /v1/stream/large", &[], &body).0 == 507
+        });
+    }
     for name in ["small", "large"] {
         a.ok(&format!("DELETE /v1/stream/{name}"), "");
         assert_eq!(b.status(&format!("GET /v1/stream/{name}")), 404);
     }
+    let file = json!({"last_by_subj": "proglog.files.shop.///.life.0"});
+    let stored = nodes.api("MSG.GET", "files.shop", &file);
+    assert_eq!(
+        stored["message"]["data"],
+        BASE64_STANDARD.encode(life.to_string())
+    );
     wait_until("there is room", || {
         b.ask("PUT /v1/stream/small", &[], "2").0 == 201
     });

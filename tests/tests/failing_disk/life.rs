@@ -35,16 +35,21 @@ enum Step {
     CutPower,
 }
 
-/// The steps of a run, and the size of its segments.
 #[derive(Clone, Copy)]
-pub(crate) struct Plan(&'static [Step], u64);
+pub(crate) struct Plan {
+    steps: &'static [Step],
+    segment_bytes: u64,
+}
 
-pub(crate) const SMALL: Plan = Plan(&SMALL_STEPS, SMALL_SEGMENT_BYTES);
-/// The disk fails in the background, where no caller gets the error.
-pub(crate) const STEADY: Plan = Plan(
-    &[Step::Open, Step::Flow, Step::Kill, Step::Open, Step::Flow],
-    6 << 20,
-);
+pub(crate) const SMALL: Plan = Plan {
+    steps: &SMALL_STEPS,
+    segment_bytes: SMALL_SEGMENT_BYTES,
+};
+/// Most writes to the disk happen in the background, where no caller gets their errors.
+pub(crate) const STEADY: Plan = Plan {
+    steps: &[Step::Open, Step::Flow, Step::Kill, Step::Open, Step::Flow],
+    segment_bytes: 6 << 20,
+};
 
 const SMALL_STEPS: [Step; 24] = [
     Step::Open,
@@ -116,7 +121,7 @@ impl<'a> Life<'a> {
     /// Runs all steps without a fault. Returns the disk operation counts of each step.
     pub(crate) fn count(mut self) -> Result<Vec<Counts>, String> {
         let mut counts = Vec::new();
-        for &step in self.plan.0 {
+        for &step in self.plan.steps {
             self.machine.disk.take_counts();
             self.step(step).map_err(|e| self.tell(&e))?;
             let counted = self.machine.disk.take_counts();
@@ -138,7 +143,7 @@ impl<'a> Life<'a> {
     }
 
     fn live_and_end(&mut self, fault: Fault, at: usize) -> Result<(), String> {
-        let steps = self.plan.0;
+        let steps = self.plan.steps;
         steps[..at].iter().try_for_each(|&step| self.step(step))?;
         self.history.push(format!("{fault:?}"));
         self.machine.fail(fault);
@@ -230,7 +235,7 @@ impl<'a> Life<'a> {
             directory: self.machine.directory(),
             native: self.native,
             to_write: true,
-            segment_bytes: self.plan.1,
+            segment_bytes: self.plan.segment_bytes,
         };
         loop {
             if let Ok(seen) = self.try_to(&task) {

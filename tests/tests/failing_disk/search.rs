@@ -41,9 +41,13 @@ pub(crate) fn of_steady_load(kind: FileSystem, native: bool) -> Result<(), Strin
     search(
         (kind, native, STEADY_ROUNDS),
         |machine| {
-            let mut counts = Life::new(machine, native, STEADY, 0).count()?;
-            // Only the first flow gets faults: `of_log` has the other steps.
-            (counts[0], counts[3], counts[4]) = Default::default();
+            // Fail only the first flow's writes of files: `of_log` has the rest.
+            let (all, writes) = (
+                Life::new(machine, native, STEADY, 0).count()?,
+                Operation::WriteFiles as usize,
+            );
+            let mut counts = vec![Counts::default(); 2];
+            counts[1][writes] = all[1][writes];
             Ok(counts)
         },
         |machine, case| {

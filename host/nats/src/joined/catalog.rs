@@ -14,7 +14,7 @@ use proglog_engine::{
 };
 
 use super::{Joined, Role};
-use crate::{CONFIG_FILE, DISCARDED, HomeBackend, Result, files::REMOVED_LIFE, lock};
+use crate::{CONFIG_FILE, DISCARDED, HomeBackend, Result, lock};
 
 const TAKEN_MAX: usize = 32;
 /// The interval by which checks are staggered when many are due at once, because each check opens a log.
@@ -160,9 +160,7 @@ impl Catalog for Joined {
     }
 
     fn removed_life(&self, _: &str) -> Result<u64> {
-        let content = self.files().read(REMOVED_LIFE.0, REMOVED_LIFE.1)?;
-        let life = content.and_then(|it| serde_json::from_slice(&it).ok());
-        Ok(life.unwrap_or(0))
+        Ok(self.files().removed_life()?.0)
     }
 
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {

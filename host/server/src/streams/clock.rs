@@ -3,6 +3,7 @@
 use std::{mem, sync::Mutex, time::Duration};
 
 use proglog::{AgeClock, Offset, Retention};
+use proglog_engine::catalog::LIFE_MAX;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -14,10 +15,9 @@ pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// The start of 2020. A life (a generation of offsets) is numbered by the hundredths of a second since then, so that
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
-/// The highest life number derived from the clock. Well below 10¹², the limit that the text form of an offset imposes
-/// on life numbers.
-const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
 const LEAP_MAX: u64 = 1_000_003;
+/// A joined server leaps only if its lives are this far ahead of the clock: a second, which any failover takes.
+const LEAD_MIN: u64 = 100;
 
 /// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the
 /// [`Trace`] of removed streams across restarts.
@@ -156,7 +156,12 @@ impl ServerClock {
     pub(super) fn next_life(&self, after: u64) -> u64 {
         let by_time = life_at(self.wall_ms());
         let readings = &mut *lock(&self.readings);
-        let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
+        let after = after.max(readings.last_life);
+        // A joined server keeps its leap, because it may learn only later how far ahead the others were.
+        let leap = match readings.era != 0 && after < by_time + LEAD_MIN {
+            true => 0,
+            false => mem::take(&mut readings.leap),
+        };
         readings.last_life = if by_time > after {
             by_time
         } else {
@@ -181,7 +186,7 @@ impl ServerClock {
 }
 
 fn life_at(wall_ms: u64) -> u64 {
-    (wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX)
+    (wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_MAX)
 }
 
 fn guard_from(trusted_ms: u64) -> AgeClock {
@@ -190,4 +195,21 @@ fn guard_from(trusted_ms: u64) -> AgeClock {
         |_| Some(trusted_ms),
         Default::default(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_joined_server_keeps_its_leap_until_it_learns_of_a_lead() {
+        const NOW_MS: u64 = LIVES_SINCE_MS + HOUR_MS;
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::directory(crate::EngineKind::Native, directory.path());
+        let clock = ServerClock::load(&home, proglog::Clock::custom(|| NOW_MS));
+        clock.note_era(1);
+        lock(&clock.readings).leap = 5000;
+        let lives = [0, 0, life_at(NOW_MS) + 200, 0].map(|after| clock.next_life(after));
+        assert_eq!(lives.map(|it| it - life_at(NOW_MS)), [0, 1, 5201, 5202]);
+    }
 }

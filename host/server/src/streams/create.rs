@@ -13,6 +13,7 @@ use proglog::{
     Record, Sequencer,
 };
 use proglog_engine::{
+    catalog::LIFE_MAX,
     joined::{Edition, lost_race},
     wire::{USER_HEADER, user_of},
 };
@@ -397,7 +398,11 @@ impl Streams {
         let (clock, mut after) = (&self.settings.clock, config.lives.latest());
         // Another server may have had a stream of this name, which is now removed or lost.
         if let Some(joined) = self.home().joined() {
-            after = after.max(joined.catalog().removed_life(&config.name)?);
+            let removed = joined.catalog().removed_life(&config.name)?;
+            // A higher number comes from damage, and would spoil the offsets of all later streams.
+            if removed <= LIFE_MAX {
+                after = after.max(removed);
+            }
             clock.note_era(joined.era());
         }
         let life = clock.next_life(after);

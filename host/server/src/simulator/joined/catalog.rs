@@ -79,10 +79,11 @@ impl Catalog for MemoryHome {
         })
     }
 
-    /// Is no statement of its own: the caller's lease on the name keeps other servers from changing what it needs.
-    fn removed_life(&self, _: &str) -> Result<u64> {
+    /// Counts as a part of the statement that took the lease, so that the regression seeds keep their statements.
+    fn removed_life(&self, name: &str) -> Result<u64> {
         let database = lock(&self.connection.database);
-        Ok(database.rows.get("").map_or(0, |it| it.removed_life))
+        let root = database.rows.get("");
+        Ok(*root.and_then(|it| it.removed_lives.get(name)).unwrap_or(&0))
     }
 
     fn erase_abandoned(&self) -> Result<()> {

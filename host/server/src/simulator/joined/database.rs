@@ -57,8 +57,8 @@ pub(super) struct Row {
     pub(super) check_ms: Option<u64>,
     /// In the row of the log at `/`: the name and the era of each change of a stream.
     pub(super) changes: Arc<Vec<(String, u64)>>,
-    /// In the row of the log at `/`: the highest life of an erased stream.
-    pub(super) removed_life: u64,
+    /// In the row of the log at `/`: the latest life of each name's last erased stream.
+    pub(super) removed_lives: Arc<BTreeMap<String, u64>>,
 }
 
 #[derive(Clone)]
@@ -131,7 +131,7 @@ impl Database {
         if let Some((keys, root)) = keys.zip(self.rows.get_mut(""))
             && self.bug != Some(Bug::ForgetsLives)
         {
-            root.removed_life = root.removed_life.max(keys.life);
+            Arc::make_mut(&mut root.removed_lives).insert(keys.name.clone(), keys.life);
         }
     }
 
