@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use self::{
     database::Bug,
-    run::{Run, follower},
+    run::{BURST_EVERY, Run, follower},
 };
 use super::{STEPS_DEFAULT, STEPS_PER_RUN, simulation::Checked, variable};
 
@@ -92,7 +92,12 @@ fn planted_bugs_are_caught() {
             let outcome = execute(seed, Some(bug)).0;
             outcome.is_err_and(|it| it.rule == rule)
         };
-        let seed = seeds(0, STEPS_DEFAULT).find(is_caught);
+        let stride = if bug == Bug::ForgetsLives {
+            BURST_EVERY
+        } else {
+            1
+        };
+        let seed = (seeds(0, STEPS_DEFAULT).map(|it| it * stride)).find(is_caught);
         let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         println!("{bug:?} is caught at seed {seed}: {rule}");
         // The seed must pass without the bug.

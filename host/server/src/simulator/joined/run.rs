@@ -37,6 +37,8 @@ use crate::{
 
 /// The time that each statement takes: one tick of the clock that numbers lives.
 const STATEMENT_MS: u64 = 10;
+/// The seeds that are multiples of this have [`Script::is_burst`].
+pub(super) const BURST_EVERY: u64 = 4;
 /// The time that passes when commits are lost.
 const FAILOVER_MS: u64 = SECOND_MS;
 /// A step with more statements than this is taken to be endless.
@@ -115,7 +117,7 @@ impl Run {
                 history: History::new(),
                 connections: Default::default(),
                 focus: NAMES[0],
-                is_burst: seed.is_multiple_of(4),
+                is_burst: seed.is_multiple_of(BURST_EVERY),
                 requests: 0,
                 statements: 0,
                 kill_at: None,
