@@ -164,6 +164,10 @@ fn producers_stay_within_the_budget_and_reads_load_none(engine: &str) {
     for name in &names {
         site.copy(&site.file("s", ""), &site.file(name, ""), &[]);
     }
+    // Let the server store each stream's `state.json`, as it has for records that it appended itself.
+    site.start();
+    (names.iter()).for_each(|it| assert_eq!(site.append(it, "1"), 204));
+    site.stop();
     site.start();
     // All these producers take over 30 MiB.
     let before = memory_mib(&site, "RssAnon");
