@@ -21,7 +21,7 @@ enum Step {
     AppendBatch(u64),
     /// Appends this number of records, then syncs them together.
     AppendThenSync(u64),
-    /// Appends about 8 MB without a sync, slowly enough that the engine writes them to the disk in the background.
+    /// Appends about 8 MB without a sync, slowly enough that the wasm engine's host writes them to the disk in the background.
     Flow,
     Compact,
     /// Removes about half of the records.
@@ -47,7 +47,7 @@ pub(crate) const SMALL: Plan = Plan {
 };
 /// Most writes to the disk happen in the background, where no caller gets their errors.
 pub(crate) const STEADY: Plan = Plan {
-    steps: &[Step::Open, Step::Flow, Step::Kill, Step::Open, Step::Flow],
+    steps: &[Step::Open, Step::Flow, Step::Kill],
     segment_bytes: 6 << 20,
 };
 

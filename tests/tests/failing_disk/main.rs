@@ -54,10 +54,12 @@ fn trials(may_mount: bool) -> Vec<libtest_mimic::Trial> {
                 trials.push(trial.with_ignored_flag(is_ignored));
             };
             add("nothing_acknowledged_is_lost", search::of_log);
-            add(
-                "a_failure_in_the_background_is_reported",
-                search::of_steady_load,
-            );
+            if !native {
+                add(
+                    "a_failure_in_the_background_is_reported",
+                    search::of_steady_load,
+                );
+            }
             add("busy_streams_lose_nothing", search::of_server);
             add("a_bad_sector_is_read_around", sectors::read_around);
         }

@@ -16,7 +16,7 @@ use crate::{
 /// The number of faults to try for each pair of file system and engine, with a log, with a steady load on it, and with
 /// a server.
 const LOG_ROUNDS: usize = 25;
-const STEADY_ROUNDS: usize = 3;
+const STEADY_ROUNDS: usize = 8;
 const SERVER_ROUNDS: usize = 3;
 
 /// A fault, and the step in which it happens.
@@ -41,7 +41,7 @@ pub(crate) fn of_steady_load(kind: FileSystem, native: bool) -> Result<(), Strin
     search(
         (kind, native, STEADY_ROUNDS),
         |machine| {
-            // Fail only the first flow's writes of files: `of_log` has the rest.
+            // Fail only the flow's writes of files: `of_log` has the rest.
             let (all, writes) = (
                 Life::new(machine, native, STEADY, 0).count()?,
                 Operation::WriteFiles as usize,
