@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use proglog_engine::{
+    catalog::LIFE_MAX,
     home::SUMMARY_FILE,
     joined::{is_lost_race, lost_race},
 };
@@ -206,7 +207,10 @@ impl Files {
     /// Returns the number in [`REMOVED_LIFE`] and that file's version, with one request. A stale leader may answer it.
     pub(super) fn removed_life(&self) -> Result<(u64, u64)> {
         let last = self.ask(|stream| stream.last(&all_of(REMOVED_LIFE.0)))?;
-        let life = |it: &Message| serde_json::from_slice(&it.payload).unwrap_or(0);
+        let life = |it: &Message| match serde_json::from_slice(&it.payload) {
+            Ok(life @ ..=LIFE_MAX) => life,
+            _ => 0,
+        };
         Ok(last.map_or((0, 0), |it| (life(&it), it.sequence)))
     }
 

@@ -372,7 +372,11 @@ impl JoinedHome for Joined {
     }
 
     fn erase_if(&self, version: u64) -> Result<()> {
-        let life = self.read(CONFIG_FILE)?.map(|it| Keys::of(&it).life);
+        let config = match self.read(CONFIG_FILE) {
+            Err(error) if error.kind() == ErrorKind::Corrupt => None,
+            config => config?,
+        };
+        let life = config.map(|it| Keys::of(&it).life);
         let life = life.filter(|it| *it <= LIFE_MAX).unwrap_or(0);
         self.server.removed_life.fetch_max(life, SeqCst);
         let is_life_stored = self.store_removed_life()?;
@@ -387,7 +391,8 @@ impl JoinedHome for Joined {
             cleared => {
                 cleared?;
                 if !is_life_stored {
-                    self.store_removed_life()?;
+                    // Ignore errors: the next erasure tries again.
+                    let _ = self.store_removed_life();
                 }
                 self.files().remove_below(&self.home.name, lease + 1)?;
                 self.server.index.remove(&self.home.name, lease);

@@ -54,6 +54,7 @@ fn trials(may_mount: bool) -> Vec<libtest_mimic::Trial> {
                 trials.push(trial.with_ignored_flag(is_ignored));
             };
             add("nothing_acknowledged_is_lost", search::of_log);
+            // The native log writes nothing in the background at this size.
             if !native {
                 add(
                     "a_failure_in_the_background_is_reported",

@@ -13,8 +13,7 @@ use crate::{
     streams::ServerLife,
 };
 
-/// The number of faults to try for each pair of file system and engine, with a log, with a steady load on it, and with
-/// a server.
+/// The number of faults that each test tries: with a log, with a steady load on it, and with a server.
 const LOG_ROUNDS: usize = 25;
 const STEADY_ROUNDS: usize = 8;
 const SERVER_ROUNDS: usize = 3;
@@ -42,10 +41,8 @@ pub(crate) fn of_steady_load(kind: FileSystem, native: bool) -> Result<(), Strin
         (kind, native, STEADY_ROUNDS),
         |machine| {
             // Fail only the flow's writes of files: `of_log` has the rest.
-            let (all, writes) = (
-                Life::new(machine, native, STEADY, 0).count()?,
-                Operation::WriteFiles as usize,
-            );
+            let all = Life::new(machine, native, STEADY, 0).count()?;
+            let writes = Operation::WriteFiles as usize;
             let mut counts = vec![Counts::default(); 2];
             counts[1][writes] = all[1][writes];
             Ok(counts)

@@ -16,14 +16,16 @@ pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 const LEAP_MAX: u64 = 1_000_003;
-/// A joined server leaps only if its lives are this far ahead of the clock: a second, which any failover takes.
-const LEAD_MIN: u64 = 100;
+/// A joined server keeps a leap below this if its first life needs none: it may learn only later how far ahead the others
+/// were. It is small, because a copy of their storage bounds removed lives by the clock.
+const KEPT_LEAP_MAX: u64 = 1000;
 
 /// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the
 /// [`Trace`] of removed streams across restarts.
 pub(super) struct ServerClock {
     wall: proglog::Clock,
     started: Instant,
+    is_joined: bool,
     readings: Mutex<Readings>,
     pub(super) trace: Mutex<Trace>,
 }
@@ -33,7 +35,7 @@ struct Readings {
     stored: Option<Times>,
     last_life: u64,
     /// Added to this run's first life number if the clock is behind the stored life numbers. Otherwise a server
-    /// restored from a snapshot would reuse the numbers that were issued after the snapshot.
+    /// restored from a snapshot would reuse the numbers that were issued after the snapshot. See also [`KEPT_LEAP_MAX`].
     leap: u64,
     /// The storage era in which `leap` was chosen. Used only by joined servers.
     era: u64,
@@ -85,6 +87,7 @@ impl ServerClock {
         Self {
             wall,
             started: Instant::now(),
+            is_joined: server.is_joined(),
             readings,
             trace: Mutex::new(trace),
         }
@@ -137,7 +140,7 @@ impl ServerClock {
         let has_changed = mem::take(&mut lock(&self.trace).is_unstored);
         if current.is_none() || has_changed {
             let times = current.unwrap_or(now);
-            let trace = (!server.is_joined()).then(|| lock(&self.trace).clone());
+            let trace = (!self.is_joined).then(|| lock(&self.trace).clone());
             let written = server.write_json(FILE, &ClockFile { times, trace });
             written.inspect_err(|_| lock(&self.trace).is_unstored |= has_changed)?;
             lock(&self.readings).stored = Some(times);
@@ -156,12 +159,10 @@ impl ServerClock {
     pub(super) fn next_life(&self, after: u64) -> u64 {
         let by_time = life_at(self.wall_ms());
         let readings = &mut *lock(&self.readings);
-        let after = after.max(readings.last_life);
-        // A joined server keeps its leap, because it may learn only later how far ahead the others were.
-        let leap = match readings.era != 0 && after < by_time + LEAD_MIN {
-            true => 0,
-            false => mem::take(&mut readings.leap),
-        };
+        let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
+        if self.is_joined && by_time > after {
+            readings.leap = leap % KEPT_LEAP_MAX;
+        }
         readings.last_life = if by_time > after {
             by_time
         } else {
@@ -202,14 +203,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_joined_server_keeps_its_leap_until_it_learns_of_a_lead() {
+    fn a_joined_server_keeps_a_small_leap_until_it_learns_of_a_lead() {
         const NOW_MS: u64 = LIVES_SINCE_MS + HOUR_MS;
         let directory = tempfile::tempdir().unwrap();
         let home = Home::directory(crate::EngineKind::Native, directory.path());
-        let clock = ServerClock::load(&home, proglog::Clock::custom(|| NOW_MS));
-        clock.note_era(1);
-        lock(&clock.readings).leap = 5000;
-        let lives = [0, 0, life_at(NOW_MS) + 200, 0].map(|after| clock.next_life(after));
-        assert_eq!(lives.map(|it| it - life_at(NOW_MS)), [0, 1, 5201, 5202]);
+        for (is_joined, expected) in [(true, [0, 501, 502]), (false, [0, 201, 202])] {
+            let mut clock = ServerClock::load(&home, proglog::Clock::custom(|| NOW_MS));
+            (clock.is_joined, clock.readings.get_mut().unwrap().leap) = (is_joined, 5300);
+            let lives = [0, life_at(NOW_MS) + 200, 0].map(|after| clock.next_life(after));
+            assert_eq!(lives.map(|it| it - life_at(NOW_MS)), expected);
+        }
     }
 }
