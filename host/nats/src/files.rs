@@ -207,9 +207,9 @@ impl Files {
     /// Returns the number in [`REMOVED_LIFE`] and that file's version, with one request. A stale leader may answer it.
     pub(super) fn removed_life(&self) -> Result<(u64, u64)> {
         let last = self.ask(|stream| stream.last(&all_of(REMOVED_LIFE.0)))?;
-        let life = |it: &Message| match serde_json::from_slice(&it.payload) {
-            Ok(life @ ..=LIFE_MAX) => life,
-            _ => 0,
+        let life = |it: &Message| {
+            let life = serde_json::from_slice(&it.payload).ok();
+            life.filter(|it| *it <= LIFE_MAX).unwrap_or(0)
         };
         Ok(last.map_or((0, 0), |it| (life(&it), it.sequence)))
     }
