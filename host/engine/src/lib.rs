@@ -49,6 +49,17 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Fails unless the six descriptors of a tokio runtime are free. Call it before building one, because tokio panics if it
+/// lacks those of its signal socket.
+#[doc(hidden)]
+pub fn check_runtime_descriptors() -> std::io::Result<()> {
+    #[cfg(unix)]
+    for pair in [(); 3].map(|()| std::os::unix::net::UnixStream::pair()) {
+        pair?;
+    }
+    Ok(())
+}
+
 /// Returns a random number for an id. It is not cryptographically secure.
 #[doc(hidden)]
 pub fn random() -> u64 {

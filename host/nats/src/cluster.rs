@@ -34,6 +34,7 @@ const HEADERS_BYTES_MAX: usize = 1024;
 
 /// The runtime that drives all NATS connections. It has one worker thread.
 static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    proglog_engine::check_runtime_descriptors()?;
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build()
 });

@@ -32,6 +32,7 @@ const CANCEL_WAIT: Duration = Duration::from_secs(3);
 
 /// The runtime that drives the sockets and timers of all connections.
 static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+    proglog_engine::check_runtime_descriptors()?;
     let mut builder = Builder::new_multi_thread();
     builder
         .worker_threads(1)

@@ -128,12 +128,9 @@ impl Stopped {
     }
 }
 
-/// Builds a runtime, or fails without its six descriptors. tokio would panic for want of those of its signal socket.
+/// Builds a runtime, or fails without a panic if descriptors are short.
 pub(crate) fn build_runtime(builder: &mut Builder) -> io::Result<Runtime> {
-    #[cfg(unix)]
-    for pair in [(); 3].map(|()| std::os::unix::net::UnixStream::pair()) {
-        pair?;
-    }
+    proglog_engine::check_runtime_descriptors()?;
     builder.build()
 }
 

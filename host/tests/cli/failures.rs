@@ -286,4 +286,20 @@ fn too_few_descriptors_are_an_error_and_no_panic() {
     let successes = Vec::from_iter((10..32).map(|limit| succeeds(limit, "append")));
     assert!(!successes[0] && successes[successes.len() - 1]);
     assert!(!(4..9).any(|limit| succeeds(limit, "serve --listen 127.0.0.1:0 --dir")));
+    // With so few descriptors, these clients fail before they connect.
+    for url in [
+        "nats://127.0.0.1:1/log",
+        "postgres://app@127.0.0.1:1/app/log",
+    ] {
+        for limit in 4..9 {
+            let script = format!(r#"ulimit -n {limit} && exec "$0" info {url}"#);
+            let arguments = ["-c", &script, env!("CARGO_BIN_EXE_proglog")];
+            let output = Command::new("sh").args(arguments).output().unwrap();
+            let has_panicked = stderr(&output).contains("panicked");
+            assert!(
+                !has_panicked && !output.status.success(),
+                "{limit}: {output:?}"
+            );
+        }
+    }
 }
