@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
     task::{Context, Waker},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use axum::body::Bytes;
@@ -264,7 +264,7 @@ fn every_reader_of_events_gets_each_message_once(engine: &str) {
 #[test]
 fn only_webkit_gets_comments_after_a_burst() {
     let live = Live::new("native");
-    let (address, began) = (live.listen(), Instant::now());
+    let address = live.listen();
     let mut readers = Vec::new();
     for path in [
         "stream/s?offset=now&live=sse",
@@ -306,9 +306,7 @@ fn only_webkit_gets_comments_after_a_burst() {
                 let mut rest = Vec::new();
                 socket.read_to_end(&mut rest).unwrap_err();
                 text.push_str(&String::from_utf8_lossy(&rest));
-                if began.elapsed() < keep_alive {
-                    assert_eq!(comments(&text), Some(expected), "{path}: {text}");
-                }
+                assert_eq!(comments(&text), Some(expected), "{path}: {text}");
             });
         }
     });

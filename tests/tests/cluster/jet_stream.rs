@@ -187,7 +187,7 @@ fn replicas_answer_while_a_node_hangs_and_creation_names_a_node_that_is_away() {
         log.next_offset().unwrap().0
     );
     // A third of the requests go to the hung node, but only a few may fall back to the leader.
-    assert!(given_up < 70, "{given_up}");
+    assert!(given_up < 50, "{given_up}");
 
     nodes.0.iter_mut().for_each(|node| node.kill());
     nodes.0[..2].iter_mut().for_each(|node| node.start());

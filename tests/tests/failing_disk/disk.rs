@@ -185,6 +185,11 @@ impl Disk {
         pages
     }
 
+    /// Returns whether files were written since the counts were reset.
+    pub(crate) fn has_file_writes(&self) -> bool {
+        self.state().counts[Operation::WriteFiles as usize] > 0
+    }
+
     /// Returns the operation counts and resets them.
     pub(crate) fn take_counts(&self) -> Counts {
         mem::take(&mut self.state().counts)

@@ -3,6 +3,7 @@
 use std::{thread, time::Duration};
 
 use fastrand::Rng;
+use proglog_harness::wait_until;
 
 use crate::{
     disk::{Counts, Fault},
@@ -189,6 +190,9 @@ impl<'a> Life<'a> {
                     self.append(64, false)?;
                     thread::sleep(Duration::from_millis(10));
                 }
+                wait_until("the disk is written to", || {
+                    self.machine.disk.has_file_writes()
+                });
             }
             Step::Compact => self.perform(&Task::Compact)?,
             Step::TruncateBefore => {

@@ -160,10 +160,10 @@ impl ServerClock {
         let by_time = life_at(self.wall_ms());
         let readings = &mut *lock(&self.readings);
         let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
-        if self.is_joined && by_time > after {
-            readings.leap = leap % KEPT_LEAP_MAX;
-        }
         readings.last_life = if by_time > after {
+            if self.is_joined {
+                readings.leap = leap % KEPT_LEAP_MAX;
+            }
             by_time
         } else {
             after + 1 + leap

@@ -386,7 +386,7 @@ fn live_followers_hear_of_their_changes_and_ignore_others() {
     // Without being woken, the long poll would take 20 seconds, and the second event 30.
     assert!(began.elapsed() < Duration::from_secs(20));
 
-    let began = Instant::now();
+    // Open these late, because each asks without being woken after 15 seconds.
     let others = Vec::from_iter((0..20).map(|it| follow(format!("other/{it}"))));
     // A follower that is woken after a removal gets a new cursor, which takes a witness.
     let xid = postgres.sql("SELECT pg_current_xact_id()");
@@ -395,10 +395,8 @@ fn live_followers_hear_of_their_changes_and_ignore_others() {
     let pages = postgres.sql(&format!(
         "SELECT count(*) FROM proglog.witnesses WHERE xid > {xid}"
     ));
-    // After 15 seconds, each follower asks without being woken.
-    let is_late = began.elapsed() >= Duration::from_secs(15);
     assert!(
-        is_late || pages.parse::<usize>().unwrap() < others.len() / 2,
+        pages.parse::<usize>().unwrap() < others.len() / 2,
         "{pages}"
     );
 }
