@@ -36,6 +36,7 @@ mod pages;
 mod provider;
 mod reading;
 mod readme;
+mod released;
 mod remote;
 mod repair;
 mod restore;

@@ -85,7 +85,18 @@ impl Rules {
     }
 }
 
+/// Reads a rule with a malformed condition as version 0.3.0 did, in which all braces hold a claim's name.
 fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
+    parse_with_conditions(rule).or_else(|flaw| {
+        let parts = parse_pattern(rule).map_err(|_| flaw)?;
+        tracing::warn!(
+            "the rule {rule:?} {flaw}; until you correct it, it gives a right only if a claim has `=` in its name"
+        );
+        Ok(parts)
+    })
+}
+
+fn parse_with_conditions(rule: &str) -> Result<Vec<Term>, &'static str> {
     let (mut parts, mut rest) = (Vec::new(), rule);
     while let Some((name, value, after)) = condition(rest) {
         let is_padded = name.trim() != name || value.trim() != value;
@@ -95,16 +106,23 @@ fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
         parts.push(Term::Condition(name.to_owned(), value.to_owned()));
         rest = after;
     }
+    parts.extend(parse_pattern(rest)?);
+    // In a URL, `=` is a part of the claim's name.
+    let is_condition = |name: &str| name.contains('=') && !name.contains("://");
+    if (parts.iter()).any(|it| matches!(it, Term::Claim(name) if is_condition(name))) {
+        return Err(
+            "has a condition that does not directly precede its names, as in {role=editor}docs/*",
+        );
+    }
+    Ok(parts)
+}
+
+fn parse_pattern(mut rest: &str) -> Result<Vec<Term>, &'static str> {
+    let mut parts = Vec::new();
     while let Some((text, after)) = rest.split_once('{') {
         let (claim, after) = after.split_once('}').ok_or("lacks a `}`")?;
         if claim.is_empty() || claim.contains('{') || text.contains('}') {
             return Err("has braces without a claim's name");
-        }
-        // A claim's name can have `=` only as a part of a URL.
-        if claim.contains('=') && !claim.contains("://") {
-            return Err(
-                "has a condition that does not directly precede its names, as in {role=editor}docs/*",
-            );
         }
         // Require a `/` before `*` or another claim: `user/{sub}*` would give the user `al` the streams of `alice`.
         if (after.split('/').next()).is_some_and(|it| it.contains(['*', '{'])) {
@@ -266,13 +284,8 @@ mod tests {
             "{}",
             "{{sub}}",
             "}{sub}",
-            "{role=}news",
-            "{=a}news",
-            "{role=a}/news",
-            "{role=a}",
-            "{role!=a}news",
-            "{role = a}news",
-            "{orgs.*=a}news",
+            "{role!=a}*",
+            "{role=a}{sub}/{org=b}",
             "news/{role=a}*",
         ] {
             assert!(rules(rule).is_err(), "{rule}");

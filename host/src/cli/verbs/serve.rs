@@ -2,6 +2,7 @@
 
 pub(super) mod log_format;
 mod memory;
+mod origins;
 mod quotas;
 mod retention;
 mod tokens;
@@ -16,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::http::{HeaderValue, Uri, uri::Authority};
+use axum::http::{HeaderValue, uri::Authority};
 use clap::{Args, builder::BoolishValueParser};
 use proglog::JournalOwner;
 #[cfg(feature = "tls")]
@@ -37,6 +38,7 @@ use tokio::{
 use self::{
     log_format::{LogFormat, LogLevel, log_without_waiting},
     memory::{default_memory, parse_memory},
+    origins::{origin_warning, parse_origin},
     quotas::QuotaArgs,
     retention::RetentionArgs,
     tokens::TokenArgs,
@@ -237,6 +239,9 @@ impl Serve {
                 ),
             )
         })?;
+        for warning in self.allowed_origins.iter().filter_map(origin_warning) {
+            note(&warning);
+        }
         let guards = Guards {
             tokens: self.tokens.open()?.map(Arc::new),
             hosts: self.hosts.clone(),
@@ -485,33 +490,6 @@ fn parse_host(text: &str) -> Result<String, String> {
         Some(_) => Ok(text.to_owned()),
         None => Err(
             "give a host name without scheme and port, such as log.example, 10.0.0.7 or [::1]"
-                .to_owned(),
-        ),
-    }
-}
-
-/// Parses an origin. It must be written exactly as browsers send it, because it is compared byte by byte.
-fn parse_origin(text: &str) -> Result<HeaderValue, String> {
-    if text == "null" || text.starts_with("file:") {
-        let message = "pages from files have the origin null, which any website can send too; \
-                       load the app from a scheme of its own, such as app://name";
-        return Err(message.to_owned());
-    }
-    let rewritten = text.parse().ok().and_then(|uri: Uri| {
-        let host = uri.host().filter(|it| !it.is_empty())?;
-        match (uri.scheme_str()?, uri.port_u16()) {
-            ("", _) | ("http", Some(80)) | ("https", Some(443)) => None,
-            (scheme, Some(port)) => Some(format!("{scheme}://{host}:{port}")),
-            (scheme, None) => Some(format!("{scheme}://{host}")),
-        }
-    });
-    let is_origin = rewritten.is_some_and(|it| it.to_ascii_lowercase() == text);
-    match HeaderValue::from_str(text) {
-        _ if text.contains('*') => Err("wildcards are not supported; name each origin".to_owned()),
-        Ok(origin) if is_origin => Ok(origin),
-        _ => Err(
-            "give SCHEME://HOST or SCHEME://HOST:PORT, such as https://app.example: \
-             in lower case, without a path, and without the scheme's default port"
                 .to_owned(),
         ),
     }

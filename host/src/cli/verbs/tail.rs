@@ -178,12 +178,15 @@ impl Tail {
     }
 }
 
-/// Parses the number of records. Rejects `+N`, which Unix `tail` reads as "from line N on".
+/// Parses the number of records. Warns of `+N`, which Unix `tail` reads as "from line N on".
 fn parse_count(text: &str) -> Result<u64, String> {
-    match text.starts_with('+') {
-        true => Err("this counts from the end; to begin at a record, give its offset as --from, the first being 0".to_owned()),
-        false => parse_number(text),
+    let count = parse_number(text)?;
+    if text.starts_with('+') {
+        note(&format!(
+            "-n {text} counts from the end; to begin at a record, give its offset as --from, the first being 0"
+        ));
     }
+    Ok(count)
 }
 
 /// Returns the offset at which the last `count` records begin, like the server's `last` query parameter.
