@@ -10,7 +10,7 @@ use tokio_postgres::{
 
 use crate::{
     PostgresOptions,
-    parameters::{Parameters, invalid, split_port},
+    parameters::{Parameters, SESSION_TARGETS, invalid, split_port},
     password,
     tls::Tls,
 };
@@ -189,16 +189,7 @@ fn refuse_unsupported(parameters: &Parameters) -> Result<()> {
     only("gssencmode", &["disable", "prefer"])?;
     only("min_protocol_version", &["3.0"])?;
     only("replication", &["0", "false", "no", "off"])?;
-    only(
-        "target_session_attrs",
-        &[
-            "any",
-            "primary",
-            "read-write",
-            "read-only",
-            "prefer-standby",
-        ],
-    )?;
+    only("target_session_attrs", SESSION_TARGETS)?;
     // Channel binding works only with SCRAM, so requiring it requires that method.
     let is_bound = parameters.bytes("channel_binding") == Some(b"require");
     match parameters.text("require_auth") {

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     env, fs,
+    net::IpAddr,
     path::{Path, PathBuf},
     str::FromStr,
 };
@@ -73,6 +74,14 @@ const IGNORED: &[&str] = &[
     "sslkeylogfile",
     "sslpassword",
 ];
+/// The values of `target_session_attrs` that are accepted.
+pub(crate) const SESSION_TARGETS: &[&str] = &[
+    "any",
+    "primary",
+    "read-write",
+    "read-only",
+    "prefer-standby",
+];
 
 pub(crate) struct Parameters {
     values: BTreeMap<String, Vec<u8>>,
@@ -96,15 +105,33 @@ impl Parameters {
             }
             None => this.read_pairs(text)?,
         }
-        if let Some(service) = (this.text("service")).or_else(|| env::var("PGSERVICE").ok()) {
-            this.read_service(&service)?;
-        }
-        for (name, variable) in VARIABLES {
-            if let Some(value) = env::var_os(variable).filter(|it| !it.is_empty()) {
-                this.set_default(name, value.into_encoded_bytes())?;
+        this.read_environment()?;
+        Ok(this)
+    }
+
+    /// Fills in the missing parameters. Version 0.3.0 needed a host in the URL, and ignored most variables. So with a host,
+    /// an unusable variable only causes a warning, unless it demands security.
+    fn read_environment(&mut self) -> Result<()> {
+        let has_host = self.bytes("host").is_some();
+        if let Some(service) = self.text("service") {
+            self.read_service(&service)?;
+        } else if let Ok(service) = env::var("PGSERVICE") {
+            match self.read_service(&service) {
+                Err(error) if has_host => tracing::warn!("correct or unset PGSERVICE: {error}"),
+                read => read?,
             }
         }
-        Ok(this)
+        for (name, variable) in VARIABLES {
+            let is_missing = !self.values.contains_key(*name);
+            match env::var_os(variable).filter(|it| is_missing && !it.is_empty()) {
+                Some(value) if has_host && is_unusable(name, &value.to_string_lossy()) => {
+                    tracing::warn!("{variable} is unusable, and is ignored; correct or unset it");
+                }
+                Some(value) => self.set(name, value.into_encoded_bytes())?,
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     /// An empty value counts as missing.
@@ -256,15 +283,34 @@ impl Parameters {
                 continue;
             }
             let section = lines.take_while(|it| !it.starts_with('['));
+            // Read on after a bad line, since a later one may demand security.
+            let mut read = Ok(());
             for line in section.filter(|it| !it.is_empty() && !it.starts_with('#')) {
-                let pair = line.split_once('=');
-                let (name, value) = pair.ok_or_else(|| invalid("a line of its service lacks ="))?;
-                self.set_default(name, value.into())?;
+                read = read.and(match line.split_once('=') {
+                    Some((name, value)) => self.set_default(name, value.into()),
+                    None => Err(invalid("a line of its service lacks =")),
+                });
             }
-            return Ok(());
+            return read;
         }
         let message = format!("no service file of PostgreSQL has {heading}; check PGSERVICEFILE");
         Err(Error::new(ErrorKind::InvalidArgument, message))
+    }
+}
+
+/// Returns whether this value would be refused. Always `false` for a parameter that concerns security.
+fn is_unusable(name: &str, value: &str) -> bool {
+    let is_in = |values: &[&str]| values.iter().any(|it| it.eq_ignore_ascii_case(value));
+    let mut list = value.split(',').map(str::trim).filter(|it| !it.is_empty());
+    match name {
+        "connect_timeout" => value.trim().parse::<i32>().is_err(),
+        "hostaddr" => list.any(|it| it.parse::<IpAddr>().is_err()),
+        "load_balance_hosts" => !is_in(&["disable", "random"]),
+        "min_protocol_version" => value != "3.0",
+        "port" => list.any(|it| it.parse::<u16>().is_err()),
+        "sslnegotiation" => !is_in(&["postgres", "direct"]),
+        "target_session_attrs" => !is_in(SESSION_TARGETS),
+        _ => false,
     }
 }
 

@@ -4,7 +4,7 @@ use std::{
     fmt::Display,
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Once},
 };
 
 use proglog_engine::{Error, ErrorKind, Result, remote::authorities, wire::crypto};
@@ -125,9 +125,23 @@ fn default_file(name: &str) -> Option<PathBuf> {
 }
 
 fn client_key(parameters: &Parameters) -> Result<Option<CertifiedKey>> {
+    static WARNING: Once = Once::new();
     if parameters.choice("sslcertmode", &[("allow", true), ("disable", false)])? == Some(false) {
         return Ok(None);
     }
+    let is_named = parameters.bytes("sslcert").is_some() || parameters.bytes("sslkey").is_some();
+    match read_client_key(parameters) {
+        // Version 0.3.0 did not read the default files, which may be meant for another database.
+        Err(error) if !is_named => {
+            WARNING
+                .call_once(|| tracing::warn!("connecting without a client certificate: {error}"));
+            Ok(None)
+        }
+        key => key,
+    }
+}
+
+fn read_client_key(parameters: &Parameters) -> Result<Option<CertifiedKey>> {
     let certificate = (parameters.path("sslcert")).or_else(|| default_file("postgresql.crt"));
     let key = (parameters.path("sslkey")).or_else(|| default_file("postgresql.key"));
     match (certificate, key) {

@@ -136,10 +136,25 @@ fn urls_variables_and_files_work_as_for_psql() {
     )
     .unwrap();
     client.is_refused("postgres://app@127.0.0.1:PORT/app", "", "chmod 600");
-    client.is_refused("URL", "PGSERVICE=missing", "[missing]");
+    client.is_refused("URL?service=missing", "", "[missing]");
+    client.is_refused("postgres:///?port=PORT", "PGSERVICE=missing", "[missing]");
     client.is_refused("URL?keepalives_idle=soon", "", "whole number");
     client.is_refused("URL?target_session_attrs=standby", "", "primary");
     client.is_refused("password='SECRET", "", "quotation mark");
+}
+
+#[test]
+fn unusable_variables_and_files_that_a_release_ignored_stop_nothing() {
+    let client = Client::new();
+    client.write(".postgresql/postgresql.crt", "without a key");
+    let variables = "PGSERVICE=missing PGCONNECT_TIMEOUT=10s PGHOSTADDR=none PGLOADBALANCEHOSTS=1 \
+                     PGMINPROTOCOLVERSION=3.2 PGSSLNEGOTIATION=1 PGTARGETSESSIONATTRS=standby";
+    assert_eq!(client.proglog("URL", variables), Ok(()));
+    client.is_refused("URL", &format!("{variables} PGREQUIRESSL=1"), "TLS");
+    client.is_refused("URL?sslcert=HOME/.postgresql/postgresql.crt", "", "sslkey");
+    client.write(".pg_service.conf", "[a]\nbad\n[b]\nbad\nsslmode=require\n");
+    assert_eq!(client.proglog("URL", "PGSERVICE=a"), Ok(()));
+    client.is_refused("URL", "PGSERVICE=b", "TLS");
 }
 
 #[test]
