@@ -8,7 +8,7 @@ import { Remote } from "../../remote.js";
 import { pause } from "../../waiting.js";
 import { assemble } from "./generate.js";
 import { changeOf, checkMessages, takerOf } from "./proposal.js";
-import { OUTDATED, TOO_LARGE, checkSdk, wishesOf } from "./protocol.js";
+import { OUTDATED, TOO_LARGE, requireCurrentSdk, warnOfOldSdk, wishesOf } from "./protocol.js";
 import { Server, unlessDown } from "./server.js";
 import { TIMEOUT_SECONDS } from "./timing.js";
 import { Transcript, stepOf } from "./transcript.js";
@@ -50,7 +50,6 @@ export class Answers {
    * @param {number} [options.timeoutSeconds] how long readers wait for a backend that has died; 30 by default
    */
   constructor(options) {
-    checkSdk("toUIMessageStream" in sdk);
     checkOptions(options, "Answers", ["url", "token", "history", "bypassWhenDown", "publicUrl", "ttlSeconds", "timeoutSeconds"]);
     const { url, token, history, bypassWhenDown = false, publicUrl = url, ttlSeconds = 3600, timeoutSeconds = TIMEOUT_SECONDS } = options;
     if (typeof token !== "string" || !/^\s*[!-~]+\s*$/.test(token)) throw invalid("`token` is missing or invalid; make one with `proglog token`");
@@ -61,6 +60,9 @@ export class Answers {
       throw invalid('`history` must be "proglog", or a function that returns a chat\'s messages from your database');
     }
     if (bypassWhenDown && history === "proglog") throw invalid("`bypassWhenDown` needs a history in your own database; give `history` as a function");
+    const isSeven = "toUIMessageStream" in sdk;
+    if (history) requireCurrentSdk("the option `history`", isSeven);
+    warnOfOldSdk(isSeven);
     this.#server = new Server(new Remote(url, {}).url, token.trim(), timeoutSeconds);
     this.#publicUrl = String(publicUrl).replace(/\/?$/, "/");
     this.#history = history;

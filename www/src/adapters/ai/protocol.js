@@ -50,9 +50,22 @@ export function wishesOf(request) {
   return { turn: find(/; ?turn=([\w-]{16,40})[;,]/), version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/) };
 }
 
-/** The SDK does not export its version, so this looks for the property that came with 7.0.138, and with a late 6. @param {boolean} [isSeven] */
-export function checkSdk(isSeven = true) {
-  if (!isSeven || !("resumeStreamIsReplay" in new DefaultChatTransport())) {
-    throw new ProglogError("Unsupported", "proglog/ai needs the package `ai` in version 7.0.138 or a later 7; run `npm install ai@7`");
-  }
+const UPGRADE = "the package `ai` in version 7.0.138 or a later 7; run `npm install ai@7`";
+let hasWarned = false;
+
+/** The SDK does not export its version, so this looks for the property that came with 7.0.138, and with a late 6. */
+function isSdkCurrent() {
+  return "resumeStreamIsReplay" in new DefaultChatTransport();
+}
+
+/** Warns once of an older SDK. Programs for version 0.3.0 may have one, so it is no error. @param {boolean} [isSeven] */
+export function warnOfOldSdk(isSeven = true) {
+  if (hasWarned || (isSeven && isSdkCurrent())) return;
+  hasWarned = true;
+  console.warn(`proglog/ai works fully only with ${UPGRADE}`);
+}
+
+/** @param {string} feature @param {boolean} [isSeven] */
+export function requireCurrentSdk(feature, isSeven = true) {
+  if (!isSeven || !isSdkCurrent()) throw new ProglogError("Unsupported", `${feature} needs ${UPGRADE}`);
 }

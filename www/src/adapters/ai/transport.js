@@ -7,7 +7,7 @@ import { ProglogError } from "../../error.js";
 import { pause, within } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
 import { Follower } from "./follower.js";
-import { OUTDATED, acceptOf, checkSdk } from "./protocol.js";
+import { OUTDATED, acceptOf, requireCurrentSdk, warnOfOldSdk } from "./protocol.js";
 import { Reading, grantIn } from "./reading.js";
 import { chunksOf } from "./replay.js";
 import { timingOf } from "./timing.js";
@@ -61,7 +61,7 @@ export class ProglogChatTransport {
 
   /** @param {import("ai").HttpChatTransportInitOptions<Message>} [options] */
   constructor(options = {}) {
-    checkSdk();
+    warnOfOldSdk();
     this.#options = options;
   }
 
@@ -72,6 +72,7 @@ export class ProglogChatTransport {
    * @returns {() => void}
    */
   follow(chat) {
+    requireCurrentSdk("`transport.follow`");
     if (typeof chat?.resumeStream !== "function") throw invalid("follow needs the result of `useChat`; call `useEffect(() => transport.follow(chat), [chat.id])`");
     const [chatId, activity] = [chat.id, this.#activity(chat.id)];
     if (activity.follower) throw invalid("this transport follows that chat already; share one `Chat` between the components, or give each its own transport");
