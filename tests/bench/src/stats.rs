@@ -44,12 +44,16 @@ impl Spread {
         })
     }
 
-    /// Formats a ratio with its interval, if it has one.
+    /// Formats a ratio with its interval, if it has one. Small numbers keep two significant digits.
     pub fn ratio_text(self) -> String {
         let Self { middle, low, high } = self;
+        let text = |ratio: f64| {
+            let zeros = (1..10).filter(|it| ratio > 0.0 && ratio * 10_f64.powi(*it) < 1.0);
+            format!("{ratio:.*}", 2 + zeros.count())
+        };
         match low < high {
-            true => format!("{middle:.2} ({low:.2}–{high:.2})"),
-            false => format!("{middle:.2}"),
+            true => format!("{} ({}–{})", text(middle), text(low), text(high)),
+            false => text(middle),
         }
     }
 }
@@ -81,5 +85,12 @@ mod tests {
         let stalled = [10.0, 10.0, 10.0, 10.0, 5.0];
         assert_eq!(text(&stalled, &[10.0; 5]), "0.90 (0.66–1.23)");
         assert_eq!(Spread::of_ratio(&[], &[]), None);
+    }
+
+    #[test]
+    fn a_small_ratio_is_not_rounded_to_zero() {
+        let (middle, low, high) = (0.02, 0.62 / 1288.0, 0.58);
+        let text = Spread { middle, low, high }.ratio_text();
+        assert_eq!(text, "0.020 (0.00048–0.58)");
     }
 }
