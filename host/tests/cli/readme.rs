@@ -159,6 +159,7 @@ fn links_lead_to_files_and_headings() {
     let others = [
         "BENCHMARKS.md",
         "CHANGELOG.md",
+        "CONTRIBUTING.md",
         "SECURITY.md",
         "core/FORMAT.md",
     ]
