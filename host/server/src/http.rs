@@ -46,7 +46,7 @@ mod unpack;
 mod upload;
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicU32, AtomicUsize},
 };
 
@@ -157,6 +157,8 @@ struct Server {
     is_joined: bool,
     options: HttpOptions,
     routes: routes::Routes,
+    /// The web page's HTML. See [`App::with_engine_name`].
+    index: OnceLock<page::File>,
     /// See [`Guards::hosts`].
     hosts: Vec<String>,
     tokens: Option<Arc<Verifier>>,
@@ -195,6 +197,7 @@ impl Server {
                 None => ServedLog::shared(engine, Box::new(NoPolicy), None),
             },
             routes: routes::Routes::new(streams.is_some()),
+            index: OnceLock::new(),
             hosts: guards.hosts,
             stopping: streams
                 .as_ref()

@@ -1,6 +1,9 @@
 //! Tests that the server serves its web page to browsers, and refuses cross-origin appends.
 
+use std::io::Read;
+
 use axum::http::StatusCode;
+use flate2::read::GzDecoder;
 use serde_json::json;
 
 use crate::server::{Server, request};
@@ -35,6 +38,50 @@ fn browsers_get_the_page_and_programs_the_records() {
         server.call(request("HEAD", "/?offset=1", &[], "")).0,
         StatusCode::NOT_FOUND
     );
+}
+
+#[test]
+fn files_are_compressed_for_clients_that_accept_it() {
+    let server = Server::new("native");
+    for (path, vary) in [
+        ("/", "accept-encoding, accept"),
+        ("/src/worker.js", "accept-encoding"),
+    ] {
+        let call = |method, coding, etag: &str| {
+            let headers = [
+                ("accept", "text/html"),
+                ("accept-encoding", coding),
+                ("if-none-match", etag),
+            ];
+            let answer = server.call(request(method, path, &headers, ""));
+            assert_eq!(answer.1["vary"], vary);
+            answer
+        };
+        let (_, plain_headers, plain) = call("GET", "br, gzip;q=0", "");
+        assert!(!plain_headers.contains_key("content-encoding"));
+        let mut unpacked = Vec::new();
+        GzDecoder::new(&call("GET", "gzip", "").2[..])
+            .read_to_end(&mut unpacked)
+            .unwrap();
+        assert_eq!(unpacked, plain);
+
+        for coding in ["gzip", "zstd"] {
+            let (_, headers, body) = call("GET", coding, "");
+            assert_eq!(headers["content-encoding"], coding);
+            assert_eq!(headers["content-type"], plain_headers["content-type"]);
+            assert!(body.len() < plain.len());
+            let again = call("GET", coding, "").2;
+            assert_eq!(again.as_ptr(), body.as_ptr(), "{path} was compressed twice");
+
+            let etag = headers["etag"].to_str().unwrap();
+            assert_eq!(call("GET", coding, etag).0, StatusCode::NOT_MODIFIED);
+            assert_eq!(call("GET", "identity", etag).2, plain);
+            let (_, head, none) = call("HEAD", coding, "");
+            assert_eq!(head["etag"], etag);
+            assert_eq!(head["content-length"], body.len().to_string());
+            assert!(none.is_empty());
+        }
+    }
 }
 
 #[test]
@@ -84,7 +131,9 @@ fn named_in(file: &str, path: &str) -> Vec<String> {
             "href=\"",
             "src=\"",
             " from \"",
-            "import(\"",
+            "=> import(\"",
+            "await import(\"",
+            "style: \"",
             "new URL(\"",
             "new URL('",
         ] {

@@ -16,7 +16,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::any,
 };
-use futures_util::future::{Either, ready};
+use futures_util::future::{Either, FutureExt, ready};
 use tower::Service;
 use tracing::Level;
 
@@ -24,6 +24,7 @@ use super::{
     Guards, HttpOptions, Server, access,
     call::Call,
     cors::{self, Grant},
+    page::File,
     routes::Target,
     socket::Lender,
 };
@@ -82,6 +83,16 @@ impl App {
     pub fn with_catch_up_bytes_max(self, bytes: usize) -> Self {
         if let Handler::Own(server) = &self.handler {
             server.catch_up_bytes_max.store(bytes, Relaxed);
+        }
+        self
+    }
+
+    /// Lets the web page name the engine, as `--engine` does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_engine_name(self, name: &'static str) -> Self {
+        if let Handler::Own(server) = &self.handler {
+            server.index.get_or_init(|| File::index(name));
         }
         self
     }
@@ -150,7 +161,7 @@ impl Server {
             Grant::of(self, request.headers()),
             request.method() == Method::POST,
         );
-        let at_once = |response: Response| Either::Right(ready(response));
+        let at_once = |response: Response| Either::Right(ready(response).boxed());
         // Load balancers and orchestrators ask the health routes by address.
         let is_probe = || {
             matches!(
@@ -175,6 +186,10 @@ impl Server {
                         lender,
                         params,
                     }))
+                }
+                Target::File(file) => {
+                    let headers = request.into_parts().0.headers;
+                    Either::Right(async move { file.answer(&headers).await }.boxed())
                 }
                 Target::Answered(response) => at_once(response),
             },

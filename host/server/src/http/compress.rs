@@ -93,20 +93,20 @@ impl Coding {
         let held = (turn, THREADS.try_acquire().ok()?, memory);
         let encode = move || {
             if body.len() > 4 * SAMPLE_BYTES {
-                self.encode(&body[..SAMPLE_BYTES])?;
+                self.encode(&body[..SAMPLE_BYTES], Compression::fast())?;
             }
-            Some((self.encode(&body)?, held))
+            Some((self.encode(&body, Compression::fast())?, held))
         };
         let (bytes, _held) = blocking::spawn(encode).await.ok()??;
         let share = take(bytes.len())?;
         Some(Bytes::from_owner(Charged(bytes, Some(share))))
     }
 
-    /// Compresses at the fastest level. Returns `None` if that saves less than a sixteenth.
-    fn encode(self, plain: &[u8]) -> Option<Vec<u8>> {
+    /// Compresses with gzip at `level`, or with zstd at its fastest. Returns `None` if that saves less than a sixteenth.
+    pub(super) fn encode(self, plain: &[u8], level: Compression) -> Option<Vec<u8>> {
         let mut bytes = match self {
             Self::Gzip => {
-                let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+                let mut encoder = GzEncoder::new(Vec::new(), level);
                 encoder.write_all(plain).ok()?;
                 encoder.finish().ok()?
             }

@@ -2,16 +2,22 @@
 
 use std::{
     hash::{DefaultHasher, Hasher},
-    sync::LazyLock,
+    sync::{Arc, LazyLock, OnceLock},
 };
 
 use axum::{
-    body::HttpBody,
+    body::{Bytes, HttpBody},
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use flate2::Compression;
 
-use super::call::Call;
+use super::{
+    call::Call,
+    compress::Coding,
+    headers::{add_vary, set},
+};
+use crate::blocking;
 
 /// Allows scripts, workers, styles, images and requests only from this origin. Forbids inline code and embedding in
 /// frames. `wasm-unsafe-eval` allows the page to compile the wasm module, and nothing more.
@@ -49,12 +55,13 @@ pub(super) fn is_wanted(call: &Call) -> bool {
         && call.accepts("text/html")
 }
 
-/// Returns `index.html`, which shares the path `/` with the REST API.
-pub(super) fn index() -> Response {
-    static INDEX: LazyLock<File> =
-        LazyLock::new(|| File::new("/", include_bytes!("../../../../www/page/index.html")));
+/// Answers with `index.html`, which shares the path `/` with the REST API.
+pub(super) async fn index(call: Call) -> Response {
+    let index = call.server.index.get_or_init(|| File::index(""));
+    let mut response = index.answer(&call.head.headers).await;
     // The same path returns JSON to clients that do not accept HTML.
-    ([(header::VARY, "accept")], INDEX.answer(&HeaderMap::new())).into_response()
+    add_vary(response.headers_mut(), header::ACCEPT.into());
+    response
 }
 
 static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
@@ -72,21 +79,70 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
 /// An embedded file of the page.
 pub(super) struct File {
     path: &'static str,
-    bytes: &'static [u8],
+    bytes: Bytes,
     /// Identifies the content, so that a browser that has it cached does not download it again.
-    etag: String,
+    hash: u64,
+    gzip: Compressed,
+    zstd: Compressed,
 }
+
+/// Set by the first request for a coding. Holds `None` if the file does not shrink.
+type Compressed = Arc<OnceLock<Option<Bytes>>>;
 
 impl File {
     fn new(path: &'static str, bytes: &'static [u8]) -> Self {
-        let mut hasher = DefaultHasher::new();
-        hasher.write(bytes);
-        let etag = format!("\"{:016x}\"", hasher.finish());
-        Self { path, bytes, etag }
+        Self::of(path, Bytes::from_static(bytes))
     }
 
-    /// Returns the file, or "304 Not Modified" if the request shows that the browser has it.
-    pub(super) fn answer(&self, request: &HeaderMap) -> Response {
+    /// Returns `index.html` with the name of the server's engine, which is empty if it is unknown.
+    pub(super) fn index(engine: &str) -> Self {
+        let html = include_str!("../../../../www/page/index.html");
+        let named = format!("data-engine=\"{engine}\"");
+        Self::of("/", html.replacen("data-engine=\"\"", &named, 1).into())
+    }
+
+    fn of(path: &'static str, bytes: Bytes) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&bytes);
+        Self {
+            path,
+            bytes,
+            hash: hasher.finish(),
+            gzip: Arc::default(),
+            zstd: Arc::default(),
+        }
+    }
+
+    async fn compressed(&self, coding: Coding) -> Option<Bytes> {
+        let cell = match coding {
+            Coding::Gzip => &self.gzip,
+            Coding::Zstd => &self.zstd,
+        };
+        if let Some(bytes) = cell.get() {
+            return bytes.clone();
+        }
+        let (cell, plain) = (Arc::clone(cell), self.bytes.clone());
+        let encode = move || {
+            coding
+                .encode(&plain, Compression::default())
+                .map(Bytes::from)
+        };
+        blocking::spawn(move || cell.get_or_init(encode).clone())
+            .await
+            .ok()?
+    }
+
+    /// Returns the file, compressed if the browser accepts that, or "304 Not Modified" if the browser has it.
+    pub(super) async fn answer(&self, request: &HeaderMap) -> Response {
+        let (mut negotiated, mut body) = (HeaderMap::new(), self.bytes.clone());
+        let mut etag = format!("\"{:016x}\"", self.hash);
+        if let Some(coding) = Coding::choose(request, &body, &mut negotiated)
+            && let Some(compressed) = self.compressed(coding).await
+        {
+            body = compressed;
+            etag = format!("\"{:016x}-{}\"", self.hash, coding.name());
+            set(&mut negotiated, header::CONTENT_ENCODING, coding.name());
+        }
         let headers = [
             // Make browsers revalidate their cached copy each time: another version of the server may now run at this
             // address.
@@ -94,10 +150,11 @@ impl File {
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "no-referrer"),
-            (header::ETAG, &self.etag),
+            (header::ETAG, &etag),
         ];
-        if super::conditions::is_known(request, &self.etag) {
-            return (StatusCode::NOT_MODIFIED, headers).into_response();
+        if super::conditions::is_known(request, &etag) {
+            negotiated.remove(header::CONTENT_ENCODING);
+            return (StatusCode::NOT_MODIFIED, negotiated, headers).into_response();
         }
         let content_type = match self.path.rsplit('.').next() {
             Some("js") => "text/javascript; charset=utf-8",
@@ -106,6 +163,7 @@ impl File {
             Some("wasm") => "application/wasm",
             _ => "text/html; charset=utf-8",
         };
-        (headers, [(header::CONTENT_TYPE, content_type)], self.bytes).into_response()
+        set(&mut negotiated, header::CONTENT_TYPE, content_type);
+        (negotiated, headers, body).into_response()
     }
 }

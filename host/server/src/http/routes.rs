@@ -141,6 +141,7 @@ enum Place {
 
 pub(super) enum Target {
     Route(&'static Route, Params),
+    File(&'static page::File),
     Answered(Response),
 }
 
@@ -178,7 +179,7 @@ impl Routes {
         let (method, is_head) = (request.method(), request.method() == Method::HEAD);
         let routes = match found.value {
             Place::File(file) if method == Method::GET || is_head => {
-                return Target::Answered(file.answer(request.headers()));
+                return Target::File(file);
             }
             Place::File(_) => return not_allowed(method, vec!["GET"]),
             Place::Routes(routes) => routes,
@@ -258,7 +259,7 @@ impl Route {
     fn identify(&'static self, mut call: Call) -> Outcome<Answer> {
         // The page must load without a token, and during an outage.
         if self.path == "/" && page::is_wanted(&call) {
-            return Ok(Box::pin(async { Ok(page::index()) }));
+            return Ok(Box::pin(async { Ok(page::index(call).await) }));
         }
         if self.rights.is_none() || access::identify(&mut call)? {
             return self.begin(call);

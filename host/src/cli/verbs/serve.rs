@@ -290,6 +290,7 @@ impl Serve {
         let reload = move || reload(tokens.as_deref(), certificate.as_deref());
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
+        let app = app.with_engine_name(self.engine.name(&self.dir));
         let app = app.with_cache_seconds(self.cache_seconds);
         let app =
             app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
