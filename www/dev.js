@@ -40,11 +40,14 @@ async function fileOf({ method, url = "/", headers }) {
 const server = createServer(async (message, response) => {
   const file = await fileOf(message);
   if (file) {
-    const page = await fetch(new URL("/style.css", target)).catch(() => undefined);
+    const page = await fetch(target, { headers: { accept: "text/html" } }).catch(() => undefined);
     for (const name of PASSED_ON) {
       const value = page?.headers.get(name);
       if (value) response.setHeader(name, value);
     }
+    // Name the engine as the real server's page does.
+    const [engine] = (await page?.text().catch(() => ""))?.match(/data-engine="\w+"/) ?? [];
+    if (engine && file.type === TYPES[".html"]) file.bytes = Buffer.from(`${file.bytes}`.replace('data-engine=""', engine));
     response.setHeader("content-type", file.type).setHeader("cache-control", "no-store").end(file.bytes);
     return;
   }

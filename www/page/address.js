@@ -5,7 +5,8 @@
 /** @returns {Address} */
 export function currentAddress() {
   const [, view = "", name = "", query = ""] = location.hash.match(/^#\/([^/?]*)\/?([^?]*)\??(.*)$/) ?? [];
-  return { view, name: unescaped(name), query: new URLSearchParams(query) };
+  // Released versions link to the offline list as `#/`.
+  return { view: location.hash === "#/" ? "demo" : view, name: unescaped(name), query: new URLSearchParams(query) };
 }
 
 /**

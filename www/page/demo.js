@@ -1,4 +1,4 @@
-// The view "Demo": two devices edit one list through a stream. Writes nothing to the server until it is started.
+// The view "Offline list": two devices edit one list through a stream. Writes nothing to the server until it is started.
 
 import { Device } from "./demo_device.js";
 import { DemoRecords } from "./demo_records.js";

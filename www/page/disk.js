@@ -1,9 +1,10 @@
-// The view "On disk": this browser's log and the server's log side by side, and the bytes of their records.
+// The view "The log": this browser's log and the server's log side by side, and the bytes of their records.
 
 import { decodeFrame } from "../frame.js";
 import { BrowserLog } from "./browser.js";
 import { copyOf, find, pause } from "./dom.js";
 import { Dump, ENTRY_BYTES } from "./dump.js";
+import { showHosts } from "./hosts.js";
 import { Latency } from "./latency.js";
 import { Panel } from "./panel.js";
 import { Picture } from "./picture.js";
@@ -13,7 +14,6 @@ import { SERVER_URL, Server, appendBody } from "./server.js";
 import { session } from "./session.js";
 import { Shipping } from "./shipping.js";
 import { Storage } from "./storage.js";
-import { Stored } from "./stored.js";
 import { nameText, offsetOf, reason } from "./text.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -21,7 +21,6 @@ import { nameText, offsetOf, reason } from "./text.js";
 
 const OPEN_AGAIN_MS = 1000;
 const WHERE_OPEN = { leader: "files open in this tab", follower: "files open in another tab" };
-const EXAMPLES = ["placed", "paid", "packed", "shipped"].flatMap((state) => ["order-1", "order-2"].map((key) => ({ key, value: JSON.stringify({ state }) })));
 
 // The view is made once, and keeps its log open while another view is shown.
 const root = copyOf("disk");
@@ -31,7 +30,7 @@ const server = new Server();
 
 const browser = new Panel(find(root, ".logs"), {
   title: "This browser",
-  about: "The core runs as a wasm module in a worker and keeps its files in the origin private file system. All tabs share the log, which begins with a few examples.",
+  about: "The core runs as a wasm module in a worker and keeps its files in the origin private file system. All tabs share the log.",
   append: (record) => browserLog.append(record),
   appendEach: (records) => browserLog.appendEach(records),
   readBatch: (from, bytesMax, options) => browserLog.readBatch(from, bytesMax, options),
@@ -41,7 +40,8 @@ const browser = new Panel(find(root, ".logs"), {
   onDurability: (durability) => (browserLog.durability = /** @type {Durability} */ (durability)),
 });
 
-const remote = new Panel(find(root, ".logs"), {
+/** @type {import("./panel.js").Subject} */
+const serverLog = {
   title: "The server",
   about: "The server stores records in the same format. This is its log at /, with what other clients append. For a stream’s bytes, choose a record under Streams.",
   append: ({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key)),
@@ -59,7 +59,8 @@ const remote = new Panel(find(root, ".logs"), {
   },
   appendCommand: (value, key) => `curl ${SERVER_URL === `${location.origin}/` ? location.origin : SERVER_URL} -d '${appendBody(value, key)}'`,
   readCommand: (offset) => `curl '${SERVER_URL}?offset=${offset}'`,
-});
+};
+const remote = new Panel(find(root, ".logs"), serverLog);
 
 const dump = new Dump(section("bytes"));
 const picture = new Picture(section("bytes"), browserLog);
@@ -88,6 +89,8 @@ picture.onPoint = (offset) => {
 let chosen;
 /** Counts the requests to show a record. A result that arrives after a newer request is ignored. */
 let shows = 0;
+/** The latest attempt to open this browser's log. */
+let opening = Promise.resolve();
 
 /**
  * Selects a record of this browser's log, and shows it in the list, the picture and the dump.
@@ -156,22 +159,10 @@ async function showBytes(offset) {
   }
 }
 
-/** Appends example records on the first visit, so that the view has bytes to show. */
-async function appendExamples() {
-  /** @type {Stored<boolean>} */
-  const visited = new Stored("localStorage", "disk visited");
-  if (visited.get()) return;
-  visited.set(true);
-  if ((await browserLog.offsets()).nextOffset > 0n) return;
-  for (const record of EXAMPLES) await browserLog.append(record);
-}
-
 async function openBrowserLog() {
   for (let isOpen = false; !isOpen; ) {
     try {
-      await browserLog.open();
-      // Ignore errors, such as full storage: the view works without examples.
-      await appendExamples().catch(() => {});
+      await (opening = browserLog.open());
       browser.follow();
       isOpen = true;
     } catch (error) {
@@ -213,6 +204,7 @@ void openBrowserLog();
 /** @type {import("./main.js").OpenView} */
 export function open(parent, signal) {
   parent.append(root);
+  showHosts(find(parent, ".front"), { browser: () => opening.then(() => browserLog), server: async () => serverLog }, signal);
   if (session.allows("read", "/")) remote.follow();
   else remote.showState("failed", "This token may not read the log at /; log in with one that may.");
   signal.addEventListener("abort", () => {

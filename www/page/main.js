@@ -14,16 +14,20 @@ import { nameText, reason } from "./text.js";
  * @typedef {(parent: HTMLElement, signal: AbortSignal) => ShowAddress} OpenView
  */
 
-/** @typedef {{ name: string, title: string, load: () => Promise<{ open: OpenView }> }} View */
+/** @typedef {{ name: string, title: string, style?: string, load: () => Promise<{ open: OpenView }> }} View */
 
 /** The first view is the default for unknown addresses. @type {[View, ...View[]]} */
 const VIEWS = [
-  { name: "demo", title: "Demo", load: () => import("./demo.js") },
-  { name: "streams", title: "Streams", load: () => import("./streams.js") },
-  { name: "disk", title: "On disk", load: () => import("./disk.js") },
+  { name: "disk", title: "The log", load: () => import("./disk.js") },
+  { name: "demo", title: "Offline list", style: "demo.css", load: () => import("./demo.js") },
+  { name: "streams", title: "Streams", style: "streams.css", load: () => import("./streams.js") },
 ];
 
 const main = find(document, "main");
+/** The top of the first view. It is not in a template, so that it shows before any script has run. */
+const front = find(main, ".front");
+/** The style sheets of the views that were opened. @type {Map<string, Promise<unknown>>} */
+const styles = new Map();
 /** @type {{ view: View, left: AbortController, show?: ShowAddress } | undefined} */
 let shown;
 
@@ -35,6 +39,7 @@ function route() {
     if (link.getAttribute("data-view") === view.name) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
+  if (view !== VIEWS[0]) front.remove();
   if (!session.grant) leave();
   else if (shown?.view === view) shown.show?.(address);
   else void open(view);
@@ -49,15 +54,31 @@ function leave() {
 async function open(view) {
   leave();
   const opened = (shown = /** @type {NonNullable<typeof shown>} */ ({ view, left: new AbortController() }));
-  main.replaceChildren();
+  const placeholder = view === VIEWS[0] ? front : element("p", { class: "loading" }, "Loading …");
+  // Leave `front` in place, because the user may be typing in it.
+  for (const child of [...main.children]) if (child !== placeholder) child.remove();
+  if (!placeholder.isConnected) main.append(placeholder);
   try {
-    const loaded = await view.load();
+    const [loaded] = await Promise.all([view.load(), view.style && loadStyle(view.style)]);
     if (shown !== opened) return;
+    if (placeholder !== front) placeholder.remove();
     opened.show = loaded.open(main, opened.left.signal);
     opened.show(currentAddress());
   } catch (error) {
-    if (shown === opened) main.replaceChildren(element("p", { class: "problem", role: "alert" }, `${reason(error)}; reload the page`));
+    const message = `“${view.title}” could not be loaded: ${reason(error)}; reload the page`;
+    if (shown === opened) main.replaceChildren(element("p", { class: "problem", role: "alert" }, message));
   }
+}
+
+/** @param {string} href */
+function loadStyle(href) {
+  const loaded = styles.get(href) ?? new Promise((resolve, reject) => {
+    const link = document.head.appendChild(element("link", { rel: "stylesheet", href }));
+    link.onload = resolve;
+    link.onerror = () => reject(new Error(`the request for ${href} failed`));
+  });
+  styles.set(href, loaded);
+  return loaded;
 }
 
 addEventListener("hashchange", route);

@@ -1,4 +1,4 @@
-// Tests the page's view "On disk", and its files.
+// Tests the page's view "The log" below its two hosts, and the page's files.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -14,10 +14,6 @@ import { PROGRAM, nativeStore } from "./program.js";
 
 beforeEach(async () => {
   await startServer();
-  // Mark the page as already visited, so that it does not append its example records.
-  await (await newTab("icon.svg")).evaluate(() => localStorage.setItem("proglog disk visited /", "true"));
-  await page.close();
-  complaints.length = 0;
   await open();
 });
 
@@ -30,16 +26,14 @@ async function opened(page) {
   await page.waitForFunction(() => document.querySelectorAll('.state[data-state="open"]').length === 2);
 }
 
-test("the first visit shows examples and their bytes, writes nothing to the server, and has no empty table", async () => {
+test("the first visit has no empty table, and a later one shows the last record's bytes", async () => {
   assert.equal(await page.getByRole("table").count(), 0);
-  // On the second visit the log already has records, so the examples must not be appended again.
-  for (let visit = 0; visit < 2; visit++) {
-    await page.evaluate(() => localStorage.clear());
-    await page.reload();
-    await opened(page);
-    await shows("This browser, record 7:");
-    await becomes(() => offsets(region("This browser")), ["0", "8", "8"]);
-  }
+  await append(region("This browser"), "kept");
+  await said(region("This browser"), "Appended record 0.");
+  await page.reload();
+  await opened(page);
+  await shows("This browser, record 0:");
+  await becomes(() => offsets(region("This browser")), ["0", "1", "1"]);
   assert.deepEqual(await offsets(region("The server")), ["0", "0", "0"]);
   assert.deepEqual(complaints, []);
 });
@@ -467,7 +461,7 @@ test("files come with their types, a policy, and a tag that saves sending them a
   }
   const index = await fetch(server.ownUrl, { headers: { accept: "text/html" } });
   assert.equal(index.headers.get("content-type"), "text/html; charset=utf-8");
-  assert.equal(index.headers.get("vary"), "accept");
+  assert.equal(index.headers.get("vary"), "accept-encoding, accept");
   assert.match(index.headers.get("content-security-policy") ?? "", /script-src 'self' 'wasm-unsafe-eval';/);
   assert.doesNotMatch(await index.text(), /<script>|<style|\sstyle=|\son[a-z]+=/);
   assert.equal((await fetch(`${server.ownUrl}main.ts`)).status, 404);
@@ -486,8 +480,8 @@ test("`npm run dev` serves the files as they are, and passes the rest on", async
   await append(region("The server"), "through the proxy", "k");
   await said(region("The server"), "Appended record 0.");
   await append(region("This browser"), "beside it", "k");
-  // This is the first visit to the proxy's origin, so the log has the examples.
-  await said(region("This browser"), "Appended record 8.");
+  await said(region("This browser"), "Appended record 0.");
+  await region("wasmtime on the server").waitFor();
   assert.deepEqual(complaints, []);
 });
 

@@ -13,7 +13,7 @@ test("two devices edit one list, offline and online, through a reload and in a s
   /** @type {string[]} */
   const writes = [];
   context.on("request", (it) => it.method() === "GET" || writes.push(it.url()));
-  const first = await newTab("");
+  const first = await newTab("#/demo");
   await said(region("Phone"), "not started");
   await checkLooks("demo-before");
   assert.deepEqual([writes, await streams()], [[], []]);
@@ -37,7 +37,7 @@ test("two devices edit one list, offline and online, through a reload and in a s
   await page.reload();
   await apart();
 
-  await newTab("");
+  await newTab("#/demo");
   await apart();
   await region("Phone").getByRole("switch").check();
   const merged = ["<b>milk</b>", "apples", "bread ✓", "coffee ✓"];
@@ -65,7 +65,7 @@ test("two devices edit one list, offline and online, through a reload and in a s
 
 test("the sample code runs, forgets deleted keys, and does not copy its state for each record", async () => {
   await startServer(NATIVE);
-  await newTab("");
+  await newTab("#/demo");
   const code = (await page.getByRole("group", { name: "Code" }).innerText()).replace("proglog/replica", "/src/replica.js");
   const body = `const streamUrl = "${server.url}v1/stream/list";
     const render = (items) => (document.title = [...items.keys()].join());
@@ -83,7 +83,7 @@ test("the sample code runs, forgets deleted keys, and does not copy its state fo
 test("the demo finds a name that the token allows, or says what to do, as it does in a browser without files", async () => {
   const { args, admin, team, reader } = makeTokens();
   await startServer(args, CANCELS_LOGIN);
-  await newTab("");
+  await newTab("#/demo");
   await logIn(reader);
   await button("Start the demo").click();
   await said(page.getByRole("main"), "Log in with one that may");
@@ -106,7 +106,7 @@ test("the demo finds a name that the token allows, or says what to do, as it doe
 test("the demo starts on a server that cannot compact streams", async () => {
   await startServer(NATIVE);
   await context.route("**/v1/stream/**", (route) => (route.request().headers()["stream-compact"] ? route.fulfill({ status: 501, json: {} }) : route.fallback()));
-  await newTab("");
+  await newTab("#/demo");
   await button("Start the demo").click();
   await shows(FIRST, "live 0 pending", FIRST, "live 0 pending");
   assert.deepEqual(complaintsBut(501), []);
@@ -115,7 +115,7 @@ test("the demo starts on a server that cannot compact streams", async () => {
 test("the demo works with the browser's own login", async () => {
   const { args, team } = makeTokens();
   await startServer(args, { httpCredentials: { username: "anyone", password: team } });
-  await newTab("");
+  await newTab("#/demo");
   await button("Start the demo").click();
   await shows(FIRST, "live 0 pending", FIRST, "live 0 pending");
   assert.deepEqual(complaintsBut(401), []);

@@ -414,7 +414,7 @@ test("a pasted token opens what it allows until it ends", async () => {
   await becomes(value, "1");
   await becomes(names, ["shop/", "shop/sales"]);
   for (const name of ["New stream", "Fork", "End stream", "Delete stream", "Redact", "Append"]) assert.equal(await button(name).count(), 0, name);
-  await page.getByRole("link", { name: "On disk", exact: true }).click();
+  await page.getByRole("link", { name: "The log", exact: true }).click();
   await said(region("The server"), "may not read the log at /");
   await button("Log out").click();
   assert.deepEqual(await page.evaluate((token) => Object.values(sessionStorage).filter((it) => it.includes(token)), reader), []);

@@ -339,6 +339,9 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       page.context().on("request", (it) => it.url().startsWith(url) || outside.push(it.url()));
       page.setDefaultTimeout(0);
       await page.goto(url);
+      await page.getByRole("button", { name: "Append to both" }).click();
+      await page.getByText("is a frame of").nth(1).waitFor();
+      await page.getByRole("link", { name: "Offline list" }).click();
       await page.getByRole("button", { name: "Start the demo" }).click();
       await page.getByRole("region", { name: "Phone" }).getByText("live", { exact: true }).waitFor();
       await page.getByRole("link", { name: "Streams" }).click();
@@ -348,7 +351,7 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       await page.getByRole("button", { name: "Fork" }).click();
       await page.getByRole("dialog").getByRole("button", { name: "Fork" }).click();
       await page.getByRole("region", { name: "below-fork" }).getByText("No records.").waitFor();
-      await page.getByRole("link", { name: "On disk" }).click();
+      await page.getByRole("link", { name: "The log" }).click();
       const log = page.locator(".logs .log").last();
       await log.locator(".append [name=value]").fill("hello");
       const appended = page.waitForResponse((it) => it.request().method() === "POST" && it.url() === url);

@@ -143,6 +143,10 @@ test("the demo's devices edit one list, offline and online, through a reload and
   const browser = await startBrowser(t);
   t.after(() => front.close());
   const first = await browser.newTab(originOf(front));
+  await click(first, ".both [name=append] button");
+  const values = () => Array.from(document.querySelectorAll("[data-call=read] samp"), (it) => it.textContent);
+  await becomes(() => first.evaluate(values), ['"hello world"', '"hello world"']);
+  await first.evaluate(() => void (location.hash = "#/demo"));
   await click(first, ".demo [name=start]");
   await demoShows(first, "live 0 pending: bread coffee lemons", "live 0 pending: bread coffee lemons");
 
@@ -159,7 +163,7 @@ test("the demo's devices edit one list, offline and online, through a reload and
   await first.reload();
   await isApart(first);
 
-  const second = await browser.newTab(originOf(front));
+  const second = await browser.newTab(`${originOf(front)}/#/demo`);
   await isApart(second);
   await click(second, "[data-device=Phone] [name=network]");
   for (const tab of [second, first]) {

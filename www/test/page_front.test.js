@@ -1,0 +1,154 @@
+// Tests the page's first screen, its addresses, and what each view loads.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createServer, request } from "node:http";
+import { join } from "node:path";
+import { test } from "node:test";
+
+import { CANCELS_LOGIN, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, context, directory } from "./page.js";
+import { logIn, makeTokens, newTab, page, region, said, server, startServer } from "./page.js";
+import { originOf } from "./site.js";
+
+const BROWSER = "WebAssembly in this browser";
+const NATIVE_SERVER = "Native code on the server";
+const BUNDLED = { skip: process.env["PAGE"] === "files" && "the source files are not bundled" };
+
+test("the first screen appends and reads in both hosts, and shows the bytes", async () => {
+  await startServer();
+  await newTab("");
+  const [browser, wasmtime] = [region(BROWSER), region("wasmtime on the server")];
+  for (const host of [browser, wasmtime]) await said(host, "No records yet");
+  await button("Append to both").click();
+  await page.getByLabel("Value to append").fill("<b>é");
+  await page.keyboard.press("Enter");
+  await bothShow('append("<b>é") → offset 1', 'read(1) → "<b>é"');
+
+  await page.getByLabel("Offset to read").fill("2");
+  await button("Read from both").click();
+  for (const host of [browser, wasmtime]) await said(host, "no record 2");
+  await page.getByLabel("Offset to read").fill("0");
+  await button("Read from both").click();
+  await bothShow('append("<b>é") → offset 1', 'read(0) → "hello world"');
+  const fields = await wasmtime.locator("dd").allInnerTexts();
+  assert.equal(fields.join("").replaceAll(" ", ""), readFileSync(join(directory, "0.store")).toString("hex", 0, 37));
+  // Only the timestamp and the checksum may differ.
+  assert.deepEqual((await browser.locator("dd").allInnerTexts()).slice(0, -2), fields.slice(0, -2));
+  await checkLooks("front", async () => assert.ok(await wasmtime.evaluate((it) => it.getBoundingClientRect().bottom <= innerHeight)));
+
+  await page.getByRole("link", { name: "Streams" }).click();
+  await region("Streams").waitFor();
+  await page.goBack();
+  await bothShow("append(value) → offset", 'read(1) → "<b>é"');
+  await button("Append to both").click();
+  await bothShow('append("<b>é") → offset 2', 'read(2) → "<b>é"');
+  assert.deepEqual(complaints, []);
+});
+
+test("the text shows before any script has run, and nothing moves afterwards", async () => {
+  await startServer(NATIVE);
+  await newTab("icon.svg");
+  const boxes = () => page.locator("nav, .both button, .host").evaluateAll((all) => all.map((it) => JSON.stringify(it.getBoundingClientRect())));
+  for (const width of [390, 1280]) {
+    await page.setViewportSize({ width, height: 900 });
+    const scripts = new EventTarget();
+    const released = once(scripts, "release");
+    await page.route("**/main.js", (route) => released.then(() => route.continue()), { times: 1 });
+    await page.goto(server.url, { waitUntil: "commit" });
+    await said(region(NATIVE_SERVER), "Loading");
+    await page.getByLabel("Value to append").fill(`early at ${width}`);
+    const before = await boxes();
+    scripts.dispatchEvent(new Event("release"));
+    await button("Append to both").click();
+    await page.locator("samp", { hasText: `early at ${width}` }).nth(1).waitFor();
+    assert.deepEqual(await boxes(), before);
+  }
+});
+
+test("each view loads only its own files, compressed, and opening it writes nothing", BUNDLED, async (t) => {
+  await startServer(NATIVE);
+  const traffic = await countTraffic(t);
+  const shared = ["/", "/page/main.js", "/style.css"];
+  const module = ["/dist/proglog.js", "/dist/proglog_bg.wasm"];
+  // Routing turns off the browser's cache, so that each visit is a first one.
+  await context.route("**/nothing", (route) => route.abort());
+  for (const { hash, ready, own, bytesMax } of [
+    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 330_000 },
+    { hash: "#/streams", ready: "Name begins with", own: ["/page/streams.js", "/streams.css"], bytesMax: 60_000 },
+    { hash: "#/demo", ready: "Start the demo", own: ["/page/demo.js", "/demo.css"], bytesMax: 95_000 },
+  ]) {
+    Object.assign(traffic, { files: [], bytes: 0 });
+    await (await newTab(hash)).getByText(ready).waitFor();
+    assert.deepEqual([traffic.files.sort(), traffic.writes], [[...shared, ...own].sort(), 0]);
+    assert.ok(traffic.bytes <= bytesMax, `/${hash} loads ${traffic.bytes} bytes`);
+  }
+  traffic.files = [];
+  await button("Start the demo").click();
+  await said(region("Phone"), "live");
+  assert.deepEqual(new Set(traffic.files), new Set(["/src/replica/worker.js", ...module]));
+});
+
+test("old addresses open their views, and a view that cannot be loaded says so", async () => {
+  await startServer(NATIVE);
+  await newTab("#/");
+  await button("Start the demo").waitFor();
+  await page.goto(`${server.url}#/disk`);
+  await region("On disk").waitFor();
+  await page.close();
+
+  await context.route(/\/(disk\.js|streams\.css)$/, (route) => route.abort());
+  await newTab("");
+  await page.getByRole("alert").getByText("“The log” could not be loaded").waitFor();
+  await page.getByRole("link", { name: "Streams" }).click();
+  await page.getByRole("alert").getByText("“Streams” could not be loaded").waitFor();
+  await page.getByRole("link", { name: "Offline list" }).click();
+  await button("Start the demo").waitFor();
+});
+
+test("a token without rights to the server's log leaves the browser's log working", async () => {
+  const { args, admin, reader } = makeTokens();
+  await startServer(args, CANCELS_LOGIN);
+  await newTab("");
+  await logIn(admin);
+  await button("Append to both").click();
+  await bothShow('append("hello world") → offset 0', 'read(0) → "hello world"');
+  await button("Log out").click();
+  await logIn(reader);
+  await button("Append to both").click();
+  await said(region(BROWSER), "Record 1 ");
+  await said(region(NATIVE_SERVER), "403");
+  assert.doesNotMatch(await region(NATIVE_SERVER).innerText(), /hello/);
+  assert.deepEqual(complaintsBut(401, 403), []);
+});
+
+/** @param {string[]} calls */
+function bothShow(...calls) {
+  return becomes(() => page.locator(".calls p").allTextContents(), [...calls, ...calls]);
+}
+
+/**
+ * Puts a proxy in front of the server, which sees the workers' requests too. Ignores the icon, which browsers may skip.
+ *
+ * @param {import("node:test").TestContext} t
+ */
+async function countTraffic(t) {
+  const traffic = { files: /** @type {string[]} */ ([]), bytes: 0, writes: 0 };
+  const proxy = createServer((message, response) => {
+    const { url = "/", method, headers } = message;
+    if (method !== "GET") traffic.writes++;
+    const passed = request(new URL(url, server.ownUrl), { method, headers }, (answer) => {
+      if (/^\/$|\.(js|css|wasm)$/.test(url)) {
+        traffic.files.push(url);
+        answer.on("data", (data) => (traffic.bytes += data.length));
+      }
+      answer.pipe(response.writeHead(answer.statusCode ?? 502, answer.rawHeaders));
+    });
+    response.on("close", () => passed.destroy());
+    message.pipe(passed.on("error", () => response.destroy()));
+  });
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  t.after(() => proxy.close().closeAllConnections());
+  server.url = `${originOf(proxy)}/`;
+  return traffic;
+}
