@@ -55,7 +55,7 @@ export class Dump {
     this.#shown = undefined;
     this.#frame.hidden = true;
     this.#about.textContent =
-      "Append a record, or choose one in a list, to see its bytes as they are in the store.";
+      "Choose a record in a list to see its bytes as they are in the store.";
   }
 
   /**

@@ -162,7 +162,10 @@ export class Picture {
       }),
     );
     if (focused) find(this.#segments, `[value="${focused}"]`).focus();
-    this.#segments.querySelector("[aria-pressed=true]")?.scrollIntoView?.({ block: "nearest", inline: "nearest" });
+    // Scroll only the row of segments: `scrollIntoView` would also move the page.
+    const row = this.#segments.getBoundingClientRect();
+    const { left, right } = this.#segments.querySelector("[aria-pressed=true]")?.getBoundingClientRect() ?? row;
+    this.#segments.scrollLeft += Math.min(left - row.left, 0) + Math.max(right - row.right, 0);
   }
 
   /**

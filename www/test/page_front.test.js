@@ -62,6 +62,8 @@ test("the text shows before any script has run, and nothing moves afterwards", a
     scripts.dispatchEvent(new Event("release"));
     await button("Append to both").click();
     await page.locator("samp", { hasText: `early at ${width}` }).nth(1).waitFor();
+    // The second visit finds a record, and draws its segment far below.
+    if (width === 1280) await page.locator(".segments button").waitFor();
     assert.deepEqual(await boxes(), before);
   }
 });
@@ -74,7 +76,7 @@ test("each view loads only its own files, compressed, and opening it writes noth
   // Routing turns off the browser's cache, so that each visit is a first one.
   await context.route("**/nothing", (route) => route.abort());
   for (const { hash, ready, own, bytesMax } of [
-    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 330_000 },
+    { hash: "", ready: "files open in this tab", own: ["/page/disk.js", "/src/worker.js", ...module], bytesMax: 290_000 },
     { hash: "#/streams", ready: "Name begins with", own: ["/page/streams.js", "/streams.css"], bytesMax: 60_000 },
     { hash: "#/demo", ready: "Start the demo", own: ["/page/demo.js", "/demo.css"], bytesMax: 95_000 },
   ]) {
