@@ -44,33 +44,21 @@ fn check(seed: u64) {
 fn check_with(execute: Execute, seed: u64) {
     if let (Err(violation), trace) = execute(seed, None) {
         let (rule, detail) = (violation.rule, violation.detail);
-        panic!("PROGLOG_SIMULATOR_SEED={seed}: {rule}{trace}\n{rule}: {detail}");
+        panic!("PROGLOG_SEED={seed}: {rule}{trace}\n{rule}: {detail}");
     }
 }
 
 #[test]
 fn joined_servers_follow_their_model() {
-    let first = variable("PROGLOG_SIMULATOR_SEED", 0);
+    let first = variable("PROGLOG_SEED", 0);
     seeds(first, variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT)).for_each(check);
 }
 
 #[test]
 fn a_follower_of_changes_ends_with_the_streams_contents() {
-    let first = variable("PROGLOG_SIMULATOR_SEED", 0);
+    let first = variable("PROGLOG_SEED", 0);
     let steps = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT);
     seeds(first, steps / 2).for_each(|seed| check_with(Run::execute_followed, seed));
-}
-
-/// Regression seeds for rare bugs. They reproduce those bugs only while the steps and their statements are unchanged.
-#[test]
-fn rare_faults_stay_mended() {
-    let seeds = [
-        23,   // The records of a deleted stream are erased after the storage has lost the deletion.
-        119,  // A read from the beginning meets that erasure, and reports an empty stream.
-        2829, // A fork that lost commits have restored leaves its source's list, and a redaction misses it.
-        6071, // The closing record is redacted between a server's look at the log and its read.
-    ];
-    seeds.into_iter().for_each(check);
 }
 
 #[test]

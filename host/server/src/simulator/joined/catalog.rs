@@ -8,7 +8,7 @@ use proglog_engine::{
 };
 
 use super::{database::Database, home::MemoryHome};
-use crate::{Result, lock};
+use crate::Result;
 
 impl MemoryHome {
     pub(super) fn entries(&self, database: &Database) -> impl Iterator<Item = Entry> {
@@ -79,11 +79,11 @@ impl Catalog for MemoryHome {
         })
     }
 
-    /// Counts as a part of the statement that took the lease, so that the regression seeds keep their statements.
     fn removed_life(&self, name: &str) -> Result<u64> {
-        let database = lock(&self.connection.database);
-        let root = database.rows.get("");
-        Ok(*root.and_then(|it| it.removed_lives.get(name)).unwrap_or(&0))
+        self.connection.query("life", |database| {
+            let root = database.rows.get("");
+            Ok(*root.and_then(|it| it.removed_lives.get(name)).unwrap_or(&0))
+        })
     }
 
     fn erase_abandoned(&self) -> Result<()> {

@@ -73,8 +73,8 @@ struct Script {
     is_burst: bool,
     requests: u32,
     statements: u32,
-    /// Kills the server at this value of `statements`.
-    kill_at: Option<u32>,
+    /// A scripted interruption, and the value of `statements` at which it happens.
+    planned: Option<(u32, Interruption)>,
     /// Whether a server stands still while the other one runs.
     is_nested: bool,
     trace: String,
@@ -88,6 +88,14 @@ struct Chances {
     lost_answer: u32,
     lost_commits: u32,
     kill: u32,
+}
+
+/// An event between two statements of a server.
+enum Interruption {
+    Kill,
+    LostCommits(usize),
+    /// The other server answers a request for this stream.
+    Race(&'static str, Action),
 }
 
 impl Run {
@@ -120,7 +128,7 @@ impl Run {
                 is_burst: seed.is_multiple_of(BURST_EVERY),
                 requests: 0,
                 statements: 0,
-                kill_at: None,
+                planned: None,
                 is_nested: false,
                 trace: String::new(),
                 checked: Ok(()),
@@ -156,7 +164,7 @@ impl Run {
             script.statements = 0;
             match choice {
                 0..15 => script.focus = pick(&mut script.random, &NAMES),
-                15..17 if chances.lost_commits > 0 => self.lose_commits(&mut script),
+                15..17 if chances.lost_commits > 0 => self.lose_some_commits(&mut script),
                 17..19 => self.pass(&mut script, TTL_SECONDS * SECOND_MS * 2 / 3),
                 _ => {}
             }
@@ -252,13 +260,18 @@ impl Run {
 
     /// Kills a server if it is running, and starts it.
     fn restart(&self, server: usize) {
+        let caches_frames = self.script().random.bool();
+        self.restart_with(server, caches_frames);
+    }
+
+    fn restart_with(&self, server: usize, caches_frames: bool) {
         let mut script = self.script();
         script.note(format_args!("{server} starts"));
         let connection = Arc::new(Connection {
             database: Arc::clone(&self.database),
             observer: self.this.clone(),
             server,
-            caches_frames: script.random.bool(),
+            caches_frames,
             era: AtomicU64::new(0),
             is_cut: AtomicBool::new(false),
         });
@@ -281,8 +294,12 @@ impl Run {
         lock(&self.database).now_ms += ms;
     }
 
-    fn lose_commits(&self, script: &mut Script) {
+    fn lose_some_commits(&self, script: &mut Script) {
         let count = pick(&mut script.random, &[0, 1, 1, 2, 3, 5, 8, 13]);
+        self.lose_commits(script, count);
+    }
+
+    fn lose_commits(&self, script: &mut Script, count: usize) {
         lock(&self.database).now_ms += FAILOVER_MS;
         lock(&self.database).restore(script.history.lose(count));
         let left = format!("{:?}", script.history.streams());
@@ -291,15 +308,29 @@ impl Run {
         ));
     }
 
-    /// Runs a few steps of `server` while the calling server stands still.
-    fn interleave(&self, server: usize) {
-        let (seed, steps) = (fastrand::u64(..), self.script().random.u8(1..5));
+    /// Carries out the scripted interruption, if it is due before this statement of `server`.
+    fn interrupt(&self, server: usize) {
+        let (statements, other) = (self.script().statements, 1 - server);
+        let due = self.script().planned.take_if(|it| it.0 == statements);
+        match due.map(|it| it.1) {
+            Some(Interruption::Kill) => self.script().kill(server),
+            Some(Interruption::LostCommits(count)) => self.lose_commits(&mut self.script(), count),
+            Some(Interruption::Race(name, action)) => {
+                self.interleave(other, || self.send(other, name, vec![action]));
+            }
+            None => {}
+        }
+    }
+
+    /// Runs `steps` of `server` while the calling server stands still.
+    fn interleave(&self, server: usize, steps: impl FnOnce() + Send) {
+        let seed = fastrand::u64(..);
         self.script().is_nested = true;
         // A thread can drive only one runtime at a time.
         thread::scope(|scope| {
             scope.spawn(|| {
                 fastrand::seed(seed);
-                (0..steps).for_each(|_| self.step(server));
+                steps();
             });
         });
         let script = &mut *self.script();
@@ -310,6 +341,7 @@ impl Run {
 
 impl Observer for Run {
     fn before(&self, server: usize, statement: &'static str, is_commit: bool) -> Fate {
+        self.interrupt(server);
         // Faults matter most around commits, and while the outcome of one is in doubt.
         let weight = match statement {
             "fence" => 10,
@@ -324,20 +356,21 @@ impl Observer for Run {
         let happens =
             |script: &mut Script, chance: u32| script.random.u32(..1000) < chance * weight;
         if !script.is_nested && script.checked.is_ok() && happens(&mut script, chances.race) {
+            let (other, steps) = (1 - server, script.random.u8(1..5));
             drop(script);
-            self.interleave(1 - server);
+            self.interleave(other, || (0..steps).for_each(|_| self.step(other)));
             script = self.script();
         }
         let script = &mut *script;
         if happens(script, chances.lost_commits) {
-            self.lose_commits(script);
+            self.lose_some_commits(script);
         }
         WALL_MS.set(lock(&self.database).now_ms);
         script.statements += 1;
         if script.statements > STATEMENTS_MAX {
             script.check(violation("a step does not end", ""));
         }
-        let must_die = script.checked.is_err() || script.kill_at == Some(script.statements);
+        let must_die = script.checked.is_err() || script.is_killed(server);
         let fate = if must_die || happens(script, chances.kill) {
             script.write(" (killed)");
             script.kill(server);
