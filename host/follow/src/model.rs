@@ -4,8 +4,11 @@
 //! the follower or the log's server is killed between any two steps. Every line must then be in the log once and in
 //! order, unless an action has made that impossible and a note names the file.
 //!
-//! PROGLOG_FOLLOW_MODEL_SEED is the first seed, PROGLOG_FOLLOW_MODEL_ROUNDS the number of seeds.
+//! PROGLOG_SEED is the first seed, PROGLOG_FOLLOW_MODEL_ROUNDS the number of seeds. A failure prints its steps: shorten
+//! them, and add them to [`cases`].
 
+mod cases;
+mod step;
 mod writer;
 
 use std::{
@@ -21,27 +24,22 @@ use proglog::{Durability, NewRecord, Offset, Options};
 use proglog_engine::{Error, ErrorKind, Mode};
 use proglog_server::{EngineKind, Home};
 
-use self::writer::Writer;
+use self::{
+    step::{Step, Stop},
+    writer::{Setup, Writer},
+};
 use crate::{Destination, Settings, follower::Follower};
 
 const STEPS: usize = 50;
 const RECORD_BYTES_MAX: u64 = 2000;
 const SEGMENT_BYTES_MAX: u64 = 3000;
 
-/// Where a round of appends is interrupted.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Stop {
-    Nowhere,
-    BeforeOpening,
-    /// After some of the batches were appended, but before the follower gets any answer.
-    Unanswered,
-}
-
 struct World<'a> {
-    random: Rng,
     root: &'a Path,
-    /// Each start of the follower uses one of these settings.
+    /// The follower's settings for each value of `descriptors`.
     settings: &'a [Settings<'a>; 3],
+    /// The number of files that the follower may keep open after its next start.
+    descriptors: usize,
     writers: Vec<Writer>,
     follower: Option<(Follower<'a>, Destination)>,
     /// Whether the log has lines whose positions are known to neither the checkpoint nor the follower.
@@ -72,7 +70,7 @@ impl<'a> World<'a> {
 
     fn start(&mut self) {
         if self.follower.is_none() {
-            let mut follower = Follower::new(&self.settings[self.random.usize(..3)]).unwrap();
+            let mut follower = Follower::new(&self.settings[self.descriptors]).unwrap();
             follower.context.quiet = Duration::ZERO;
             let to = self.open_log();
             follower.load(&to).unwrap();
@@ -92,18 +90,16 @@ impl<'a> World<'a> {
         self.notes.append(&mut follower.notes);
         if stop != Stop::BeforeOpening {
             follower.open(to, &mut round).unwrap();
-            if stop == Stop::Unanswered {
-                round.retain(|_| self.random.u8(..4) > 0);
+            if let Stop::Unanswered { arrives } = stop {
+                let mut arrives = arrives.into_iter().cycle();
+                round.retain(|_| arrives.next().unwrap());
             }
             let mut outcomes = follower.send(to, &round);
-            if stop == Stop::Unanswered {
+            if stop != Stop::Nowhere {
                 outcomes.fill(Some(Err(Error::new(ErrorKind::Io, "killed"))));
             }
             let committed = follower.commit(to, round, outcomes, &mut Vec::new());
-            assert!(
-                committed.is_ok() || stop == Stop::Unanswered,
-                "{committed:?}"
-            );
+            assert!(committed.is_ok() || stop != Stop::Nowhere, "{committed:?}");
         }
         self.read_log();
         is_busy
@@ -175,65 +171,40 @@ impl<'a> World<'a> {
             .is_some_and(|it| it.0.has_unstored_positions());
     }
 
-    fn step(&mut self) {
-        let (action, at) = (
-            self.random.u8(..100),
-            self.random.usize(..self.writers.len()),
-        );
-        let (random, writer) = (&mut self.random, &mut self.writers[at]);
-        let name = match action {
-            0..30 => writer.write(random),
-            30..48 => writer.rotate(random),
-            48..53 => writer.replace(random),
-            53..55 => writer.destroy(random),
-            55..58 if writer.can_move() => {
-                // Store the positions before the move, because only they record a file's old path.
-                self.catch_up();
-                match self.random.bool() {
-                    true => self.stop(true),
-                    false => self.store(),
-                }
-                self.writers[at].move_directory(&mut self.random)
-            }
-            55..74 => {
-                self.round(Stop::Nowhere);
-                "round"
-            }
-            74..79 => {
-                self.catch_up();
-                "catch up"
-            }
-            79..86 => {
-                let stop =
-                    [Stop::Nowhere, Stop::BeforeOpening, Stop::Unanswered][random.usize(..3)];
+    /// Carries out a step. `at` is the number of the writer whose files it may change.
+    fn step(&mut self, at: usize, step: &Step) {
+        let (writer, descriptors) = (&mut self.writers[at], self.descriptors);
+        let progress = writer.progress();
+        self.history.push(format!(
+            "{step:?} (writer {at} at {progress}, {descriptors} descriptors)"
+        ));
+        match *step {
+            Step::Write {
+                ref line_bytes,
+                adds_half_line,
+            } => writer.write(line_bytes, adds_half_line),
+            Step::Rotate { reopens_late } => writer.rotate(reopens_late),
+            Step::Replace { keeps_backup } => writer.replace(keeps_backup),
+            Step::Destroy { deletes } => writer.destroy(deletes),
+            Step::Move { rolls_back } => writer.move_directory(rolls_back),
+            Step::Round => _ = self.round(Stop::Nowhere),
+            Step::CatchUp => self.catch_up(),
+            Step::KillFollower(stop) => {
                 self.round(stop);
                 self.stop(false);
-                "kill the follower"
             }
-            86..90 => {
-                self.round(Stop::Unanswered);
+            Step::KillServer { arrives } => {
+                self.round(Stop::Unanswered { arrives });
                 let (mut follower, to) = self.follower.take().unwrap();
                 to.log.close().unwrap();
                 let to = self.open_log();
                 follower.load(&to).unwrap();
                 self.follower = Some((follower, to));
-                "kill the server"
             }
-            90..93 => {
-                self.stop(true);
-                "stop"
-            }
-            93..95 => {
-                self.store();
-                "store"
-            }
-            _ => {
-                self.retain();
-                "retention"
-            }
-        };
-        self.history
-            .push(format!("{name} ({at}: {})", self.writers[at].progress()));
+            Step::Quit => self.stop(true),
+            Step::Store => self.store(),
+            Step::Retain => self.retain(),
+        }
     }
 
     fn check(&self) {
@@ -253,13 +224,12 @@ impl<'a> World<'a> {
     }
 }
 
-fn run(seed: u64) {
-    let mut random = Rng::with_seed(seed);
+/// Runs `steps` with one writer for each setup, lets the follower catch up, and checks the log.
+fn run(setups: &[Setup], is_pattern: bool, steps: impl FnOnce(&mut World<'_>)) {
     let directory = tempfile::tempdir().unwrap();
     let root = fs::canonicalize(directory.path()).unwrap();
-    let is_pattern = random.bool();
-    let writers: Vec<_> = (0..2)
-        .map(|number| Writer::new(&root, number, is_pattern, &mut random))
+    let writers: Vec<_> = (setups.iter().enumerate())
+        .map(|(number, &setup)| Writer::new(&root, number, is_pattern, setup))
         .collect();
     let files = match is_pattern {
         true => vec![root.join("w*/app.log")],
@@ -283,9 +253,9 @@ fn run(seed: u64) {
         batch_max: (SEGMENT_BYTES_MAX, 8192),
     });
     let mut world = World {
-        random,
         root: &root,
         settings: &settings,
+        descriptors: 0,
         writers,
         follower: None,
         has_orphans: false,
@@ -300,7 +270,7 @@ fn run(seed: u64) {
         world.round(Stop::Nowhere);
         world.stop(true);
         writer::tick();
-        (0..STEPS).for_each(|_| world.step());
+        steps(&mut world);
         world.writers.iter_mut().for_each(Writer::finish);
         world.catch_up();
         world.check();
@@ -310,57 +280,45 @@ fn run(seed: u64) {
         eprintln!(
             "{}\n{}\n{}",
             writers.join("\n"),
-            world.history.join(", "),
+            world.history.join("\n"),
             world.notes.join("\n")
-        );
-        eprintln!(
-            "run it again with PROGLOG_FOLLOW_MODEL_SEED={seed} PROGLOG_FOLLOW_MODEL_ROUNDS=1"
         );
         std::panic::resume_unwind(panic);
     }
 }
 
+fn run_seed(seed: u64) {
+    let random = &mut Rng::with_seed(seed);
+    let setups = [(); 2].map(|()| Setup::random(random));
+    run(&setups, random.bool(), |world| {
+        let replay = format!("run it again with PROGLOG_SEED={seed} PROGLOG_FOLLOW_MODEL_ROUNDS=1");
+        world.history.push(replay);
+        for _ in 0..STEPS {
+            let at = random.usize(..setups.len());
+            world.descriptors = random.usize(..world.settings.len());
+            for step in Step::choose(random, world.writers[at].can_move()) {
+                world.step(at, &step);
+            }
+        }
+    });
+}
+
 fn variable(name: &str, default: u64) -> u64 {
-    let text = env::var(format!("PROGLOG_FOLLOW_MODEL_{name}"));
-    text.map_or(default, |text| text.parse().unwrap())
-}
-
-#[test]
-fn a_file_that_is_truncated_refilled_and_replaced_loses_no_line() {
-    run(101_449_352);
-}
-
-#[test]
-fn another_programs_file_with_the_same_first_line_is_not_taken_for_a_copy() {
-    run(6539);
-}
-
-#[test]
-fn a_release_of_which_only_rotated_parts_were_read_is_finished_after_a_rollback() {
-    run(7494);
-}
-
-#[test]
-fn a_file_that_is_copied_and_truncated_after_its_directory_has_moved_is_still_read() {
-    run(20_377);
-}
-
-#[test]
-fn a_release_that_was_read_is_not_read_again_after_a_rollback_and_a_kill() {
-    run(31_090);
+    env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
 #[test]
 fn every_line_is_appended_once_or_a_note_says_why_not() {
     const THREADS: usize = 10;
-    let (first, rounds) = (variable("SEED", 0), variable("ROUNDS", 100));
+    let first = variable("PROGLOG_SEED", 0);
+    let rounds = variable("PROGLOG_FOLLOW_MODEL_ROUNDS", 100);
     thread::scope(|scope| {
         for thread in 0..THREADS {
             scope.spawn(move || {
                 (first..first + rounds)
                     .skip(thread)
                     .step_by(THREADS)
-                    .for_each(run)
+                    .for_each(run_seed)
             });
         }
     });

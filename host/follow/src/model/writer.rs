@@ -17,7 +17,7 @@ use flate2::{Compression, write::GzEncoder};
 const BANNER: &str = "starting";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Scheme {
+pub(super) enum Scheme {
     /// `app.log.1` is the newest part: logrotate, Python's `RotatingFileHandler`, Docker.
     Numbered,
     /// Like `Numbered`, but rotated by copying and truncating.
@@ -59,15 +59,32 @@ const SCHEMES: [Scheme; 12] = [
     Scheme::Deployment,
 ];
 
+/// The way in which a file is written and rotated.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Setup {
+    pub(super) scheme: Scheme,
+    /// A part is compressed after this many further rotations. `None` disables compression.
+    pub(super) compression_delay: Option<usize>,
+    pub(super) keeps_times: bool,
+    pub(super) has_banner: bool,
+}
+
+impl Setup {
+    pub(super) fn random(random: &mut Rng) -> Self {
+        Self {
+            scheme: SCHEMES[random.usize(..SCHEMES.len())],
+            compression_delay: [None, Some(0), Some(1)][random.usize(..3)],
+            keeps_times: random.bool(),
+            has_banner: random.bool(),
+        }
+    }
+}
+
 pub(super) struct Writer {
     number: usize,
     directory: PathBuf,
     is_pattern: bool,
-    scheme: Scheme,
-    /// A part is compressed after this many further rotations. `None` disables compression.
-    compression_delay: Option<usize>,
-    keeps_times: bool,
-    has_banner: bool,
+    setup: Setup,
     /// The release before the last deployment, with its parts and its position.
     previous: Option<(PathBuf, Vec<PathBuf>, u64)>,
     /// The paths of the rotated parts, oldest first, without `.gz`.
@@ -97,16 +114,12 @@ fn compressed(path: &Path) -> PathBuf {
 }
 
 impl Writer {
-    pub(super) fn new(root: &Path, number: usize, is_pattern: bool, random: &mut Rng) -> Self {
-        let scheme = SCHEMES[random.usize(..SCHEMES.len())];
+    pub(super) fn new(root: &Path, number: usize, is_pattern: bool, setup: Setup) -> Self {
         let mut this = Self {
             number,
             directory: root.join(format!("w{number}")),
             is_pattern,
-            scheme,
-            compression_delay: [None, Some(0), Some(1)][random.usize(..3)],
-            keeps_times: random.bool(),
-            has_banner: random.bool(),
+            setup,
             previous: None,
             parts: Vec::new(),
             position: 0,
@@ -118,11 +131,11 @@ impl Writer {
             appended: Vec::new(),
             pieces: HashMap::new(),
         };
-        match scheme {
+        match setup.scheme {
             Scheme::Deployment => this.deploy(),
             _ => fs::create_dir_all(this.directory.join("old")).unwrap(),
         }
-        if scheme == Scheme::Link {
+        if setup.scheme == Scheme::Link {
             symlink(this.name(0), this.path()).unwrap();
         }
         this.begin_part();
@@ -141,7 +154,7 @@ impl Writer {
 
     /// Returns the name of part `n`. Depending on the scheme, part 0 is the newest or the oldest.
     fn name(&self, n: usize) -> String {
-        match self.scheme {
+        match self.setup.scheme {
             Scheme::Numbered | Scheme::Copied | Scheme::CopiedWithHole | Scheme::Deployment => {
                 format!("app.log.{}", n + 1)
             }
@@ -194,13 +207,13 @@ impl Writer {
     fn begin_part(&mut self) {
         File::create(self.path()).unwrap();
         self.first = self.written.len();
-        if self.scheme != Scheme::CopiedWithHole {
+        if self.setup.scheme != Scheme::CopiedWithHole {
             self.position = 0;
         }
-        if self.has_banner {
+        if self.setup.has_banner {
             // A long banner exceeds the bytes that a mark hashes, so only file times can tell compressed parts apart.
-            let has_times = self.keeps_times || self.compression_delay.is_none();
-            let is_long = self.scheme == Scheme::Copied && has_times;
+            let has_times = self.setup.keeps_times || self.setup.compression_delay.is_none();
+            let is_long = self.setup.scheme == Scheme::Copied && has_times;
             let banner = BANNER.repeat(if is_long { 300 } else { 1 });
             self.add(&format!("{banner}\n"));
             self.written.push(banner);
@@ -213,12 +226,12 @@ impl Writer {
         self.add_line(0);
     }
 
-    pub(super) fn write(&mut self, random: &mut Rng) -> &'static str {
+    pub(super) fn write(&mut self, line_bytes: &[usize], adds_half_line: bool) {
         self.end_line();
-        for _ in 0..random.usize(1..5) {
-            self.add_line([0, 10, 10, 100, 700, 700, 5000][random.usize(..7)]);
+        for &bytes in line_bytes {
+            self.add_line(bytes);
         }
-        if random.u8(..3) == 0 {
+        if adds_half_line {
             let line = self.new_line(0);
             self.add(&line[..2]);
             self.rest = line[2..].to_owned();
@@ -234,7 +247,6 @@ impl Writer {
                 .write_all(format!("{BANNER}\nof another program\n").as_bytes())
                 .unwrap();
         }
-        "write"
     }
 
     fn deploy(&mut self) {
@@ -244,11 +256,11 @@ impl Writer {
         symlink(release, &self.directory).unwrap();
     }
 
-    pub(super) fn rotate(&mut self, random: &mut Rng) -> &'static str {
+    pub(super) fn rotate(&mut self, reopens_late: bool) {
         use Scheme::{Copied, CopiedWithHole, Deployment, Link, Numbered, Subdirectory, Window};
         self.finish();
         tick();
-        let (count, scheme) = (self.parts.len(), self.scheme);
+        let (count, scheme) = (self.parts.len(), self.setup.scheme);
         let is_shifted = matches!(
             scheme,
             Numbered | Copied | CopiedWithHole | Subdirectory | Window | Deployment
@@ -271,7 +283,7 @@ impl Writer {
             }
             _ => fs::rename(self.path(), &part).unwrap(),
         }
-        if !matches!(scheme, Copied | CopiedWithHole) && random.bool() {
+        if !matches!(scheme, Copied | CopiedWithHole) && reopens_late {
             // Simulate a writer that has not reopened the path yet, and still writes to the rotated part.
             let line = self.new_line(10);
             File::options()
@@ -284,13 +296,13 @@ impl Writer {
         tick();
         self.begin_part();
         if let Some(at) = self
+            .setup
             .compression_delay
             .and_then(|delay| count.checked_sub(delay))
         {
             self.compress(&self.directory.join(&self.parts[at]));
         }
         tick();
-        "rotate"
     }
 
     fn compress(&self, path: &Path) {
@@ -298,7 +310,7 @@ impl Writer {
             GzEncoder::new(File::create(compressed(path)).unwrap(), Compression::fast());
         encoder.write_all(&fs::read(path).unwrap()).unwrap();
         let file = encoder.finish().unwrap();
-        if self.keeps_times {
+        if self.setup.keeps_times {
             file.set_modified(fs::metadata(path).unwrap().modified().unwrap())
                 .unwrap();
         }
@@ -307,76 +319,74 @@ impl Writer {
 
     /// Returns whether the parts are named like other programs' files, so that only their content identifies them.
     fn is_named_like_workers(&self) -> bool {
-        matches!(self.scheme, Scheme::Window | Scheme::Rising) && self.compression_delay != Some(0)
+        matches!(self.setup.scheme, Scheme::Window | Scheme::Rising)
+            && self.setup.compression_delay != Some(0)
     }
 
     /// Replaces the file with a longer copy, like rsync or like an editor that keeps a backup.
-    pub(super) fn replace(&mut self, random: &mut Rng) -> &'static str {
-        if self.has_banner && self.is_named_like_workers() {
-            return "nothing";
+    pub(super) fn replace(&mut self, keeps_backup: bool) {
+        if self.setup.has_banner && self.is_named_like_workers() {
+            return;
         }
         let (path, new) = (
             fs::canonicalize(self.path()).unwrap(),
             self.directory.join(".new"),
         );
         fs::copy(&path, &new).unwrap();
-        if random.bool() {
+        if keeps_backup {
             fs::rename(&path, self.directory.join("app.log~")).unwrap();
         }
         fs::rename(&new, path).unwrap();
         self.finish();
         tick();
-        "replace"
     }
 
     /// Deletes or empties the file, with any lines that were not appended yet.
-    pub(super) fn destroy(&mut self, random: &mut Rng) -> &'static str {
-        if self.has_banner || self.is_named_like_workers() {
-            return "nothing";
+    pub(super) fn destroy(&mut self, deletes: bool) {
+        if self.setup.has_banner || self.is_named_like_workers() {
+            return;
         }
         self.finish();
         self.destroyed.extend(self.first..self.written.len());
         self.was_destroyed = true;
-        if random.bool() {
+        if deletes {
             fs::remove_file(fs::canonicalize(self.path()).unwrap()).unwrap();
         }
         tick();
         self.begin_part();
         self.add_line(700);
-        "destroy"
     }
 
     pub(super) fn can_move(&self) -> bool {
-        self.scheme == Scheme::Deployment || self.is_pattern
+        self.setup.scheme == Scheme::Deployment || self.is_pattern
     }
 
     /// Renames the directory. For `Deployment`, instead points the symlink at a new release or at the previous one.
-    pub(super) fn move_directory(&mut self, random: &mut Rng) -> &'static str {
+    pub(super) fn move_directory(&mut self, rolls_back: bool) {
         self.finish();
-        if self.scheme == Scheme::Deployment {
+        if self.setup.scheme == Scheme::Deployment {
             tick();
             let release = fs::read_link(&self.directory).unwrap();
             let left = (release, std::mem::take(&mut self.parts), self.position);
             if let Some((release, parts, position)) =
-                self.previous.replace(left).filter(|_| random.u8(..4) > 0)
+                self.previous.replace(left).filter(|_| rolls_back)
             {
                 fs::remove_file(&self.directory).unwrap();
                 symlink(release, &self.directory).unwrap();
                 (self.parts, self.position, self.first) = (parts, position, self.written.len());
                 self.finish();
                 tick();
-                return "roll back";
+                return;
             }
             self.deploy();
             self.begin_part();
             self.finish();
             tick();
-            return "deploy";
+            return;
         }
         let new = self.directory.with_added_extension("moved");
         fs::rename(&self.directory, &new).unwrap();
         self.directory = new;
-        "move"
     }
 
     /// Compares the appended lines with the written ones.
@@ -425,10 +435,8 @@ impl Writer {
     pub(super) fn describe(&self) -> String {
         let Self {
             number,
-            scheme,
             is_pattern,
-            compression_delay,
-            keeps_times,
+            setup,
             ..
         } = self;
         let lines: Vec<_> = self
@@ -436,8 +444,6 @@ impl Writer {
             .iter()
             .filter_map(|it| it.split(' ').next())
             .collect();
-        format!(
-            "writer {number}: {scheme:?}, pattern {is_pattern}, compression {compression_delay:?}, times kept {keeps_times}; appended {lines:?}"
-        )
+        format!("writer {number}: {setup:?}, pattern {is_pattern}; appended {lines:?}")
     }
 }
