@@ -40,6 +40,10 @@ class Device {
     this.#sources = [...this.#sources.filter(({ from }) => from < end), { from: BigInt(end), id: Uint8Array.of(++this.#ids) }];
   }
 
+  offsets() {
+    return { lowestOffset: BigInt(this.lowest), nextOffset: BigInt(this.records.length) };
+  }
+
   look() {}
 
   renewSource() {
@@ -191,7 +195,7 @@ function run(seed) {
         }
       }
     } else if (value.do === "offsets") {
-      result = { lowestOffset: BigInt(device.lowest), nextOffset: BigInt(device.records.length) };
+      result = device.offsets();
     } else if (value.do === "idle") {
       result = !happens(2);
       if (n >= TROUBLED_STEPS) idleSteps += 1;
@@ -226,7 +230,51 @@ test("each record arrives once and in order, or its loss is reported, whatever h
       throw new Error(`PROGLOG_SEED=${seed}: ${cause}`, { cause });
     }
   }
-  // Regression seed: a delayed request made the receipt of an old source count as the newest.
-  run(12_942);
   assert.ok(gaps >= Math.floor(SEEDS / 20), `${gaps}`);
+});
+
+/**
+ * Runs a new state machine until it is idle. With `delaysRecords`, stops at the first request with records, and returns it.
+ *
+ * @param {Device} device
+ * @param {Stream} stream
+ */
+function push(device, stream, { delaysRecords = false } = {}) {
+  const steps = new Pushing("stream", { batchBytes: 1000, retain: false }).run();
+  /** @type {unknown} */
+  let result;
+  for (;;) {
+    const { value: step, done } = steps.next(result);
+    if (done || step.do === "pause") assert.fail("a request has failed");
+    if (step.do === "idle") return undefined;
+    if (step.do === "call") result = /** @type {any} */ (device)[step.call](...step.args);
+    if (step.do === "offsets") result = device.offsets();
+    if (step.do !== "request") continue;
+    if (delaysRecords && step.request.body?.length) return step.request;
+    result = stream.answer(step.request);
+  }
+}
+
+test("after a delayed request of an old source, the lost records of later sources are still sent again or reported", () => {
+  for (const { kept, values } of [{ kept: 2, values: [0, 2] }, { kept: 1, values: [0] }]) {
+    const [device, stream] = [new Device(), new Stream(Infinity, 1)];
+    device.append([40]);
+    push(device, stream);
+    device.append([40]);
+    const delayed = push(device, stream, { delaysRecords: true }) ?? assert.fail();
+    // Each cut begins a new source.
+    for (const end of [1, 2]) {
+      device.cut(end);
+      device.append([40]);
+      push(device, stream);
+    }
+    device.cut(kept);
+    stream.answer(delayed);
+    push(device, stream);
+    // The server is restored from a backup.
+    stream.records.length = 1;
+    assert.throws(() => push(device, stream), { kind: "Gap", message: /2 to 2/ });
+    push(device, stream);
+    assert.deepEqual(stream.records.map(({ value }) => value), values);
+  }
 });

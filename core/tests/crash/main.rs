@@ -82,12 +82,6 @@ fn other_seeded_workloads_survive_every_stop() {
     sound(seeds(1_000_000..1_000_008), 10_000);
 }
 
-/// An index's sync fails on a full disk, and truncations later rely on that index to keep the beginning of a batch.
-#[test]
-fn an_index_that_a_full_disk_failed_to_sync_is_written_again() {
-    sound([Workload::Seeded(68_211_254)].into_iter(), 100);
-}
-
 #[test]
 fn seeded_outboxes_deliver_each_event_once() {
     let first = number("PROGLOG_CRASH_SEED", 0);
@@ -207,6 +201,32 @@ fn an_index_that_was_cut_by_a_killed_process_vouches_for_no_more() -> Result<(),
         }
     }
     assert!(states > 100, "{states}");
+    Ok(())
+}
+
+/// An index's sync fails on a full disk, and a truncation later relies on that index to keep the beginning of a batch.
+#[test]
+fn an_index_that_a_full_disk_failed_to_sync_is_written_again() -> Result<(), Error> {
+    for stop in 0.. {
+        let disk = FaultBackend::new();
+        let log = Log::open_on(disk.clone(), options())?;
+        log.append("first")?;
+        log.append_batch(&[[1; 100]; 4])?;
+        let failing = disk.operations() + stop;
+        disk.fail(failing, Fault::Full);
+        let _ = log.close();
+        if disk.operations() <= failing {
+            assert!(stop > 0);
+            break;
+        }
+        disk.heal();
+        let log = Log::open_on(disk.clone(), options())?;
+        log.truncate_after(Offset(2))?;
+        for state in disk.power_cuts(64, 0) {
+            let log = Log::open_on(state, options())?;
+            assert_eq!(log.next_offset(), Offset(3), "stop {stop}");
+        }
+    }
     Ok(())
 }
 

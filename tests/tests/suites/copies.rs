@@ -1,9 +1,9 @@
 //! Copies randomly damaged logs. A copy has the same next offset as the log, and reports the same records as lost.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, path::Path};
 
 use fastrand::Rng;
-use proglog::{Clock, Log, Options, Repair, Report};
+use proglog::{Clock, Log, Offset, Options, Repair, Report};
 use proglog_tests::{
     damage::{bases, damaged, files_in, memory_directory, written},
     seeds,
@@ -20,30 +20,50 @@ fn a_copy_loses_what_the_log_loses_and_gives_no_offset_again() {
 
 #[test]
 fn a_copy_keeps_a_record_that_only_a_damaged_entry_confirms() {
-    assert_eq!(round(&mut Rng::with_seed(1_798_200_587)), 0);
-    assert_eq!(round(&mut Rng::with_seed(1_798_200_692)), 13);
+    let (directory, options) = (memory_directory(), Options::new().clock(Clock::NONE));
+    let log = Log::open(directory.path(), options.clone()).unwrap();
+    log.append("first").unwrap();
+    log.append_batch(&[[1; 100]; 2]).unwrap();
+    log.close().unwrap();
+    // The batch's second record is torn, and has no entry. The entry of its first record points into the torn one.
+    let files = files_in(directory.path());
+    let store = &files["0.store"][..files["0.store"].len() - 10];
+    let position = store.len() as u64 - 10;
+    let index = [&files["0.index"][..12 + 4], &position.to_be_bytes()].concat();
+    fs::write(directory.path().join("0.store"), store).unwrap();
+    fs::write(directory.path().join("0.index"), index).unwrap();
+    assert_eq!(check_copy(directory.path(), &options), 0);
+    let log = Log::open_read_only(directory.path(), options).unwrap();
+    assert_eq!(log.read(Offset(1)).unwrap().value(), [1; 100]);
 }
 
 fn round(rng: &mut Rng) -> usize {
     let root = memory_directory();
-    let (directory, copy) = (root.path().join("log"), root.path().join("copy"));
-    std::fs::create_dir(&directory).unwrap();
+    let directory = root.path();
     let options = Options::new()
         .segment_bytes_max(rng.u64(150..1200))
         .clock(Clock::NONE);
-    let (original, closed) = written(&directory, &options, rng);
-    damaged(&directory, &original, rng);
-    let files = files_in(&directory);
+    let (original, closed) = written(directory, &options, rng);
+    damaged(directory, &original, rng);
+    let files = files_in(directory);
     if bases(&files).is_empty() {
         return 0;
     }
-    let reader = Log::open_read_only(&directory, options.clone()).unwrap();
+    println!("closed: {closed}");
+    check_copy(directory, &options)
+}
+
+/// Copies a damaged log, and repairs both. Returns the number of lost records.
+fn check_copy(directory: &Path, options: &Options) -> usize {
+    let root = memory_directory();
+    let copy = root.path().join("copy");
+    let reader = Log::open_read_only(directory, options.clone()).unwrap();
     let next = reader.next_offset();
     let found = reader.verify().unwrap();
-    let what = format!("closed: {closed}, next {next}, {found:#?}");
+    let what = format!("next {next}, {found:#?}");
     let offsets = reader.snapshot(&copy).unwrap();
     assert_eq!(offsets, reader.lowest_offset()..next, "{what}");
-    let of_log = Log::plan_repair(&directory, options.clone()).unwrap();
+    let of_log = Log::plan_repair(directory, options.clone()).unwrap();
 
     // The copy has to stay the same when it is opened again.
     for _ in 0..2 {
@@ -62,9 +82,9 @@ fn round(rng: &mut Rng) -> usize {
     lost.extend(damaged_offsets(&log.verify().unwrap()));
     drop(log);
     assert_eq!(lost, lost_offsets(&of_log), "{what}");
-    let in_place = Log::repair(&directory, options.clone()).unwrap();
+    let in_place = Log::repair(directory, options.clone()).unwrap();
     assert_eq!(lost_offsets(&in_place), lost, "{what}");
-    for directory in [&copy, &directory] {
+    for directory in [copy.as_path(), directory] {
         let log = Log::open(directory, options.clone()).unwrap();
         assert_eq!(log.append("after").unwrap(), next, "{what}");
     }
