@@ -13,6 +13,8 @@ use crate::{
 };
 
 const STEPS: usize = 300;
+/// Ships up to two batches of one record to the log at `/`.
+const SHIPMENT: &str = "POST /producers/ZA/records";
 
 /// In `line` and in the headers, `{end}` stands for the cursor at the stream's end and `{revision}` for its revision.
 #[derive(Debug, Default)]
@@ -27,19 +29,26 @@ struct Request {
 fn any_joined_server_answers_like_a_single_one_on_nats() {
     seeds::for_each("SERVERS", 8, |rng| {
         let nodes = Nodes::deaf();
-        // NATS removes whole blocks, and only a joined server puts all batches of a shipment to `/` into one.
-        let mut have_other_blocks = false;
-        compare(&nodes, &serve(&nodes, "--dir alone"), rng, |rng, step| {
-            loop {
-                let request = request(rng, step);
-                have_other_blocks |= request.line == "POST /producers/ZA/records"
-                    && proglog::Drafts::count(&request.body) > 1;
-                if !(have_other_blocks && request.line.starts_with("DELETE /v1/records?before")) {
-                    return request;
-                }
-            }
-        });
+        let single = serve(&nodes, "--dir alone");
+        compare(&nodes, Comparison::on_nats(&single), rng, request);
     });
+}
+
+#[test]
+fn a_joined_server_on_nats_removes_a_shipment_only_as_a_whole() {
+    let nodes = Nodes::deaf();
+    let (single, [joined]) = (serve(&nodes, "--dir alone"), join(&nodes, ""));
+    let shipment = |sequences| Request {
+        line: SHIPMENT.to_owned(),
+        body: frames(sequences),
+        ..Request::default()
+    };
+    let mut comparison = Comparison::on_nats(&single);
+    // The second shipment repeats a record, so its block has only one.
+    for request in [shipment(0..2), shipment(1..3), removal(1), removal(2)] {
+        comparison.check(&request, &joined, &joined);
+    }
+    assert_eq!(comparison.inside_blocks, Some(vec![1]));
 }
 
 #[test]
@@ -48,7 +57,12 @@ fn any_joined_server_answers_like_a_single_one_on_postgres() {
     seeds::for_each("REWRITES", 2, |rng| {
         postgres.sql("DROP SCHEMA IF EXISTS proglog CASCADE");
         let single = serve(&postgres, "--dir alone");
-        compare(&postgres, &single, rng, request_or_rewrite);
+        compare(
+            &postgres,
+            Comparison::exact(&single),
+            rng,
+            request_or_rewrite,
+        );
     });
 }
 
@@ -59,7 +73,7 @@ fn any_server_on_postgres_answers_like_one_with_a_directory() {
         postgres.sql("DROP SCHEMA IF EXISTS proglog CASCADE");
         let directory = tempfile::tempdir().unwrap();
         let single = serve_directory(directory.path());
-        compare(&postgres, &single, rng, |rng, step| {
+        compare(&postgres, Comparison::exact(&single), rng, |rng, step| {
             loop {
                 let request = request_without_segments(rng, step);
                 if !redacts_removed(&request, &single) {
@@ -72,9 +86,9 @@ fn any_server_on_postgres_answers_like_one_with_a_directory() {
 
 fn compare(
     store: &dyn Store,
-    single: &Server,
+    mut comparison: Comparison<'_>,
     rng: &mut Rng,
-    mut draw: impl FnMut(&mut Rng, usize) -> Request,
+    draw: impl Fn(&mut Rng, usize) -> Request,
 ) {
     let mut joined = join::<3>(store, "");
     for step in 0..STEPS {
@@ -83,13 +97,61 @@ fn compare(
         }
         let request = draw(rng, step);
         let [asked, other] = [(); 2].map(|()| &joined[rng.usize(..3)]);
-        let expected = answer(&request, single, single);
+        print!("step {step}: ");
+        comparison.check(&request, asked, other);
+    }
+}
+
+struct Comparison<'a> {
+    single: &'a Server,
+    /// On NATS: the offsets of `/` at which only the single server begins a block. A joined server stores a shipment
+    /// in one block, and NATS removes whole blocks (see docs/limits.md).
+    inside_blocks: Option<Vec<u64>>,
+}
+
+impl<'a> Comparison<'a> {
+    fn exact(single: &'a Server) -> Self {
+        Self {
+            single,
+            inside_blocks: None,
+        }
+    }
+
+    fn on_nats(single: &'a Server) -> Self {
+        Self {
+            single,
+            inside_blocks: Some(Vec::new()),
+        }
+    }
+
+    /// Sends `request` to the single server and to `asked`, and compares their answers.
+    fn check(&mut self, request: &Request, asked: &Server, other: &Server) {
+        let mut expected = answer(request, self.single, self.single);
         println!("{} {:?}: {}", request.line, request.headers, expected[0]);
-        assert_eq!(
-            answer(&request, asked, other),
-            expected,
-            "step {step}: {request:?}"
-        );
+        let body = &expected[3][0];
+        if let Some(offsets) = &mut self.inside_blocks
+            && request.line == SHIPMENT
+            && body["appended"] == 2
+        {
+            offsets.push(body["offset"].as_u64().unwrap());
+        }
+        let split = (self.inside_blocks.iter().flatten().copied())
+            .find(|&it| request.line == removal(it).line && body["lowest_offset"] == it);
+        if let Some(offset) = split {
+            expected[3][0]["lowest_offset"] = json!(offset - 1);
+        }
+        assert_eq!(answer(request, asked, other), expected, "{request:?}");
+        if let Some(offset) = split {
+            // Remove the whole shipment, so that both logs are equal again.
+            self.check(&removal(offset + 1), asked, other);
+        }
+    }
+}
+
+fn removal(before: u64) -> Request {
+    Request {
+        line: format!("DELETE /v1/records?before={before}"),
+        ..Request::default()
     }
 }
 
@@ -190,7 +252,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
             maybe(3, "if-match", "{end}");
             body = frames(offset..offset + sequence);
             match &*log {
-                "" => "POST /producers/ZA/records".to_owned(),
+                "" => SHIPMENT.to_owned(),
                 _ => format!("POST /v1/producers/ZA/{stream}"),
             }
         }
@@ -201,7 +263,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
                 .into();
             "POST /v1/records".to_owned()
         }
-        24 => format!("DELETE /v1/records?before={offset}"),
+        24 => return removal(offset),
         40..=41 => format!("DELETE /v1/records/{stream}?before={offset}"),
         42..=43 => {
             let producer = json!({"id": "p", "epoch": 0, "seq": sequence});
