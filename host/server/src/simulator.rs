@@ -13,11 +13,20 @@
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`], [`removals`], [`changes`] | compare the two |
 //! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`losses`], [`removed`], [`operator`] | choose what happens |
-//! | [`cases`], [`expiry`] | sequences that the random runs do not reach |
+//! | [`cases`] | scripts: sequences that the random runs reach too rarely, or never |
 //! | [`checks`] | runs of their own, with users and a backend |
 //! | [`joined`] | runs of their own, with two servers that share a storage in memory |
 //!
 //! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
+//!
+//! # From a finding to a script
+//!
+//! Never keep a seed as a regression test: any change to the generator or to the server's disk operations gives it
+//! another run. Instead, also if the model was wrong and the server right:
+//!
+//! 1. Write the steps of the shrunk run as a test in [`cases`], named after the rule that must hold.
+//! 2. Aim a fault by its kind and directory, or try it everywhere with `at_each_operation`. Do not copy its number.
+//! 3. Assert that the script reaches its situation, and see it fail without the fix.
 
 mod audit;
 mod cases;
@@ -28,7 +37,6 @@ mod clock;
 mod copies;
 mod damage;
 mod disk;
-mod expiry;
 mod faults;
 mod generate;
 mod joined;
@@ -141,9 +149,9 @@ impl Run {
     /// Shrinks a failed run, and describes the result.
     fn report(mut self, violation: Violation) -> String {
         self.shrink(&violation.rule);
-        let (outcome, simulation) = self.execute(true);
+        let (outcome, mut simulation) = self.execute(true);
         let Violation { rule, detail } = outcome.err().unwrap_or(violation);
-        let (seed, trace) = (self.seed, simulation.trace.unwrap().join("\n  "));
+        let (seed, trace) = (self.seed, simulation.trace.take().unwrap().join("\n  "));
         let Plan {
             format,
             segment_bytes,
@@ -166,44 +174,6 @@ fn the_server_follows_its_model() {
     let first = variable("PROGLOG_SIMULATOR_SEED", 0);
     let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(STEPS_PER_RUN);
     for run in (first..first + runs).map(Run::new) {
-        if let (Err(violation), _) = run.execute(false) {
-            panic!("{}", run.report(violation));
-        }
-    }
-}
-
-/// Regression seeds for rare bugs. They reproduce those bugs only while step generation is unchanged.
-#[test]
-fn rare_faults_stay_mended() {
-    let seeds = [
-        48_016_471, // A start needs a new segment on a full disk.
-        48_033_541, // A redaction hides the cut of a followed file's record.
-        48_038_057, // A flipped length hides a checksum.
-        48_041_331, // A cut of the log at `/` forgets the producer of a damaged record.
-        48_055_090, // A summary is served before it is durable.
-        48_079_014, // The journal's twin is created where the server's directory was.
-        48_087_636, // A new stream gets the life of a deleted one.
-        50_018_935, // The same, if only the journal had the deleted one.
-        50_037_457, // The journal brings compacted records back on a full disk.
-        61_008_142, // A reader gets a failed append between its recovery and a closure.
-        61_009_165, // The same, before a redaction.
-        61_020_079, // A reader meets a removal just before a deletion.
-        61_078_176, // A producer whose last record is damaged appends during a cut.
-        61_087_821, // A failed append is removed before anybody has read it.
-        83_064_971, // A redaction leaves a fork's damaged copy, and more damage follows that copy.
-        83_067_839, // An index is lost after a failed sync, so later damage looks like a torn write.
-        95_001_725, // A redaction that resumes after a crash cannot open a fork.
-        95_033_654, // An owner is charged for effects that a checkpoint has dropped.
-        95_067_216, // A power cut takes the spare inodes.
-        96_018_159, // The disk fills twice before the server can reserve its spare space.
-    ];
-    let without_journal = [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal);
-    for run in without_journal
-        .into_iter()
-        .chain(seeds.map(Run::without_operator))
-        // A stream is deleted a second time before the catalog knows its forks.
-        .chain([Run::new(109_715_103)])
-    {
         if let (Err(violation), _) = run.execute(false) {
             panic!("{}", run.report(violation));
         }

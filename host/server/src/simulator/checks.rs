@@ -381,7 +381,7 @@ fn a_refused_record_is_never_stored_and_a_stored_one_never_refused() {
         let outcome = run.execute();
         run.simulation.end_process();
         if let Err(violation) = outcome {
-            let trace = run.simulation.trace.unwrap().join("\n  ");
+            let trace = run.simulation.trace.take().unwrap().join("\n  ");
             panic!("PROGLOG_SIMULATOR_SEED={seed}:\n  {trace}\n{violation:?}");
         }
         reported += run.senders.iter().map(|it| it.next).sum::<u64>();

@@ -164,7 +164,7 @@ impl Simulation {
 #[test]
 fn the_streams_of_a_snapshot_share_their_syncs() {
     let [few, many] = [3, 30].map(|streams| {
-        let mut plan = Plan::new(&mut Rng::with_seed(0));
+        let mut plan = Plan::plain();
         plan.has_shared_sync = true;
         let mut simulation = Simulation::new(plan, false);
         simulation.start().unwrap();
@@ -181,7 +181,7 @@ fn the_streams_of_a_snapshot_share_their_syncs() {
 
 /// Returns a stopped server whose journal has records that are newer than its snapshot.
 fn server_ahead_of_its_snapshot(has_shared_sync: bool) -> Simulation {
-    let mut plan = Plan::new(&mut Rng::with_seed(0));
+    let mut plan = Plan::plain();
     plan.journal = Some(JournalLimits {
         few_logs: 0,
         ..JournalLimits::default()

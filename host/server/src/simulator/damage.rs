@@ -69,12 +69,17 @@ impl Simulation {
         let offset = end.saturating_sub(random.usize(1..8));
         if let Some((store, bytes)) = find_frame(files, offset).filter(|_| offset < end) {
             self.flip(random, &directory(name), &store, bytes);
-            self.update(name, |log| {
-                log.slots[offset].condition = Condition::Damaged;
-                log.slots[offset].is_forgettable = true;
-                log.replay();
-            });
+            self.doubt_record(name, offset);
         }
+    }
+
+    /// Marks a record as damaged in the models.
+    pub(super) fn doubt_record(&mut self, name: Name, offset: usize) {
+        self.update(name, |log| {
+            log.slots[offset].condition = Condition::Damaged;
+            log.slots[offset].is_forgettable = true;
+            log.replay();
+        });
     }
 
     pub(super) fn flip(
@@ -88,6 +93,10 @@ impl Simulation {
             bytes.start + usize::from(random.u16(..)) % bytes.len(),
             random.u8(..8),
         );
+        self.flip_bit(directory, file, at, bit);
+    }
+
+    pub(super) fn flip_bit(&mut self, directory: &Path, file: &str, at: usize, bit: u8) {
         self.note(format_args!(
             "bit {bit} of byte {at} in {:?} is flipped",
             directory.join(file)
@@ -164,7 +173,7 @@ pub(super) fn sync_indexes(files: &FaultBackend) {
 }
 
 /// Returns the store file's name and the byte range of the record at `offset`.
-fn find_frame(files: &FaultBackend, offset: usize) -> Option<(String, Range<usize>)> {
+pub(super) fn find_frame(files: &FaultBackend, offset: usize) -> Option<(String, Range<usize>)> {
     let mut records = stored_records(files).into_iter();
     let (store, bytes, _) = records.find(|it| it.2.offset().0 == offset as u64)?;
     Some((store, bytes))

@@ -109,11 +109,22 @@ impl Simulation {
                 let free_inodes = free_bytes.div_ceil(50);
                 kind = DiskFault::NoInodes { free_inodes };
             }
-            self.note(format_args!(
-                "{kind:?} after {after} operations of the disk"
-            ));
-            self.disk.volume().plan(after, kind);
+            self.plan_fault(after, kind);
         }
+    }
+
+    pub(super) fn plan_fault(&mut self, after: u64, kind: DiskFault) {
+        self.note(format_args!(
+            "{kind:?} after {after} operations of the disk"
+        ));
+        self.disk.volume().plan(after, kind);
+    }
+
+    /// Clears a fault that has failed no operation. It may still have kept the server from reserving its spare space.
+    pub(super) fn clear_harmless_fault(&mut self) {
+        let mut volume = self.disk.volume();
+        self.lacks_spare |= volume.is_nearly_full() && !volume.has_spare();
+        volume.heal();
     }
 
     /// Clears an injected fault. If it was triggered, settles the model and returns `true`.
@@ -129,9 +140,7 @@ impl Simulation {
         // Run the server's follow-up work while the fault is still armed.
         self.advance(1);
         if !self.is_failing() {
-            let mut volume = self.disk.volume();
-            self.lacks_spare |= volume.is_nearly_full() && !volume.has_spare();
-            volume.heal();
+            self.clear_harmless_fault();
             return Ok(false);
         }
         let failed = answered.iter().filter(|it| it.1.status >= 500);
@@ -263,11 +272,15 @@ impl Simulation {
         }
         self.disk.volume().waited += PAUSE;
         let request = self.request(random, action, name);
-        match &*self.send(&[request])? {
-            [answer] if answer.status >= 500 && !self.lacks_spare => {
-                violation("nothing can be removed from a full disk", answer)
-            }
-            _ => Ok(()),
+        self.remove_on_full_disk(request).map(drop)
+    }
+
+    /// Sends a removal, which may fail only if the server has no spare space.
+    pub(super) fn remove_on_full_disk(&mut self, request: Request) -> Checked<Answer> {
+        let answer = self.send(&[request])?.remove(0);
+        match answer.status >= 500 && !self.lacks_spare {
+            true => violation("nothing can be removed from a full disk", answer),
+            false => Ok(answer),
         }
     }
 

@@ -165,6 +165,29 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Returns the plan from which scripts start: no optional feature, and no actions to draw.
+    pub(super) fn plain() -> Self {
+        Self {
+            format: Format::Text,
+            segment_bytes: 20_000,
+            index_bytes: Options::new().index_bytes_max,
+            streams: NAMES - 1,
+            fault_percent: 0,
+            unsynced_percent: 0,
+            has_expiry: false,
+            has_retention: false,
+            ships: false,
+            numbers_records: false,
+            has_replicas: false,
+            journal: None,
+            has_shared_sync: false,
+            has_inodes: false,
+            seems_large: false,
+            has_backend: false,
+            actions: Vec::new(),
+        }
+    }
+
     pub(super) fn new(random: &mut Rng) -> Self {
         let actions = draw_actions(random, &WEIGHTS);
         Self {

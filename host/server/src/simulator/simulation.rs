@@ -1,6 +1,6 @@
 //! Sends requests to a server, and keeps the model states that are consistent with its answers.
 
-use std::{collections::BTreeMap, fmt::Display, path::PathBuf};
+use std::{collections::BTreeMap, fmt::Display, path::PathBuf, thread};
 
 use proglog::Durability;
 
@@ -362,6 +362,15 @@ impl Simulation {
                 _ => Depth::Nothing,
             }
         })
+    }
+}
+
+impl Drop for Simulation {
+    /// Prints the trace of a script that fails.
+    fn drop(&mut self) {
+        if let Some(trace) = self.trace.as_ref().filter(|_| thread::panicking()) {
+            eprintln!("  {}", trace.join("\n  "));
+        }
     }
 }
 

@@ -92,6 +92,11 @@ impl Volume {
         }
     }
 
+    /// Returns whether a scheduled fault has yet to strike.
+    pub(super) fn has_planned_fault(&self) -> bool {
+        self.planned.is_some() || self.sound_syncs.is_some()
+    }
+
     pub(super) fn strike(&mut self, fault: DiskFault) {
         match fault {
             DiskFault::Once(_) | DiskFault::FailedSync => self.plan(0, fault),
@@ -121,6 +126,15 @@ impl Volume {
             if directory.files.operations() > 0 {
                 directory.files = directory.files.power_cut(seed);
             }
+        }
+    }
+
+    /// Simulates a power cut that loses all unsynced data.
+    pub(super) fn lose_unsynced(&mut self) {
+        self.unsynced.iter_mut().for_each(Vec::clear);
+        for directory in &mut self.directories {
+            // The first state is the one in which no unsynced change survives.
+            directory.files = directory.files.power_cuts(1, 0).next().unwrap();
         }
     }
 

@@ -2,18 +2,15 @@
 
 use std::path::Path;
 
-use fastrand::Rng;
-
-use super::{
-    client::Call,
-    clock::{DAY_MS, HOUR_MS},
-    plan::Plan,
-    server::DIRECTORY,
-    simulation::Simulation,
-};
 use crate::{
     home::disk::Disk,
     served::JournalLimits,
+    simulator::{
+        client::Call,
+        clock::{DAY_MS, HOUR_MS},
+        server::DIRECTORY,
+        simulation::Simulation,
+    },
     streams::catalog::{FILE, SEAL_FILE},
 };
 
@@ -22,15 +19,13 @@ const WEEK_SECONDS: u64 = 7 * 24 * 60 * 60;
 impl Simulation {
     /// Starts a server that has the stream `a`, with this header.
     fn with_stream(seems_large: bool, header: &'static str, seconds: u64) -> Self {
-        fastrand::seed(0);
-        let mut plan = Plan::new(&mut Rng::with_seed(0));
-        plan.seems_large = seems_large;
-        plan.journal = seems_large.then(|| JournalLimits {
-            few_logs: 0,
-            ..Default::default()
+        let mut simulation = Self::scripted(|plan| {
+            plan.seems_large = seems_large;
+            plan.journal = seems_large.then(|| JournalLimits {
+                few_logs: 0,
+                ..Default::default()
+            });
         });
-        let mut simulation = Self::new(plan, false);
-        simulation.start().unwrap();
         simulation.create_with(header, seconds);
         simulation.run_for(HOUR_MS);
         simulation

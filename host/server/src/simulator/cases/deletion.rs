@@ -1,0 +1,83 @@
+//! Deleted streams, their readers, and the streams that take their names.
+
+use super::{A, B, FULL, text_call};
+use crate::{
+    home::{REMOVED, disk::Disk},
+    simulator::{
+        client::Call, clock::SECOND_MS, damage::directory, faults::Outage, model::NEXT, plan::Plan,
+        request::Change, simulation::Simulation,
+    },
+};
+
+impl Simulation {
+    /// Creates the stream `a` with a life that the clock decides, and returns its end.
+    fn create_old(&mut self) -> String {
+        self.advance(SECOND_MS);
+        let created = self.ask(&text_call("PUT", A, "old"));
+        created.header(NEXT).unwrap().to_owned()
+    }
+
+    /// Deletes `a` on a full disk, which keeps none of its files.
+    fn delete_without_remains(&mut self) {
+        self.disk.volume().strike(FULL);
+        assert_eq!(self.call("DELETE", "").0, 204);
+        let names = self.disk.names("/server/streams".as_ref()).unwrap();
+        assert!(!names.iter().any(|it| it.starts_with(REMOVED)), "{names:?}");
+    }
+
+    /// Kills the server, and creates `a` again at an earlier time, so that the clock cannot raise its life.
+    #[track_caller]
+    fn assert_successor_refuses(&mut self, offset: &str) {
+        self.end_process();
+        self.time.jump(-500);
+        self.start().unwrap();
+        let created = self.ask(&text_call("PUT", A, "new"));
+        assert!(created.header(NEXT) > Some(offset), "{created}");
+        let read = self.ask(&Call::new("GET", format!("/v1/stream/a?offset={offset}")));
+        assert_eq!(read.kind(), "offset_out_of_range", "{read}");
+    }
+}
+
+#[test]
+fn a_new_stream_does_not_get_the_life_of_a_deleted_one() {
+    let mut simulation = Simulation::scripted(|_| ());
+    let end = simulation.create_old();
+    simulation.delete_without_remains();
+    simulation.assert_successor_refuses(&end);
+}
+
+#[test]
+fn a_new_stream_does_not_get_the_life_of_one_that_only_the_journal_had() {
+    for checkpoints in [false, true] {
+        let mut simulation = Simulation::journaling();
+        let end = simulation.create_old();
+        assert_eq!(simulation.disk.identity(&directory(A)), None);
+        simulation.delete_without_remains();
+        if checkpoints {
+            simulation.disk.volume().heal();
+            simulation.empty_journal().unwrap();
+        }
+        simulation.assert_successor_refuses(&end);
+    }
+}
+
+#[test]
+fn a_second_deletion_waits_until_the_catalog_knows_the_forks() {
+    let mut simulation = Simulation::scripted(|plan| plan.seems_large = true);
+    simulation.fill(A, 1);
+    simulation.fork(A, B);
+    simulation.perform(A, Change::Delete);
+    simulation.crash(Outage::Kill, None).unwrap();
+    assert!(!simulation.server().has_in_memory("b"));
+    assert_eq!(simulation.attempt(A, Change::Delete).status, 410);
+}
+
+#[test]
+fn the_model_lets_a_reader_meet_a_removal_just_before_a_deletion() {
+    let mut simulation = Simulation::scripted(Plan::use_tiny_segments);
+    simulation.fill(A, 3);
+    assert_eq!(simulation.attempt(A, Change::RemoveBefore(2)).status, 200);
+    assert_eq!(simulation.read_from(A, 1).status, 410);
+    simulation.perform(A, Change::Delete);
+    simulation.serve_readers(true).unwrap();
+}

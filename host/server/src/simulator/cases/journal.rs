@@ -1,0 +1,229 @@
+//! Creations, deletions and checkpoints of streams that are in the journal.
+
+use proglog::Fault;
+
+use super::{A, ERROR, at_each_operation};
+use crate::{
+    home::disk::Disk,
+    simulator::{
+        client::Call,
+        journal::JOURNAL,
+        request::Change,
+        server::{DIRECTORY, RECORD_BYTES_MAX},
+        simulation::Simulation,
+        volume::DiskFault,
+    },
+};
+
+const STREAM: &str = "/server/streams/a";
+
+#[test]
+fn a_refused_creation_leaves_no_stream() {
+    for checkpoints in [false, true] {
+        let mut simulation = Simulation::journaling();
+        let bytes = usize::try_from(RECORD_BYTES_MAX).unwrap();
+        assert_eq!(simulation.call("PUT", &"x".repeat(bytes + 1)).0, 413);
+        if checkpoints {
+            simulation.empty_journal().unwrap();
+        }
+        simulation.restart_after_power_cut(0);
+        assert_eq!(simulation.call("GET", "").0, 404);
+    }
+}
+
+#[test]
+fn a_failed_creation_is_not_denied_while_a_crash_could_bring_it_back() {
+    for heals in [false, true] {
+        let mut simulation = Simulation::journaling();
+        // Fail the commit, and also the creation of the journal part whose void entry would cancel that commit.
+        simulation.disk.volume().plan(1, DiskFault::FailedSync);
+        simulation.disk.volume().broken = Some(JOURNAL.into());
+        assert_eq!(simulation.call("PUT", "one").0, 500);
+        assert_eq!(simulation.call("GET", "").0, 503);
+        if heals {
+            simulation.disk.volume().heal();
+            simulation.server().tidy();
+            assert_eq!(simulation.call("GET", "").0, 404);
+        }
+        simulation.restart_after_power_cut(0);
+        assert_eq!(simulation.call("GET", "").0, if heals { 404 } else { 200 });
+    }
+}
+
+#[test]
+fn a_deletion_on_a_full_disk_leaves_the_whole_stream_or_none() {
+    for (has_files, operations) in (0..60).flat_map(|it| [(false, it), (true, it)]) {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", "one ").0, 201);
+        if has_files {
+            simulation.empty_journal().unwrap();
+        }
+        assert_eq!(simulation.call("POST", "two").0, 204);
+        simulation.end_process();
+        (simulation.disk.volume()).strike(DiskFault::Full { free_bytes: 0 });
+        simulation.start().unwrap();
+        assert!(simulation.empty_journal().is_err());
+        simulation.disk.volume().plan(operations, DiskFault::Crash);
+        let is_deleted = simulation.call("DELETE", "").0 == 204;
+        assert!(is_deleted || simulation.disk.volume().is_crashed);
+        simulation.restart_after_power_cut(operations);
+        let (status, body) = simulation.call("GET", "");
+        assert!(
+            status == 404 || !is_deleted && body == "one two",
+            "after {operations}: {body}"
+        );
+    }
+}
+
+#[test]
+fn a_stream_in_a_renamed_directory_keeps_its_messages() {
+    let mut simulation = Simulation::journaling();
+    assert_eq!(simulation.call("PUT", "one ").0, 201);
+    simulation.shut_down(None).unwrap();
+    let renamed = "/server/streams/a-restored".as_ref();
+    simulation.disk.rename(STREAM.as_ref(), renamed).unwrap();
+    simulation.start().unwrap();
+    assert_eq!(simulation.call("POST", "two").0, 204);
+    simulation.restart_after_power_cut(0);
+    assert_eq!(simulation.call("GET", ""), (200, "one two".to_owned()));
+}
+
+#[test]
+fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
+    for seed in 0..8 {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", "old").0, 201);
+        simulation.shut_down(None).unwrap();
+        let config = format!("{STREAM}/stream.json");
+        simulation.disk.write(config.as_ref(), b"damaged").unwrap();
+        simulation.start().unwrap();
+        simulation.open_journal();
+        // Measure a void entry's disk operations, to aim the fault at the sync after DELETE's lookup and rename.
+        let before = simulation.disk.volume().operations;
+        simulation.server().runtime().block_on(async {
+            simulation.server().journal().void(&["c"]).unwrap();
+        });
+        let operations = simulation.disk.volume().operations - before;
+        let fault = DiskFault::Once(Fault::Error);
+        simulation.disk.volume().plan(operations + 2, fault);
+        assert_eq!(simulation.call("DELETE", "").0, 500);
+        assert_eq!(simulation.disk.identity(STREAM.as_ref()), None);
+        assert_eq!(simulation.call("PUT", "new").0, 201);
+        simulation.restart_after_power_cut(seed);
+        assert_eq!(simulation.call("GET", ""), (200, "new".to_owned()));
+    }
+}
+
+#[test]
+fn a_deleted_stream_stays_deleted_wherever_a_checkpoint_ends() {
+    for operations in 0.. {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", "one").0, 201);
+        // Restart, so that the void entry goes to a later journal part than the entries that it cancels.
+        simulation.restart_after_power_cut(0);
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.disk.volume().plan(operations, DiskFault::Crash);
+        let is_done = simulation.empty_journal().is_ok();
+        simulation.restart_after_power_cut(operations);
+        assert_eq!(simulation.call("GET", "").0, 404, "after {operations}");
+        if is_done {
+            break;
+        }
+    }
+}
+
+#[test]
+fn nothing_is_lost_wherever_a_replay_a_commit_or_a_checkpoint_fails() {
+    let faults = [Fault::Error, Fault::Half].map(DiskFault::Once);
+    let faults = [
+        DiskFault::Crash,
+        DiskFault::Full { free_bytes: 0 },
+        faults[0],
+        faults[1],
+    ];
+    for (fault, has_shared_sync) in faults.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        for operations in 0.. {
+            let mut simulation = Simulation::journaling();
+            simulation.disk.volume().unsynced = has_shared_sync.then(Vec::new);
+            assert_eq!(simulation.call("PUT", "one ").0, 201);
+            simulation.empty_journal().unwrap();
+            // Make the message span whole sectors, so that no later write rewrites them and hides their loss.
+            let two = "two ".repeat(300);
+            assert_eq!(simulation.call("POST", &two).0, 204);
+            simulation.end_process();
+
+            let last = simulation.disk.volume().operations + operations;
+            simulation.disk.volume().plan(operations, fault);
+            let mut is_acknowledged = false;
+            if simulation.start().is_ok() {
+                is_acknowledged = simulation.call("POST", "three").0 == 204;
+                let _ = simulation.empty_journal();
+            }
+            let has_struck = simulation.disk.volume().operations > last;
+            simulation.restart_after_power_cut(operations);
+            let (status, body) = simulation.call("GET", "");
+            let rest = body.strip_prefix(&format!("one {two}"));
+            let is_whole = rest == Some("three") || rest == Some("") && !is_acknowledged;
+            assert!(is_whole, "{fault:?} after {operations}: {status} {body}");
+            if !has_struck {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn damage_after_a_failed_checkpoint_is_not_taken_for_a_torn_write() {
+    for has_shared_sync in [false, true] {
+        let prepare = || {
+            let mut simulation = Simulation::journaling();
+            simulation.empty_journal().unwrap();
+            simulation.disk.volume().unsynced = has_shared_sync.then(Vec::new);
+            assert_eq!(simulation.call("PUT", "one").0, 201);
+            assert_eq!(simulation.call("POST", "two").0, 204);
+            simulation
+        };
+        let checkpoint = Simulation::empty_journal;
+        at_each_operation(ERROR, prepare, checkpoint, |simulation, outcome| {
+            simulation.disk.volume().heal();
+            simulation.shut_down(None).unwrap();
+            simulation.damage_at(A, 1);
+            simulation.restart_without_unsynced();
+            let info = simulation.ask(&Call::new("GET", "/v1/info/a".to_owned()));
+            assert_eq!(info.json()["next_offset"], 2);
+            outcome.is_err()
+        });
+    }
+}
+
+#[test]
+fn a_stream_that_a_checkpoint_cannot_open_refuses_appends() {
+    let mut simulation = Simulation::journaling();
+    assert_eq!(simulation.call("PUT", "").0, 201);
+    simulation.empty_journal().unwrap();
+    // Append more records than one index holds, so that the checkpoint must open the stream with the engine.
+    for _ in 0..10 {
+        assert_eq!(simulation.call("POST", "x").0, 204);
+    }
+    simulation.disk.volume().broken = Some(STREAM.into());
+    assert!(simulation.empty_journal().is_err());
+    assert_eq!(simulation.call("POST", "more").0, 500);
+}
+
+#[test]
+fn the_journals_twin_is_not_created_where_a_moved_directory_was() {
+    let mut simulation = Simulation::journaling();
+    simulation.fill(A, 1);
+    simulation.empty_journal().unwrap();
+    simulation.fill(A, 1);
+    assert_eq!(simulation.parts().len(), 1, "the part must lack its twin");
+    (simulation
+        .disk
+        .rename(DIRECTORY.as_ref(), "/moved".as_ref()))
+    .unwrap();
+    simulation.is_moved = true;
+    // A deletion's entry needs a copy in the twin.
+    let answer = simulation.attempt(A, Change::Delete);
+    assert_eq!(simulation.disk.identity(DIRECTORY.as_ref()), None);
+    assert!(!answer.is_success());
+}

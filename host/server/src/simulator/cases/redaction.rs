@@ -1,0 +1,102 @@
+//! Redactions that meet forks, damage and faults.
+
+use proglog::Durability;
+
+use super::{A, B, ERROR, at_each_operation, text_call};
+use crate::{
+    home::{CONFIG_FILE, disk::Disk},
+    simulator::{
+        client::Call,
+        damage::directory,
+        log::Condition,
+        request::{Change, Name, path},
+        simulation::Simulation,
+        volume::DiskFault,
+    },
+};
+
+const C: Name = 3;
+
+/// Starts a server with three messages in `a`, and in its fork `b`.
+fn with_fork() -> Simulation {
+    let mut simulation = Simulation::scripted(|_| ());
+    simulation.fill(A, 3);
+    simulation.fork(A, B);
+    simulation
+}
+
+#[test]
+fn a_redaction_spares_a_forks_own_record_at_the_sub_offset_of_its_source() {
+    let simulation = Simulation::scripted(|_| ());
+    let fork = |source, name, offset, body| {
+        text_call("PUT", name, body)
+            .header("stream-forked-from", Some(path("stream", source)))
+            .header("stream-fork-offset", Some(offset))
+    };
+    for call in [
+        text_call("PUT", A, "one "),
+        text_call("POST", A, "secret"),
+        fork(A, B, "0_1", "").header("stream-fork-sub-offset", Some(4)),
+        fork(B, C, "0_0", "own "),
+        text_call("POST", C, "sec"),
+        Call::new("DELETE", path("records", A) + "?offset=1"),
+    ] {
+        assert!(simulation.ask(&call).is_success(), "{call}");
+    }
+    let bodies = [A, B, C].map(|name| simulation.ask(&text_call("GET", name, "")).body);
+    assert_eq!(bodies, ["one ", "one ", "own sec"]);
+}
+
+#[test]
+fn no_redaction_is_acknowledged_for_a_buffered_record_that_is_then_lost() {
+    let prepare = || {
+        let mut simulation = Simulation::scripted(|_| ());
+        simulation.fill(A, 1);
+        (0..2).for_each(|_| simulation.post(A, |it| it.durability = Durability::Buffered));
+        simulation
+    };
+    let append = |simulation: &mut Simulation| simulation.append_synced(A).unwrap();
+    at_each_operation(ERROR, prepare, append, |simulation, ()| {
+        simulation.disk.volume().heal();
+        let is_redacted = simulation.attempt(A, Change::Redact(2)).is_success();
+        simulation.append_synced(A).unwrap();
+        let is_lost = !simulation.audit(A).slots[1].is_sound();
+        assert!(!(is_redacted && is_lost), "the buffered records are lost");
+        is_lost
+    });
+}
+
+#[test]
+fn a_resumed_redaction_stays_pending_while_a_fork_cannot_be_opened() {
+    let is_pending = |simulation: &Simulation| {
+        let config = simulation.disk.read(&directory(A).join(CONFIG_FILE));
+        String::from_utf8(config.unwrap())
+            .unwrap()
+            .contains("redacting")
+    };
+    let redact = |simulation: &mut Simulation| simulation.attempt(A, Change::Redact(1));
+    at_each_operation(DiskFault::Crash, with_fork, redact, |simulation, _| {
+        simulation.end_process();
+        simulation.disk.volume().broken = Some(directory(B));
+        simulation.start().unwrap();
+        simulation.tidy_server();
+        let has_waited = simulation.is_failing() && is_pending(simulation);
+        simulation.disk.volume().heal();
+        simulation.tidy_server();
+        simulation.audit(B);
+        assert!(!is_pending(simulation));
+        has_waited
+    });
+}
+
+#[test]
+fn the_model_tells_a_damaged_copy_that_a_redaction_leaves_from_the_damage_after_it() {
+    let mut simulation = with_fork();
+    simulation.fill(B, 1);
+    simulation.stop(None).unwrap();
+    simulation.damage_at(B, 2);
+    simulation.damage_at(B, 1);
+    let answer = simulation.perform(A, Change::Redact(1));
+    assert_eq!(answer.json()["copies_left"], true);
+    assert_eq!(simulation.audit(B).slots[1].condition, Condition::Damaged);
+}

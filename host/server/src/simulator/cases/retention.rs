@@ -1,0 +1,57 @@
+//! The removal of a log's oldest records.
+
+use std::sync::Arc;
+
+use proglog::{Options, Retention};
+
+use super::{A, produced};
+use crate::{
+    EngineKind, Mode, StreamLimits, Streams,
+    home::disk::Disk,
+    served::JournalLimits,
+    simulator::{
+        client::Call, damage::directory, request::Change, simulation::Simulation,
+        warnings::warnings,
+    },
+};
+
+#[test]
+fn an_owner_is_not_charged_for_effects_that_a_checkpoint_has_dropped() {
+    let mut simulation = Simulation::scripted(|plan| {
+        // Streams have owners only in plans with a journal.
+        plan.journal = Some(JournalLimits::default());
+        plan.use_tiny_segments();
+    });
+    let state = directory(A).join("state.json");
+    simulation.fill(A, 0);
+    (0..100).for_each(|seq| simulation.post(A, produced(seq)));
+    // The removal saves one effect for each segment. The next checkpoint keeps only the last.
+    simulation.perform(A, Change::RemoveBefore(99));
+    let bytes = simulation.disk.read(&state).unwrap().len();
+    // After a replay that meets a gap, the first append stores a checkpoint.
+    let skip = Call::new("POST", "/v1/records/a?copied=true&skip_to=101".to_owned());
+    assert!(simulation.ask(&skip).is_success());
+    assert_eq!(simulation.call("POST", "one").0, 204);
+    simulation.restart_without_unsynced();
+    assert_eq!(simulation.call("POST", "two").0, 204);
+    assert!(simulation.disk.read(&state).unwrap().len() < bytes / 2);
+    simulation.server().check_accounts(true).unwrap();
+}
+
+#[test]
+fn retention_does_not_warn_of_a_log_that_a_stop_has_closed() {
+    let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
+    let root = Arc::new(crate::open(kind, directory.path(), Mode::Write, Options::new()).unwrap());
+    let streams = Streams::open(
+        directory.path(),
+        kind,
+        Options::new(),
+        StreamLimits::default(),
+    );
+    let streams = streams.with_root_retention(Retention::new().bytes_max(1));
+    let _served = streams.serve_root(Arc::clone(&root));
+    root.close_anyway().unwrap();
+    let before = warnings();
+    streams.tidy();
+    assert_eq!(warnings(), before);
+}
