@@ -81,23 +81,6 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut run = Self::without_operator(seed);
-        (run.plan).draw_operator(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x69));
-        (run.plan).draw_catalog(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x71));
-        run
-    }
-
-    fn without_operator(seed: u64) -> Self {
-        let mut run = Self::without_journal(seed);
-        run.plan.draw_journal(&mut Rng::with_seed(!seed));
-        run.plan
-            .draw_replicas(&mut Rng::with_seed(seed.rotate_left(32) ^ 1));
-        (run.plan).draw_removal(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x46));
-        run.plan.numbers_records = Rng::with_seed(seed.rotate_left(32) ^ 2).u8(..5) < 2;
-        run
-    }
-
-    fn without_journal(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
         let plan = Plan::new(&mut random);
         let step = |_| Step {

@@ -189,30 +189,29 @@ impl Plan {
     }
 
     pub(super) fn new(random: &mut Rng) -> Self {
-        let actions = draw_actions(random, &WEIGHTS);
-        Self {
+        let mut plan = Self {
+            actions: draw_actions(random, &WEIGHTS),
             format: pick(random, &[Format::Json, Format::Text]),
             segment_bytes: pick(random, &[100, 200, 400, 20_000]),
-            index_bytes: Options::new().index_bytes_max,
             streams: random.usize(1..NAMES),
             fault_percent: pick(random, &[0, 0, 5, 15]),
             unsynced_percent: pick(random, &[0, 20, 70]),
-            has_expiry: random.u8(..3) == 0,
-            has_retention: random.u8(..3) == 0,
-            ships: random.clone().fork().u8(..4) == 0,
-            numbers_records: false,
-            has_replicas: false,
-            journal: None,
-            has_shared_sync: false,
-            has_inodes: false,
-            seems_large: false,
-            has_backend: false,
-            actions,
-        }
+            has_expiry: one_in(random, 3),
+            has_retention: one_in(random, 3),
+            ships: one_in(random, 4),
+            numbers_records: random.u8(..5) < 2,
+            ..Self::plain()
+        };
+        plan.draw_journal(random);
+        plan.draw_replicas(random);
+        plan.draw_removal(random);
+        plan.draw_operator(random);
+        plan.draw_catalog(random);
+        plan
     }
 
     /// Enables the journal, with random limits, in four of five plans.
-    pub(super) fn draw_journal(&mut self, random: &mut Rng) {
+    fn draw_journal(&mut self, random: &mut Rng) {
         if one_in(random, 5) {
             return;
         }
@@ -239,7 +238,7 @@ impl Plan {
     }
 
     /// Enables replicas in a third of the plans.
-    pub(super) fn draw_replicas(&mut self, random: &mut Rng) {
+    fn draw_replicas(&mut self, random: &mut Rng) {
         if one_in(random, 3) {
             (self.has_replicas, self.ships) = (true, !one_in(random, 4));
             self.actions.extend(draw_actions(random, &REPLICA_WEIGHTS));
@@ -247,7 +246,7 @@ impl Plan {
     }
 
     /// Gives a fifth of the plans a limit of inodes, and lets streams expire shortly before a stop.
-    pub(super) fn draw_removal(&mut self, random: &mut Rng) {
+    fn draw_removal(&mut self, random: &mut Rng) {
         self.has_inodes = one_in(random, 5);
         if self.has_inodes && random.bool() {
             self.actions.push(Action::Churn);
@@ -258,14 +257,14 @@ impl Plan {
     }
 
     /// Gives a third of the plans an operator, and many forks and deletions.
-    pub(super) fn draw_operator(&mut self, random: &mut Rng) {
+    fn draw_operator(&mut self, random: &mut Rng) {
         if one_in(random, 3) {
             self.actions.extend(draw_actions(random, &OPERATOR_WEIGHTS));
         }
     }
 
     /// Gives half of the plans a follower of changes, and lets a third load their catalogs late.
-    pub(super) fn draw_catalog(&mut self, random: &mut Rng) {
+    fn draw_catalog(&mut self, random: &mut Rng) {
         (self.has_backend, self.seems_large) = (random.bool(), one_in(random, 3));
         let weights = [
             (Action::FollowChanges, 12 * usize::from(self.has_backend)),
