@@ -2,7 +2,7 @@
 //!
 //! | variable | |
 //! |---|---|
-//! | `PROGLOG_SIMULATOR_SEED` | the seed of the first run; each further run has the next |
+//! | `PROGLOG_SEED` | the seed of the first run; each further run has the next |
 //! | `PROGLOG_SIMULATOR_STEPS` | the steps of all runs together |
 //!
 //! A run that fails is shrunk, and printed as its requests and faults.
@@ -142,7 +142,7 @@ impl Run {
             ..
         } = self.plan;
         format!(
-            "PROGLOG_SIMULATOR_SEED={seed}: {rule}\nwith streams of {format:?} in segments of {segment_bytes} bytes,\n\
+            "PROGLOG_SEED={seed}: {rule}\nwith streams of {format:?} in segments of {segment_bytes} bytes,\n\
              and {journal:?}:\n  {trace}\n{detail}"
         )
     }
@@ -154,7 +154,7 @@ fn variable(name: &str, default: u64) -> u64 {
 
 #[test]
 fn the_server_follows_its_model() {
-    let first = variable("PROGLOG_SIMULATOR_SEED", 0);
+    let first = variable("PROGLOG_SEED", 0);
     let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(STEPS_PER_RUN);
     for run in (first..first + runs).map(Run::new) {
         if let (Err(violation), _) = run.execute(false) {

@@ -373,7 +373,7 @@ fn a_refused_record_is_never_stored_and_a_stored_one_never_refused() {
         tokens: Some(Arc::new(Tokens::of_provider(provider.unwrap()))),
         hosts: Vec::new(),
     };
-    let first = variable("PROGLOG_SIMULATOR_SEED", 0);
+    let first = variable("PROGLOG_SEED", 0);
     let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(4 * STEPS_PER_RUN);
     let (mut reported, mut refused) = (0, 0);
     for seed in first..first + runs {
@@ -382,7 +382,7 @@ fn a_refused_record_is_never_stored_and_a_stored_one_never_refused() {
         run.simulation.end_process();
         if let Err(violation) = outcome {
             let trace = run.simulation.trace.take().unwrap().join("\n  ");
-            panic!("PROGLOG_SIMULATOR_SEED={seed}:\n  {trace}\n{violation:?}");
+            panic!("PROGLOG_SEED={seed}:\n  {trace}\n{violation:?}");
         }
         reported += run.senders.iter().map(|it| it.next).sum::<u64>();
         refused += run
