@@ -102,7 +102,7 @@ class Run:
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
+    parser.add_argument("--seed", type=int, default=os.environ.get("PROGLOG_SEED", "0"))
     parser.add_argument("--only", default="", help="run only the rows with this text")
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}")

@@ -234,7 +234,7 @@ fn a_log_shared_by_many() {
     let log = Log::open(&path, options()).expect("opened");
     let (stress, deadline) = (Stress::default(), deadline());
     let repeat = |seed: u64, act: &dyn Fn(&mut fastrand::Rng)| {
-        let mut random = fastrand::Rng::with_seed(seed);
+        let mut random = fastrand::Rng::with_seed(proglog_seeds::first() + seed);
         while Instant::now() < deadline {
             act(&mut random);
         }
@@ -330,7 +330,7 @@ fn a_follower_beside_a_writer() {
     thread::scope(|threads| {
         let (stress, stop, path) = (&stress, &stop, &path);
         threads.spawn(move || {
-            let mut random = fastrand::Rng::with_seed(5);
+            let mut random = proglog_seeds::rng();
             while Instant::now() < deadline {
                 let log = Log::open(path, options()).expect("opened");
                 for _ in 0..random.u8(..100) {

@@ -495,7 +495,7 @@ fn truncations_beside_subscriptions() {
                 generations
             })
         });
-        let mut rng = fastrand::Rng::with_seed(7);
+        let mut rng = proglog_seeds::rng();
         let end = Instant::now() + Duration::from_millis(1500);
         while Instant::now() < end {
             for _ in 0..rng.u64(1..60) {

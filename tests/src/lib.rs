@@ -9,7 +9,8 @@ pub mod mounts;
 pub mod program;
 pub mod schema;
 pub mod script;
-pub mod seeds;
 pub mod subject;
 pub mod trials;
 pub mod vector;
+
+pub use proglog_seeds as seeds;

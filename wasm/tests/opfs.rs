@@ -461,7 +461,7 @@ fn old_bytes_do_not_come_back_under_another_name() {
 #[test]
 fn the_bytes_of_removed_records_are_erased() {
     let secret = |n: u64| format!("secret {n:04} {}", "x".repeat(700));
-    let mut random = 1_u64;
+    let mut random = proglog_seeds::first() + 1;
     let mut below = move |end: u64| {
         random = random.wrapping_mul(6_364_136_223_846_793_005) | 1;
         (random >> 33) % end

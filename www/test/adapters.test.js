@@ -16,7 +16,9 @@ import * as Y from "yjs";
 import { proglogCollectionOptions } from "../src/adapters/tanstack-db.js";
 import { merge } from "../src/adapters/updates.js";
 import { ProglogProvider } from "../src/adapters/yjs.js";
+import { seeded } from "./order.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
+import { FIRST_SEED } from "./seeds.js";
 
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 const scratch = new Scratch();
@@ -238,9 +240,8 @@ test("Yjs: what a cut or a restore takes comes back from a device that is not it
 });
 
 test("Yjs: devices converge after random edits, partitions, reloads, summaries, cuts and redactions", async () => {
-  for (let seed = 1; seed <= Number(process.env["PROGLOG_YJS_SEEDS"] ?? 1); seed++) {
-    let state = seed * 2654435761;
-    const below = (/** @type {number} */ end) => Math.floor(((state = (Math.imul(state, 1664525) + 1013904223) >>> 0) / 2 ** 32) * end);
+  for (let seed = FIRST_SEED; seed < FIRST_SEED + Number(process.env["PROGLOG_SEEDS"] ?? 1); seed++) {
+    const below = seeded(seed);
     const name = `random${seed}`;
     const devices = await Promise.all(["ann", "bob", "eve"].map((device) => openDoc(name, device)));
     for (const { provider } of devices) await provider.settled();

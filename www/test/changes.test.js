@@ -1,4 +1,4 @@
-// Tests `proglog/changes` and its guide with a real server. PROGLOG_CHANGES_SEED chooses the seeded run.
+// Tests `proglog/changes` and its guide with a real server. PROGLOG_SEED chooses the seeded run.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -9,8 +9,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 
 import { followChanges } from "../src/changes.js";
+import { seeded } from "./order.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
 import { freePort } from "./proxy.js";
+import { FIRST_SEED } from "./seeds.js";
 
 /** @typedef {import("../src/changes.js").Options} Options */
 /** @typedef {import("../src/changes.js").Batch} Batch */
@@ -380,9 +382,7 @@ test("invalid arguments are refused", async () => {
 });
 
 test("through seeded writes, crashes, lost requests, kills and restores, the tables end equal to the streams", async () => {
-  const seed = Number(process.env["PROGLOG_CHANGES_SEED"] ?? 1);
-  const generator = (/** @type {number} */ state) => (/** @type {number} */ count) => Math.floor(((state = (Math.imul(state, 1664525) + 1013904223) >>> 0) / 2 ** 32) * count);
-  const [below, fault] = [generator(seed), generator(~seed)];
+  const [below, fault] = [seeded(FIRST_SEED), seeded(~FIRST_SEED)];
   const names = Array.from({ length: 6 }, (_, n) => `s${n}`);
   let [steps, crashes] = [0, 0];
   const restart = async (/** @type {"stop" | "kill"} */ how, meanwhile = () => {}) => void (await server[how](), meanwhile(), await serve());
@@ -415,7 +415,7 @@ test("through seeded writes, crashes, lost requests, kills and restores, the tab
     }
     store.around = () => {};
     await catchUp();
-    for (const name of names) await compare(name, `seed ${seed}, round ${round}, ${name}`);
+    for (const name of names) await compare(name, `seed ${FIRST_SEED}, round ${round}, ${name}`);
   }
   assert.ok(crashes > 0 && store.dropped.length > 0);
 });

@@ -7,9 +7,9 @@ import { after, test } from "node:test";
 import { Log } from "../src/node.js";
 import { overtakers, unawaitedCalls } from "./order.js";
 import { Scratch } from "./program.js";
+import { FIRST_SEED } from "./seeds.js";
 import { IN_CHROMIUM, Site } from "./site.js";
 
-const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 30);
 const STEPS = 120;
 

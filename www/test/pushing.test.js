@@ -7,11 +7,11 @@ import { Passing } from "../src/answer.js";
 import { ProglogError } from "../src/error.js";
 import { Pushing } from "../src/pushing.js";
 import { seeded } from "./order.js";
+import { FIRST_SEED } from "./seeds.js";
 
 /** @typedef {import("../src/pushing.js").Request} Request */
 /** @typedef {{ value: number, sequence: number }} Sent a record; `value` increases with each append */
 
-const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 1000);
 /** The number of steps with faults in a run. After them, the state machine has to catch up. */
 const TROUBLED_STEPS = 400;

@@ -10,8 +10,8 @@ import { fileURLToPath, pathToFileURL } from "node:url";
 import { startPostgres } from "./postgres.js";
 import { Run } from "./search/run.js";
 import { makeTokens } from "./search/world.js";
+import { FIRST_SEED } from "./seeds.js";
 
-const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
 /** How many of `BUGS` to plant. `make test-long` plants all of them. */

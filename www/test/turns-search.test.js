@@ -1,6 +1,6 @@
 // A seeded search: three tabs and two backends use one chat, while the network fails and processes are killed.
 //
-// The seed fixes the actions, but neither their timing nor which requests are lost, so a failure prints its story.
+// The seed fixes the actions and the sequence of chances. Timing decides which request meets which chance, so a failure prints its story.
 // PROGLOG_SEED is the first seed, and PROGLOG_SEEDS their number.
 
 import assert from "node:assert/strict";
@@ -11,18 +11,20 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
 
 import { Backend, KEEPERS, anyTool, call, finish, modelled, plain, say, textOf } from "./chats.js";
+import { seeded } from "./order.js";
 import { intercept, server, start, until } from "./replicas.js";
+import { FIRST_SEED } from "./seeds.js";
 
 /** @typedef {import("./chats.js").Tab} Tab */
 /** A process. A killed one reaches nobody, runs no tool, and stores nothing. @typedef {{ killed: AbortController, isCutOff: boolean }} Instance */
 
-const [FIRST, SEEDS] = [Number(process.env["PROGLOG_SEED"] ?? 1), Number(process.env["PROGLOG_SEEDS"] ?? 2)];
+const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 2);
 const ACTIONS = 80;
 /** @type {AsyncLocalStorage<Instance | undefined>} */
 const running = new AsyncLocalStorage();
 const isKilled = () => running.getStore()?.killed.signal.aborted;
 
-for (let seed = FIRST; seed < FIRST + SEEDS; seed++) {
+for (let seed = FIRST_SEED; seed < FIRST_SEED + SEEDS; seed++) {
   const keeper = KEEPERS[seed % 2] ?? "proglog";
   test(`seed ${seed}, when ${keeper} keeps the history`, async (t) => {
     t.mock.method(console, "error", () => {});
@@ -44,7 +46,9 @@ class World extends Backend {
   /** @type {string[]} */
   story = [];
   instances = [newInstance(), newInstance()];
-  #state;
+  #random;
+  /** Draws for the network and the model, so that their timing does not change the actions. */
+  #chance;
   #lossRate = 0;
   #count = 0;
   /** @type {Tab[]} */
@@ -63,7 +67,8 @@ class World extends Backend {
   /** @param {typeof KEEPERS[number]} keeper @param {number} seed */
   constructor(keeper, seed) {
     super(keeper, () => {}, { timeoutSeconds: 3 });
-    this.#state = seed * 2654435761;
+    this.#random = seeded(seed);
+    this.#chance = seeded(~seed);
     const pay = anyTool((/** @type {unknown} */ _, /** @type {any} */ { toolCallId }) => (isKilled() || this.#steps.push(`pay ${toolCallId}`), "paid"));
     const generate = modelled((prompt) => this.#model(prompt), { tools: { pay }, toolApproval: { pay: "user-approval" } });
     this.generate = (/** @type {AbortSignal} */ signal, /** @type {import("ai").UIMessage[]} */ messages) => {
@@ -78,10 +83,10 @@ class World extends Backend {
   /** @param {any[]} prompt */
   async *#model(prompt) {
     for (const word of ["one", "two"]) {
-      await sleep(Math.random() * 40);
+      await sleep(this.#chance(40));
       yield* say(`${word} ${++this.#count} `);
     }
-    yield* prompt.at(-1).role === "user" && Math.random() < 0.5 ? [call("pay", `call-${++this.#count}`), finish("tool-calls")] : [finish()];
+    yield* prompt.at(-1).role === "user" && this.#chance(2) === 0 ? [call("pay", `call-${++this.#count}`), finish("tool-calls")] : [finish()];
   }
 
   /** @override @param {import("ai").UIMessage[]} messages */
@@ -89,15 +94,9 @@ class World extends Backend {
     if (!isKilled()) (super.store(messages), this.#storers.add(running.getStore()));
   }
 
-  /** @param {number} below */
-  #random(below) {
-    this.#state = (Math.imul(this.#state, 1664525) + 1013904223) >>> 0;
-    return Math.floor((this.#state / 2 ** 32) * below);
-  }
-
   /** Loses a request, or its response, or cuts that off later. @param {() => Promise<Response>} send @param {AbortSignal} [killed] */
   async #lossy(send, killed) {
-    const isLost = () => Math.random() < this.#lossRate || killed?.aborted;
+    const isLost = () => this.#chance(100) / 100 < this.#lossRate || killed?.aborted;
     if (isLost()) throw new TypeError("fetch failed");
     const response = await send();
     if (isLost()) throw (void response.body?.cancel(), new TypeError("fetch failed"));
@@ -114,7 +113,7 @@ class World extends Backend {
   #open() {
     /** @type {typeof fetch} */
     const toBackend = (url, init) => {
-      const instance = /** @type {Instance} */ (this.instances[Math.floor(Math.random() * 2)]);
+      const instance = /** @type {Instance} */ (this.instances[this.#chance(2)]);
       const send = () => running.run(instance, () => this.fetch(url, init)).catch(() => new Response("Internal Server Error", { status: 500 }));
       return this.#lossy(send, instance.killed.signal);
     };

@@ -506,7 +506,7 @@ mod tests {
         let mut producers = Producers::default();
         // The producers that should be remembered and their last sequences, oldest first.
         let mut appended: VecDeque<(Id, u64)> = VecDeque::new();
-        let mut random = 1_u64;
+        let mut random = proglog_seeds::first() + 1;
         for n in 0..30_000 {
             random = random.wrapping_mul(6_364_136_223_846_793_005) | 1;
             // Some producers append often, and others only once.
@@ -536,7 +536,7 @@ mod tests {
     /// The ranges from `last_batches` must be sorted, because compaction runs a binary search on them.
     #[test]
     fn what_is_found_of_a_damaged_log_is_in_order() {
-        let mut random = 1_u64;
+        let mut random = proglog_seeds::first() + 1;
         let mut next = move |below: usize| {
             random = random.wrapping_mul(6_364_136_223_846_793_005) | 1;
             usize::try_from(random >> 33).unwrap() % below

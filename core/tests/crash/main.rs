@@ -2,7 +2,7 @@
 //! may leave. The log must then hold every durable record, byte for byte. It may also hold a prefix of the later
 //! records, in whole batches. Opening it a second time must change nothing, and appends must work.
 //!
-//! `PROGLOG_CRASH_ROUNDS` multiplies the number of workloads, and `PROGLOG_CRASH_SEED` is the first seed. If a test
+//! `PROGLOG_CRASH_ROUNDS` multiplies the number of workloads, and `PROGLOG_SEED` is the first seed. If a test
 //! fails, it prints the command that repeats the failed case.
 #![allow(
     clippy::cast_possible_truncation,
@@ -16,7 +16,7 @@ mod sabotage;
 mod search;
 mod workload;
 
-use std::{env, ops::Range, time::Instant};
+use std::{ops::Range, time::Instant};
 
 use proglog::{
     Access, Backend, BackendFile, Durability, Error, Fault, FaultBackend, Log, Offset, Options,
@@ -28,15 +28,10 @@ use self::{
     workload::Workload,
 };
 
-fn number(variable: &str, default: u64) -> u64 {
-    let set = env::var(variable).ok();
-    set.and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
 /// Returns the workloads for a range of seeds. Each test uses its own range.
 fn seeds(of: Range<u64>) -> impl Iterator<Item = Workload> {
-    let first = number("PROGLOG_CRASH_SEED", 0);
-    let rounds = number("PROGLOG_CRASH_ROUNDS", 1);
+    let first = proglog_seeds::first();
+    let rounds = proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1);
     let more = (of.end - of.start) * rounds;
     (of.start..of.start + more).map(move |seed| Workload::Seeded(first + seed))
 }
@@ -67,7 +62,7 @@ fn short_workloads_survive_every_stop() {
 #[test]
 fn workloads_of_three_steps_survive_every_stop() {
     // One round tries every 17th workload, and 17 rounds try them all.
-    let rounds = usize::try_from(number("PROGLOG_CRASH_ROUNDS", 1)).expect("a small number");
+    let rounds = proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1_usize);
     let every = (17 / rounds.max(1)).max(1);
     sound(Workload::short(3).step_by(every), 10_000);
 }
@@ -84,13 +79,12 @@ fn other_seeded_workloads_survive_every_stop() {
 
 #[test]
 fn seeded_outboxes_deliver_each_event_once() {
-    let first = number("PROGLOG_CRASH_SEED", 0);
-    let seeds = first..first + 12 * number("PROGLOG_CRASH_ROUNDS", 1);
+    let seeds = proglog_seeds::take(12 * proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1));
     let stops: u64 = seeds.map(outbox::search).sum();
     assert!(stops > 500, "{stops} stops are too few");
 }
 
-/// Repeats a case that a failed search printed. Does nothing if the environment variables do not name a case.
+/// Repeats a case that a failed search printed. Without its variables, checks that an example can be repeated.
 #[test]
 fn replay() {
     if let Err(what) = search::replay() {

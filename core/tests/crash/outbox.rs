@@ -183,7 +183,7 @@ pub(crate) fn search(seed: u64) -> u64 {
     );
     for stop in 0..all {
         // The test's output is shown only if it fails. Its last line then names the case.
-        println!("PROGLOG_CRASH_SEED={seed}, stop {stop}");
+        println!("PROGLOG_SEED={seed}, stop {stop}");
         let (mut world, fault) = (new(), FAULTS[(seed + stop) as usize % FAULTS.len()]);
         match stop.checked_sub(own) {
             None => world.outbox.fail(stop, fault),

@@ -211,8 +211,10 @@ impl Case {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.workload {
-            Workload::Seeded(seed) => write!(f, "PROGLOG_CRASH_SEED={seed}")?,
-            Workload::Short { steps, number } => write!(f, "PROGLOG_CRASH_SEED={steps}-{number}")?,
+            Workload::Seeded(seed) => write!(f, "PROGLOG_CRASH_WORKLOAD={seed}")?,
+            Workload::Short { steps, number } => {
+                write!(f, "PROGLOG_CRASH_WORKLOAD={steps}-{number}")?
+            }
         }
         let Self {
             durability,
@@ -240,14 +242,10 @@ impl fmt::Display for Case {
     }
 }
 
-/// Replays the case that is given by environment variables, if they are set.
+/// Replays the case that is given by environment variables, or else an example.
 pub(crate) fn replay() -> Result<(), String> {
-    let (Ok(seed), Ok(case)) = (
-        env::var("PROGLOG_CRASH_SEED"),
-        env::var("PROGLOG_CRASH_CASE"),
-    ) else {
-        return Ok(());
-    };
+    let seed = env::var("PROGLOG_CRASH_WORKLOAD").unwrap_or("0".into());
+    let case = env::var("PROGLOG_CRASH_CASE").unwrap_or("Synced/512/20/Half/killed".into());
     let bug = env::var("PROGLOG_CRASH_BUG").unwrap_or_default();
     parse(&seed, &case, &bug)
         .ok_or_else(|| format!("{seed}, {case}, {bug} is not a valid case"))?

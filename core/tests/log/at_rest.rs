@@ -1,13 +1,13 @@
 //! If a log opens without a scan, it holds exactly what a scan would find, even if someone changed the files of its
 //! last segment.
 //!
-//! `PROGLOG_REST_ROUNDS` is the number of logs to test, and `PROGLOG_REST_SEED` is the first seed.
+//! `PROGLOG_REST_ROUNDS` is the number of logs to test, and `PROGLOG_SEED` is the first seed.
 #![allow(
     clippy::cast_possible_truncation,
     reason = "test data of small numbers"
 )]
 
-use std::{collections::BTreeMap, env, fs, ops::Range};
+use std::{collections::BTreeMap, fs, ops::Range};
 
 use proglog::{Backend, Clock, FileAccess, FsBackend, Log, MemoryBackend, Offset, Options, Result};
 
@@ -17,10 +17,9 @@ type Files = BTreeMap<String, Vec<u8>>;
 
 #[test]
 fn what_opens_without_a_scan_holds_what_a_scan_finds() {
-    let first = number("PROGLOG_REST_SEED", 0);
-    let rounds = number("PROGLOG_REST_ROUNDS", 600);
+    let rounds = proglog_seeds::variable("REST", "ROUNDS").unwrap_or(600);
     let (mut without_scan, mut before_zeros) = (0, 0);
-    for seed in first..first + rounds {
+    for seed in proglog_seeds::take(rounds) {
         let random = &mut fastrand::Rng::with_seed(seed);
         let options = Options::new()
             .clock(Clock::NONE)
@@ -79,11 +78,6 @@ fn a_log_killed_between_two_appends_opens_without_a_scan() {
             assert!(closed.recovery_report().segments.is_empty());
         }
     }
-}
-
-fn number(variable: &str, default: u64) -> u64 {
-    let set = env::var(variable).ok();
-    set.and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 /// Applies random steps to a log, and returns its files as a kill would leave them.

@@ -105,7 +105,7 @@ fn fill(log: &Log<MemoryBackend>, random: &mut Random, steps: u64) -> Result<()>
 #[test]
 fn random_logs_keep_what_lives() -> Result<()> {
     let mut removed = 0;
-    for seed in 0..60 {
+    for seed in proglog_seeds::take(60) {
         let mut random = Random(seed);
         let files = MemoryBackend::new();
         let mut log = Log::open_on(files.clone(), options())?;

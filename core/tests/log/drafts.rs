@@ -89,7 +89,7 @@ impl Values {
 #[test]
 fn drafts_become_what_a_batch_becomes_wherever_they_were_expected() {
     let mut verbatim = 0;
-    for seed in 0..40 {
+    for seed in proglog_seeds::take(40) {
         let mut random = fastrand::Rng::with_seed(seed);
         let options = Options::new()
             .segment_bytes_max(200_000)

@@ -4,7 +4,7 @@ use proglog::{Durability, FileAccess, FsBackend, Log, Offset, Options};
 
 #[test]
 fn every_record_is_read_wherever_the_parts_end() {
-    for seed in 0..24 {
+    for seed in proglog_seeds::take(24) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let directory = tempfile::tempdir().unwrap();
         let access = rng.choice([FileAccess::Calls, FileAccess::Mapped]).unwrap();

@@ -271,7 +271,7 @@ fn what_is_left_out_is_no_reason_to_forget() -> Result<()> {
 #[test]
 fn what_is_known_after_opening_is_what_was_known_before() -> Result<()> {
     let ids = ["a", "b", "c"];
-    for seed in 0..40 {
+    for seed in proglog_seeds::take(40) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let disk = MemoryBackend::new();
         let options = || options().segment_bytes_max(400);

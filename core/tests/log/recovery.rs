@@ -264,7 +264,7 @@ fn a_truncation_inside_a_batch_survives_a_crash() -> Result<()> {
     log.append("zero")?;
     log.append_batch(["one", "two", "three"])?;
     log.truncate_after(Offset(2))?;
-    for seed in 0..20 {
+    for seed in proglog_seeds::take(20) {
         let log = Log::open_on(disk.power_cut(seed), options())?;
         assert_eq!(log.next_offset(), Offset(3));
         assert_eq!(log.read(Offset(2))?.value(), b"two");

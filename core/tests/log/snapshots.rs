@@ -296,21 +296,11 @@ fn an_unfinished_copy_is_refused_and_then_replaced() {
 /// log after it.
 type Done = (u64, u64, u64);
 
-/// Helper process for the next test: writes to the log in `PROGLOG_SNAPSHOTS_WRITER` until it is killed. Does nothing
-/// if that variable is unset.
-#[test]
-fn writer() {
-    let Ok(directory) = env::var("PROGLOG_SNAPSHOTS_WRITER") else {
-        return;
-    };
-    let log = Log::open(&directory, options()).unwrap();
-    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut below = |end: u32| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        u32::try_from(random >> 33).unwrap() % end
-    };
+/// Changes the log at random, and prints each step, until the process is killed.
+fn write_until_killed(directory: &str) {
+    let log = Log::open(directory, options()).unwrap();
+    let mut random = proglog_seeds::rng();
+    let mut below = |end: u32| random.u32(..end);
     let mut out = std::io::stdout().lock();
     for step in 0_u64.. {
         let next = log.next_offset().0;
@@ -366,10 +356,15 @@ fn writer() {
 
 #[test]
 fn beside_a_writer_each_is_a_prefix_of_what_the_log_was() {
+    // The test starts itself again as the writer.
+    const NAME: &str = "snapshots::beside_a_writer_each_is_a_prefix_of_what_the_log_was";
+    if let Ok(directory) = env::var("PROGLOG_SNAPSHOTS_WRITER") {
+        return write_until_killed(&directory);
+    }
     let root = tempdir().unwrap();
     let source = root.path().join("log");
     let mut writer = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "snapshots::writer", "--nocapture"])
+        .args(["--exact", NAME, "--nocapture"])
         .env("PROGLOG_SNAPSHOTS_WRITER", &source)
         .stdout(Stdio::piped())
         .spawn()

@@ -1,9 +1,7 @@
 //! Tests the commands `append`, `read`, `tail`, `verify` and `dump` by running the program, with both engines.
 
 use std::{
-    collections::hash_map::RandomState,
     fs::{self, File, OpenOptions},
-    hash::BuildHasher,
     io::Write,
     process::{Command, Stdio},
     thread,
@@ -619,7 +617,7 @@ fn a_kill_at_any_moment_loses_nothing_acknowledged(engine: &str) {
         let writer =
             thread::spawn(move || (0..).all(|n| stdin.write_all(line(n).as_bytes()).is_ok()));
         let mut acknowledged: u64 = append.line().trim().parse().unwrap();
-        let delay_us = RandomState::new().hash_one(round) % 30_000;
+        let delay_us = fastrand::Rng::with_seed(proglog_seeds::first() + round).u64(..30_000);
         thread::sleep(Duration::from_micros(delay_us));
         append.signal(Signal::KILL);
         // Collect the remaining acknowledgements, ignoring a last line that the kill left incomplete.

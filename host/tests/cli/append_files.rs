@@ -1,9 +1,9 @@
 //! Tests `append` with multiple, compressed, growing and rotated input files.
 //!
-//! `PROGLOG_FOLLOW_KILLS` sets how often the follower is killed. `PROGLOG_FOLLOW_SEED` sets the random seed.
+//! `PROGLOG_FOLLOW_KILLS` sets how often the follower is killed. `PROGLOG_SEED` sets the random seed.
 
 use std::{
-    env, fs,
+    fs,
     io::Write,
     path::Path,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -225,13 +225,9 @@ fn a_follower_waits_for_whole_lines_and_files(engine: &str) {
     assert_eq!(log.all(&[]), b"half a line\nother\n");
 }
 
-fn number(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().unwrap())
-}
-
 fn no_line_is_lost_or_doubled_by_kills(engine: &str) {
-    let seed = number("PROGLOG_FOLLOW_SEED", 7);
-    let kills = number("PROGLOG_FOLLOW_KILLS", 6);
+    let seed = proglog_seeds::first();
+    let kills = proglog_seeds::variable("FOLLOW", "KILLS").unwrap_or(6);
     let mut random = fastrand::Rng::with_seed(seed);
     let log = NewLog::new(engine);
     let path = |name: &str| log.path().join(name);

@@ -91,9 +91,9 @@ fn random_log(dir: &Path, seed: u64) {
 }
 
 fn random_logs_come_out_the_same(engine: &str) {
-    for seed in 1..=12 {
+    for seed in proglog_seeds::take(12) {
         let log = NewLog::new(engine);
-        random_log(&log.dir, u64::wrapping_mul(seed, 0x9e37_79b9_7f4a_7c15));
+        random_log(&log.dir, u64::wrapping_mul(seed + 1, 0x9e37_79b9_7f4a_7c15));
         for format in ["ndjson", "binary"] {
             let copy = log.path().join(format);
             let piped = exported(&log, &["--format", format]).stdout;

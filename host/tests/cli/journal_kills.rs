@@ -2,7 +2,7 @@
 //! its clients, once and in their order.
 //!
 //! `PROGLOG_KILL_ROUNDS` is the number of kills (default: 3), `PROGLOG_KILL_STREAMS` the number of streams (default:
-//! 200), and `PROGLOG_KILL_SEED` the seed of the times between the kills.
+//! 200), and `PROGLOG_SEED` the seed of the times between the kills.
 
 use std::{thread, time::Duration};
 
@@ -12,21 +12,20 @@ use rustix::process::Signal;
 use crate::{
     crowd::{Crowd, counted, next_random, stored},
     program::on_both_engines,
-    serve_kills::number,
     served::Site,
 };
 
 on_both_engines!(what_was_answered_is_there_once_after_many_kills);
 
 fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
-    let streams = number("PROGLOG_KILL_STREAMS", 200);
-    let mut random = number("PROGLOG_KILL_SEED", 1);
+    let streams = proglog_seeds::variable("KILL", "STREAMS").unwrap_or(200);
+    let mut random = proglog_seeds::first();
     // Allow fewer file descriptors than there are streams.
     let mut site = Site::new(engine, &["--descriptors-max", "128"]);
     let journal = site.file(".journal", "");
     let clients = (streams / 150).clamp(8, 48);
     let acknowledged = Crowd::during(&mut site, clients, streams, |site, crowd| {
-        for round in 0..number("PROGLOG_KILL_ROUNDS", 3) {
+        for round in 0..proglog_seeds::variable("KILL", "ROUNDS").unwrap_or(3) {
             // Spread the kills around a checkpoint, which starts after a second, or later with many streams.
             let ms = next_random(&mut random) % (1500 + streams / 2);
             thread::sleep(Duration::from_millis(ms));

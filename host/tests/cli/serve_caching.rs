@@ -168,7 +168,8 @@ fn catch_up_reads_are_compressed_if_that_helps() {
     let messages: Vec<_> = (0..5000).map(|n| json!({"order": n * n})).collect();
     site.create("a", &[], &json!(messages).to_string());
     site.create("small", &[], "1");
-    let noise: Vec<_> = (0..200_000).map(|_| fastrand::u8(..)).collect();
+    let mut noise = vec![0; 200_000];
+    proglog_seeds::rng().fill(&mut noise);
     ureq::put(site.url("noise")).send(&noise).unwrap();
     let fetch = |path: &str, accepted: &str| {
         let request = ureq::get(format!("{}/v1/{path}", site.served().url));

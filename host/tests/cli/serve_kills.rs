@@ -1,10 +1,9 @@
 //! Kills a server while several clients append to several of its logs. Each client sends a request again until it is
 //! answered. Then each log must have all messages of its clients, once and in their order.
 //!
-//! `PROGLOG_KILL_ROUNDS` is the number of kills (default: 3), `PROGLOG_KILL_SEED` the seed of the times between them.
+//! `PROGLOG_KILL_ROUNDS` is the number of kills (default: 3), `PROGLOG_SEED` the seed of the times between them.
 
 use std::{
-    env,
     path::Path,
     sync::{
         Arc, Mutex,
@@ -26,11 +25,6 @@ on_both_engines!(what_was_answered_is_there_once_after_many_kills);
 const CLIENTS: u64 = 6;
 /// The number of named streams. The last client appends to the log at `/` instead.
 const STREAMS: u64 = 2;
-
-pub(crate) fn number(variable: &str, default: u64) -> u64 {
-    let set = env::var(variable).ok();
-    set.and_then(|text| text.parse().ok()).unwrap_or(default)
-}
 
 fn start(engine: &str, directory: &Path) -> (Running, String) {
     let server = Server::start(serve(engine, directory, &[]));
@@ -114,8 +108,8 @@ fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
             thread::spawn(move || append(client, &url, &stop))
         })
         .collect();
-    let mut random = number("PROGLOG_KILL_SEED", 1);
-    for _ in 0..number("PROGLOG_KILL_ROUNDS", 3) {
+    let mut random = proglog_seeds::first();
+    for _ in 0..proglog_seeds::variable("KILL", "ROUNDS").unwrap_or(3) {
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);

@@ -1,19 +1,33 @@
-//! Runs the rounds of a random test. Each round has a seed, and a failure prints it.
+//! The seeds of all random tests. They are the same in each run, so that a new failure comes from a change in the code.
+//! The environment variable `PROGLOG_SEED` chooses others.
+//!
+//! The functions panic if a variable is not a number.
 
-use std::{env, mem, str::FromStr};
+use std::{env, mem, ops::Range, str::FromStr};
 
 use fastrand::Rng;
 
-/// Runs `rounds` rounds. By default they have the same seeds each time, so that a new failure comes from a change in
-/// the code. `PROGLOG_{name}_SEED` sets the first seed, and `PROGLOG_{name}_ROUNDS` the number of rounds. Use them to
-/// try new seeds in a long run.
-///
-/// # Panics
-///
-/// Panics if a round panics, or if a variable is not a number.
+/// Returns the first seed: `PROGLOG_SEED`, or 0.
+#[must_use]
+pub fn first() -> u64 {
+    number("PROGLOG_SEED").unwrap_or(0)
+}
+
+/// Returns `count` seeds, from the [first] on.
+#[must_use]
+pub fn take(count: u64) -> Range<u64> {
+    first()..first() + count
+}
+
+/// Returns a generator with the [first] seed.
+#[must_use]
+pub fn rng() -> Rng {
+    Rng::with_seed(first())
+}
+
+/// Runs a round for each of `rounds` seeds, or for as many as `PROGLOG_{name}_ROUNDS` says. A failure prints its seed.
 pub fn for_each(name: &str, rounds: u64, round: impl Fn(&mut Rng)) {
-    let first = variable(name, "SEED").unwrap_or(0);
-    for seed in first..first + variable(name, "ROUNDS").unwrap_or(rounds) {
+    for seed in take(variable(name, "ROUNDS").unwrap_or(rounds)) {
         let failed = Replay { name, seed };
         round(&mut Rng::with_seed(seed));
         mem::forget(failed);
@@ -21,29 +35,15 @@ pub fn for_each(name: &str, rounds: u64, round: impl Fn(&mut Rng)) {
 }
 
 /// Returns the number in the environment variable `PROGLOG_{name}_{what}`, if it is set.
-///
-/// # Panics
-///
-/// Panics if the value of the variable is not a number.
 #[must_use]
 pub fn variable<T: FromStr>(name: &str, what: &str) -> Option<T> {
-    let name = format!("PROGLOG_{name}_{what}");
-    let text = env::var(&name).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name} is {text:?}, which is not a number")),
-    )
+    number(&format!("PROGLOG_{name}_{what}"))
 }
 
-/// Returns the seed in the variable `PROGLOG_{name}_SEED`, or by default a new one each time. This is for tests that
-/// depend on timing, which no seed can repeat exactly.
-///
-/// # Panics
-///
-/// Panics if the value of the variable is not a number.
-#[must_use]
-pub fn first_or_new(name: &str) -> u64 {
-    variable(name, "SEED").unwrap_or_else(|| fastrand::u64(..1 << 40))
+fn number<T: FromStr>(variable: &str) -> Option<T> {
+    let text = env::var(variable).ok()?;
+    let refuse = |_| panic!("{variable} is {text:?}, which is not a number");
+    Some(text.parse().unwrap_or_else(refuse))
 }
 
 /// Adds random bytes to a value. This is much faster than drawing each byte.
@@ -62,6 +62,6 @@ struct Replay<'a> {
 impl Drop for Replay<'_> {
     fn drop(&mut self) {
         let Self { name, seed } = self;
-        eprintln!("run it again with PROGLOG_{name}_SEED={seed} PROGLOG_{name}_ROUNDS=1");
+        eprintln!("run it again with PROGLOG_SEED={seed} PROGLOG_{name}_ROUNDS=1");
     }
 }

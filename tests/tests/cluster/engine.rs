@@ -36,7 +36,7 @@ fn random_calls_give_the_bytes_and_errors_of_the_native_log_on_postgres() {
 
 fn compare_random_calls(stores: &[&dyn Store]) {
     for (seed, store) in (0..).zip(stores) {
-        let mut rng = Rng::with_seed(seed);
+        let mut rng = Rng::with_seed(proglog_seeds::first() + seed);
         let home = store.home(&format!("any name.* > {seed}"));
         let options = Options::new().clock(Clock::NONE).initial_offset(seed << 40);
         let native: &dyn Engine = &Log::open_on(MemoryBackend::new(), options.clone()).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Each run injects every kind of server fault once, and fails the leader node. PROGLOG_HISTORY_FAULTS is a number of
 //! extra random faults, some simultaneous. Setting it also runs PostgreSQL as three nodes under Patroni instead of one.
-//! PROGLOG_HISTORY_SEED reproduces the random choices, but not the timing. `--nocapture` shows the faults.
+//! PROGLOG_SEED reproduces the random choices, but not the timing. `--nocapture` shows the faults.
 
 mod checker;
 mod clients;
@@ -76,8 +76,8 @@ impl<'a> Cluster<'a> {
 
     /// Runs the clients while `cause` injects faults. Returns the consistency violations.
     fn check(mut self, cause: impl FnOnce(&mut Self, &Load, &mut Rng)) -> Vec<String> {
-        let seed = seeds::first_or_new("HISTORY");
-        println!("PROGLOG_HISTORY_SEED={seed}");
+        let seed = seeds::first();
+        println!("PROGLOG_SEED={seed}");
         let load = &Load::on(self.ports);
         let mut first = Client::new(load, u64::MAX, seed);
         for stream in (0..WRITERS).map(own_stream).chain(SHARED.map(String::from)) {

@@ -105,9 +105,9 @@ fn fill(home: &Home, blocks: usize) {
     }
 }
 
-fn read_at_random(log: &dyn Engine, reads: usize) {
+fn read_at_random(log: &dyn Engine, reads: usize, rng: &mut Rng) {
     for _ in 0..reads {
-        let offset = Offset(fastrand::u64(..log.next_offset().unwrap().0));
+        let offset = Offset(rng.u64(..log.next_offset().unwrap().0));
         assert_eq!(log.read(offset).unwrap().offset(), offset);
     }
 }
@@ -116,18 +116,19 @@ fn read_at_random(log: &dyn Engine, reads: usize) {
 fn a_random_read_takes_one_request_unless_its_block_is_cached() {
     let nodes = Nodes::start(1, SYNCED);
     fill(&nodes.home("log"), 600);
+    let mut rng = proglog_seeds::rng();
     // The log has about 800 kB. The ranges are wide because slow requests are retried on a busy machine.
     for (cache_bytes, expected) in [(0, 900..1700), (200_000, 600..1700), (2_000_000, 0..1)] {
         let mut options = nodes.options();
         options.cache_bytes = cache_bytes;
         let home = Home::nats(&NatsCluster::connect(&nodes.url(), options).unwrap(), "log");
         let log = home.unwrap().open(Mode::Read, Options::new()).unwrap();
-        read_at_random(&*log, 1000);
+        read_at_random(&*log, 1000, &mut rng);
         for offset in (0..log.next_offset().unwrap().0).map(Offset) {
             assert_eq!(log.read(offset).unwrap().offset(), offset);
         }
         let mut observer = Observer::of(&nodes, "$JS.API.>");
-        read_at_random(&*log, 1000);
+        read_at_random(&*log, 1000, &mut rng);
         let requests = observer.subjects().len();
         assert!(expected.contains(&requests), "{cache_bytes}: {requests}");
     }
@@ -176,9 +177,10 @@ fn replicas_answer_while_a_node_hangs_and_creation_names_a_node_that_is_away() {
     });
     nodes.0[2].signal(Signal::STOP);
     let mut of_leader = Observer::of(&nodes, "$JS.API.STREAM.MSG.GET.>");
+    let mut rng = proglog_seeds::rng();
     // Count reads, not requests: while the cluster elects a leader, one read repeats its request every 50 ms.
     let reads = (0..300).map(|_| {
-        read_at_random(&*log, 1);
+        read_at_random(&*log, 1, &mut rng);
         usize::from(!of_leader.subjects().is_empty())
     });
     let given_up: usize = reads.sum();

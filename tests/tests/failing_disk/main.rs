@@ -3,7 +3,7 @@
 //! treats its cached pages as if they had been written. So the tests drop the page cache before they check the log.
 //!
 //! `PROGLOG_FAILING_DISK_ROUNDS` is the number of faults to try for each file system and engine; a million covers every
-//! fault. `PROGLOG_FAILING_DISK_SEED` selects a different sample. To reproduce a failure, set the
+//! fault. `PROGLOG_SEED` selects a different sample. To reproduce a failure, set the
 //! `PROGLOG_FAILING_DISK_CASE` that it prints.
 
 #[cfg(target_os = "linux")]

@@ -2,7 +2,6 @@
 
 use std::{collections::HashMap, env, time::Instant};
 
-use fastrand::Rng;
 use proglog_tests::seeds;
 use serde::{Deserialize, Serialize};
 
@@ -102,7 +101,7 @@ fn search(
 /// step, operation and failure, then a second one for each, and so on.
 fn cases(counts: &[Counts]) -> Vec<Case> {
     use Operation::{Flush, Read, WriteFiles, WriteTables};
-    let mut rng = Rng::with_seed(seeds::variable("FAILING_DISK", "SEED").unwrap_or(0));
+    let mut rng = seeds::rng();
     let mut cases = Vec::new();
     for (step, counts) in counts.iter().enumerate() {
         for operation in [Read, WriteFiles, WriteTables, Flush] {

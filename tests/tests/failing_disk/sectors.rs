@@ -2,7 +2,6 @@
 
 use std::{fs, ops::Range};
 
-use fastrand::Rng;
 use proglog::{Log, Offset, Options};
 use proglog_tests::seeds;
 
@@ -19,7 +18,7 @@ const RECORDS: u64 = 60;
 /// Makes a sample of the stores' pages unreadable, one page at a time.
 pub(crate) fn read_around(kind: FileSystem, native: bool) -> Result<(), String> {
     let mut machine = Machine::new(kind)?;
-    let mut rng = Rng::with_seed(seeds::variable("FAILING_DISK", "SEED").unwrap_or(0));
+    let mut rng = seeds::rng();
     let rounds = seeds::variable("FAILING_DISK", "ROUNDS").unwrap_or(ROUNDS);
     let mut failures = Vec::new();
     for is_closed in [true, false] {

@@ -1,7 +1,7 @@
 //! Kills a program with `kill -9` while eight of its threads append to one log. The log then has every acknowledged
 //! record, byte for byte, and all records that were reported as durable. Its batches are complete.
 //!
-//! PROGLOG_KILL_THREADS_ROUNDS is the number of kills for each engine, PROGLOG_KILL_THREADS_SEED the first seed.
+//! PROGLOG_KILL_THREADS_ROUNDS is the number of kills for each engine, PROGLOG_SEED the first seed.
 
 use std::{
     collections::HashMap,
@@ -59,7 +59,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 fn kill_again_and_again(engine: &str) {
     let rounds = seeds::variable("KILL_THREADS", "ROUNDS").unwrap_or(ROUNDS);
-    let first_seed = seeds::first_or_new("KILL_THREADS");
+    let first_seed = seeds::first();
     let mut directory = TempDir::new().unwrap();
     let mut held = Vec::new();
     let mut acknowledged = 0;

@@ -2,7 +2,7 @@
 //! gets killed. Every record that a reader gets must have been in the log at that time. A reader must never see wrong
 //! bytes, false damage, a missing log or a mixture of two states.
 //!
-//! PROGLOG_TRUNCATED_SECONDS is the duration for each pair of engines. PROGLOG_TRUNCATED_SEED determines the writer's
+//! PROGLOG_TRUNCATED_SECONDS is the duration for each pair of engines. PROGLOG_SEED determines the writer's
 //! operations, but not the timing of the reads.
 
 mod journal;
@@ -83,8 +83,8 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 fn run(writer: Kind, reader: Kind) {
     let seconds = seeds::variable("TRUNCATED", "SECONDS").unwrap_or(SECONDS);
-    let seed = seeds::first_or_new("TRUNCATED");
-    println!("{writer:?} and {reader:?}: PROGLOG_TRUNCATED_SEED={seed}");
+    let seed = seeds::first();
+    println!("{writer:?} and {reader:?}: PROGLOG_SEED={seed}");
     let scratch = TempDir::new().unwrap();
     let (directory, journal) = (scratch.path().join("log"), scratch.path().join("journal"));
     let mut rng = Rng::with_seed(seed);

@@ -1,6 +1,6 @@
 //! Tests that a read-only log follows a writer, even if the writer has preallocated space after its records.
 //!
-//! PROGLOG_FOLLOWING_SECONDS is the duration of the test, PROGLOG_FOLLOWING_SEED the seed of its random choices.
+//! PROGLOG_FOLLOWING_SECONDS is the duration of the test, PROGLOG_SEED the seed of its random choices.
 
 use std::{
     fs,
@@ -344,8 +344,8 @@ impl Writer {
 
 fn follow(access: FileAccess) {
     let seconds = seeds::variable("FOLLOWING", "SECONDS").unwrap_or(SECONDS);
-    let seed = seeds::first_or_new("FOLLOWING");
-    println!("PROGLOG_FOLLOWING_SEED={seed}");
+    let seed = seeds::first();
+    println!("PROGLOG_SEED={seed}");
     let directory = TempDir::new().unwrap();
     let options = options().segment_bytes_max(100_000);
     let writer = Log::open(directory.path(), options.clone()).unwrap();

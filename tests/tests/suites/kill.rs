@@ -1,7 +1,7 @@
 //! Kills `proglog append` with `kill -9` at random moments. The log then has all acknowledged records, byte for byte.
 //! Any records after those are the next lines of the input.
 //!
-//! PROGLOG_KILL_ROUNDS is the number of kills, PROGLOG_KILL_SEED the seed of the random moments.
+//! PROGLOG_KILL_ROUNDS is the number of kills, PROGLOG_SEED the seed of the random moments.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -42,7 +42,7 @@ fn appends_of_the_native_engine_are_killed() {
 
 fn kill_again_and_again(engine: &str) {
     let rounds = seeds::variable("KILL", "ROUNDS").unwrap_or(ROUNDS);
-    let first_seed = seeds::first_or_new("KILL");
+    let first_seed = seeds::first();
     let directory = TempDir::new().unwrap();
     let mut held = 0;
     let mut killed_while_appending = 0;

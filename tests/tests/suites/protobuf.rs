@@ -210,9 +210,7 @@ fn samples() -> Vec<Fields> {
         samples.push(Fields::new(offset, "offset"));
         samples.push(Fields::new(offset + 1, ""));
     }
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
-    let mut rng = Rng::with_seed(seed);
+    let mut rng = proglog_seeds::rng();
     for offset in 1000..1400 {
         samples.push(random_fields(offset, &mut rng));
     }

@@ -1,7 +1,7 @@
 //! Threads read a log while another one appends, begins new segments, truncates both ends and resets the log. They see
 //! no wrong bytes, no incomplete batches and no damage. Records that they keep do not change.
 //!
-//! PROGLOG_READERS_SECONDS is the duration for each backend, PROGLOG_READERS_SEED the seed of the random choices.
+//! PROGLOG_READERS_SECONDS is the duration for each backend, PROGLOG_SEED the seed of the random choices.
 
 use std::{
     collections::VecDeque,
@@ -67,8 +67,8 @@ where
     B::File: Send + Sync,
 {
     let seconds = seeds::variable("READERS", "SECONDS").unwrap_or(SECONDS);
-    let seed = seeds::first_or_new("READERS");
-    println!("PROGLOG_READERS_SEED={seed}");
+    let seed = seeds::first();
+    println!("PROGLOG_SEED={seed}");
     let world = World::default();
     let mut rng = Rng::with_seed(seed);
     let end = Instant::now() + Duration::from_secs(seconds);

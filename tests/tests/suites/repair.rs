@@ -66,7 +66,7 @@ fn what_is_intact_stays_and_what_is_lost_is_told() {
     let met = met.into_inner();
     println!("{met:?}");
     // Check the bounds only with the default seeds, because other seeds can exceed such tight bounds by chance.
-    if met.directories >= 900 && seeds::variable::<u64>("REPAIR", "SEED").is_none() {
+    if met.directories >= 900 && seeds::first() == 0 {
         let claimed = met.count(&[Of::Claimed, Of::CutOut, Of::UncheckedAlone, Of::GapNotFirst]);
         let unsure = [Of::UncheckedValue, Of::CutShort, Of::TornTail, Of::Unsealed];
         let cannot_tell = claimed + met.count(&unsure);

@@ -1,7 +1,7 @@
 //! Clients send each record once, twice or three times, to a server that is killed again and again. The log then has
 //! each record once, at the offset that every answer gave.
 //!
-//! PROGLOG_RETRIES_RECORDS is the number of records, PROGLOG_RETRIES_SEED the seed of the random moments.
+//! PROGLOG_RETRIES_RECORDS is the number of records, PROGLOG_SEED the seed of the random moments.
 
 use std::{
     collections::BTreeMap,
@@ -44,7 +44,7 @@ fn the_native_engine_is_sent_records_again() {
 
 fn storm(engine: &str) {
     let records = seeds::variable("RETRIES", "RECORDS").unwrap_or(RECORDS);
-    let seed = seeds::first_or_new("RETRIES");
+    let seed = seeds::first();
     println!("seed {seed}");
     let mut rng = Rng::with_seed(seed);
     let directory = TempDir::new().unwrap();

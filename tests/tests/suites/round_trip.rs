@@ -23,15 +23,11 @@ const LINES: u64 = 1_000_000;
 #[test]
 fn the_package_database_of_this_machine() {
     let database = Path::new("/var/lib/dpkg/status");
-    if database.exists() {
-        // Segments are small, so that there are several.
-        round_trip(database, &["--segment-bytes-max", "100K"]);
-    } else {
-        println!(
-            "{} is missing: nothing to do on this machine",
-            database.display()
-        );
+    if !database.exists() {
+        return proglog_harness::skip("the package database of dpkg");
     }
+    // Segments are small, so that there are several.
+    round_trip(database, &["--segment-bytes-max", "100K"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Compares `Log::scan_from_time` and backward scans with a search through all records.
 //!
-//! PROGLOG_TIMES_ROUNDS is the number of logs, PROGLOG_TIMES_SEED the first seed.
+//! PROGLOG_TIMES_ROUNDS is the number of logs, PROGLOG_SEED the first seed.
 
 use std::fs;
 

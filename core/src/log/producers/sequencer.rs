@@ -148,10 +148,7 @@ mod tests {
 
     #[test]
     fn a_sequencer_that_is_restored_from_its_last_batches_answers_and_forgets_alike() {
-        let (options, mut rng) = (
-            Options::new().clock(Clock::NONE),
-            fastrand::Rng::with_seed(1),
-        );
+        let (options, mut rng) = (Options::new().clock(Clock::NONE), proglog_seeds::rng());
         let mut both = [(); 2].map(|()| Sequencer::new(options.clone()));
         let (mut next, mut sequences) = (Offset(0), [0_u64; 1500]);
         for step in 0..10_000 {

@@ -32,14 +32,15 @@ impl Relay {
         let faults = Arc::<Faults>::default();
         let shared = Arc::clone(&faults);
         thread::spawn(move || {
+            let mut rng = proglog_seeds::rng();
             for near in listener.incoming().flatten() {
                 if let Ok(far) = TcpStream::connect(("127.0.0.1", target)) {
                     let (near, far) = (Arc::new(near), Arc::new(far));
                     for (from, to, is_answer) in
                         [(near.clone(), far.clone(), false), (far, near, true)]
                     {
-                        let faults = Arc::clone(&shared);
-                        thread::spawn(move || pass_on(&from, &to, &faults, is_answer));
+                        let (faults, rng) = (Arc::clone(&shared), rng.fork());
+                        thread::spawn(move || pass_on(&from, &to, &faults, is_answer, rng));
                     }
                 }
             }
@@ -61,7 +62,13 @@ impl Relay {
     }
 }
 
-fn pass_on(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, is_answer: bool) {
+fn pass_on(
+    mut from: &TcpStream,
+    mut to: &TcpStream,
+    faults: &Faults,
+    is_answer: bool,
+    mut rng: fastrand::Rng,
+) {
     let _ = to.set_nodelay(true);
     let mut buffer = vec![0; 64 << 10];
     loop {
@@ -69,7 +76,7 @@ fn pass_on(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, is_answer:
         while faults.is_cut.load(SeqCst) {
             thread::sleep(Duration::from_millis(20));
         }
-        let is_lost = is_answer && faults.is_lossy.load(SeqCst) && fastrand::u8(..25) == 0;
+        let is_lost = is_answer && faults.is_lossy.load(SeqCst) && rng.u8(..25) == 0;
         if bytes == 0 || is_lost || to.write_all(&buffer[..bytes]).is_err() {
             let _ = to.shutdown(Shutdown::Write);
             return;
