@@ -5,6 +5,14 @@ LISTEN ?= 127.0.0.1:8080
 DATA ?= ./data
 ENGINE ?= wasm
 
+# The first seed of all random tests. Without it, `make test-long` and `make fuzz` draw one, and the others begin with 0.
+ifneq ($(SEED),)
+$(if $(shell echo '$(SEED)' | grep -Ex '0|[1-9][0-9]{0,9}'),,$(error give SEED as a number of at most ten digits))
+export PROGLOG_SEED := $(SEED)
+endif
+# The one group that `make test-slow` runs. Not `?=`, because some shells set GROUP.
+GROUP =
+
 WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-wasm
@@ -26,8 +34,7 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 	@exec cargo run --release --package proglog-host $(if $(filter nats postgres,$(ENGINE)),--features $(ENGINE)) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
-dist: setup-rust ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
-	@.ci/setup npm
+dist: setup-rust setup-node ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
 	@exec packaging/dist '$(or $(OUT),target/dist)'
 
 component: ## write the wasm32-wasip2 component, its interface and its example to target/component (OUT=)
@@ -39,31 +46,30 @@ dev: setup-rust ## start a debug server seconds after a change: native engine, n
 	@cargo build $(DEV) --bin proglog --example npm
 	@exec "$$(.ci/target)/debug/proglog" serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
-check: clippy types ## before a commit: format, Clippy, types and unit tests
+check: clippy types ## before a commit: format, Clippy, types, ESLint and unit tests
 	@cargo test --workspace --features external-tests --config .cargo/check.toml --lib --bins -- --skip simulator
 
 one: setup-rust ## run tests soon after a change, with a quickly built module: make one TEST=cli NAME=a_moved
 	@cargo test --workspace --features external-tests --config .cargo/check.toml $(if $(TEST),--test '$(TEST)',--lib --bins) '$(or $(NAME),$(error give a part of the name of a test as NAME=))'
 
-test: setup-rust setup-node ## install missing tools, then test every part, and run Clippy and tsc
-	@.ci/setup curl
+test: setup-rust setup-node ## install missing tools, then test every part, and run Clippy, ESLint and tsc (SEED=)
 	@exec node tests/runner/main.mjs quick
 
-test-slow: setup ## all that `make test` leaves out: clusters, disks, Firefox, WebKit, proxies, packaging, counts (SEED=)
-	@exec node tests/runner/main.mjs slow $(SEED)
+test-slow: setup-rust setup-node ## all that `make test` leaves out: clusters, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
+	@exec node tests/runner/main.mjs slow $(GROUP)
 
 test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@.ci/setup patroni
-	@exec .ci/test-long $(SEED)
+	@exec .ci/test-long
 
 setup: setup-rust setup-node ## install the tools of all tests: also Firefox, WebKitGTK, nats-server, PostgreSQL, proxies, Python's packages
-	@.ci/setup firefox webkit nats postgres proxies python curl faketime groff openssl strace xfs rust wasm32-wasip2
+	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime groff openssl strace xfs rust wasm32-wasip2
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)
 
 setup-node:
-	@.ci/setup npm chromium
+	@.ci/setup npm
 
 fmt: setup-rust ## format the Rust code
 	@echo '==> Formatting'
@@ -77,17 +83,21 @@ clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Clippy'
 	@cargo clippy $(DEV) --all-targets -- -D warnings
 
-lint: setup-rust ## run Clippy for wasm, macOS and Windows
-	@.ci/setup rust wasm32-wasip2
+lint: setup-rust ## run Ruff on the Python code, and Clippy for wasm, macOS and Windows
+	@.ci/setup ruff rust wasm32-wasip2
+	@echo '==> Ruff'
+	@target/ruff/bin/ruff check --quiet && target/ruff/bin/ruff format --quiet --diff
 	@for target in $(WASM_TARGETS) wasm32-wasip2; do \
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
 	done
 	@.ci/elsewhere
 
-types: setup-node ## check the types of the JavaScript in www/
+types: setup-node ## check the JavaScript with tsc and ESLint
 	@echo '==> Checking the types of www/'
 	@cd www && npm run --silent check
+	@echo '==> ESLint'
+	@cd www && npm run --silent lint
 
 doc: setup-rust ## build the Rust documentation
 	@echo '==> Documentation'
@@ -112,13 +122,13 @@ instructions-update: setup-rust ## write the new counts to core/benches/instruct
 public-api: setup-rust ## update the lists of the public API, which a test checks
 	@PROGLOG_UPDATE_PUBLIC_API=1 cargo test --workspace --features external-tests --test public_api
 
-openapi: setup-rust ## ask the server's routes what its OpenAPI document allows and forbids (needs Python; EXAMPLES=)
+openapi: setup-rust ## ask the server's routes what its OpenAPI document allows and forbids (needs Python; EXAMPLES=, SEED=)
 	@exec .ci/openapi
 
 logrotate: setup-rust ## follow a file through the real logrotate with each of its options, and kills (SEED=)
 	@.ci/setup logrotate
 	@cargo build $(DEV) --bin proglog --example npm
-	@tests/logrotate.py "$$(.ci/target)/debug/proglog" $(if $(SEED),--seed $(SEED))
+	@tests/logrotate.py "$$(.ci/target)/debug/proglog"
 
 fuzz: setup-rust ## run the parsers under libFuzzer, ten minutes each (needs a C++ compiler; TARGETS=, FUZZ_SECONDS=)
 	@exec .ci/fuzz $(TARGETS)
@@ -155,6 +165,7 @@ PAIRED ?=
 AGAINST ?=
 
 bench-browser: setup-rust setup-node ## compare the log in Chromium with IndexedDB and SQLite, and the replica with its peers (ROWS=replica)
+	@.ci/setup chromium
 	@cargo build $(FASTEST)
 	@npm --prefix www run --silent build
 	@PROGLOG_BIN="$$(.ci/target)/release-lto/proglog" npm --prefix www run --silent bench -- $(if $(ROWS),--only '$(ROWS)')

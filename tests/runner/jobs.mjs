@@ -3,19 +3,14 @@
 import { dirname, join } from "node:path";
 
 import { ROOT, execute, shown } from "./process.mjs";
+import { Watchdog } from "./watchdog.mjs";
 
 /** @import { Job, Test } from "./report.mjs" */
 
 /** The options of all builds. With the same features each time, cargo compiles each crate once. */
 export const CARGO = ["--workspace", "--features", "external-tests"];
-/**
- * The limit for a job of tests, so that a hang does not keep the other results from being reported. Tests in the
- * background get only the processor time that the others leave.
- *
- * @param {boolean} isNice
- */
-const msMaxFor = (isNice) => (isNice ? 45 : 15) * 60_000;
-
+/** A compiler or a linter may be silent for this many times as long as a test may take. */
+const SILENCE_FACTOR = 3;
 /** A long build in the foreground reports its progress after this many crates. */
 const CRATES_PER_LINE = 50;
 
@@ -30,7 +25,9 @@ export function commandJob(command, env = {}) {
   return async (isNice) => {
     const { tests, output, read } = libtestReader();
     let crates = 0;
-    const failure = await execute(command, { env, isNice }, (line) => {
+    const watchdog = new Watchdog(SILENCE_FACTOR);
+    const failure = await execute(command, { env, isNice, watchdog }, (line) => {
+      watchdog.reset();
       if (/^\s+Compiling /.test(line) && ++crates % CRATES_PER_LINE === 0 && !isNice) console.log(`    ${crates} crates so far`);
       if (!/^\s+(Compiling|Checking|Documenting|Download\w+|Finished|Blocking) /.test(line)) read(line);
     });
@@ -97,21 +94,24 @@ export class TestProgram {
       modules.set(name, [...(modules.get(name) ?? []), test]);
     }
     return [...modules].map(([name, chosen]) => async (isNice) => {
-      const { tests, output, read } = libtestReader();
-      const how = { cwd: this.directory, env, isNice, msMax: msMaxFor(isNice) };
+      const watchdog = new Watchdog();
+      const { tests, output, read } = libtestReader(() => watchdog.reset());
+      const how = { cwd: this.directory, env, isNice, watchdog };
       // Name the tests to leave out, because libtest-mimic takes only one name to run.
       const others = this.tests.filter((it) => !chosen.includes(it)).map((it) => `--skip=${it}`);
       const failure = await execute([this.executable, "--test-threads=1", "--color=never", "--exact", ...others], how, read);
       const untold = chosen.filter((test) => !tests.some((it) => it.name === test));
-      const [unfinished, ...left] = untold;
+      const lastTold = chosen.findLastIndex((test) => !untold.includes(test));
+      const [unfinished = untold[0], ...left] = chosen.slice(lastTold + 1);
       const [, passed, ignored] = output.flatMap((line) => /^test result: ok\. (\d+) passed; 0 failed; (\d+) ignored/.exec(line) ?? []).slice(-3);
       if (!failure && Number(passed) + Number(ignored) === chosen.length) {
         // A child process has written into the line of these results.
         for (const name of untold) tests.push({ name, outcome: "passed", ms: 0 });
       } else if (unfinished) {
-        // Blame a crash or a hang on the first test without a result. The tests after it have not run.
-        output.push(`The program ${failure ?? "ended"} in ${unfinished}. ${left.length} more of its tests have not run.`);
+        // Blame a crash or a hang on the test after the last result. The tests after it have not run.
+        output.push(`The program ${failure ?? "ended"} in ${unfinished}.`);
         tests.push({ name: unfinished, outcome: "failed", ms: 0 });
+        for (const name of left) tests.push({ name, outcome: "skipped", ms: 0, reason: "an earlier test has ended the program" });
       }
       const command = (/** @type {string=} */ test) =>
         shown(["cargo", "test", ...CARGO, this.option, ...(test ? ["--", "--exact", test] : [])], env);
@@ -120,8 +120,12 @@ export class TestProgram {
   }
 }
 
-/** Returns a function that reads the lines of a Rust test program, and what it has found in them. */
-function libtestReader() {
+/**
+ * Returns a function that reads the lines of a Rust test program, and what it has found in them.
+ *
+ * @param {() => void} [onResult]
+ */
+function libtestReader(onResult) {
   /** @type {Test[]} */
   const tests = [];
   /** @type {string[]} */
@@ -143,6 +147,7 @@ function libtestReader() {
       const outcome = word === "ok" ? "passed" : word === "FAILED" ? "failed" : "skipped";
       tests.push({ name, outcome, ms: performance.now() - last, reason: why });
       [last, name] = [performance.now(), ""];
+      onResult?.();
     }
     if (word !== "ok") output.push(line);
     for (const test of tests) {
@@ -160,17 +165,30 @@ function libtestReader() {
  * @returns {Job}
  */
 export function nodeJob(name, env = {}) {
-  const file = `www/test/${name}.test.js`;
+  const file = join("www/test", `${name}.test.js`);
   return async (isNice) => {
     /** @type {Test[]} */
     const tests = [];
     /** @type {string[]} */
     const output = [];
-    const command = [process.execPath, "--test", `--test-reporter=${join(ROOT, "tests/runner/reporter.mjs")}`, join(ROOT, file)];
-    const failure = await execute(command, { cwd: join(ROOT, "www"), env: { BROWSER: "chromium", ...env }, isNice, msMax: msMaxFor(isNice) }, (line) => {
-      if (line.startsWith('{"outcome"')) tests.push(JSON.parse(line));
-      else output.push(line);
+    const command = [process.execPath, "--test", `--test-reporter=${join(ROOT, "tests/runner/reporter.mjs")}`, join(ROOT, "tests/runner/entry.mjs")];
+    const variables = { BROWSER: "chromium", PROGLOG_TEST_FILE: join(ROOT, file), ...env };
+    /** The tests and suites that have begun and not ended. @type {Set<string>} */
+    const running = new Set();
+    const watchdog = new Watchdog();
+    const failure = await execute(command, { cwd: join(ROOT, "www"), env: variables, isNice, watchdog }, (line) => {
+      if (!/^{"(begun|ended|outcome)"/.test(line)) return void output.push(line);
+      const event = JSON.parse(line);
+      if (event.begun) running.add(event.begun);
+      else if (event.ended) running.delete(event.ended);
+      else tests.push(event);
+      watchdog.reset();
     });
+    if (failure && running.size > 0) {
+      const unfinished = [...running].join(": ");
+      output.push(`The program ${failure} in ${unfinished}.`);
+      tests.push({ name: unfinished, outcome: "failed", ms: 0 });
+    }
     return {
       name: `www/${name}${env["BROWSER"] ? ` in ${env["BROWSER"]}` : ""}`,
       tests,

@@ -16,7 +16,7 @@ const OUTPUT_MS_MAX = 2000;
  * @property {string} [cwd] by default the repository's root
  * @property {Record<string, string>} [env] further environment variables
  * @property {boolean} [isNice] whether it runs with the lowest priority
- * @property {number} [msMax] the time after which it is killed
+ * @property {import("./watchdog.mjs").Watchdog} [watchdog] decides when it is killed
  */
 
 /**
@@ -27,21 +27,21 @@ const OUTPUT_MS_MAX = 2000;
  * @param {(line: string) => void} onLine
  * @returns {Promise<string | undefined>} how the program has failed, or nothing if it has succeeded
  */
-export async function execute(command, { cwd = ROOT, env, isNice, msMax }, onLine) {
+export async function execute(command, { cwd = ROOT, env, isNice = false, watchdog }, onLine) {
   const [program = "", ...args] = isNice ? ["nice", "-n", "19", ...command] : command;
   const child = spawn(program, args, { cwd, env: { ...process.env, ...env }, stdio: ["ignore", "pipe", "pipe"] });
-  const timer = msMax && setTimeout(() => killWithDescendants(child), msMax);
+  const timer = watchdog?.start(isNice, () => killWithDescendants(child));
   const pipes = [child.stdout, child.stderr];
   const read = Promise.all(pipes.map((input) => once(createInterface({ input }).on("line", onLine), "close")));
   try {
     const [code, signal] = await once(child, "exit");
     await Promise.race([read, sleep(OUTPUT_MS_MAX, undefined, { ref: false })]);
-    if (child.killed) return `did not end within ${(msMax ?? 0) / 60_000} minutes`;
+    if (child.killed) return `made no progress for ${watchdog?.secondsMax} s`;
     return code === 0 ? undefined : `ended with ${signal ?? `exit code ${code}`}`;
   } catch (error) {
     return `could not be started: ${error}`;
   } finally {
-    clearTimeout(timer);
+    clearInterval(timer);
     for (const pipe of pipes) pipe.destroy();
   }
 }

@@ -3,6 +3,7 @@
 const SLOWEST_COUNT = 5;
 /** How many lines of a failure's output are repeated at the end of the run. */
 const REPEATED_LINES_MAX = 40;
+const SEED_SETTING = process.env["PROGLOG_SEED"] ? `PROGLOG_SEED=${process.env["PROGLOG_SEED"]} ` : "";
 
 /**
  * @typedef {object} Test
@@ -39,6 +40,7 @@ export class Report {
    * @param {{ width: number, isNice: boolean }} lane
    */
   async stage(title, jobs, { width, isNice }) {
+    if (jobs.length === 0) return true;
     console.log(`==> ${title}`);
     const began = performance.now();
     const waiting = [...jobs];
@@ -81,7 +83,7 @@ export class Report {
     if (failed.length === 0) this.#counts.failed++;
     const commands = failed.length > 0 ? failed.map((it) => command(it.name)) : [command()];
     const title = `FAILED ${name}: ${failed.map((it) => it.name).join(", ") || failure}`;
-    this.#failures.push(title, ...output.slice(-REPEATED_LINES_MAX), "To repeat it:", ...[...new Set(commands)].map((it) => `    ${it}`), "");
+    this.#failures.push(title, ...output.slice(-REPEATED_LINES_MAX), "To repeat it:", ...[...new Set(commands)].map((it) => `    ${SEED_SETTING}${it}`), "");
     return false;
   }
 

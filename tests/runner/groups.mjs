@@ -1,0 +1,67 @@
+// The groups of `make test-slow`. `make test` runs all tests that are not listed here.
+
+/**
+ * @typedef {object} Group
+ * @property {string[]} [tools] what `.ci/setup` installs for it
+ * @property {string[]} [programs] whole programs of Rust tests
+ * @property {Record<string, RegExp>} [tests] some tests of other programs
+ * @property {string[]} [files] files of `www/test`
+ * @property {string[]} [firefox] files of `www/test` that run in Firefox, too
+ * @property {string[]} [checks] targets of make
+ * @property {string[]} [afterChecks] files of `www/test` that need what the checks build
+ * @property {string[]} [alone] targets of make that have deadlines
+ * @property {string[]} [protocol] files of `www/test` that run the protocol's suite
+ */
+
+/** @type {Record<string, Group>} */
+export const GROUPS = {
+  firefox: {
+    tools: ["firefox", "proxies", "openssl"],
+    firefox: ["package", "replica_tabs", "offline", "ship", "tabs", "order", "private"],
+  },
+  chromium: { tools: ["chromium"], files: ["page", "page_streams", "tabs", "moments", "phone", "ship", "bench"] },
+  webkit: { tools: ["webkit"], files: ["webkit"] },
+  apps: {
+    tools: ["chromium", "proxies", "openssl", "python", "nats", "postgres"],
+    files: ["offline", "chat", "proxies", "checks", "users", "providers"],
+  },
+  packaging: { tools: ["chromium", "python", "strace"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts"] },
+  clusters: { tools: ["nats", "postgres", "proxies", "openssl"], programs: ["cluster"], protocol: ["streams_stored"] },
+  disks: { tools: ["faketime", "xfs"], programs: ["failing_disk", "full_disk", "mounts", "outages"] },
+  searches: {
+    tools: ["postgres"],
+    programs: ["processes", "suites"],
+    tests: {
+      crash: /^(workloads_of_three_steps|other_seeded_workloads|the_search_finds)/,
+      proglog_server: /^simulator::the_server_follows_its_model$/,
+    },
+    files: ["search"],
+  },
+  program: {
+    tools: ["groff"],
+    tests: {
+      cli: /\bnative::|::(abandoned_searches|a_tail_follows_through_silence|groff_has_no_warning|memory_does_not_grow_with_the_log$)/,
+      http: /\bnative::/,
+    },
+  },
+  checks: {
+    tools: ["ruff", "schemathesis"],
+    programs: ["public_api"],
+    checks: ["doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
+    alone: ["openapi"],
+  },
+};
+
+/** The files of `www/test` that are for Firefox or for `make test-long` alone. */
+export const OTHER_FILES = ["private", "balanced"];
+
+/**
+ * Returns whether a group has a Rust test.
+ *
+ * @param {Group} group
+ * @param {string} path `PROGRAM::TEST`
+ */
+export function hasTest({ programs, tests }, path) {
+  const [program = "", ...names] = path.split("::");
+  return Boolean(programs?.includes(program) || tests?.[program]?.test(names.join("::")));
+}
