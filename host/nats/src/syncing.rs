@@ -71,17 +71,28 @@ impl Answers {
             let agent = agent.map_err(|error| {
                 Error::new(ErrorKind::Unavailable, format!("--nats-monitor: {error}"))
             })?;
-            let request = agent.get(format!("{}/varz", url.trim_end_matches('/')));
+            let base = url.trim_end_matches('/');
             // Strip credentials, because the URL appears in messages.
             let url = url.rsplit('@').next().unwrap_or_default();
             let time = match silent.iter().any(|it| it == url) {
                 true => SILENT_WAIT,
                 false => ANSWER_WAIT,
             };
-            let request = request.config().timeout_global(Some(time)).build();
-            let body = request.call().and_then(|it| it.into_body().read_to_vec());
-            let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-            let config = &node["jetstream"]["config"];
+            let get = |page: &str| -> Value {
+                let request = agent.get(format!("{base}/{page}"));
+                let request = request.config().timeout_global(Some(time)).build();
+                let body = request.call().and_then(|it| it.into_body().read_to_vec());
+                serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default()
+            };
+            let node = get("varz");
+            let mut config = node["jetstream"]["config"].clone();
+            // A node keeps the settings of its first `varz` for good, and these lack JetStream if it was still starting.
+            if node["server_name"].is_string() && config.is_null() {
+                let jet_stream = get("jsz");
+                if jet_stream["disabled"] != true {
+                    config = jet_stream["config"].clone();
+                }
+            }
             match node["server_name"].as_str().filter(|_| config.is_object()) {
                 None => answers.silent.push(url.to_owned()),
                 Some(name) if config["sync_always"] == true => answers.syncing.push(name.into()),

@@ -3,6 +3,9 @@
 use std::{
     collections::HashSet,
     fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -203,8 +206,42 @@ fn replicas_answer_while_a_node_hangs_and_creation_names_a_node_that_is_away() {
     });
     nodes.0[2].start();
     wait_until("the log is created", || {
-        nodes.home("new").open(Mode::Write, Options::new()).is_ok()
+        let opened = nodes.home("new").open(Mode::Write, Options::new());
+        opened.inspect_err(|error| println!("{error}")).is_ok()
     });
+}
+
+#[test]
+fn a_node_that_was_monitored_while_it_started_is_still_checked() {
+    let nodes = Nodes::start(1, SYNCED);
+    for (jsz, expected) in [
+        (json!({"config": {"sync_always": true}}), Ok(())),
+        (json!({"config": {}}), Err(ErrorKind::Unsupported)),
+        (
+            json!({"config": {}, "disabled": true}),
+            Err(ErrorKind::Unavailable),
+        ),
+    ] {
+        // The moment is too short to hit, so this port answers as such a node does.
+        let monitor = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut options = nodes.options();
+        options.monitors = vec![format!("http://{}", monitor.local_addr().unwrap())];
+        thread::spawn(move || {
+            let varz = json!({"server_name": "n0", "jetstream": {}});
+            for mut socket in monitor.incoming().flatten() {
+                let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+                let head: String = lines.take_while(|it| !it.is_empty()).collect();
+                let body = if head.contains("/jsz") { &jsz } else { &varz };
+                let _ = write!(socket, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
+            }
+        });
+        let home =
+            Home::nats(&NatsCluster::connect(&nodes.url(), options).unwrap(), "log").unwrap();
+        wait_until(&format!("opening gives {expected:?}"), || {
+            let opened = home.open(Mode::Write, Options::new());
+            opened.map(drop).map_err(|error| error.kind()) == expected
+        });
+    }
 }
 
 #[test]
