@@ -38,7 +38,7 @@ export const GROUPS = {
     files: ["search"],
   },
   program: {
-    tools: ["groff"],
+    tools: ["groff", "python"],
     tests: {
       cli: /\bnative::|::(abandoned_searches|a_tail_follows_through_silence|groff_has_no_warning|memory_does_not_grow_with_the_log$)/,
       http: /\bnative::/,

@@ -67,7 +67,7 @@ export class TestProgram {
         if (message?.executable && message.profile.test) programs.push(new TestProgram(message));
       });
       for (const program of programs) {
-        failure ??= await execute([program.executable, "--list", "--format=terse"], { cwd: program.directory }, (line) => {
+        failure ??= await execute([program.executable, "--list", "--format=terse"], { cwd: program.directory, watchdog: new Watchdog() }, (line) => {
           if (line.endsWith(": test")) program.tests.push(line.slice(0, -": test".length));
         });
       }

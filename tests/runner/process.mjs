@@ -30,7 +30,7 @@ const OUTPUT_MS_MAX = 2000;
 export async function execute(command, { cwd = ROOT, env, isNice = false, watchdog }, onLine) {
   const [program = "", ...args] = isNice ? ["nice", "-n", "19", ...command] : command;
   const child = spawn(program, args, { cwd, env: { ...process.env, ...env }, stdio: ["ignore", "pipe", "pipe"] });
-  const timer = watchdog?.start(isNice, () => killWithDescendants(child));
+  const stopWatching = watchdog?.start(isNice, () => killWithDescendants(child));
   const pipes = [child.stdout, child.stderr];
   const read = Promise.all(pipes.map((input) => once(createInterface({ input }).on("line", onLine), "close")));
   try {
@@ -41,7 +41,7 @@ export async function execute(command, { cwd = ROOT, env, isNice = false, watchd
   } catch (error) {
     return `could not be started: ${error}`;
   } finally {
-    clearInterval(timer);
+    stopWatching?.();
     for (const pipe of pipes) pipe.destroy();
   }
 }

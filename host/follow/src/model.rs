@@ -12,7 +12,7 @@ mod step;
 mod writer;
 
 use std::{
-    env, fs,
+    fs,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     thread,
@@ -303,15 +303,11 @@ fn run_seed(seed: u64) {
     });
 }
 
-fn variable(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().unwrap())
-}
-
 #[test]
 fn every_line_is_appended_once_or_a_note_says_why_not() {
     const THREADS: usize = 10;
-    let first = variable("PROGLOG_SEED", 0);
-    let rounds = variable("PROGLOG_FOLLOW_MODEL_ROUNDS", 100);
+    let first = proglog_seeds::first();
+    let rounds = proglog_seeds::variable("FOLLOW_MODEL", "ROUNDS").unwrap_or(100);
     thread::scope(|scope| {
         for thread in 0..THREADS {
             scope.spawn(move || {

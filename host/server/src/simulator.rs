@@ -56,10 +56,7 @@ mod steps;
 mod volume;
 mod warnings;
 
-use std::{
-    env,
-    panic::{AssertUnwindSafe, catch_unwind},
-};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use fastrand::Rng;
 
@@ -148,14 +145,15 @@ impl Run {
     }
 }
 
-fn variable(name: &str, default: u64) -> u64 {
-    env::var(name).map_or(default, |text| text.parse().expect(name))
+/// Returns the number of steps of all runs together.
+fn step_count() -> u64 {
+    proglog_seeds::variable("SIMULATOR", "STEPS").unwrap_or(STEPS_DEFAULT)
 }
 
 #[test]
 fn the_server_follows_its_model() {
-    let first = variable("PROGLOG_SEED", 0);
-    let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(STEPS_PER_RUN);
+    let first = proglog_seeds::first();
+    let runs = step_count().div_ceil(STEPS_PER_RUN);
     for run in (first..first + runs).map(Run::new) {
         if let (Err(violation), _) = run.execute(false) {
             panic!("{}", run.report(violation));

@@ -27,14 +27,14 @@ use tokio::{sync::oneshot, task::JoinHandle};
 use tower::{service_fn, util::BoxCloneSyncService};
 
 use super::{
-    Run, STEPS_DEFAULT, STEPS_PER_RUN,
+    Run, STEPS_PER_RUN,
     client::{Answer, Call},
     faults::Fault,
     plan::{one_in, pick},
     reading::LINES,
     server::Server,
     simulation::{Checked, Simulation, violation},
-    variable,
+    step_count,
 };
 use crate::{IdentityProvider, ProviderKeys, Rights, Tokens, WriteRules, http::Guards, lock};
 
@@ -373,8 +373,8 @@ fn a_refused_record_is_never_stored_and_a_stored_one_never_refused() {
         tokens: Some(Arc::new(Tokens::of_provider(provider.unwrap()))),
         hosts: Vec::new(),
     };
-    let first = variable("PROGLOG_SEED", 0);
-    let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(4 * STEPS_PER_RUN);
+    let first = proglog_seeds::first();
+    let runs = step_count().div_ceil(4 * STEPS_PER_RUN);
     let (mut reported, mut refused) = (0, 0);
     for seed in first..first + runs {
         let mut run = CheckedRun::new(seed, guards.clone());

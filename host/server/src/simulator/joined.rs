@@ -26,7 +26,7 @@ use self::{
     database::Bug,
     run::{BURST_EVERY, Run, follower},
 };
-use super::{STEPS_DEFAULT, STEPS_PER_RUN, simulation::Checked, variable};
+use super::{STEPS_DEFAULT, STEPS_PER_RUN, simulation::Checked, step_count};
 
 /// A step takes about as long as this many steps of a single server.
 const STEP_COST: u64 = 8;
@@ -50,14 +50,14 @@ fn check_with(execute: Execute, seed: u64) {
 
 #[test]
 fn joined_servers_follow_their_model() {
-    let first = variable("PROGLOG_SEED", 0);
-    seeds(first, variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT)).for_each(check);
+    let first = proglog_seeds::first();
+    seeds(first, step_count()).for_each(check);
 }
 
 #[test]
 fn a_follower_of_changes_ends_with_the_streams_contents() {
-    let first = variable("PROGLOG_SEED", 0);
-    let steps = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT);
+    let first = proglog_seeds::first();
+    let steps = step_count();
     seeds(first, steps / 2).for_each(|seed| check_with(Run::execute_followed, seed));
 }
 
