@@ -292,7 +292,7 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Returns `writer` if the active segment is empty or has room for `records` records totalling `bytes` bytes.
-    /// Otherwise begins the next segment (or, if too many are unsealed, seals them) and returns `None`: the caller must
+    /// Otherwise begins the next segment (or, if too many are unsealed, seals one) and returns `None`: the caller must
     /// retry.
     #[cold]
     pub(super) fn with_room<'a>(
@@ -315,7 +315,7 @@ impl<B: Backend> Shared<B> {
             self.retain_soon()?;
         } else {
             drop(writer);
-            self.lead().seal_all()?;
+            self.seal_to_fewer_than(UNSEALED_MAX)?;
         }
         Ok(None)
     }

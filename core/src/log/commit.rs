@@ -261,17 +261,33 @@ impl<B: Backend> Shared<B> {
 
     /// Blocks until the calling thread becomes the leader.
     pub(super) fn lead(&self) -> Leading<'_, B> {
+        self.commit.lead(&mut self.wait_for_leader(&|| true));
+        Leading { shared: self }
+    }
+
+    /// Waits while another thread leads and `is_needed` returns `true`. No new sync begins meanwhile.
+    fn wait_for_leader(&self, is_needed: &dyn Fn() -> bool) -> MutexGuard<'_, State> {
         let mut state = self.commit.lock();
         state.claims += 1;
-        while self.commit.is_led() {
+        while self.commit.is_led() && is_needed() {
             state.waiting += 1;
             let woken = self.commit.changed.wait(state);
             state = woken.unwrap_or_else(PoisonError::into_inner);
             state.waiting -= 1;
         }
         state.claims -= 1;
+        state
+    }
+
+    /// Waits until fewer than `count` full segments are unsealed, and no longer. Seals them unless the leader does.
+    pub(super) fn seal_to_fewer_than(&self, count: usize) -> Result<(), BoxedError> {
+        let mut state = self.wait_for_leader(&|| self.commit.unsealed() >= count);
+        if self.commit.is_led() {
+            return Ok(());
+        }
         self.commit.lead(&mut state);
-        Leading { shared: self }
+        drop(state);
+        Leading { shared: self }.seal_all_but(count - 1)
     }
 
     /// Waits until every record is on stable storage.
@@ -280,12 +296,12 @@ impl<B: Backend> Shared<B> {
         self.commit(next)
     }
 
-    /// Wakes the sealer thread or, if there is none, seals full segments once [`UNSEALED_KEPT`] have accumulated.
+    /// Wakes the sealer thread or, if there is none, seals one full segment once [`UNSEALED_KEPT`] have accumulated.
     pub(super) fn seal_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.wake_sealer(|_| ()) || self.commit.unsealed() < UNSEALED_KEPT {
             return Ok(());
         }
-        self.lead().seal_all()
+        self.seal_to_fewer_than(UNSEALED_KEPT)
     }
 
     /// Preallocates store space after position `end` if that will speed up syncs. Delegates to the worker, if any.
@@ -352,7 +368,7 @@ impl<B: Backend> Leading<'_, B> {
         let shared = self.shared;
         let (reader, next) = shared.flush_for_sync()?;
         let end = reader.store_bytes();
-        self.seal_unsealed(false)?;
+        self.seal_unsealed(0, false)?;
         shared.sync_new_files()?;
         reader.sync(next, entries_may_wait)?;
         shared.durable.fetch_max(next.0, AcqRel);
@@ -364,14 +380,20 @@ impl<B: Backend> Leading<'_, B> {
     /// Seals all segments before the active one. Leaves an index incomplete if the disk is full, so that records can be
     /// removed then too.
     pub(super) fn seal_all(&self) -> Result<(), BoxedError> {
+        self.seal_all_but(0)
+    }
+
+    fn seal_all_but(&self, kept: usize) -> Result<(), BoxedError> {
         self.shared.check_poisoned()?;
-        let sealed = self.seal_unsealed(true);
+        let sealed = self.seal_unsealed(kept, true);
         self.shared.poison_if_failed(sealed)
     }
 
-    fn seal_unsealed(&self, entries_may_wait: bool) -> Result<(), BoxedError> {
+    /// Seals the full segments except the last `kept`. Leaves those that fill up meanwhile, or steady appends could
+    /// keep the leader here for ever.
+    fn seal_unsealed(&self, kept: usize, entries_may_wait: bool) -> Result<(), BoxedError> {
         let shared = self.shared;
-        loop {
+        for _ in kept..shared.commit.unsealed() {
             let Some((entry, reader, next)) = shared.commit.lock_unsealed().front().map(|first| {
                 (
                     Arc::clone(&first.entry),
@@ -393,7 +415,13 @@ impl<B: Backend> Leading<'_, B> {
             let mut unsealed = shared.commit.lock_unsealed();
             unsealed.pop_front();
             shared.commit.unsealed_count.store(unsealed.len(), Release);
+            drop(unsealed);
+            // Wake the appends that wait for only this segment.
+            if shared.commit.lock().waiting > 0 {
+                shared.commit.changed.notify_all();
+            }
         }
+        Ok(())
     }
 }
 
