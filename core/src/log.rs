@@ -120,6 +120,9 @@ struct Shared<B: Backend> {
     subscribers: Subscribers,
     /// Held while a thread rewrites segments, for example to compact them.
     compacting: Mutex<()>,
+    /// Held while a thread removes, replaces or verifies the files of segments. Locked after `compacting`, and before
+    /// the lead and `writer`, so that appends never wait for it. `docs/architecture.md` has the order of all locks.
+    removing: Mutex<()>,
     /// The clock that retention uses to compute the age of records.
     age_clock: Mutex<AgeClock>,
     /// The error that poisoned the log, if any. After it, the contents of the files are unknown.
@@ -302,6 +305,7 @@ impl<B: Backend> Log<B> {
             sealer: Worker::default(),
             subscribers: Subscribers::default(),
             compacting: Mutex::default(),
+            removing: Mutex::default(),
             age_clock: Mutex::default(),
             poison: OnceLock::new(),
             closed: false.into(),
@@ -716,7 +720,7 @@ impl<B: Backend> Log<B> {
     /// Closes the log, for all its clones. When this returns, every record is on stable storage, and the next open needs
     /// no scan. [Subscriptions](Subscription) end after they have returned the remaining records.
     ///
-    /// The call waits for a running compaction or redaction. Other clones can still read, but their changes fail with
+    /// The call waits for a running removal, compaction or redaction. Other clones can still read, but their changes fail with
     /// [`Error::Closed`]. To close a log that you have only a reference or an `Arc` to, call `Log::clone(&log).close()`.
     ///
     /// # Errors
@@ -867,6 +871,7 @@ impl<B: Backend> Shared<B> {
         // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.
         let _compacting = self.compacting();
         self.stop_workers();
+        let _removing = self.removing();
         let leading = self.lead();
         let mut writer = self.writer_anyway();
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]

@@ -446,7 +446,6 @@ fn verified_beside_appends() {
         while Instant::now() < deadline {
             let report = log.verify().expect("verified");
             assert!(report.is_sound(), "{report:?}");
-            // Truncate here and not in another thread, because `verify` fails if its files are removed.
             log.truncate_before(Offset(log.next_offset().0.saturating_sub(10_000)))
                 .expect("truncated");
         }

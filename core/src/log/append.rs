@@ -12,7 +12,6 @@ use std::{
 
 use super::{
     Segment, SegmentFiles, Shared,
-    commit::Leading,
     producers::{Admitted, ProducerBatch, Producers},
 };
 use crate::{AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset, error::BoxedError};
@@ -423,20 +422,31 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Seals the full segments and begins the next one, for a removal. Poisons the log like [`Shared::begin_next`].
-    pub(super) fn seal_and_begin_next(
+    /// Seals the full segments, for a removal. If `ends` accepts the offsets of the active segment, begins the next one
+    /// and seals that segment too. Unsynced appends continue. Poisons the log like [`Shared::begin_next`].
+    pub(super) fn seal_for_removal(
         &self,
-        leading: &Leading<'_, B>,
-        writer: &mut Writer<B>,
+        ends: &dyn Fn(Range<Offset>) -> bool,
     ) -> Result<(), BoxedError> {
-        self.write_out_for_removal(writer)?;
-        // Seal first, because recovery looks for a limited number of unsealed segments.
-        self.poison_if_failed(leading.seal_all())?;
-        match self.begin_next(writer) {
-            // The new store may exist without its index, and would shadow later appends to the active segment.
-            Err(e) if e.is_not_yet() => Err(self.poisoned_by(e)),
-            begun => begun,
+        let leading = self.lead();
+        drop(self.writer()?);
+        // Seal first, which frees prepared space for the new files.
+        leading.seal_all()?;
+        let mut writer = self.writer()?;
+        let offsets = writer.active.base()..writer.active.next_offset();
+        // The successor of an empty segment would get the same base.
+        if !offsets.is_empty() && ends(offsets) {
+            self.write_out_for_removal(&mut writer)?;
+            // Recovery looks for a limited number of unsealed segments.
+            leading.seal_all_but(UNSEALED_MAX - 1)?;
+            match self.begin_next(&mut writer) {
+                // The new store may exist without its index, and would shadow later appends to the active segment.
+                Err(e) if e.is_not_yet() => return Err(self.poisoned_by(e)),
+                begun => begun?,
+            }
         }
+        drop(writer);
+        leading.seal_all()
     }
 
     /// Begins the next segment. The old one is sealed later.

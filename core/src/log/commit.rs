@@ -383,7 +383,7 @@ impl<B: Backend> Leading<'_, B> {
         self.seal_all_but(0)
     }
 
-    fn seal_all_but(&self, kept: usize) -> Result<(), BoxedError> {
+    pub(super) fn seal_all_but(&self, kept: usize) -> Result<(), BoxedError> {
         self.shared.check_poisoned()?;
         let sealed = self.seal_unsealed(kept, true);
         self.shared.poison_if_failed(sealed)

@@ -237,7 +237,7 @@ impl<B: Backend> OpenedSegments<B> {
         let another_may_write = another_may_write();
         let last = list.load().active().reading();
         let listed_with = last.as_deref().filter(|_| another_may_write);
-        // Truncation holds this lock until the new list is published. If the entry is not in the list, its segment was
+        // A cut holds this lock until the new list is published. If the entry is not in the list, its segment was
         // removed or has become the active one, whose files only the writer may open.
         if !list.load().has(entry) {
             let kind = io::ErrorKind::NotFound;
@@ -331,6 +331,13 @@ impl<B: Backend> OpenedSegments<B> {
         entry.forget();
         entry.facts.forget();
         put
+    }
+
+    /// Closes the first `count` segments of `old`, which the current list no longer has. Waits for a thread that is
+    /// opening one, because it may write the index.
+    pub(super) fn close_first(&self, old: &SegmentList<B>, count: usize) {
+        self.lock().retain(|entry| entry.base >= old.bases[count]);
+        old.entries[..count].iter().for_each(|entry| entry.forget());
     }
 
     /// Closes all sealed segments. None can be opened again until the returned lock is dropped. The caller holds it

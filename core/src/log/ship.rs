@@ -302,14 +302,12 @@ impl<B: Backend> Shared<B> {
             let first_end = list.entries().first()?.next?;
             (first_end <= cursor).then(|| cursor.min(list.active().base))
         };
-        // Check before taking the locks, so that appends are not blocked.
         if below().is_none() {
             return Ok(());
         }
-        let leading = self.lead();
-        let mut writer = self.writer()?;
+        let removing = self.removing();
         below().map_or(Ok(()), |below| {
-            self.remove_segments_before(&leading, &mut writer, below)
+            self.remove_segments_before(&removing, below)
         })
     }
 }

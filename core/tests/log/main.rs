@@ -32,5 +32,6 @@ mod skipping;
 mod snapshots;
 mod stale;
 mod unwritten;
+mod upkeep;
 mod verifying;
 mod want_of_space;

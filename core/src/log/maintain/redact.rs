@@ -169,14 +169,7 @@ impl<B: Backend> Log<B> {
 
     /// Seals the segment that holds `offset`. If it is the active segment, begins a new one first.
     pub(super) fn seal_with(&self, offset: Offset) -> Result<(), BoxedError> {
-        let shared = &self.shared;
-        let leading = shared.lead();
-        let mut writer = shared.writer()?;
-        // A cut may have emptied the active segment, whose successor would then get the same base.
-        if (writer.active().base()..writer.active().next_offset()).contains(&offset) {
-            shared.seal_and_begin_next(&leading, &mut writer)?;
-        }
-        shared.poison_if_failed(leading.seal_all())
+        (self.shared).seal_for_removal(&|active| active.contains(&offset))
     }
 }
 

@@ -10,6 +10,7 @@ use std::{
 
 use self::arrivals::{Arrivals, Cutoff};
 pub use self::clock::AgeClock;
+use super::truncate::Removing;
 use crate::log::{
     Log, SegmentFiles, Shared,
     append::UNSEALED_MAX,
@@ -48,11 +49,16 @@ const RECORDS_READ_MAX: u32 = 64;
 /// A new segment begins when the first record of the active one is older than [`Retention::age_max`] divided by this
 /// number.
 const ACTIVE_AGE_PART: u32 = 4;
+/// The maximum number of segments that one append removes, in a log without threads.
+const REMOVED_BY_APPEND_MAX: usize = 16;
 
 impl<B: Backend> Log<B> {
     /// Removes the segments that [`Options::retention`] no longer keeps, the lowest first, as [`Log::truncate_before`]
     /// does. The log does this by itself whenever a segment is full. A log opened by `Log::open` also does it from time
-    /// to time, because records get older even if nothing is appended.
+    /// to time, because records get older even if nothing is appended. Appends continue meanwhile.
+    ///
+    /// After [`Log::open_on`] there is no thread for this. The append that begins a segment then removes up to 16
+    /// segments, or none while another thread removes or verifies segments. Later ones remove the rest.
     ///
     /// The age of a record counts from the time when [the log received it](Record::appended_ms). If the clock is more
     /// than a day ahead of the expected time, it may be wrong, and the log waits before it trusts the clock: see
@@ -101,7 +107,8 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
         let now_ms = now_ms.or_else(|| self.shared.options.clock.now_ms());
-        Ok(self.shared.enforce_retention_at(retention, now_ms)?)
+        let shared = &self.shared;
+        Ok(shared.enforce_retention_at(&shared.removing(), retention, now_ms, usize::MAX)?)
     }
 
     /// Returns the lowest offset that the log would have after [`Log::enforce_retention_with`]. Changes nothing, so it
@@ -126,7 +133,9 @@ impl<B: Backend> Log<B> {
     pub fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
         let now_ms = now_ms.or_else(|| self.shared.options.clock.now_ms());
         let list = self.shared.segments.load_full();
-        Ok(self.shared.retained_from(&list, retention, now_ms)?)
+        Ok(self
+            .shared
+            .retained_from(&list, retention, now_ms, usize::MAX)?)
     }
 
     /// Returns how far [`Options::clock`] is ahead of the time that [`Log::enforce_retention`] last used, or `None` if
@@ -144,7 +153,9 @@ impl<B: Backend> Shared<B> {
         {
             return Ok(());
         }
-        self.enforce_retention()
+        self.try_removing().map_or(Ok(()), |removing| {
+            self.remove_expired(&removing, REMOVED_BY_APPEND_MAX)
+        })
     }
 
     /// Creates the log's [`AgeClock`] from its records. Must be called before anything is appended.
@@ -167,35 +178,37 @@ impl<B: Backend> Shared<B> {
 
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(in crate::log) fn enforce_retention(&self) -> Result<(), BoxedError> {
+        self.remove_expired(&self.removing(), usize::MAX)
+    }
+
+    fn remove_expired(&self, removing: &Removing<'_>, count_max: usize) -> Result<(), BoxedError> {
         let retention = &self.options.retention;
         let Some(wall_ms) = retention.age_max.and_then(|_| self.options.clock.now_ms()) else {
-            return self.enforce_retention_at(retention, None);
+            return self.enforce_retention_at(removing, retention, None, count_max);
         };
         let running = self.now().unwrap_or_default();
         let guarded = self.age_clock().guard(retention, wall_ms, running);
-        self.enforce_retention_at(&guarded, Some(wall_ms))
+        self.enforce_retention_at(removing, &guarded, Some(wall_ms), count_max)
     }
 
-    /// Removes the segments that `retention` does not keep at the time `now_ms`.
+    /// Removes up to `count_max` segments that `retention` does not keep at the time `now_ms`.
     fn enforce_retention_at(
         &self,
+        removing: &Removing<'_>,
         retention: &Retention,
         now_ms: Option<u64>,
+        count_max: usize,
     ) -> Result<(), BoxedError> {
         self.check_writable()?;
         if retention.is_unlimited() {
             return Ok(());
         }
-        // Usually nothing has expired. Check that before taking the locks, so that appends are not blocked.
         let list = self.segments.load_full();
-        if self.retained_from(&list, retention, now_ms)? > list.lowest() {
-            let leading = self.lead();
-            let mut writer = self.writer()?;
-            let list = self.segments.load_full();
-            let from = self.retained_from(&list, retention, now_ms)?;
-            if from > list.lowest() {
-                self.remove_segments_before(&leading, &mut writer, from)?;
-            }
+        let from = self.retained_from(&list, retention, now_ms, count_max)?;
+        if from > list.lowest() {
+            // The list keeps the active segment's files open, and they may be removed too.
+            drop(list);
+            self.remove_segments_before(removing, from)?;
         }
         match (retention.age_max, now_ms) {
             (Some(age_max), Some(now_ms)) => self.roll_old(age_max / ACTIVE_AGE_PART, now_ms),
@@ -228,14 +241,17 @@ impl<B: Backend> Shared<B> {
         Ok(())
     }
 
-    /// Returns the first offset to keep: the base of a segment, or the log's next offset.
+    /// Returns the first offset to keep: the base of a segment, or the log's next offset. At most `count_max` segments
+    /// lie below it.
     fn retained_from(
         &self,
         list: &SegmentList<B>,
         retention: &Retention,
         now_ms: Option<u64>,
+        count_max: usize,
     ) -> Result<Offset, BoxedError> {
-        let entries = list.entries();
+        // Read the end first: records that are appended during the search have not expired.
+        let (entries, end) = (list.entries(), list.next_offset());
         let (active, sealed) = (entries.len() - 1, &entries[..entries.len() - 1]);
         let mut first = 0;
         if let Some(bytes_max) = retention.bytes_max {
@@ -244,12 +260,12 @@ impl<B: Backend> Shared<B> {
                 .as_ref()
                 .map_or(0, |r| r.store_bytes());
             let mut bytes = active_bytes;
-            for entry in sealed {
+            for (n, entry) in sealed.iter().enumerate().rev() {
                 bytes = bytes.saturating_add(self.store_bytes(entry)?);
-            }
-            while first < active && bytes > bytes_max {
-                bytes -= self.store_bytes(&entries[first])?.min(bytes);
-                first += 1;
+                if bytes > bytes_max {
+                    first = n + 1;
+                    break;
+                }
             }
         }
         if let Some(age_max) = retention.age_max
@@ -257,6 +273,9 @@ impl<B: Backend> Shared<B> {
         {
             let cutoff = Cutoff::new(age_max, now_ms);
             'segments: for (n, entry) in entries.iter().enumerate().skip(first) {
+                if first >= count_max {
+                    break;
+                }
                 match self.last_appended_ms(entry)? {
                     Some(last_ms) if cutoff.is_young(last_ms) => break,
                     Some(last_ms) if last_ms <= now_ms => {}
@@ -274,8 +293,8 @@ impl<B: Backend> Shared<B> {
             }
         }
         Ok(entries
-            .get(first)
-            .map_or(list.next_offset(), |entry| entry.base))
+            .get(first.min(count_max))
+            .map_or(end, |entry| entry.base))
     }
 
     fn store_bytes(&self, entry: &Arc<SegmentEntry<B>>) -> Result<u64, BoxedError> {

@@ -26,6 +26,7 @@ impl<B: Backend> Shared<B> {
     ///
     /// Call this after choosing the entry for [`Shared::rewrite`], which detects only later cuts.
     pub(super) fn cut_from(&self, cuts: &Truncation) -> Result<Option<Offset>, BoxedError> {
+        let _removing = self.removing();
         let _writer = self.writer()?;
         Ok(cuts.peek())
     }
@@ -33,8 +34,8 @@ impl<B: Backend> Shared<B> {
     /// Rewrites a sealed segment, omitting `damage` and the records that `goes` selects, and durably replaces its
     /// files. Returns `None` and changes nothing if a concurrent truncation removed `entry` from the segment list.
     ///
-    /// Appends and reads continue while the new files are written. Syncs wait only while the new files replace the old
-    /// ones. The caller holds the `compacting` lock, so that no other thread rewrites segments.
+    /// Appends, syncs and reads continue.
+    /// The caller holds the `compacting` lock, so that no other thread rewrites segments.
     pub(in crate::log) async fn rewrite(
         &self,
         entry: &Arc<SegmentEntry<B>>,
@@ -55,8 +56,7 @@ impl<B: Backend> Shared<B> {
         };
         let removed = written.removed;
         pause().await;
-        // Become the leader, so that nothing truncates, seals or verifies segments while the files are replaced.
-        let _leading = self.lead();
+        let _removing = self.removing();
         if let Err(e) = self.check_poisoned() {
             written.discard(&self.backend);
             return Err(e);

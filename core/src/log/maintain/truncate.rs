@@ -1,6 +1,6 @@
 //! Truncation: removes whole segments from the front, any number of records from the end, or all records.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, TryLockError};
 
 use super::skip::is_wide;
 #[cfg(doc)]
@@ -15,10 +15,15 @@ use crate::{
     },
 };
 
+/// The guard of the lock `Shared::removing`.
+pub(in crate::log) type Removing<'a> = MutexGuard<'a, ()>;
+
 impl<B: Backend> Log<B> {
     /// Removes the segments in which all records are below `offset`, the lowest first. Only whole segments are removed,
     /// so some records below `offset` may remain. Offsets are not reused, even if the log is empty afterwards. The
     /// removal is durable when this returns. If a crash interrupts it, some of these segments may remain.
+    ///
+    /// Appends, syncs and reads continue while the files are removed.
     ///
     /// # Errors
     ///
@@ -91,53 +96,57 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
+    /// Waits for a running removal, and keeps others from beginning.
+    pub(in crate::log) fn removing(&self) -> Removing<'_> {
+        self.removing.lock().unwrap_or_else(|poisoned| {
+            // Unlisted segments may still have their files, so another removal could leave a hole.
+            self.poison_with("a thread panicked while removing or verifying segments".to_owned());
+            poisoned.into_inner()
+        })
+    }
+
+    /// Like [`Shared::removing`], but returns `None` instead of waiting.
+    pub(in crate::log) fn try_removing(&self) -> Option<Removing<'_>> {
+        match self.removing.try_lock() {
+            Ok(removing) => return Some(removing),
+            Err(TryLockError::WouldBlock) => return None,
+            Err(TryLockError::Poisoned(_)) => {}
+        }
+        Some(self.removing())
+    }
+
     pub(in crate::log) fn truncate_before(&self, offset: Offset) -> Result<(), BoxedError> {
         self.check_writable()?;
-        let leading = self.lead();
-        let mut writer = self.writer()?;
-        if offset > writer.active().next_offset() {
-            return Err(self.segments.load().out_of_range(offset));
-        }
-        self.remove_segments_before(&leading, &mut writer, offset)
+        self.remove_segments_before(&self.removing(), offset)
     }
 
+    /// Takes the segments below `offset` off the list, and then removes their files while appends continue. Choose
+    /// `offset` under `removing`, because a cut gives offsets to other records.
     pub(in crate::log) fn remove_segments_before(
         &self,
-        leading: &Leading<'_, B>,
-        writer: &mut Writer<B>,
+        _removing: &Removing<'_>,
         offset: Offset,
     ) -> Result<(), BoxedError> {
-        let next = writer.active().next_offset();
-        if offset == next && next > writer.active().base() {
-            // The active segment will be removed too, so begin a new one for appends.
-            self.seal_and_begin_next(leading, writer)?;
+        if offset > self.writer()?.active().next_offset() {
+            return Err(self.segments.load().out_of_range(offset));
         }
-        self.poison_if_failed(self.seal_and_remove_before(leading, offset))
-    }
-
-    fn seal_and_remove_before(
-        &self,
-        leading: &Leading<'_, B>,
-        offset: Offset,
-    ) -> Result<(), BoxedError> {
-        leading.seal_all()?;
-        sync_directory(&self.backend)?;
+        self.seal_for_removal(&|active| active.end == offset)?;
+        // The segment that stays must have a durable name before the others lose theirs.
+        self.poison_if_failed(sync_directory(&self.backend))?;
+        let writer = self.writer()?;
         let list = self.segments.load_full();
-        let removed = list
-            .entries()
-            .iter()
-            .take_while(|entry| entry.next.is_some_and(|next| next <= offset))
-            .count();
-        let _closed = self.opened.close();
-        self.segments.store(Arc::new(list.without_first(removed)));
-        remove_files(
-            &self.backend,
-            list.entries()[..removed].iter().map(|entry| entry.base),
-        )
+        let count = list.bases()[1..].partition_point(|&next| next <= offset);
+        self.segments.store(Arc::new(list.without_first(count)));
+        drop(writer);
+        self.opened.close_first(&list, count);
+        // A failure must poison the log: the next removal would skip the remaining files, and leave a hole.
+        let bases = list.bases()[..count].iter().copied();
+        self.poison_if_failed(remove_files(&self.backend, bases))
     }
 
     pub(in crate::log) fn truncate_after(&self, offset: Offset) -> Result<(), BoxedError> {
         self.check_writable()?;
+        let _removing = self.removing();
         let leading = self.lead();
         let mut writer = self.writer()?;
         let next = offset.next();
@@ -252,6 +261,7 @@ impl<B: Backend> Shared<B> {
 
     pub(in crate::log) fn reset(&self) -> Result<(), BoxedError> {
         self.check_writable()?;
+        let _removing = self.removing();
         let leading = self.lead();
         let mut writer = self.writer()?;
         self.write_out_for_removal(&mut writer)?;

@@ -15,7 +15,8 @@ use crate::{
 };
 
 impl<B: Backend> Log<B> {
-    /// Checks every byte of every segment, and changes nothing. Appends may have to wait while it runs.
+    /// Checks every byte of every segment, and changes nothing. Appends wait only while the last segments,
+    /// which are not sealed yet, are checked. Skips segments that are removed from the front in the meantime.
     ///
     /// On a log opened read-only, no append waits. The segments are checked one after the other, the lowest first, each
     /// in the state it is in at that moment. If a writer truncates or resets the log in the meantime, new records at
@@ -245,16 +246,26 @@ impl<B: Backend> Shared<B> {
             report.segments.push(found);
             Ok(Then::GoOn)
         };
-        let list = self.segments.load_full();
+        // Under the writer's lock, each full segment of the list is either sealed or queued for sealing.
+        let list = {
+            let _writer = self.writer_anyway();
+            self.segments.load_full()
+        };
         let (active, sealed) = (list.active(), &list.entries()[..list.entries().len() - 1]);
         for some in sealed.chunks(eyes.at_once()) {
-            // Become the leader to block sealing, which would shorten files while they are being checked.
-            let leading = self.lead();
-            let some: Vec<Looked> = some.iter().map(|entry| to_look_at(entry)).collect();
-            eyes.look(self, &some, &mut |_, found| take(found))?;
-            drop(leading);
+            {
+                let _removing = self.removing();
+                let lowest = self.segments.load().lowest();
+                let kept = some.iter().filter(|entry| entry.base >= lowest);
+                let some: Vec<Looked> = kept.map(|entry| to_look_at(entry)).collect();
+                // Become the leader to block sealing, which would shorten files while they are being checked.
+                let has_unsealed = some.iter().any(|&(base, _)| self.commit.is_unsealed(base));
+                let _leading = has_unsealed.then(|| self.lead());
+                eyes.look(self, &some, &mut |_, found| take(found))?;
+            }
             pause().await;
         }
+        let _removing = self.removing();
         let _leading = self.lead();
         // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record or a
         // batch, and would seem torn.
@@ -262,7 +273,9 @@ impl<B: Backend> Shared<B> {
         if self.poison.get().is_none() && !self.closed.load(Acquire) {
             self.poison_if_failed(writer.active().write_out())?;
         }
-        take(self.look_at(&to_look_at(active)))?;
+        if active.base >= self.segments.load().lowest() {
+            take(self.look_at(&to_look_at(active)))?;
+        }
         Ok(report)
     }
 
