@@ -448,16 +448,21 @@ impl Guest {
         self.offset(result)
     }
 
-    /// Enforces the log's configured retention. Uses an [`AgeClock`] to avoid removing records too early if the host's
-    /// clock is wrong.
     pub(super) fn enforce_retention(&mut self) -> Result<()> {
+        let (retention, now_ms) = self.retention_now()?;
+        self.enforce_retention_with(&retention, now_ms)
+    }
+
+    /// Returns the log's configured retention and the time. Uses an [`AgeClock`] to avoid removing records too early if
+    /// the host's clock is wrong.
+    pub(super) fn retention_now(&mut self) -> Result<(Retention, Option<u64>)> {
         let retention = self.options.retention.clone();
         let Some(wall_ms) = retention.age_max.and(self.options.clock.now_ms()) else {
-            return self.enforce_retention_with(&retention, None);
+            return Ok((retention, None));
         };
         let running = self.opened_at.elapsed();
         let guarded = self.age_clock(running)?.guard(&retention, wall_ms, running);
-        self.enforce_retention_with(&guarded, Some(wall_ms))
+        Ok((guarded, Some(wall_ms)))
     }
 
     /// Returns the age clock, which is created from the log's records on first use.

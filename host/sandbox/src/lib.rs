@@ -58,7 +58,7 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// no environment and no network, and its memory and time are limited.
 ///
 /// The log is `Send` and `Sync`. Calls run one at a time. On a writable log, long operations (compaction, redaction,
-/// verification, producer search) run in steps, and other calls can run between the steps. A module that traps, returns
+/// removal of old segments, verification, producer search) run in steps, and other calls can run between the steps. A module that traps, returns
 /// invalid data or exceeds its time limit is discarded, and the log is reopened in a new instance. The interrupted call
 /// fails with [`ErrorKind::Trapped`]. Opening or reopening a log takes milliseconds.
 ///
@@ -193,10 +193,6 @@ impl WasmLog {
         self.inner.log()?.call(call)
     }
 
-    fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        self.inner.change(|log| log.runner.change(call))
-    }
-
     fn work<T>(&self, work: impl FnOnce(&Runner) -> Result<T>) -> Result<T> {
         work(&self.inner.log()?.runner)
     }
@@ -210,7 +206,7 @@ impl Engine for WasmLog {
     forward!(lifecycle);
     forward!(reads to Self::call);
     forward!(summaries to Self::call);
-    forward!(changes to Self::change);
+    forward!(changes to Self::changing_work);
     forward!(long work to Self::work, Self::changing_work);
 
     fn append_frames(&self, frames: Frames) -> Result<()> {

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use proglog::{Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report};
+use proglog::{
+    Backend, Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report, Retention,
+};
 use proglog_engine::lock;
 use proglog_wasm::abi::Work;
 use serde::de::DeserializeOwned;
@@ -32,6 +34,59 @@ impl Runner {
     pub(super) fn redact(&self, offset: Offset) -> Result<bool> {
         let _alone = lock(&self.turns.rewriting);
         self.run(|guest| guest.begin_redaction(offset))
+    }
+
+    pub(super) fn truncate_before(&self, offset: Offset) -> Result<()> {
+        let _alone = lock(&self.turns.removing);
+        // An offset beyond the end is refused, and must remove nothing.
+        self.remove_in_steps(|guest| Ok((offset <= guest.next_offset()?).then_some(offset)))?;
+        self.change(|guest| guest.truncate_before(offset))
+    }
+
+    pub(super) fn enforce_retention(&self) -> Result<()> {
+        let (retention, now_ms) = self.call(Guest::retention_now)?;
+        self.enforce_retention_with(&retention, now_ms)
+    }
+
+    pub(super) fn enforce_retention_with(
+        &self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+    ) -> Result<()> {
+        let _alone = lock(&self.turns.removing);
+        self.remove_in_steps(|guest| guest.retained_from(retention, now_ms).map(Some))?;
+        self.change(|guest| guest.enforce_retention_with(retention, now_ms))
+    }
+
+    /// Removes segments that end below the offset that `end` returns, with one call for each. The caller removes the rest.
+    fn remove_in_steps(
+        &self,
+        end: impl FnOnce(&mut Guest) -> Result<Option<Offset>, Fault>,
+    ) -> Result<()> {
+        // Use the files' names, because the guest would open every segment to list it.
+        let names = self.directory.host().list().unwrap_or_default();
+        let base = |name: &String| name.strip_suffix(".store")?.parse().ok().map(Offset);
+        let mut bases: Vec<Offset> = names.iter().filter_map(base).collect();
+        bases.sort_unstable();
+        if bases.len() > 2
+            && let Some(end) = self.call(end)?
+        {
+            for &base in bases[1..].iter().take_while(|&&base| base < end) {
+                self.change(|guest| guest.truncate_before(base))?;
+                self.turns.give_way();
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn truncate_after(&self, offset: Offset) -> Result<()> {
+        let _alone = lock(&self.turns.removing);
+        self.change(|guest| guest.truncate_after(offset))
+    }
+
+    pub(super) fn reset(&self) -> Result<()> {
+        let _alone = lock(&self.turns.removing);
+        self.change(Guest::reset)
     }
 
     pub(super) fn verify(&self) -> Result<Report> {

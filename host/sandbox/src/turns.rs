@@ -19,6 +19,8 @@ const POLL_EVERY: Duration = Duration::from_micros(100);
 pub(super) struct Turns {
     /// Held during a compaction or a redaction.
     pub(super) rewriting: Mutex<()>,
+    /// Held during a removal in steps, and during a cut, which would give its offsets to other records.
+    pub(super) removing: Mutex<()>,
     pub(super) verifying: Mutex<()>,
     pub(super) finding_producers: Mutex<()>,
     /// How many calls have had to wait for the guest's lock, and how many of them have acquired it.

@@ -19,8 +19,8 @@ use proglog::{BackendFile, FsFile};
 const STEP_BYTES: u64 = 256 << 10;
 /// The guest is expected to sync a file again, until it has written this much since its last sync.
 const EXPECTED_BYTES_MAX: u64 = 16 << 20;
-/// If no sync is expected, the host syncs a file once this much has gathered. The guest would otherwise sync four full
-/// segments within one append.
+/// If no sync is expected, the host syncs a file once this much has gathered. The guest would otherwise sync a full
+/// segment within one append.
 const GATHERED_BYTES_MIN: u64 = 4 << 20;
 /// The host first waits this long, because a sync slows a burst of writes to the pace of the disk.
 const BURST: Duration = Duration::from_millis(100);

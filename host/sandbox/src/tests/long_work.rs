@@ -95,3 +95,28 @@ fn a_compaction_whose_guest_is_discarded_fails_and_can_be_repeated() {
     });
     assert!(was_interrupted);
 }
+
+#[test]
+fn other_calls_run_between_the_segments_of_a_removal() {
+    let removals: [fn(&WasmLog) -> Result<()>; 2] = [
+        |log| log.truncate_before(Offset(RECORDS)),
+        |log| log.enforce_retention_with(&Retention::new().bytes_max(1), None),
+    ];
+    for remove in removals {
+        let was_interrupted = (0..10).any(|_| {
+            let directory = directory();
+            let log = table(directory.path(), 1 << 17);
+            log.truncate_before(Offset(RECORDS + 1)).unwrap_err();
+            let mut lowest = log.lowest_offset().unwrap();
+            assert_eq!(lowest, Offset(0));
+            thread::scope(|scope| {
+                let removal = scope.spawn(|| remove(&log).unwrap());
+                while lowest == Offset(0) && !removal.is_finished() {
+                    lowest = log.lowest_offset().unwrap();
+                }
+            });
+            Offset(0) < lowest && lowest < log.lowest_offset().unwrap()
+        });
+        assert!(was_interrupted);
+    }
+}
