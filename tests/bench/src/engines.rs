@@ -23,7 +23,7 @@ const fn kept(promise: Promise) -> &'static str {
 /// The native engine, limited like the wasm engine: it uses system calls for its files, because a sandbox cannot map
 /// them into memory, and the log has no background thread.
 pub const NATIVE: Kind = Kind {
-    name: "native engine, files by calls",
+    name: "native engine, no threads",
     group: Group::Floor,
     open: |setup| {
         let files = FsBackend::open(&setup.directory)?.file_access(FileAccess::Calls);
@@ -35,9 +35,9 @@ pub const NATIVE: Kind = Kind {
     kept,
 };
 
-/// The native engine with its default settings.
-pub const NATIVE_MAPPED: Kind = Kind {
-    name: "native engine, files mapped",
+/// The native engine with its default settings: system calls for its files, and background threads.
+pub const NATIVE_THREADED: Kind = Kind {
+    name: "native engine",
     group: Group::Floor,
     open: |setup| open(setup, EngineKind::Native),
     kept,

@@ -595,9 +595,9 @@ fn sizes() -> Vec<Row> {
 
 #[cfg(feature = "wasm")]
 fn engines() -> Vec<Row> {
-    use crate::engines::{NATIVE, NATIVE_MAPPED, WASM};
+    use crate::engines::{NATIVE, NATIVE_THREADED, WASM};
     let engine_row = |id, title, unit, workload, goal| Row {
-        contenders: [NATIVE_MAPPED, NATIVE, WASM]
+        contenders: [NATIVE_THREADED, NATIVE, WASM]
             .map(|kind| Contender {
                 name: kind.name,
                 kind,
@@ -621,7 +621,7 @@ fn engines() -> Vec<Row> {
             "Engines: append batches of 1,000 of 1 KiB",
             Unit::Records,
             Workload::EngineBatch,
-            slower("wasm ÷ native by calls ≤ 1.25 ×", 1.25),
+            slower("wasm ÷ native, no threads ≤ 1.25 ×", 1.25),
         ),
         engine_row(
             "engine_single",
@@ -631,14 +631,14 @@ fn engines() -> Vec<Row> {
                 promise: Promise::Written,
                 value_bytes: KIB,
             },
-            slower("wasm ÷ native by calls ≤ 1.6 ×", 1.6),
+            slower("wasm ÷ native, no threads ≤ 1.6 ×", 1.6),
         ),
         engine_row(
             "engine_scan",
             "Engines: scan, 1 KiB",
             Unit::Records,
             Workload::Scan { verify_once: false },
-            slower("wasm ÷ native by calls ≤ 1.5 ×", 1.5),
+            slower("wasm ÷ native, no threads ≤ 1.5 ×", 1.5),
         ),
         engine_row(
             "engine_longest",
