@@ -20,6 +20,23 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! # The types that you need
+//!
+//! | type | purpose |
+//! |---|---|
+//! | [`Log`] | Appends, reads, removes and ships records. Start here, and give each thread a clone. |
+//! | [`Options`] | The settings for opening a log. |
+//! | [`NewRecord`] | A record to append, if it needs a key, headers, a timestamp or a producer. |
+//! | [`Record`] | A record that was read. |
+//! | [`Offset`] | The number of a record. |
+//! | [`Durability`] | Chooses whether an append survives a kill or a power cut. |
+//! | [`Retention`] | Limits a log's size or the age of its records. |
+//! | [`Scan`] | Iterates over existing records. |
+//! | [`Subscription`] | Iterates over existing records, and then waits for new ones. |
+//! | [`Error`] | Says why a call failed. |
+//!
+//! The other types are arguments and results of single calls, or parts for building a storage or a server of your own.
+//!
 //! # Structure
 //!
 //! ```text

@@ -200,6 +200,10 @@ impl From<(&str, &[u8])> for Header {
 /// A record of a log. It shares the memory that holds its bytes, which may be a mapped file, so that a read copies
 /// nothing. It stays readable even if the log removes the record in the meantime. Cloning it is cheap.
 ///
+/// **A kept record pins its segment.** If the log deletes or rewrites the segment, the old file keeps its disk space
+/// until its last record is dropped. [`Record::value_bytes`] and [`Frames`] pin it too. To keep a record for long,
+/// copy it with `record.as_borrowed().to_record()`, or its value with `record.value().to_vec()`.
+///
 /// A `Record<&[u8]>` borrows the bytes instead: see [`Scan::next_borrowed`](crate::Scan::next_borrowed).
 ///
 /// ```
