@@ -53,7 +53,6 @@ const ENTRIES_LIMIT: u64 = 1 << 32;
 /// assert_eq!(index.read(2)?, None);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct Index<F> {
     /// `None` if the index has no file. All entries are then in memory.
     file: Option<F>,
@@ -69,6 +68,14 @@ pub struct Index<F> {
     /// Positions of the entries that were added after the file was opened.
     recent: Positions,
     writing: Mutex<Writing>,
+}
+
+impl<F> std::fmt::Debug for Index<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Index")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
 }
 
 /// State that is needed only for writing the file.

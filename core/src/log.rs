@@ -94,9 +94,22 @@ use crate::{
 /// log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct Log<B: Backend = DefaultBackend> {
     shared: Arc<Shared<B>>,
+}
+
+impl<B: Backend> std::fmt::Debug for Log<B> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Log")
+            .field("name", &self.shared.backend.name())
+            .field("lowest_offset", &self.lowest_offset().0)
+            .field("next_offset", &self.next_offset().0)
+            .field("durable_offset", &self.durable_offset().0)
+            .field("read_only", &self.shared.read_only)
+            .field("poisoned", &self.shared.poison.get().is_some())
+            .field("closed", &self.shared.closed)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The state of a log, shared by its callers and its background threads.

@@ -501,9 +501,17 @@ impl Frame {
 /// assert_eq!(values, ["a", "b"]);
 /// # Ok::<(), proglog::Error>(())
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct Frames {
     bytes: Bytes,
+}
+
+impl fmt::Debug for Frames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Frames")
+            .field("bytes", &self.bytes.len())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Frames {

@@ -60,7 +60,6 @@ const MAPPED_RECORD_BYTES_MAX: u64 = 4 << 10;
 /// segment.close()?;
 /// # Ok::<(), proglog::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct Segment<B: Backend> {
     reader: Arc<SegmentFiles<B::File>>,
     writer: StoreWriter,
@@ -69,6 +68,15 @@ pub struct Segment<B: Backend> {
     /// later one.
     timestamp_ms_min: u64,
     options: Options,
+}
+
+impl<B: Backend> std::fmt::Debug for Segment<B> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Segment")
+            .field("base", &self.base().0)
+            .field("next_offset", &self.next.0)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<B: Backend> Segment<B> {

@@ -31,10 +31,15 @@ use crate::{
 /// assert_eq!(store.read(position)?, b"hello world".as_slice());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
 pub struct Store<F> {
     reader: StoreFile<F>,
     writer: StoreWriter,
+}
+
+impl<F> std::fmt::Debug for Store<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Store").finish_non_exhaustive()
+    }
 }
 
 impl<F: BackendFile> Store<F> {

@@ -6,7 +6,7 @@ use crate::abi::{BUFFER_BYTES_MAX, Span};
 
 /// The buffers that `alloc` returned. Addresses from a caller are used only to find bytes in these buffers, so no
 /// address can cause an unsafe access.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Buffers {
     /// Sorted by address.
     buffers: Vec<Buffer>,
@@ -14,7 +14,14 @@ pub struct Buffers {
     recent: Cell<usize>,
 }
 
-#[derive(Debug)]
+impl std::fmt::Debug for Buffers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Buffers")
+            .field("buffers", &self.buffers.len())
+            .finish_non_exhaustive()
+    }
+}
+
 struct Buffer {
     ptr: u32,
     bytes: Box<[u8]>,

@@ -56,12 +56,21 @@ enum Held {
 }
 
 /// Bytes passed by a caller.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub enum Input<'a> {
     /// Bytes in a buffer from `alloc`.
     Buffer(Span),
     /// A borrowed slice, which need not come from `alloc`.
     Bytes(&'a [u8]),
+}
+
+impl std::fmt::Debug for Input<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Buffer(span) => f.debug_tuple("Buffer").field(span).finish(),
+            Self::Bytes(_) => f.debug_tuple("Bytes").finish_non_exhaustive(),
+        }
+    }
 }
 
 /// The reason why a call failed. Functions return it in a `Box`, because a pointer is cheaper to return than the whole

@@ -39,9 +39,17 @@ impl Storage for Directories {
 }
 
 /// Keeps logs in memory. A closed log can be opened again by its name.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Memory {
     directories: Vec<(String, MemoryBackend)>,
+}
+
+impl std::fmt::Debug for Memory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Memory")
+            .field("logs", &self.directories.len())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Storage for Memory {

@@ -32,7 +32,6 @@ const SCAN_BYTES: usize = 256 << 10;
 /// assert_eq!(newest.map(|record| record.offset()), Some(Offset(2)));
 /// # Ok::<(), proglog::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct Scan<'a, B: Backend = DefaultBackend> {
     log: &'a Log<B>,
     next: Offset,
@@ -44,8 +43,16 @@ pub struct Scan<'a, B: Backend = DefaultBackend> {
     ended: bool,
 }
 
+impl<B: Backend> std::fmt::Debug for Scan<'_, B> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Scan")
+            .field("next", &self.next)
+            .field("end", &self.end)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Bytes of a segment's store that were read ahead.
-#[derive(Debug)]
 pub(super) struct Chunk<B: Backend> {
     segment: Arc<SegmentFiles<B::File>>,
     bytes: Bytes,

@@ -413,10 +413,17 @@ mod stream {
     /// assert_eq!(record.value(), b"hello");
     /// # Ok::<(), proglog::Error>(())
     /// ```
-    #[derive(Debug)]
     pub struct SubscriptionStream<B: Backend = DefaultBackend> {
         subscription: Subscription<B>,
         waiting: Option<Waiting<B>>,
+    }
+
+    impl<B: Backend> std::fmt::Debug for SubscriptionStream<B> {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.debug_struct("SubscriptionStream")
+                .field("subscription", &self.subscription)
+                .finish_non_exhaustive()
+        }
     }
 
     impl<B: Backend> Subscription<B> {

@@ -188,7 +188,6 @@ mod waiting {
 
     /// The registration of a waker, which is woken at most once. After registering, the caller must check for new
     /// records once more before it sleeps.
-    #[derive(Debug)]
     pub(in crate::log) struct Waiting<B: Backend> {
         shared: Arc<Shared<B>>,
         number: u64,

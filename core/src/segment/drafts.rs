@@ -30,10 +30,17 @@ const BUFFERED_BYTES_MAX: usize = 128 << 10;
 /// assert_eq!(log.read(Offset(1))?.value(), b"credit");
 /// # Ok::<(), proglog::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct Drafts<'a> {
     batch: Batch<'a>,
     bytes: u64,
+}
+
+impl std::fmt::Debug for Drafts<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Drafts")
+            .field("bytes", &self.bytes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'a> Drafts<'a> {

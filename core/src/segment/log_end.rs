@@ -43,7 +43,7 @@ pub struct LogEnd {
 }
 
 /// The result of appending frames at a [`LogEnd`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Extension {
     /// The bytes to append to the index. Write them only after the frames were synced, because an entry asserts that
@@ -51,6 +51,14 @@ pub struct Extension {
     pub entries: Vec<u8>,
     /// The log's new end, after the appended frames.
     pub end: LogEnd,
+}
+
+impl std::fmt::Debug for Extension {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Extension")
+            .field("end", &self.end)
+            .finish_non_exhaustive()
+    }
 }
 
 impl LogEnd {

@@ -50,9 +50,15 @@ const PAGE_BYTES: usize = 4096;
 /// assert_eq!(log.next_offset().0, 1);
 /// # Ok::<(), Error>(())
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct FaultBackend {
     disk: Arc<Mutex<Disk>>,
+}
+
+impl std::fmt::Debug for FaultBackend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FaultBackend").finish_non_exhaustive()
+    }
 }
 
 /// The way in which an operation fails.

@@ -26,13 +26,19 @@ use super::{Access, Backend, BackendFile};
 /// assert_eq!(log.read(Offset(0))?.value(), b"kept");
 /// # Ok::<(), proglog::Error>(())
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct MemoryBackend {
     files: Arc<Mutex<Files>>,
 }
 
+impl std::fmt::Debug for MemoryBackend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryBackend").finish_non_exhaustive()
+    }
+}
+
 /// Files, sorted by name.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Files(Vec<(String, MemoryFile)>);
 
 impl Files {
@@ -138,10 +144,16 @@ impl Backend for MemoryBackend {
 }
 
 /// A file of a [`MemoryBackend`].
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct MemoryFile {
     bytes: Arc<Mutex<Vec<u8>>>,
     is_removed: Arc<AtomicBool>,
+}
+
+impl std::fmt::Debug for MemoryFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemoryFile").finish_non_exhaustive()
+    }
 }
 
 impl MemoryFile {

@@ -6,6 +6,7 @@ mod clones;
 mod compacting;
 mod compaction;
 mod damage_found;
+mod debug;
 mod drafts;
 mod examples;
 mod failing;

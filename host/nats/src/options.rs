@@ -1,9 +1,9 @@
 //! The settings of a connection to NATS.
 
-use std::{path::PathBuf, time::Duration};
+use std::{fmt, path::PathBuf, time::Duration};
 
 /// How to connect to NATS, and how to create logs there.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct NatsOptions {
     /// A `.creds` file with a user's JWT and key.
@@ -30,6 +30,24 @@ pub struct NatsOptions {
     /// A callback for damage that does not cause any call to fail.
     #[doc(hidden)]
     pub warn: fn(&str),
+}
+
+impl fmt::Debug for NatsOptions {
+    /// Only counts the monitors, because their URLs may have passwords.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NatsOptions")
+            .field("credentials", &self.credentials)
+            .field("authorities", &self.authorities)
+            .field("certificate", &self.certificate)
+            .field("replicas", &self.replicas)
+            .field("in_memory", &self.in_memory)
+            .field("bytes_max", &self.bytes_max)
+            .field("monitors", &self.monitors.len())
+            .field("assume_synced", &self.assume_synced)
+            .field("timeout", &self.timeout)
+            .field("cache_bytes", &self.cache_bytes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for NatsOptions {

@@ -10,6 +10,7 @@ mod program;
 mod server;
 
 mod clocks;
+mod debug;
 mod frames;
 mod live;
 mod log;

@@ -16,10 +16,17 @@ use super::{
 };
 
 /// An open file of an [`Opfs`](super::Opfs). Can be read until it is dropped, even if the file was removed or replaced.
-#[derive(Debug)]
 pub struct OpfsFile<H: Handle> {
     state: Rc<RefCell<State<H>>>,
     file: Rc<Stored>,
+}
+
+impl<H: Handle> std::fmt::Debug for OpfsFile<H> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OpfsFile")
+            .field("bytes", &self.file.bytes.get())
+            .finish_non_exhaustive()
+    }
 }
 
 impl<H: Handle> OpfsFile<H> {

@@ -26,10 +26,15 @@ use crate::{
 /// assert!(frames.is_empty());
 /// # Ok::<(), proglog::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct Sequencer {
     options: Options,
     found: Finding,
+}
+
+impl std::fmt::Debug for Sequencer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Sequencer").finish_non_exhaustive()
+    }
 }
 
 /// A snapshot of a [`Sequencer`]'s state: the last batches of each producer. Save it before you remove records, because
@@ -37,8 +42,16 @@ pub struct Sequencer {
 ///
 /// They serialize as a list of producers, the least recently active first. Each is a pair of its id and its batches, and
 /// each batch is four numbers: its first and its last sequence, its first offset, and its number of records.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBatches(Vec<(Vec<u8>, Vec<[u64; 4]>)>);
+
+impl std::fmt::Debug for LastBatches {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LastBatches")
+            .field("producers", &self.0.len())
+            .finish_non_exhaustive()
+    }
+}
 
 impl Sequencer {
     /// Creates a sequencer that knows no producers. It uses `options.clock` and `options.record_bytes_max`.

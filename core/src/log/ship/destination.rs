@@ -23,7 +23,7 @@ pub trait Destination {
 }
 
 /// The records of one call of [`Destination::deliver`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct Shipment<'a> {
     /// The source of the records.
@@ -32,6 +32,16 @@ pub struct Shipment<'a> {
     pub batches: &'a [Vec<Record>],
     /// The last record that was acknowledged.
     pub after: Option<Receipt>,
+}
+
+impl fmt::Debug for Shipment<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shipment")
+            .field("source", &self.source)
+            .field("batches", &self.batches.len())
+            .field("after", &self.after)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'a> Shipment<'a> {

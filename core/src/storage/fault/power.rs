@@ -8,7 +8,7 @@ use std::{
 use super::{Change, Content, Disk, FaultBackend, NameChange};
 
 /// An iterator over the states in which a power cut may leave a disk: see [`FaultBackend::power_cuts`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct PowerCuts {
     sector_bytes: usize,
     names: BTreeMap<String, usize>,
@@ -21,6 +21,15 @@ pub struct PowerCuts {
     states: usize,
     are_all: bool,
     chance: Chance,
+}
+
+impl std::fmt::Debug for PowerCuts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PowerCuts")
+            .field("next", &self.next)
+            .field("states", &self.states)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A name, length or sector that was changed since it was last synced. Its possible values are numbered: 0 is the

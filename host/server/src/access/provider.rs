@@ -1,6 +1,6 @@
 //! Verifies the JWTs (RFC 7519) of an identity provider, and gives them rights.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{fmt, path::PathBuf, sync::Arc};
 
 use jsonwebtoken::{Header, Validation, errors::ErrorKind};
 use serde_json::Value;
@@ -44,7 +44,7 @@ pub struct IdentityProvider {
 }
 
 /// Where the keys of an [`IdentityProvider`] are. [`Tokens::reload`](super::Tokens::reload) reads them again.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub enum ProviderKeys {
     /// The URL of a JSON Web Key Set with RSA, P-256, P-384 or Ed25519 keys.
@@ -53,6 +53,17 @@ pub enum ProviderKeys {
     JwksFile(PathBuf),
     /// A file with one shared secret of at least 32 bytes on each line, for HS256, HS384 and HS512.
     SecretFile(PathBuf),
+}
+
+impl fmt::Debug for ProviderKeys {
+    /// Leaves out the URL, whose login and query may be secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::JwksUrl(_) => f.debug_tuple("JwksUrl").finish_non_exhaustive(),
+            Self::JwksFile(file) => f.debug_tuple("JwksFile").field(file).finish(),
+            Self::SecretFile(file) => f.debug_tuple("SecretFile").field(file).finish(),
+        }
+    }
 }
 
 impl IdentityProvider {

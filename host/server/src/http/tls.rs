@@ -1,7 +1,7 @@
 //! Encrypts connections, and asks clients for certificates.
 
 use std::{
-    fs,
+    fmt, fs,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock},
 };
@@ -28,13 +28,20 @@ pub struct TlsFiles {
 }
 
 /// A server's TLS settings: its certificate, and the client certificates that it accepts.
-#[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
     loaded: RwLock<LoadedFiles>,
 }
 
-#[derive(Debug)]
+impl fmt::Debug for Tls {
+    /// Leaves out the contents of the files, which include the private key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls")
+            .field("files", &self.files)
+            .finish_non_exhaustive()
+    }
+}
+
 struct LoadedFiles {
     config: Arc<ServerConfig>,
     /// The contents of the files when they were last read, or the error from reading them.
