@@ -37,7 +37,7 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 dist: setup-rust setup-node ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
 	@exec packaging/dist '$(or $(OUT),target/dist)'
 
-component: ## write the wasm32-wasip2 component, its interface and its example to target/component (OUT=)
+component: ## write the wasm32-wasip2 component, the plain module and the Python example to target/component (OUT=)
 	@exec wasm/build-component '$(or $(OUT),target/component)'
 
 # With an example, cargo chooses the same features as for the tests, and shares the compiled dependencies with them.

@@ -16,13 +16,13 @@ export class Component {
   #lines;
 
   /**
-   * @param {string} example the path of example.py, beside the component
+   * @param {string} file the path of the component
    * @param {string} directory the only one that the component reaches
    */
-  constructor(example, directory) {
+  constructor(file, directory) {
     const bridge = fileURLToPath(new URL("component.py", import.meta.url));
     this.directory = directory;
-    this.#python = spawn(PYTHON, [bridge, example, "first"], { cwd: directory, stdio: ["pipe", "pipe", "inherit"] });
+    this.#python = spawn(PYTHON, [bridge, file], { cwd: directory, stdio: ["pipe", "pipe", "inherit"] });
     this.#lines = createInterface({ input: this.#python.stdout })[Symbol.asyncIterator]();
   }
 

@@ -8,6 +8,7 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { fileURLToPath } from "node:url";
 
+import { PYTHON } from "./component.js";
 import { PROGRAM, Scratch } from "./program.js";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
@@ -57,6 +58,11 @@ test("the program runs, and has its manual pages and completions", () => {
   // Validate the systemd unit's options without starting a server: unknown options fail even with --help.
   const [, unit = ""] = unpacked("proglog.service").match(/^ExecStart=\/usr\/local\/bin\/proglog (.*)/m) ?? [];
   assert.match(run(...unit.split(" "), "--help"), /Usage: proglog serve/);
+});
+
+test("the Python example runs from the archive", () => {
+  const example = join(name, "wasm/example.py");
+  assert.equal(execFileSync(PYTHON, [example, "hello"], { cwd: scratch.path, encoding: "utf8" }), "0 hello\n");
 });
 
 test("the instructions name the oldest system, and files that exist", () => {

@@ -13,16 +13,16 @@ import { runVector } from "./vectors.js";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 const TARGET = execFileSync(join(ROOT, ".ci/target"), { encoding: "utf8" }).trim();
-const MODULE = join(ROOT, "www/dist/proglog_wasi.wasm");
 
 const scratch = new Scratch();
 const example = join(scratch.path, "wasm/example.py");
+const componentFile = join(scratch.path, "wasm/proglog_component.wasm");
 /** @type {Component} */
 let component;
 
 before(async () => {
   execFileSync(join(ROOT, "wasm/build-component"), [join(scratch.path, "wasm")], { stdio: "pipe" });
-  component = await new Component(example, newDirectory("component")).start();
+  component = await new Component(componentFile, newDirectory("component")).start();
 });
 
 after(() => {
@@ -38,7 +38,7 @@ function newDirectory(name) {
 
 /** @param {string} cwd @param {string[]} command @param {string} [input] */
 function run(cwd, [program = "", ...args], input = "") {
-  return spawnSync(program, args, { cwd, input, encoding: "utf8" });
+  return spawnSync(program, args, { cwd, input, encoding: "utf8", maxBuffer: 16 << 20 });
 }
 
 /** Returns the lines of strace for a command's syncs. @param {string} cwd @param {string[]} command */
@@ -49,8 +49,8 @@ function syncsOf(cwd, command) {
 }
 
 const HOSTS = {
-  "the component in Python": (/** @type {string} */ value) => [PYTHON, example, value],
-  "the module in wasmtime": (/** @type {string} */ value) => [join(TARGET, "debug/wasmtime-example"), MODULE, "orders", value],
+  "the module in Python": (/** @type {string} */ value) => [PYTHON, example, value],
+  "the component in Rust": (/** @type {string} */ value) => [join(TARGET, "debug/wasmtime-example"), componentFile, "orders", value],
 };
 
 for (const [name, append] of Object.entries(HOSTS)) {
@@ -67,6 +67,24 @@ for (const [name, append] of Object.entries(HOSTS)) {
     assert.equal(run(cwd, [PROGRAM, "tail", "orders", "--engine", "native"]).stdout, "first\nnative\nlast\n");
   });
 }
+
+test("the Python example prints a record of 3 MiB, skips a gap, and appends with the real time", () => {
+  const cwd = newDirectory("large");
+  const large = "x".repeat(3 << 20);
+  run(cwd, [PROGRAM, "append", "orders", "--engine", "native"], `${large}\nredacted\n`);
+  run(cwd, [PROGRAM, "redact", "orders", "1", "--engine", "native"]);
+  const beforeMs = Date.now();
+  const { stdout, stderr } = run(cwd, [PYTHON, example, "hello"]);
+  assert.equal(stdout.replace(large, "LARGE").slice(0, 100), "0 LARGE\n2 hello\n", stderr);
+  const record = JSON.parse(run(cwd, [PROGRAM, "read", "orders", "2", "--json", "--engine", "native"]).stdout);
+  assert.ok(beforeMs <= record.timestamp_ms && record.timestamp_ms <= Date.now(), JSON.stringify(record));
+});
+
+test("the Python class passes its own tests", () => {
+  const command = ["env", `PYTHONPATH=${join(scratch.path, "wasm")}`, PYTHON, join(ROOT, "www/test/example_test.py")];
+  const { status, stderr } = run(newDirectory("class"), command);
+  assert.equal(status, 0, stderr);
+});
 
 test("the component keeps out a server and itself, until its log is closed", async () => {
   const log = await component.open("locked");
