@@ -129,12 +129,13 @@ struct Shared<B: Backend> {
     finding_producers: Mutex<()>,
     commit: Commit<B>,
     worker: Worker<B>,
+    remover: Worker<B>,
     sealer: Worker<B>,
     subscribers: Subscribers,
     /// Held while a thread rewrites segments, for example to compact them.
     compacting: Mutex<()>,
     /// Held while a thread removes, replaces or verifies the files of segments. Locked after `compacting`, and before
-    /// the lead and `writer`, so that appends never wait for it. `docs/architecture.md` has the order of all locks.
+    /// the lead and `writer`, so that waiting for it stops no append. `docs/architecture.md` has the order of all locks.
     removing: Mutex<()>,
     /// The clock that retention uses to compute the age of records.
     age_clock: Mutex<AgeClock>,
@@ -156,7 +157,7 @@ impl Log<FsBackend> {
     /// Opens the log in a directory for reading and appending. Creates the directory if it is missing. After an unclean
     /// stop, recovers the log: see [`Log::recovery_report`].
     ///
-    /// Files are mapped into memory; [`Log::open_files`] can open the log without mapping. Two background threads named
+    /// Files are mapped into memory; [`Log::open_files`] can open the log without mapping. Background threads named
     /// `proglog` start as soon as there is work for them: [awaited appends](Log::append_async), sealing full segments,
     /// preparing space (see [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records
     /// that are older than [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned,
@@ -315,6 +316,7 @@ impl<B: Backend> Log<B> {
             finding_producers: Mutex::default(),
             commit: Commit::default(),
             worker: Worker::default(),
+            remover: Worker::default(),
             sealer: Worker::default(),
             subscribers: Subscribers::default(),
             compacting: Mutex::default(),

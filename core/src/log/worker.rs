@@ -1,5 +1,5 @@
 //! The background threads of a log, which do work that appends should not wait for. The worker prepares space, syncs
-//! when the sync interval is over, and removes expired segments. The sealer seals full segments, and carries out
+//! when the sync interval is over, and wakes the remover for retention. The sealer seals full segments, and carries out
 //! awaited appends. It is a separate thread because its syncs would block the worker so long that appends would run out
 //! of mapped memory. Only logs in a directory have these threads, and each starts when it has something to do.
 
@@ -148,9 +148,10 @@ impl<B: Backend> Shared<B> {
         self.wake(&self.sealer, want)
     }
 
-    /// Stops both threads, and waits until they have finished their current tasks.
+    /// Stops the threads, and waits until they have finished their current tasks.
     pub(super) fn stop_workers(self: &Arc<Self>) {
         self.worker.stop();
+        self.remover.stop();
         self.sealer.stop();
         // Appends are left only if this is the sealer's own thread.
         #[cfg(not(target_family = "wasm"))]
@@ -235,7 +236,7 @@ impl<B: Backend> Shared<B> {
                 if sync {
                     let _ = self.sync();
                 }
-                if retain {
+                if retain && !self.wake(&self.remover, |wanted| wanted.retain = true) {
                     // Ignore errors: the next search for expired segments tries again.
                     let _ = self.enforce_retention();
                 }
@@ -327,6 +328,28 @@ impl<B: Backend> Shared<B> {
     }
 }
 
+#[cfg(not(target_family = "wasm"))]
+impl Shared<FsBackend> {
+    /// The remover thread's main loop. Retention can take minutes, for which the worker's syncs must not wait.
+    fn retain(&self) {
+        let remover = &self.remover;
+        let _ended = Ending(self, remover);
+        let mut wanted = remover.wanted();
+        loop {
+            while std::mem::take(&mut wanted.retain) {
+                drop(wanted);
+                // Ignore errors: the next search for expired segments tries again.
+                let _ = self.enforce_retention();
+                wanted = remover.wanted();
+            }
+            if wanted.stop {
+                return;
+            }
+            wanted = (remover.changed.wait(wanted)).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+}
+
 /// Poisons the log if a background thread panics, and fails the appends that wait for it. Otherwise its tasks would
 /// silently remain undone.
 #[cfg(not(target_family = "wasm"))]
@@ -371,6 +394,7 @@ impl Log<FsBackend> {
         let _ = worker
             .start
             .set(|shared| thread().spawn(move || shared.work()));
+        let _ = (self.shared.remover.start).set(|shared| thread().spawn(move || shared.retain()));
         let _ = sealer
             .start
             .set(|shared| thread().spawn(move || shared.seal_and_append()));

@@ -1,13 +1,16 @@
 //! Appends continue during removals and other upkeep. Most tests stop the upkeep at a file operation, and act meanwhile.
 
 use std::{
+    num::NonZero,
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
         mpsc::channel,
     },
+    task::{Context, Poll, Waker},
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use proglog::{
@@ -15,7 +18,7 @@ use proglog::{
     NewRecord, Offset, Options, Result, Retention,
 };
 
-use super::hooked::Hooked;
+use super::hooked::{Hooked, Moment};
 
 /// After this time, a thread counts as blocked for ever.
 const NEVER: Duration = Duration::from_secs(60);
@@ -235,7 +238,7 @@ fn retention_keeps_a_record_that_is_appended_during_its_search() -> Result<()> {
     };
     // Append before each read of the active segment in turn.
     for reads in 0.. {
-        let (files, moment) = (MemoryBackend::new(), super::hooked::Moment::default());
+        let (files, moment) = (MemoryBackend::new(), Moment::default());
         let options = Options::new().clock(Clock::custom(|| NOW_MS.load(SeqCst)));
         NOW_MS.store(1_700_000_000_000, SeqCst);
         Log::open_on(files.clone(), options.clone())?.append("old")?;
@@ -261,9 +264,8 @@ fn retention_keeps_a_record_that_is_appended_during_its_search() -> Result<()> {
 
 #[test]
 fn a_verification_skips_what_is_removed_meanwhile() -> Result<()> {
-    use std::task::{Context, Poll, Waker};
     let log = Scene::new(options()).log;
-    let mut steps = std::pin::pin!(log.verify_in_steps());
+    let mut steps = pin!(log.verify_in_steps());
     loop {
         if let Poll::Ready(report) = steps.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             assert_eq!(report?.segments.len(), 1 + 20);
@@ -308,5 +310,61 @@ fn an_append_waits_for_only_one_of_the_segments_that_another_thread_seals() -> R
         thread::sleep(Duration::from_millis(50));
     });
     scene.during((Log::sync, "sync", "41.store"), || appended.recv().unwrap())?;
+    Ok(())
+}
+
+fn wait_until(mut is_done: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_done() {
+        assert!(began.elapsed() < NEVER, "a call waits for the upkeep");
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[test]
+fn interval_syncs_and_awaited_appends_do_not_wait_for_retention() -> Result<()> {
+    let directory = tempfile::tempdir().unwrap();
+    let log = Log::open(directory.path(), options())?;
+    log.append("old")?;
+    log.append("old")?;
+    log.close()?;
+    let options = options()
+        .retention(Retention::new().bytes_max(1))
+        .sync_interval(Duration::from_millis(1));
+    let log = Log::open(directory.path(), options)?;
+    // Retention cannot finish while a segment is being verified.
+    log.verify_with(NonZero::<usize>::MIN, |segment| {
+        if segment.base > Offset(0) {
+            return;
+        }
+        for _ in 0..3 {
+            let offset = log.append_with("new", Durability::Buffered).unwrap();
+            wait_until(|| log.durable_offset() > offset);
+        }
+        let mut awaited = pin!(log.append_async("awaited"));
+        let mut context = Context::from_waker(Waker::noop());
+        wait_until(|| awaited.as_mut().poll(&mut context).is_ready());
+        assert_eq!(log.lowest_offset(), Offset(0));
+    })?;
+    wait_until(|| log.lowest_offset() == Offset(5));
+    log.close()
+}
+
+#[test]
+fn a_snapshot_during_a_removal_has_no_hole() -> Result<()> {
+    let root = tempfile::tempdir().unwrap();
+    let log = Log::open(root.path().join("log"), options())?;
+    for _ in 0..SEGMENTS {
+        log.append_with("old", Durability::Written)?;
+    }
+    let copy = root.path().join("copy");
+    let offsets = thread::scope(|scope| {
+        scope.spawn(|| log.truncate_before(Offset(SEGMENTS - 2)).unwrap());
+        wait_until(|| log.lowest_offset() > Offset(0));
+        log.snapshot(&copy)
+    })?;
+    let report = Log::open(copy, options())?.verify()?;
+    assert!(report.is_sound() && offsets.start.0 <= SEGMENTS - 2);
+    assert_eq!(report.records(), SEGMENTS - offsets.start.0);
     Ok(())
 }

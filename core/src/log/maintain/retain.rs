@@ -147,7 +147,7 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Removes expired segments: on the worker thread if there is one, otherwise on the calling thread.
+    /// Removes expired segments: in the background if the log has threads, otherwise on the calling thread.
     pub(in crate::log) fn retain_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.options.retention.is_unlimited() || self.wake_worker(|wanted| wanted.retain = true)
         {
