@@ -468,19 +468,19 @@ impl<F: BackendFile> Index<F> {
         self
     }
 
-    /// Replaces all entries. This must happen before any entry is read. The next flush writes the entries that the file
-    /// lacks. If the file's length is not a multiple of 12, as after a failed sync, the flush rewrites all entries,
-    /// because some may be only in the page cache.
-    pub(crate) fn replace(&mut self, entries: &[u8]) -> Result<(), BoxedError> {
+    /// Replaces the entries from entry `n` on. This must happen before any entry is read. The next flush writes the
+    /// entries that the file lacks. If the file's length is not a multiple of 12, as after a failed sync, the flush
+    /// rewrites all of `entries`, because some may be only in the page cache.
+    pub(crate) fn replace(&mut self, n: u64, entries: &[u8]) -> Result<(), BoxedError> {
         let bytes = self.file_bytes()?.unwrap_or_default();
         let kept = match bytes % ENTRY_BYTES {
-            0 => self.agreeing(0, entries)?,
+            0 => self.agreeing(n, entries)?,
             _ => 0,
         };
-        self.opened = kept;
+        self.opened = n + kept;
         self.recent = Positions::default();
         self.views = OnceLock::new();
-        self.writing().written = kept;
+        self.writing().written = n + kept;
         self.extend(&entries[bytes_in_memory(kept)..])
     }
 
@@ -493,14 +493,13 @@ impl<F: BackendFile> Index<F> {
     }
 
     /// Compares `entries` with the file from entry `n` on, and returns how many entries are equal before the first
-    /// difference. `entries` must begin with the entry of the segment's base.
+    /// difference.
     pub(crate) fn agreeing(&self, n: u64, entries: &[u8]) -> Result<u64, BoxedError> {
-        let start = bytes_in_memory(n);
         let mut chunk = [0; CHUNK];
-        let mut at = start;
+        let mut at = 0;
         while at < entries.len() {
             let part = CHUNK.min(entries.len() - at);
-            let read = self.read_bytes(&mut chunk[..part], at as u64)?;
+            let read = self.read_bytes(&mut chunk[..part], n * ENTRY_BYTES + at as u64)?;
             let same = chunk[..read]
                 .iter()
                 .zip(&entries[at..])
@@ -511,7 +510,7 @@ impl<F: BackendFile> Index<F> {
                 break;
             }
         }
-        Ok(at.saturating_sub(start) as u64 / ENTRY_BYTES)
+        Ok(at as u64 / ENTRY_BYTES)
     }
 
     /// Adds more entries from the file to `entries`, which must begin with the entry of the segment's base. Only
@@ -594,7 +593,7 @@ impl<F: BackendFile> Index<F> {
             if read == 0 {
                 return Ok(true);
             }
-            if chunk[..read].iter().any(|&byte| byte != 0) {
+            if !zeros::all(&chunk[..read]) {
                 return Ok(false);
             }
             position += read as u64;
@@ -707,7 +706,7 @@ impl<F: BackendFile> Index<F> {
 }
 
 /// Converts a number of entries to bytes.
-fn bytes_in_memory(entries: u64) -> usize {
+pub(crate) fn bytes_in_memory(entries: u64) -> usize {
     usize::try_from(entries)
         .unwrap_or(usize::MAX)
         .saturating_mul(ENTRY)

@@ -628,7 +628,8 @@ impl<B: Backend> Log<B> {
     }
 
     /// Returns the results of the recovery scan that ran when the log was opened. The report is empty after a clean
-    /// close. Damage in segments that were not scanned is found when they are read, or by [`Log::verify`].
+    /// close. A writer usually scans only the records that were not known to be synced. Damage in other records is found
+    /// when they are read, or by [`Log::verify`].
     ///
     /// ```
     /// use proglog::{Log, MemoryBackend, Offset, Options};

@@ -9,11 +9,15 @@ mod search;
 mod unwritten;
 mod window;
 
-pub(crate) use self::gaps::{leading_gap, leads};
 use self::{
     batches::{Batches, Mark},
     search::{After, search_budget_bytes},
     window::Window,
+};
+pub(crate) use self::{
+    gaps::{leading_gap, leads},
+    unwritten::SECTOR_BYTES,
+    window::zeros_from,
 };
 use crate::{
     Error, Gap, Offset, Result,
@@ -31,7 +35,9 @@ use crate::{
 /// The result of a scan.
 #[derive(Debug)]
 pub(crate) struct Scanned {
-    /// Index entries of all records, including lost ones, encoded as in an index file.
+    /// The offset at which the scan began.
+    pub(crate) first: Offset,
+    /// Index entries of all scanned records, including lost ones, encoded as in an index file.
     pub(crate) entries: Vec<u8>,
     /// Position where the store ends after its torn tail is cut off.
     pub(crate) end: u64,
@@ -49,6 +55,10 @@ pub(crate) struct Scanned {
     led_to: u64,
     /// Whether the last record belongs to a batch that is not complete.
     pub(crate) ends_in_batch: bool,
+    /// Whether the torn tail has records that a reader may have seen. Readers never see a batch whose write was torn.
+    pub(crate) drops_visible_records: bool,
+    /// Position where the store's trailing zeros begin, if that is known before the scan.
+    pub(crate) zeros_from: Option<u64>,
 }
 
 impl Scanned {
@@ -60,6 +70,7 @@ impl Scanned {
     /// Returns the initial state for a scan that starts with record `next`, at `position`.
     pub(crate) fn at(next: Offset, position: u64) -> Self {
         Self {
+            first: next,
             entries: Vec::new(),
             end: position,
             next,
@@ -71,6 +82,8 @@ impl Scanned {
             gaps_met: Vec::new(),
             led_to: 0,
             ends_in_batch: false,
+            drops_visible_records: false,
+            zeros_from: None,
         }
     }
 
@@ -160,7 +173,7 @@ fn scan_to<F: BackendFile>(
             .max(index.map_or(0, Index::entries))
             .min(1 << 32),
         budget_bytes,
-        zeros_from: None,
+        zeros_from: scanned.zeros_from,
     };
     if matches!(end, End::MayBeTorn { .. }) && !to_zeros {
         // Find the trailing zeros before reading the records. In the opposite order, records that another process

@@ -69,7 +69,7 @@ pub struct SegmentReport {
     pub next: Offset,
     /// The length of the segment's store in bytes, including a torn tail.
     pub store_bytes: u64,
-    /// The number of intact records in the segment.
+    /// The number of intact records in the segment. Each confirmed offset that recovery did not scan counts as one.
     pub records: u64,
     /// The number of intact records without a checksum, as written by the code of *Distributed Services with Go*.
     pub unchecked_records: u64,

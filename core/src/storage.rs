@@ -203,6 +203,20 @@ pub trait BackendFile {
     /// does not try again but poisons itself.
     fn sync(&self) -> io::Result<()>;
 
+    /// Syncs the file, and returns whether stable storage then has its length, and the same `bytes` as reads return.
+    /// After a failed write-back a cache may hold bytes that no sync writes, so the comparison must bypass all caches.
+    /// A backend that cannot do that returns `false`, and need not sync. Recovery then copies the file.
+    ///
+    /// The file is open for writing, and nothing else writes to it during the call.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`BackendFile::sync`].
+    fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
+        let _ = bytes;
+        Ok(false)
+    }
+
     /// Starts write-back of a byte range ahead of a sync. Does not wait and guarantees nothing. The later sync reports
     /// any failure.
     fn begin_sync(&self, bytes: Range<u64>) {

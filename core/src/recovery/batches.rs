@@ -36,6 +36,9 @@ impl Mark {
     /// Turns everything after this checkpoint into a torn tail. The records in it belong to an incomplete batch, or
     /// follow space that was never written.
     pub(super) fn cut(self, scanned: &mut Scanned, base: Offset, length: u64) {
+        // A truncation can leave an incomplete batch too, but the store then ends with its last record.
+        let is_torn_write = scanned.torn_tail.is_some() && scanned.damage.len() == self.damage;
+        scanned.drops_visible_records = scanned.records > self.records && !is_torn_write;
         scanned.torn_tail = Some(TornTail {
             segment: base,
             position: self.position,

@@ -5,7 +5,7 @@ use crate::{
     Offset,
     error::{BoxedError, Damaged},
     format::{LENGTH_BYTES, RECORD_BYTES_LIMIT},
-    index::{ENTRY_BYTES, Index},
+    index::{ENTRY_BYTES, Index, bytes_in_memory},
     report::Damage,
     storage::BackendFile,
 };
@@ -83,7 +83,8 @@ impl<F: BackendFile> Scan<'_, F> {
         let held = entries_of(scanned);
         let mut n = 0;
         loop {
-            n += index.agreeing(n, &scanned.entries)?;
+            let rest = scanned.entries.get(bytes_in_memory(n)..);
+            n += index.agreeing(n, rest.unwrap_or_default())?;
             if n >= held {
                 return Ok(true);
             }

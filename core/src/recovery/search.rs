@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Scan, window::WINDOW_BYTES};
+use super::Scan;
 use crate::{
     Offset,
     error::BoxedError,
@@ -237,19 +237,7 @@ impl<F: BackendFile> Scan<'_, F> {
         if let Some(known) = self.zeros_from {
             return Ok(known);
         }
-        let mut end = self.window.length();
-        let mut chunk = vec![0; WINDOW_BYTES.min(usize::try_from(end).unwrap_or(WINDOW_BYTES))];
-        while end > 0 {
-            let start = end.saturating_sub(chunk.len() as u64);
-            let part = &mut chunk[..usize::try_from(end - start).unwrap_or(WINDOW_BYTES)];
-            let read = self.window.store().read_at(part, start)?;
-            let tail = zeros::tail(&part[..read]);
-            if tail < read {
-                end = start + (read - tail) as u64;
-                break;
-            }
-            end = start;
-        }
+        let end = super::zeros_from(self.window.store())?;
         self.zeros_from = Some(end);
         Ok(end)
     }

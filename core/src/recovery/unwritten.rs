@@ -11,7 +11,7 @@ use crate::{
 
 /// Size of the smallest disk sector in bytes. A disk writes a sector completely or not at all. Larger sectors are a
 /// multiple of this size.
-const SECTOR_BYTES: u64 = 512;
+pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// Number of zero bytes that every length begins with, because a length is at most [`RECORD_BYTES_LIMIT`].
 const LENGTH_ZEROS_MIN: u64 = (RECORD_BYTES_LIMIT.leading_zeros() / 8) as u64;

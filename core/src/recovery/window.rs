@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use crate::{
-    Error, error::BoxedError, format::LENGTH_BYTES, storage::BackendFile, store::StoreFile,
+    Error, error::BoxedError, format::LENGTH_BYTES, storage::BackendFile, store::StoreFile, zeros,
 };
 
 /// The part of the store that is in memory. It moves forward with the scan. If the store is mapped, it goes up to the
@@ -90,4 +90,22 @@ impl<'a, F: BackendFile> Window<'a, F> {
         };
         self.get(position, length)
     }
+}
+
+/// Returns the position where the store's trailing zeros begin.
+pub(crate) fn zeros_from<F: BackendFile>(store: &StoreFile<F>) -> Result<u64, BoxedError> {
+    let mut end = store.len();
+    let mut chunk = vec![0; WINDOW_BYTES.min(usize::try_from(end).unwrap_or(WINDOW_BYTES))];
+    while end > 0 {
+        let start = end.saturating_sub(chunk.len() as u64);
+        let part = &mut chunk[..usize::try_from(end - start).unwrap_or(WINDOW_BYTES)];
+        let read = store.read_at(part, start)?;
+        let tail = zeros::tail(&part[..read]);
+        if tail < read {
+            end = start + (read - tail) as u64;
+            break;
+        }
+        end = start;
+    }
+    Ok(end)
 }

@@ -70,9 +70,6 @@ pub(super) fn at_rest<F: BackendFile>(
     index: &Index<F>,
     base: Offset,
 ) -> Result<Option<Ending>, BoxedError> {
-    if !index.is_at_rest()? {
-        return Ok(None);
-    }
     let Some(ending) = ending(store, index, base)? else {
         return Ok(None);
     };
@@ -81,13 +78,16 @@ pub(super) fn at_rest<F: BackendFile>(
         if !is_checked || !is_prepared_from(store, ending.position)? {
             return Ok(None);
         }
-        store.end_at(ending.position);
     }
+    if !index.is_at_rest()? {
+        return Ok(None);
+    }
+    store.end_at(ending.position);
     Ok(Some(ending))
 }
 
 /// Returns whether there are only zeros from `position` on.
-pub(super) fn is_prepared_from<F: BackendFile>(
+fn is_prepared_from<F: BackendFile>(
     store: &StoreFile<F>,
     mut position: u64,
 ) -> Result<bool, BoxedError> {
@@ -152,14 +152,55 @@ pub(super) fn frame_before<F: BackendFile>(
     Ok(framed.map(|framed| (framed, begins + bytes as u64)))
 }
 
-/// Scans the files of a segment and reports what they hold. If the next segment begins with a gap that starts before
-/// its base, `gap_from` is the first offset of this gap.
+/// Returns the start of a scan that skips all records before the index's last one. Returns `None` unless the last two
+/// entries lead to adjacent frames with their offsets: a single wrong entry could lead to a frame inside a value.
+pub(super) fn last_confirmed<F: BackendFile>(
+    store: &StoreFile<F>,
+    index: &Index<F>,
+    base: Offset,
+) -> Result<Option<Scanned>, BoxedError> {
+    // A partial entry marks a failed sync, after which all entries must be written again.
+    if index.file_bytes()?.unwrap_or_default() % ENTRY_BYTES != 0 {
+        return Ok(None);
+    }
+    // A gap frame does not show whether a batch goes on after it.
+    let last = ending(store, index, base)?.and_then(|ending| ending.last);
+    let (Some(Framed::Record(last)), Some((_, before)), Some((_, begins))) =
+        (last, index.read(-2)?, index.read(-1)?)
+    else {
+        return Ok(None);
+    };
+    let follows = frame_before(store, before, begins)?
+        .is_some_and(|(framed, end)| (framed.next(), end) == (last.offset, begins));
+    Ok((last.checked && follows).then(|| Scanned::at(last.offset, begins)))
+}
+
+/// Returns the position after the record before `confirmed`, or 0 if the index does not lead to that record.
+pub(super) fn confirmed_end<F: BackendFile>(
+    store: &StoreFile<F>,
+    index: Option<&Index<F>>,
+    base: Offset,
+    confirmed: Offset,
+) -> Result<u64, BoxedError> {
+    if let Some((n, index)) = confirmed.since(base).checked_sub(1).zip(index)
+        && let Some((_, begins)) = index.entry(n)?
+        && let Some((framed, end)) = frame_before(store, begins, store.len())?
+        && (framed.first()..framed.next()).contains(&base.plus(n))
+    {
+        return Ok(end);
+    }
+    Ok(0)
+}
+
+/// Scans the files of a segment from `start` on, and reports what they hold. If the next segment begins with a gap that
+/// starts before its base, `gap_from` is the first offset of this gap.
 pub(super) fn examine<F: BackendFile>(
     store: &StoreFile<F>,
     index: Option<&Index<F>>,
     base: Offset,
     place: Place,
     gap_from: Option<Offset>,
+    start: Scanned,
     options: &Options,
 ) -> Result<(Scanned, SegmentReport), BoxedError> {
     let end = match place {
@@ -172,23 +213,17 @@ pub(super) fn examine<F: BackendFile>(
         },
     };
     let entries_max = options.index_entries_max();
-    let scanned = scan(
-        store,
-        index,
-        base,
-        end,
-        entries_max,
-        Scanned::at_start(base),
-    )?;
+    let scanned = scan(store, index, base, end, entries_max, start)?;
+    let skipped = scanned.first.since(base);
     let state = match index {
-        Some(index) => index_state(index, &scanned.entries)?,
+        Some(index) => index_state(index, skipped, &scanned.entries)?,
         None => IndexState::Missing,
     };
     let report = SegmentReport {
         base,
         next: scanned.next,
         store_bytes: store.len(),
-        records: scanned.records,
+        records: skipped + scanned.records,
         unchecked_records: scanned.unchecked_records,
         index: state,
         torn_tail: scanned.torn_tail.clone(),
@@ -198,9 +233,14 @@ pub(super) fn examine<F: BackendFile>(
     Ok((scanned, report))
 }
 
-fn index_state<F: BackendFile>(index: &Index<F>, entries: &[u8]) -> Result<IndexState, BoxedError> {
-    let agreeing = index.agreeing(0, entries)? * ENTRY_BYTES;
-    let whole = agreeing == entries.len() as u64;
+/// Compares the index with `entries`, which begin at entry `n`.
+fn index_state<F: BackendFile>(
+    index: &Index<F>,
+    n: u64,
+    entries: &[u8],
+) -> Result<IndexState, BoxedError> {
+    let agreeing = (n + index.agreeing(n, entries)?) * ENTRY_BYTES;
+    let whole = agreeing == n * ENTRY_BYTES + entries.len() as u64;
     Ok(if whole && index.file_bytes()? == Some(agreeing) {
         IndexState::Sound
     } else if index.is_zero_from(agreeing)? {

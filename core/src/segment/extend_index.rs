@@ -10,6 +10,7 @@ use crate::{
     Backend, Error, Offset, Options,
     error::BoxedError,
     index::{ENTRY_BYTES, encode_entry},
+    recovery::Scanned,
 };
 
 impl<B: Backend> Segment<B> {
@@ -27,7 +28,16 @@ impl<B: Backend> Segment<B> {
         let place = Place::Sealed { next };
         let gap_from = Self::gap_before(backend, next)?;
         let (store, index) = Self::open_files(backend, base, place, false, options)?;
-        let (scanned, _) = examine(&store, index.as_ref(), base, place, gap_from, options)?;
+        let start = Scanned::at_start(base);
+        let (scanned, _) = examine(
+            &store,
+            index.as_ref(),
+            base,
+            place,
+            gap_from,
+            start,
+            options,
+        )?;
         let name = index_name(base);
         let made = rewritten_name(&name);
         let mut out = SequentialWriter::new(backend, &made)?;

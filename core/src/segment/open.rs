@@ -5,8 +5,8 @@ use std::io;
 use super::{
     Segment, SegmentFiles,
     examine::{
-        Ending, at_rest, closed_cleanly, confirmed_by_index, examine, frame_before,
-        is_prepared_from, takes_appends,
+        Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
+        last_confirmed, takes_appends,
     },
     files::{cut_file, index_name, open_file, remove_store, store_name, sync_directory},
     rewrite::copy_store,
@@ -16,10 +16,11 @@ use crate::{
     error::BoxedError,
     format::{FRAME_BYTES_MIN, LENGTH_BYTES, RECORD_BYTES_LIMIT},
     index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX},
-    recovery::{End, Scanned, leading_gap, scan, scan_appended},
-    report::SegmentReport,
+    recovery::{End, SECTOR_BYTES, Scanned, leading_gap, scan, scan_appended, zeros_from},
+    report::{IndexState, SegmentReport},
     storage::{Access, Backend, BackendFile},
     store::StoreFile,
+    zeros,
 };
 
 /// The place of a segment in its log.
@@ -29,6 +30,14 @@ pub(crate) enum Place {
     Last,
     /// An earlier segment. `next` is the base offset of the segment after it.
     Sealed { next: Offset },
+}
+
+/// The part of the last store that a writer scans. Readers scan all of it, because they report on the files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Whole,
+    /// From the last record that the index confirms, unless there is a reason to doubt the index.
+    Unconfirmed,
 }
 
 /// An opened segment, and what is known about it.
@@ -103,7 +112,7 @@ impl<B: Backend> Segment<B> {
     ) -> Result<Opened<B>, BoxedError> {
         match Self::recover_closed(backend, base, place, writable, options)? {
             Some(opened) => Ok(opened),
-            None => Self::scan_files(backend, base, place, writable, options),
+            None => Self::scan_part(backend, base, place, writable, Part::Unconfirmed, options),
         }
     }
 
@@ -148,7 +157,7 @@ impl<B: Backend> Segment<B> {
         Ok(None)
     }
 
-    /// Does the same as [`Segment::recover`], but always scans the store.
+    /// Does the same as [`Segment::recover`], but always scans the whole store.
     pub(crate) fn scan_files(
         backend: &B,
         base: Offset,
@@ -156,29 +165,47 @@ impl<B: Backend> Segment<B> {
         writable: bool,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        let (mut store, index) = Self::open_files(backend, base, place, writable, options)?;
-        if writable && matches!(place, Place::Last) {
-            store = Self::write_again(backend, base, store, index.as_ref(), options)?;
-        }
-        let looks_again = !writable && matches!(place, Place::Last);
-        let gap_from = Self::gap_after(backend, place)?;
-        let (scanned, report) = settled(looks_again, || {
-            let index = index.as_ref();
-            let (scanned, report) = examine(&store, index, base, place, gap_from, options)?;
-            Ok((first_bad(&scanned), (scanned, report)))
-        })?;
+        Self::scan_part(backend, base, place, writable, Part::Whole, options)
+    }
+
+    fn scan_part(
+        backend: &B,
+        base: Offset,
+        place: Place,
+        writable: bool,
+        part: Part,
+        options: &Options,
+    ) -> Result<Opened<B>, BoxedError> {
+        let (store, index) = Self::open_files(backend, base, place, writable, options)?;
         let confirmed = confirmed_by_index(&store, index.as_ref(), base)?;
-        if writable
-            && matches!(place, Place::Last)
-            && let Some(tail) = scanned.torn_tail.as_ref().filter(|tail| !tail.zeros)
-        {
+        let is_active = writable && matches!(place, Place::Last);
+        let (mut store, scanned, report) = if is_active {
+            Self::scan_durably(
+                backend,
+                base,
+                store,
+                index.as_ref(),
+                confirmed,
+                part,
+                options,
+            )?
+        } else {
+            let gap_from = Self::gap_after(backend, place)?;
+            let (scanned, report) = settled(matches!(place, Place::Last), || {
+                let (index, start) = (index.as_ref(), Scanned::at_start(base));
+                let found = examine(&store, index, base, place, gap_from, start, options)?;
+                Ok((first_bad(&found.0), found))
+            })?;
+            (store, scanned, report)
+        };
+        if is_active && scanned.torn_tail.as_ref().is_some_and(|tail| !tail.zeros) {
             if let Some(index) = &index {
                 // Sync the index before cutting the store. A process that was killed may have truncated the index
                 // without syncing it. If its old entries came back after a crash, they would claim that the records cut
                 // off here are missing.
                 index.sync()?;
             }
-            if tail.records > 0 {
+            if scanned.drops_visible_records {
                 drop(store);
                 store = Self::cut_records(backend, base, scanned.end, options)?;
             }
@@ -212,7 +239,7 @@ impl<B: Backend> Segment<B> {
                 Index::of(file, index_name(base), options.index_bytes_max)?
             }
         };
-        index.replace(&scanned.entries)?;
+        index.replace(scanned.first.since(base), &scanned.entries)?;
         if writable {
             // The log must open on a full disk too, so that it can be truncated to free space.
             index.trim_where_space()?;
@@ -221,7 +248,8 @@ impl<B: Backend> Segment<B> {
             Place::Last => (store, index),
             Place::Sealed { .. } => (store.seal(), index.seal()),
         };
-        let segment = Self::of(base, scanned.next, store, index, options, true);
+        let index_verified = scanned.first == base;
+        let segment = Self::of(base, scanned.next, store, index, options, index_verified);
         let durable = if writable {
             segment.next
         } else {
@@ -235,26 +263,67 @@ impl<B: Backend> Segment<B> {
         })
     }
 
-    /// Rewrites the records that the index does not confirm, before anything is appended. A sync is not enough: after a
+    /// Makes the bytes that the index does not confirm durable, and scans the last store. A sync is not enough: after a
     /// failed write-back the page cache holds bytes that the disk lacks, and later syncs succeed without writing them.
-    ///
-    /// Replaces the store with a copy if possible, because ext4 can lose even bytes that are rewritten in place.
+    fn scan_durably(
+        backend: &B,
+        base: Offset,
+        mut store: StoreFile<B::File>,
+        index: Option<&Index<B::File>>,
+        confirmed: Offset,
+        part: Part,
+        options: &Options,
+    ) -> Result<(StoreFile<B::File>, Scanned, SegmentReport), BoxedError> {
+        let from = confirmed_end(&store, index, base, confirmed)?;
+        let zeros_from = zeros_from(&store)?;
+        let mut is_compared = false;
+        // Compare before the scan. Otherwise the cache could drop scanned bytes, and would then agree with the disk.
+        if from < zeros_from {
+            // A store with a second name needs its copy anyway, because it must not be cut.
+            let compared = match store.is_shared()? {
+                true => Ok(false),
+                false => store.sync_and_compare(
+                    from..zeros_from.next_multiple_of(SECTOR_BYTES).min(store.len()),
+                ),
+            };
+            is_compared = matches!(compared, Ok(true));
+            if !is_compared {
+                store = Self::write_again(backend, base, store, from, compared.err(), options)?;
+            }
+        }
+        let mut start = match index.filter(|_| part == Part::Unconfirmed) {
+            Some(index) => last_confirmed(&store, index, base)?,
+            None => None,
+        };
+        let (scanned, report) = loop {
+            let mut start = start.take().unwrap_or_else(|| Scanned::at_start(base));
+            start.zeros_from = Some(zeros_from);
+            let (scanned, report) =
+                examine(&store, index, base, Place::Last, None, start, options)?;
+            let is_plausible = report.damage.is_empty()
+                && report.index != IndexState::Disagrees
+                && !scanned.drops_visible_records;
+            if is_plausible || scanned.first == base {
+                break (scanned, report);
+            }
+        };
+        // A block that failed to be written reads as zeros too, and ext4 would lose what is appended to it.
+        if is_compared && ends_in_sector_of_zeros(&store, scanned.end)? {
+            store = Self::write_again(backend, base, store, from, None, options)?;
+        }
+        Ok((store, scanned, report))
+    }
+
+    /// Writes the bytes from position `from` on again. Replaces the store with a copy if possible, because ext4 can lose
+    /// even bytes that are rewritten in place. Only a copy makes up for a `failed_sync`.
     fn write_again(
         backend: &B,
         base: Offset,
         store: StoreFile<B::File>,
-        index: Option<&Index<B::File>>,
+        from: u64,
+        failed_sync: Option<BoxedError>,
         options: &Options,
     ) -> Result<StoreFile<B::File>, BoxedError> {
-        let confirmed = confirmed_by_index(&store, index, base)?.since(base);
-        let last = confirmed.checked_sub(1).zip(index);
-        let last = last.map(|(n, index)| index.entry(n)).transpose()?;
-        let last = last.flatten().map(|(_, position)| position);
-        let last_frame = last.map(|last| frame_before(&store, last, store.len()));
-        let end = last_frame.transpose()?.flatten().map_or(0, |(_, end)| end);
-        if is_prepared_from(&store, end)? {
-            return Ok(store);
-        }
         // Do not copy the store in a browser, because the copy would block the web page.
         if !cfg!(target_os = "unknown") {
             let read_all = |file: &B::File, buffer: &mut [u8], at| file.read_at(buffer, at);
@@ -268,7 +337,8 @@ impl<B: Backend> Segment<B> {
                 Err(_) => {}
             }
         }
-        match store.write_again(last.unwrap_or(0)) {
+        failed_sync.map_or(Ok(()), Err)?;
+        match store.write_again(from) {
             // The log must open on a full disk too, so that it can be truncated.
             Err(e) if e.is_for_want_of_space() => {}
             written => written?,
@@ -339,8 +409,8 @@ impl<B: Backend> Segment<B> {
         let looks_again = looks_again && matches!(place, Place::Last);
         let gap_from = Self::gap_after(backend, place)?;
         settled(looks_again, || {
-            let index = index.as_ref();
-            let (scanned, report) = examine(&store, index, base, place, gap_from, options)?;
+            let (index, start) = (index.as_ref(), Scanned::at_start(base));
+            let (scanned, report) = examine(&store, index, base, place, gap_from, start, options)?;
             Ok((first_bad(&scanned), report))
         })
     }
@@ -471,7 +541,7 @@ impl<B: Backend> Segment<B> {
                 Index::of(file, index_name(base), self.options.index_bytes_max)?
             }
         };
-        index.replace(&scanned.entries)?;
+        index.replace(0, &scanned.entries)?;
         store.end_at(end);
         let mut verified = Self::of(base, scanned.next, store, index, &self.options, true);
         verified.reaches_to(self.next)?;
@@ -604,6 +674,16 @@ impl<F: BackendFile> SegmentFiles<F> {
         }
         Ok(true)
     }
+}
+
+/// Returns whether the last sector before position `end` has only zeros up to there.
+fn ends_in_sector_of_zeros<F: BackendFile>(
+    store: &StoreFile<F>,
+    end: u64,
+) -> Result<bool, BoxedError> {
+    let start = end.saturating_sub(1) / SECTOR_BYTES * SECTOR_BYTES;
+    let bytes = usize::try_from(end - start).unwrap_or_default();
+    Ok(bytes > 0 && zeros::all(&store.read_exact(start, bytes)?))
 }
 
 /// Returns the position of the first bad bytes, if there are any. Zeros after the last record are not bad.

@@ -523,6 +523,15 @@ impl BackendFile for FaultFile {
         Ok(())
     }
 
+    fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
+        self.sync()?;
+        let [start, end] =
+            [bytes.start, bytes.end].map(|at| usize::try_from(at).unwrap_or(usize::MAX));
+        let Content { now, durable, .. } = &self.disk.disk().files[self.file];
+        let end = end.min(now.len());
+        Ok(now.len() == durable.len() && now.get(start..end) == durable.get(start..end))
+    }
+
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.disk.disk();
         let done = disk.operation(false);

@@ -589,6 +589,20 @@ impl BackendFile for FsFile {
     }
 
     #[cfg(target_os = "linux")]
+    fn sync_and_compare(&self, bytes: std::ops::Range<u64>) -> io::Result<bool> {
+        uncached::sync_and_compare(&self.file, bytes)
+    }
+
+    /// Asks the host, through a path below the file. No file system has such a path, so only a host that has compared
+    /// the bytes finds it.
+    #[cfg(all(target_os = "wasi", target_env = "p1"))]
+    fn sync_and_compare(&self, bytes: std::ops::Range<u64>) -> io::Result<bool> {
+        let question = format!("durable-{}-{}", bytes.start, bytes.end);
+        let found = platform::identity_at(&self.path.join(question));
+        Ok(found.ok() == Some(self.identity()?))
+    }
+
+    #[cfg(target_os = "linux")]
     fn begin_sync(&self, bytes: std::ops::Range<u64>) {
         sync::begin(&self.file, bytes);
     }

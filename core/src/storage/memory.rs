@@ -212,6 +212,10 @@ impl BackendFile for MemoryFile {
         Ok(())
     }
 
+    fn sync_and_compare(&self, _: std::ops::Range<u64>) -> io::Result<bool> {
+        Ok(true)
+    }
+
     fn sync(&self) -> io::Result<()> {
         Ok(())
     }

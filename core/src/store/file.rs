@@ -326,6 +326,12 @@ impl<F: BackendFile> StoreFile<F> {
         self.unsynced.store(true, Release);
     }
 
+    /// See [`BackendFile::sync_and_compare`].
+    pub(crate) fn sync_and_compare(&self, bytes: Range<u64>) -> Result<bool, BoxedError> {
+        let compared = self.file().and_then(|file| file.sync_and_compare(bytes));
+        compared.map_err(|e| self.failed("sync", e))
+    }
+
     /// Writes all bytes from `from` on again and syncs them. After a failed write-back the page cache holds bytes that
     /// the disk lacks, and later syncs succeed without writing them.
     pub(crate) fn write_again(&self, from: u64) -> Result<(), BoxedError> {

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     io,
+    ops::Range,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -45,10 +46,12 @@ pub(crate) enum Bug {
     IndexNotReplaced,
     /// A rewritten segment gets its new store before its new index.
     StoreBeforeIndex,
+    /// Recovery takes the bytes in the page cache for those on the disk.
+    TrustsCache,
 }
 
 impl Bug {
-    pub(crate) const ALL: [Self; 14] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::StoreSync,
         Self::EveryOtherStoreSync,
         Self::IndexSync,
@@ -63,6 +66,7 @@ impl Bug {
         Self::GapIndexSync,
         Self::IndexNotReplaced,
         Self::StoreBeforeIndex,
+        Self::TrustsCache,
     ];
 }
 
@@ -82,7 +86,7 @@ pub(crate) enum Prepares {
     Nothing,
     /// The active store is preallocated and written through mapped memory, as on a native file system.
     Mapped,
-    /// The active store is preallocated but not mapped, as in a browser.
+    /// The active store is preallocated but not mapped, and reads cannot bypass the cache, as in a browser.
     Unmapped,
 }
 
@@ -368,6 +372,14 @@ impl BackendFile for DiskFile {
             }
             _ => self.inner.sync(),
         }
+    }
+
+    fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
+        self.disk.alive()?;
+        if self.disk.prepares == Prepares::Unmapped {
+            return Ok(false);
+        }
+        Ok(self.inner.sync_and_compare(bytes)? || self.disk.bug == Bug::TrustsCache)
     }
 
     /// Maps at most `MAPPED_BYTES` of the file, even if `bytes` is larger.

@@ -224,6 +224,8 @@ fn a_recovery_that_meets_a_fault_appends_to_no_replaced_store() -> Result<()> {
     let disk = FaultBackend::new();
     let log = Log::open_on(disk.clone(), options().durability(Durability::Written))?;
     log.append("written again by the recovery")?;
+    disk.fail(disk.operations(), Fault::Error);
+    assert!(log.sync().is_err());
     for operation in 0..20 {
         let disk = disk.killed();
         disk.fail(disk.operations() + operation, Fault::Error);

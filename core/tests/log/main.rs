@@ -32,6 +32,7 @@ mod shipping;
 mod skipping;
 mod snapshots;
 mod stale;
+mod unconfirmed;
 mod unwritten;
 mod upkeep;
 mod verifying;
