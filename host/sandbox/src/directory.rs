@@ -6,6 +6,7 @@
 
 use std::{
     any::Any,
+    ops::Range,
     path::Path,
     sync::{
         Arc, Mutex,
@@ -14,7 +15,7 @@ use std::{
 };
 
 use cap_std::fs::OpenOptions;
-use proglog::{Access, Backend, FsBackend};
+use proglog::{Access, Backend, BackendFile, FsBackend};
 use proglog_engine::lock;
 use wasi_common::{
     Error, ErrorExt, WasiDir,
@@ -289,7 +290,17 @@ impl WasiDir for GuestDir {
         if path == "." {
             return self.get_filestat().await;
         }
+        let (path, compared) = split_comparison(path).map_or((path, None), |it| (it.0, Some(it.1)));
         require_plain(path)?;
+        if let Some(bytes) = compared {
+            self.shared.may_write()?;
+            // Open the file again, so that the guest's own descriptor still reports a failed write.
+            let file = self.shared.host.open(path, Access::Write);
+            let is_durable = file.and_then(|file| file.sync_and_compare(bytes));
+            if !is_durable.map_err(for_guest)? {
+                return Err(Errno::Noent.into());
+            }
+        }
         // Report the file as missing if the directory was moved. The log stats its file after each sync, so the sync
         // then fails, as it does in the native engine.
         if self.shared.is_moved()? {
@@ -327,6 +338,13 @@ fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
         mtim: None,
         ctim: None,
     })
+}
+
+/// Parses `{name}/durable-{start}-{end}`, the path by which a guest asks for [`BackendFile::sync_and_compare`].
+fn split_comparison(path: &str) -> Option<(&str, Range<u64>)> {
+    let (name, bytes) = path.split_once("/durable-")?;
+    let (start, end) = bytes.split_once('-')?;
+    Some((name, start.parse().ok()?..end.parse().ok()?))
 }
 
 /// Refuses any path that is not the plain name of a file in the directory.
@@ -390,6 +408,8 @@ mod tests {
             "sub/file".to_owned(),
             "./0.store".to_owned(),
             "0.store/".to_owned(),
+            "0.store/durable-0".to_owned(),
+            format!("../{outside_name}/durable-0-1"),
             "a\\b".to_owned(),
             "a\0b".to_owned(),
         ];
