@@ -1,6 +1,6 @@
 //! Runs a log through a series of steps, on a machine whose disk may fail in one of them.
 
-use std::{thread, time::Duration};
+use std::{os::unix::fs::MetadataExt, thread, time::Duration};
 
 use fastrand::Rng;
 use proglog_harness::wait_until;
@@ -40,16 +40,28 @@ enum Step {
 pub(crate) struct Plan {
     steps: &'static [Step],
     segment_bytes: u64,
+    trusts_cache: bool,
 }
 
 pub(crate) const SMALL: Plan = Plan {
     steps: &SMALL_STEPS,
     segment_bytes: SMALL_SEGMENT_BYTES,
+    trusts_cache: false,
 };
 /// Most writes to the disk happen in the background, where no caller gets their errors.
 pub(crate) const STEADY: Plan = Plan {
     steps: &[Step::Open, Step::Flow, Step::Kill],
     segment_bytes: 6 << 20,
+    trusts_cache: false,
+};
+/// Stays in one segment, so that confirmed records precede those of a failed write.
+pub(crate) const RECOVERY: Plan = Plan {
+    steps: &[Step::Open, Step::Append(3)],
+    ..STEADY
+};
+pub(crate) const PLANTED_RECOVERY: Plan = Plan {
+    trusts_cache: true,
+    ..RECOVERY
 };
 
 const SMALL_STEPS: [Step; 24] = [
@@ -170,6 +182,36 @@ impl<'a> Life<'a> {
         self.perform(&Task::Verify)
     }
 
+    /// Runs all steps and `appends` more appends. The next append meets `fault`, or else a kill before its sync. Cuts the
+    /// power right after the recovery, so that no later write hides a loss. Returns whether the store was copied.
+    pub(crate) fn recover(mut self, appends: u64, fault: Option<Fault>) -> Result<bool, String> {
+        let store = self.machine.directory().join("0.store");
+        let inode = || store.metadata().unwrap().ino();
+        let mut run = || -> Result<bool, String> {
+            self.plan
+                .steps
+                .iter()
+                .try_for_each(|&step| self.step(step))?;
+            self.step(Step::Append(appends))?;
+            let before = inode();
+            if let Some(fault) = fault {
+                self.machine.fail(fault);
+                self.failures_left = FAILURES_MAX;
+                self.append(1, true)?;
+                self.heal();
+                self.failures_left = 0;
+            } else {
+                self.append(1, false)?;
+                self.process = None;
+                self.open(None)?;
+            }
+            let is_copied = inode() != before;
+            self.cut_power();
+            self.open(None).map(|()| is_copied)
+        };
+        run().map_err(|e| self.tell(&e))
+    }
+
     /// Returns an error's message, followed by the history.
     fn tell(&self, e: &str) -> String {
         format!("{e}\n{}", self.history.join("\n"))
@@ -235,11 +277,18 @@ impl<'a> Life<'a> {
 
     /// Opens the log, and checks what it holds. `stopped_in` is the task that was interrupted, if there was one.
     fn open(&mut self, stopped_in: Option<&Task>) -> Result<(), String> {
-        let task = Task::Open {
-            directory: self.machine.directory(),
-            native: self.native,
-            to_write: true,
-            segment_bytes: self.plan.segment_bytes,
+        let (directory, segment_bytes) = (self.machine.directory(), self.plan.segment_bytes);
+        let task = match self.plan.trusts_cache {
+            true => Task::OpenTrusting {
+                directory,
+                segment_bytes,
+            },
+            false => Task::Open {
+                directory,
+                native: self.native,
+                to_write: true,
+                segment_bytes,
+            },
         };
         loop {
             if let Ok(seen) = self.try_to(&task) {

@@ -24,6 +24,8 @@ mod sectors;
 mod served;
 #[cfg(target_os = "linux")]
 mod streams;
+#[cfg(target_os = "linux")]
+mod trusting;
 
 #[cfg(not(target_os = "linux"))]
 fn main() {}
@@ -59,6 +61,16 @@ fn trials(may_mount: bool) -> Vec<libtest_mimic::Trial> {
                 add(
                     "a_failure_in_the_background_is_reported",
                     search::of_steady_load,
+                );
+            }
+            add(
+                "recovery_copies_only_after_a_failed_write",
+                search::of_recovery,
+            );
+            if native {
+                add(
+                    "a_recovery_that_trusts_the_cache_is_caught",
+                    search::of_planted_recovery,
                 );
             }
             add("busy_streams_lose_nothing", search::of_server);

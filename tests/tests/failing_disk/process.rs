@@ -13,10 +13,14 @@ use std::{
 };
 
 use fastrand::Rng;
-use proglog::{AppendOptions, Clock, Compaction, Durability, Log, NewRecord, Offset, Options};
+use proglog::{
+    AppendOptions, Clock, Compaction, Durability, FsBackend, Log, NewRecord, Offset, Options,
+};
 use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
 use proglog_tests::seeds;
 use serde::{Deserialize, Serialize};
+
+use crate::trusting::Trusting;
 
 /// The environment variable that makes the test binary run as the log process.
 const PROCESS: &str = "PROGLOG_FAILING_DISK_PROCESS";
@@ -32,6 +36,11 @@ pub(crate) enum Task {
         directory: PathBuf,
         native: bool,
         to_write: bool,
+        segment_bytes: u64,
+    },
+    /// Like `Open`, but on [`Trusting`] storage.
+    OpenTrusting {
+        directory: PathBuf,
         segment_bytes: u64,
     },
     /// Appends the records with these numbers as a batch.
@@ -204,6 +213,14 @@ fn perform(log: &mut Opened, task: &Task) -> proglog_host::Result<Seen> {
             };
             *log = Some(open(engine, directory, mode, options(*segment_bytes))?);
         }
+        Task::OpenTrusting {
+            directory,
+            segment_bytes,
+        } => {
+            *log = None;
+            let files = Trusting(FsBackend::open(directory)?);
+            *log = Some(Box::new(Log::open_on(files, options(*segment_bytes))?));
+        }
         Task::Close => {
             log.take().expect("the log is open").close()?;
             return Ok(Seen::default());
@@ -233,7 +250,10 @@ fn perform(log: &mut Opened, task: &Task) -> proglog_host::Result<Seen> {
     seen.lowest = log.lowest_offset()?.0;
     seen.next = log.next_offset()?.0;
     seen.durable = log.durable_offset()?.0;
-    if matches!(task, Task::Open { .. } | Task::Compact) {
+    if matches!(
+        task,
+        Task::Open { .. } | Task::OpenTrusting { .. } | Task::Compact
+    ) {
         let offsets = seen.lowest..seen.next;
         seen.records = offsets.map(|offset| read(log, Offset(offset))).collect();
     }

@@ -6,8 +6,8 @@ use proglog_tests::seeds;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    disk::{Counts, Fault, Operation},
-    life::{Life, SMALL, STEADY},
+    disk::{Counts, Failure, Fault, Operation},
+    life::{Life, PLANTED_RECOVERY, RECOVERY, SMALL, STEADY},
     machine::{FileSystem, Machine},
     streams::ServerLife,
 };
@@ -60,6 +60,41 @@ pub(crate) fn of_server(kind: FileSystem, native: bool) -> Result<(), String> {
             ServerLife::new(machine, native, case.seed).live_with(case.fault, case.step)
         },
     )
+}
+
+/// Needs Linux 6.1 or later on ext4: before that, recovery always copies.
+pub(crate) fn of_recovery(kind: FileSystem, native: bool) -> Result<(), String> {
+    let mut machine = Machine::new(kind)?;
+    if Life::new(&mut machine, native, RECOVERY, 0).recover(0, None)? {
+        return Err("the store was copied after a mere kill".to_owned());
+    }
+    for (appends, fault) in failed_writes() {
+        Life::new(&mut machine, native, RECOVERY, appends).recover(appends, Some(fault))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn of_planted_recovery(kind: FileSystem, native: bool) -> Result<(), String> {
+    let mut machine = Machine::new(kind)?;
+    Life::new(&mut machine, native, PLANTED_RECOVERY, 0).recover(0, None)?;
+    for (appends, fault) in failed_writes() {
+        let life = Life::new(&mut machine, native, PLANTED_RECOVERY, appends);
+        if let Err(e) = life.recover(appends, Some(fault)) {
+            println!("{kind:?}: caught: {}", e.lines().next().unwrap_or_default());
+            return Ok(());
+        }
+    }
+    Err("no loss was noticed".to_owned())
+}
+
+/// Returns faults of an append's first write, each with the number of appends before it.
+fn failed_writes() -> impl Iterator<Item = (u64, Fault)> {
+    let faults = [Failure::Once, Failure::Torn].map(|failure| Fault {
+        operation: Operation::WriteFiles,
+        after: 0,
+        failure,
+    });
+    (0..6).flat_map(move |appends| faults.map(|fault| (appends, fault)))
 }
 
 /// Tries the faults in turn. Returns the error of the first run that fails.
