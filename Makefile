@@ -152,7 +152,7 @@ bench-tail: setup-rust ## measure how soon a subscription gets a new record
 # Settings of `make bench`:
 # ROWS=scan,random_1 runs only these rows, and does not write BENCHMARKS.md.
 # QUICK=1 runs a short form of all rows.
-# LONG= leaves out the rows that need a log of 10 GiB.
+# LONG= leaves out the rows that need a log of 5 to 10 GiB.
 # ROUNDS=5 measures each row five times instead of three.
 # PAIRED=180 instead lets the subjects of each row take turns for that many seconds, which shows a gain of a few percent.
 # SUBJECTS='proglog;okaywal' measures only these.

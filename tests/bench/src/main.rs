@@ -49,7 +49,7 @@ bench [OPTION…]
   --rounds     how often each subject is run (3; with --quick once)
   --paired     instead, for how many seconds the subjects of each row take turns, for three rounds or more
   --quick      a short form: smaller logs, shorter parts; its numbers say little
-  --long       the rows that need a log of 10 GiB, too
+  --long       the rows that need a log of 5 to 10 GiB, too
   --against    compare only with this program, as built with the library of another commit
   --directory  where the logs are made: on the disk that is to be measured
   --output     where BENCHMARKS.md and tests/bench/plots/ are written; only for all rows and subjects

@@ -127,6 +127,11 @@ impl Subject for Native {
         Ok(self.log.sync()?)
     }
 
+    fn remove_before(&self, n: u64) -> Result<()> {
+        self.log.truncate_before(Offset(n))?;
+        Ok(())
+    }
+
     fn scan(&self) -> Result<Seen> {
         let mut seen = Seen::default();
         let mut scan = self.log.scan(..);

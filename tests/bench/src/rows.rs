@@ -527,6 +527,15 @@ fn opens() -> Vec<Row> {
             &[],
             vec![at_most("≤ 25 ms", 25.0)],
         ),
+        row(
+            "open_killed_appending",
+            "Open about 490 MiB after kill -9 during a synced append",
+            Unit::Milliseconds,
+            Workload::OpenKilled(Kill::BeforeLastSync),
+            &[],
+            &[peers::RAFT_ENGINE],
+            vec![at_least("ahead of raft-engine", 1.0, &[peers::RAFT_ENGINE])],
+        ),
     ]
 }
 
@@ -713,6 +722,18 @@ fn long() -> Vec<Row> {
         }
     };
     vec![
+        Row {
+            only: Only::Long,
+            ..row(
+                "long_removal",
+                "The longest append, written, during a removal of 5 GB",
+                Unit::Milliseconds,
+                Workload::LongestAppendInRemoval,
+                &[],
+                &[],
+                vec![at_most("≤ 50 ms", 50.0)],
+            )
+        },
         long_row(
             "long_append",
             "Append, buffered, 1 KiB, to a log of 10 GiB",

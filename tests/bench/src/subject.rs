@@ -80,6 +80,11 @@ pub trait Subject: Send + Sync {
     /// Makes all appended records durable.
     fn sync(&mut self) -> Result<()>;
 
+    /// Removes the records before this number. Another thread can append at the same time.
+    fn remove_before(&self, _n: u64) -> Result<()> {
+        bail!("cannot remove records")
+    }
+
     /// Reads every record in order.
     fn scan(&self) -> Result<Seen> {
         bail!("cannot scan")

@@ -41,6 +41,8 @@ pub enum Workload {
     EngineBatch,
     /// Finds the longest append, under a steady load without syncs.
     LongestAppend,
+    /// Finds the longest append while another thread removes 5 GB.
+    LongestAppendInRemoval,
     Synced {
         threads: u64,
     },
@@ -97,6 +99,8 @@ pub enum Kill {
     AtOnce,
     AfterPause,
     AfterSync,
+    /// Between the write and the sync of the last record. All earlier records are synced.
+    BeforeLastSync,
 }
 
 /// How long [`Kill::AfterPause`] waits.
@@ -119,7 +123,7 @@ impl Workload {
         match self {
             Self::Append { promise, .. } => promise,
             Self::Synced { .. } | Self::Awaited { .. } | Self::BatchSync => Promise::Synced,
-            Self::OpenKilled(_) => Promise::Written,
+            Self::OpenKilled(_) | Self::LongestAppendInRemoval => Promise::Written,
             _ => Promise::Buffered,
         }
     }
@@ -194,8 +198,13 @@ pub fn fill(kind: &Kind, given: &Given<'_>) -> Result<()> {
         }
         opened => opened?,
     };
-    for start in (0..setup.records).step_by(1000) {
-        let range = start..(start + 1000).min(setup.records);
+    // Sync the last records one by one, so that the log prepares space as it does for synced appends.
+    let bulk = match given.data {
+        Data::Killed(Kill::BeforeLastSync) => setup.records - 100,
+        _ => setup.records,
+    };
+    for start in (0..bulk).step_by(1000) {
+        let range = start..(start + 1000).min(bulk);
         if !subject.fills_in_batches() {
             subject.append_all(&values, range)?;
         } else {
@@ -203,9 +212,13 @@ pub fn fill(kind: &Kind, given: &Given<'_>) -> Result<()> {
             subject.sync()?;
         }
     }
+    for n in bulk..setup.records {
+        subject.sync()?;
+        subject.append(values.value(n))?;
+    }
     if let Data::Killed(kill) = given.data {
         match kill {
-            Kill::AtOnce => {}
+            Kill::AtOnce | Kill::BeforeLastSync => {}
             Kill::AfterPause => thread::sleep(PAUSE),
             Kill::AfterSync => subject.sync()?,
         }
@@ -226,6 +239,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::BatchSync => batches(kind, given, true),
         Workload::EngineBatch => batches(kind, given, false),
         Workload::LongestAppend => longest_append(kind, given),
+        Workload::LongestAppendInRemoval => longest_append_in_removal(kind, given),
         Workload::Synced { threads: 1 } => synced(kind, given),
         Workload::Synced { threads } => synced_shared(kind, given, threads),
         Workload::Awaited { tasks } => awaited(kind, given, tasks),
@@ -308,6 +322,34 @@ fn longest_append(kind: &Kind, given: &Given<'_>) -> Result<f64> {
         subject.append_batch(&values, batch * RECORDS..(batch + 1) * RECORDS)?;
         longest = longest.max(began.elapsed());
     }
+    subject.close()?;
+    Ok(longest.as_secs_f64() * 1e3)
+}
+
+/// Appends a record every millisecond while another thread removes 5 GB of synced records. Returns the time of the
+/// longest append, in milliseconds.
+fn longest_append_in_removal(kind: &Kind, given: &Given<'_>) -> Result<f64> {
+    let setup = given.setup(Promise::Written, 1 << 10, given.scaled(5_000_000_000));
+    let (values, records) = (Values::new(setup.value_bytes), setup.records);
+    let mut subject = (kind.open)(&setup)?;
+    for start in (0..records).step_by(1000) {
+        subject.append_batch(&values, start..(start + 1000).min(records))?;
+    }
+    subject.sync()?;
+    settle(given.directory)?;
+    let mut longest = Duration::ZERO;
+    thread::scope(|scope| -> Result<()> {
+        let removal = scope.spawn(|| subject.remove_before(records - 1));
+        loop {
+            let began = Instant::now();
+            subject.append_shared(values.value(0))?;
+            longest = longest.max(began.elapsed());
+            if removal.is_finished() {
+                return removal.join().ok().context("a thread panicked")?;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+    })?;
     subject.close()?;
     Ok(longest.as_secs_f64() * 1e3)
 }
