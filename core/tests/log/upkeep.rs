@@ -306,7 +306,9 @@ fn an_append_waits_for_only_one_of_the_segments_that_another_thread_seals() -> R
     // The fourth full segment makes this append wait, while the sync is sealing the first.
     let (log, (send, appended)) = (scene.log.clone(), channel());
     scene.before("is removed", "40.store", move || {
-        thread::spawn(move || send.send(log.append("new")));
+        let appender = log.clone();
+        thread::spawn(move || send.send(appender.append("new")));
+        wait_until(|| log.segments().len() == 45);
         thread::sleep(Duration::from_millis(50));
     });
     scene.during((Log::sync, "sync", "41.store"), || appended.recv().unwrap())?;
