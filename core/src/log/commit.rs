@@ -168,16 +168,27 @@ impl<B: Backend> Commit<B> {
 /// A guard that grants the exclusive right to sync, seal and truncate. The thread that holds it is the leader.
 pub(super) struct Leading<'a, B: Backend> {
     shared: &'a Shared<B>,
+    /// Whether the lead was taken by a destructor during a panic. That panic interrupts none of the leader's work.
+    was_panicking: bool,
 }
 
 impl<B: Backend> Drop for Leading<'_, B> {
     fn drop(&mut self) {
-        self.shared.poison_if_panicking("syncing");
+        if !self.was_panicking {
+            self.shared.poison_if_panicking("syncing");
+        }
         self.shared.commit.lead_no_more(|_| ());
     }
 }
 
-impl<B: Backend> Leading<'_, B> {
+impl<'a, B: Backend> Leading<'a, B> {
+    fn new(shared: &'a Shared<B>) -> Self {
+        Self {
+            shared,
+            was_panicking: cfg!(not(target_family = "wasm")) && std::thread::panicking(),
+        }
+    }
+
     /// Runs `leave` on the state and releases leadership, both under one lock.
     fn end<T>(self, leave: impl FnOnce(&mut State) -> T) -> T {
         let commit = &self.shared.commit;
@@ -242,7 +253,7 @@ impl<B: Backend> Shared<B> {
         self.commit.lead(&mut state);
         let gathering = state.gathering;
         drop(state);
-        let leading = Leading { shared: self };
+        let leading = Leading::new(self);
         let gathering = gathering.wait_for_more(&self.commit.arrived);
         let synced = leading.sync();
         let (reader, end) = self.poison_if_failed(synced)?;
@@ -262,7 +273,7 @@ impl<B: Backend> Shared<B> {
     /// Blocks until the calling thread becomes the leader.
     pub(super) fn lead(&self) -> Leading<'_, B> {
         self.commit.lead(&mut self.wait_for_leader(&|| true));
-        Leading { shared: self }
+        Leading::new(self)
     }
 
     /// Waits while another thread leads and `is_needed` returns `true`. No new sync begins meanwhile.
@@ -287,7 +298,7 @@ impl<B: Backend> Shared<B> {
         }
         self.commit.lead(&mut state);
         drop(state);
-        Leading { shared: self }.seal_all_but(count - 1)
+        Leading::new(self).seal_all_but(count - 1)
     }
 
     /// Waits until every record is on stable storage.

@@ -104,3 +104,39 @@ fn a_panic_while_syncing_poisons() -> Result<()> {
     log.append("goes on")?;
     Ok(())
 }
+
+#[test]
+fn a_destructor_may_change_the_log_during_another_panic() -> Result<()> {
+    type Change = fn(&Log<MemoryBackend>) -> Result<()>;
+    struct Guard<'a>(&'a Log<MemoryBackend>, Change, &'a mut Result<()>);
+    impl Drop for Guard<'_> {
+        fn drop(&mut self) {
+            *self.2 = (self.1)(self.0);
+        }
+    }
+    let changes: [Change; 8] = [
+        |log| log.ship_with(|_, _| Ok(())).map(drop),
+        |log| log.truncate_before(Offset(2)),
+        |log| log.truncate_after(Offset(0)),
+        |log| log.redact(Offset(1)).map(drop),
+        |log| log.append("last words").map(drop),
+        |log| log.verify().map(drop),
+        |log| log.clone().close(),
+        Log::reset,
+    ];
+    for change in changes {
+        let log = Log::open_on(MemoryBackend::new(), Options::new().segment_bytes_max(100))?;
+        for _ in 0..3 {
+            log.append(&[7; 60])?;
+        }
+        let mut changed = Err(Error::Closed);
+        let unrelated = catch_unwind(AssertUnwindSafe(|| {
+            let _guard = Guard(&log, change, &mut changed);
+            panic!("this panic is part of the test");
+        }));
+        assert!(unrelated.is_err());
+        changed?;
+        log.close()?;
+    }
+    Ok(())
+}

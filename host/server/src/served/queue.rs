@@ -156,7 +156,8 @@ impl<J> Queue<J> {
                 }
             }
         }
-        let _working = Working(self);
+        // A panic that is already under way does not interrupt this batch.
+        let _working = (!std::thread::panicking()).then(|| Working(self));
         let waiting = self.take_waiting();
         let (began, count) = (Instant::now(), waiting.len());
         if count > 0 {
