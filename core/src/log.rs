@@ -736,6 +736,8 @@ impl<B: Backend> Log<B> {
     /// Closes the log, for all its clones. When this returns, every record is on stable storage, and the next open needs
     /// no scan. [Subscriptions](Subscription) end after they have returned the remaining records.
     ///
+    /// Shipping ends after the delivery under way, for which the call does not wait.
+    ///
     /// The call waits for a running removal, compaction or redaction. Other clones can still read, but their changes fail with
     /// [`Error::Closed`]. To close a log that you have only a reference or an `Arc` to, call `Log::clone(&log).close()`.
     ///
@@ -891,13 +893,18 @@ impl<B: Backend> Shared<B> {
         let leading = self.lead();
         let mut writer = self.writer_anyway();
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let _outbox = self.outbox();
+        let mut outbox = self.outbox();
         // Set `closed` while holding `leading`, `writer` and `opened`. A read that rebuilds an index file holds one of
         // these locks and checks `closed` first, so no read changes a file after the log is closed.
         let opened = self.opened.hold();
         let was_closed = self.closed.swap(true, Release);
         drop(opened);
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let stored =
+            (outbox.as_mut().filter(|_| !was_closed)).map_or(Ok(()), |it| self.store_cursor(it));
         let done = (!was_closed).then(|| last(&leading, &mut writer));
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let done = done.map(|done| done.and(stored));
         self.backend.release();
         self.subscribers.wake_anyway();
         done

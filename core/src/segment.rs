@@ -13,8 +13,6 @@ mod segment_files;
 
 use std::{ops::Range, sync::Arc};
 
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub(crate) use self::files::{CUT_SUFFIX, index_name, remove_file};
 pub(crate) use self::{
     batch::Batch,
     cut_copy::CutCopy,
@@ -25,6 +23,11 @@ pub(crate) use self::{
     open::{Opened, Place},
     rewrite::{RecordFilter, Removed, Rewritten, make_of_gap, set_aside},
     segment_files::SegmentFiles,
+};
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub(crate) use self::{
+    cut_copy::probe_space,
+    files::{CUT_SUFFIX, index_name, remove_file},
 };
 pub(crate) use drafts::Draft;
 pub use drafts::Drafts;
@@ -348,12 +351,17 @@ impl<B: Backend> Segment<B> {
     /// written until [`Segment::prepare_again`]. Returns `false` and changes nothing if there are no such zeros, or if
     /// frames are written through the file's mapped memory.
     pub(crate) fn give_back_prepared(&mut self) -> Result<bool, BoxedError> {
-        if self.writer.is_mapped() || !self.reader.has_prepared_space()? {
+        if self.is_mapped() || !self.reader.has_prepared_space()? {
             return Ok(false);
         }
         self.write_out()?;
         self.reader.give_back_prepared()?;
         Ok(true)
+    }
+
+    /// Returns whether frames are written through the file's mapped memory.
+    pub(crate) fn is_mapped(&self) -> bool {
+        self.writer.is_mapped()
     }
 
     /// Resumes preallocation after the last frame, if it was stopped.

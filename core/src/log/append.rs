@@ -49,6 +49,11 @@ pub(super) struct Writer<B: Backend> {
     producers: Option<Box<Producers>>,
     /// How many times records were removed from the end of the log.
     removals: u64,
+    /// The position up to which the active store may grow before the disk's free space is checked again.
+    pub(super) space_to: u64,
+    /// Whether the last check found space; `false` before the first.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(super) had_space: bool,
 }
 
 impl<B: Backend> Writer<B> {
@@ -59,6 +64,9 @@ impl<B: Backend> Writer<B> {
             unsynced_since: None,
             producers: None,
             removals: 0,
+            space_to: 0,
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            had_space: false,
         }
     }
 
@@ -68,6 +76,13 @@ impl<B: Backend> Writer<B> {
 
     pub(super) fn into_active(self) -> Segment<B> {
         self.active
+    }
+
+    /// Returns whether `bytes` bytes may be appended without checking the free space. A browser never checks it.
+    #[inline]
+    pub(super) fn has_space_for(&self, bytes: u64) -> bool {
+        cfg!(target_os = "unknown")
+            || self.active.store_bytes().saturating_add(bytes) <= self.space_to
     }
 
     /// Returns whether frames may be copied into the mapped file.
@@ -116,6 +131,7 @@ impl<B: Backend> Writer<B> {
 
     /// Replaces the active segment and returns the old one.
     pub(super) fn replace(&mut self, active: Segment<B>) -> Segment<B> {
+        self.space_to = 0;
         std::mem::replace(&mut self.active, active)
     }
 }
@@ -232,7 +248,9 @@ impl<B: Backend> Shared<B> {
         if records.is_empty() {
             return Ok(Some((writer, batch.first..batch.first, 0)));
         }
-        if !writer.active.has_room_for(batch.records(), batch.bytes_max) {
+        if !writer.active.has_room_for(batch.records(), batch.bytes_max)
+            || !writer.has_space_for(batch.bytes_max)
+        {
             let Some(with_room) = self.with_room(writer, batch.records(), batch.bytes())? else {
                 return Ok(None);
             };
@@ -301,6 +319,11 @@ impl<B: Backend> Shared<B> {
         bytes: u64,
     ) -> Result<Option<MutexGuard<'a, Writer<B>>>, BoxedError> {
         self.check_fits_index(records)?;
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        match self.with_space(writer, records, bytes)? {
+            Some(with_space) => writer = with_space,
+            None => return Ok(None),
+        }
         let active = &writer.active;
         if active.has_room_for(records, bytes) || active.next_offset() == active.base() {
             return Ok(Some(writer));

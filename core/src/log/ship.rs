@@ -2,10 +2,11 @@
 
 mod destination;
 mod outbox;
+mod space;
 
 use std::{
-    slice,
     sync::{MutexGuard, PoisonError, atomic::Ordering::Acquire},
+    time::Duration,
 };
 
 pub use self::destination::{Delivery, Destination, Receipt, Shipment, SourceId};
@@ -16,6 +17,8 @@ use crate::{Backend, Error, Offset, Record, Result, error::BoxedError};
 /// A shipment ends with the batch that reaches one of these limits. The cursor is stored after each shipment.
 const SHIPMENT_BYTES: usize = 256 << 10;
 const SHIPMENT_RECORDS: usize = 1024;
+/// Within a shipment, [`Log::ship_with`] stores the cursor after this time.
+const UNSTORED_TIME_MAX: Duration = Duration::from_secs(1);
 
 impl<B: Backend> Log<B> {
     /// Delivers the records that were not delivered yet to another log, once and in order, with their keys, headers,
@@ -26,6 +29,10 @@ impl<B: Backend> Log<B> {
     /// keeps a durable cursor in the log's directory, and removes the full segments that lie below the cursor. A log
     /// has one cursor, so it serves one destination. Other threads can append meanwhile.
     ///
+    /// No [`Shipment`] begins after the log was closed, or with a record that was removed. Neither a close nor a removal
+    /// waits for the shipment under way. When disk space runs out, delivered records are removed even if their segment
+    /// is not full.
+    ///
     /// After an error or a crash, call it again. The destination recognizes a record by its offset and a random
     /// [`SourceId`]. So it takes no record twice, and takes new records whose offsets it has seen before, as after a
     /// truncation, a restore, or in a new directory. If the destination is a `Log`, it must still
@@ -34,7 +41,8 @@ impl<B: Backend> Log<B> {
     /// # Errors
     ///
     /// The destination's errors, and those of [`Log::sync`] and [`Log::read`]. A damaged record stops every call, until
-    /// the log is repaired. These two are returned once, and the next call continues:
+    /// the log is repaired. So does a disk without space for the cursor, until some is freed. [`Error::Closed`] if the log
+    /// is closed meanwhile. These two are returned once, and the next call continues:
     ///
     /// * [`Error::DestinationLost`]: the destination no longer has the last record that it acknowledged. A call without
     ///   new records checks this too.
@@ -58,7 +66,12 @@ impl<B: Backend> Log<B> {
         loop {
             let (pending, after) = (shipping.next()?, shipping.receipt());
             let shipment = match (&pending, after) {
-                (Some(Pending { source, batches }), _) => Shipment::new(*source, batches, after),
+                (
+                    Some(Pending {
+                        source, batches, ..
+                    }),
+                    _,
+                ) => Shipment::new(*source, batches, after),
                 (None, Some(last)) if !is_confirmed => Shipment::new(last.source, &[], after),
                 (None, _) => return Ok(shipping.end()?),
             };
@@ -66,18 +79,25 @@ impl<B: Backend> Log<B> {
                 return Err(shipping.rewind()?.into());
             };
             is_confirmed = true;
-            let receipt = Receipt::new(shipment.source, last);
-            shipping.delivered(shipment.source, shipment.batches, Some(receipt))?;
+            if let Some(Pending {
+                source, batches, ..
+            }) = pending
+            {
+                let receipt = Receipt::new(source, last);
+                shipping.delivered(source, batches.into_iter().flatten(), Some(receipt));
+                shipping.store()?;
+            }
         }
     }
 
     /// Like [`Log::ship_to`], but calls `deliver` with a key and each record, in order. Returns the number of calls.
     ///
-    /// Each record is delivered at least once. After a crash, about a thousand records may come again, each with the
-    /// same key as before. No other record of any log ever has that key, so use it as an idempotency key. It has at
-    /// most 53 ASCII characters.
+    /// Each record is delivered at least once. After [`Log::close`], only the delivery under way comes again; after a
+    /// crash, also those of about the second before it. A record always has the same key. No other record of any log
+    /// ever has that key, so use it as an idempotency key. It has at most 53 ASCII characters.
     ///
-    /// `deliver` may append to this log, but must not ship it.
+    /// Just before each delivery, the call checks that the log is open and still has the record. `deliver` may change or
+    /// close this log, but must not ship it.
     ///
     /// # Errors
     ///
@@ -98,18 +118,42 @@ impl<B: Backend> Log<B> {
         mut deliver: impl FnMut(&str, &Record) -> Result<(), E>,
     ) -> Result<u64, E> {
         let mut shipping = Shipping::begin(self)?;
-        while let Some(Pending { source, batches }) = shipping.next()? {
-            let mut delivered = Vec::new();
-            let outcome: Result<(), E> = batches.into_iter().flatten().try_for_each(|record| {
-                deliver(&format!("{source}-{}", record.offset()), &record)?;
-                delivered.push(record);
-                Ok(())
-            });
-            let stored = shipping.delivered(source, slice::from_ref(&delivered), None);
+        while let Some(pending) = shipping.next()? {
+            let outcome = shipping.deliver_each(pending, &mut deliver);
+            let stored = shipping.store();
             outcome?;
             stored?;
         }
         Ok(shipping.end()?)
+    }
+
+    /// Returns how many records wait to be shipped: all, if the log was never shipped. Reads no records, so the offsets
+    /// of a [gap](crate::Gap) count too, until shipping has passed them. Does not wait for a delivery. A read-only log
+    /// counts from the writer's stored cursor to its own [`Log::next_offset`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`] if the cursor cannot be read, or is damaged.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, Options};
+    /// # let outbox = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// # let orders = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// outbox.append_batch(["2 apples", "3 pears"])?;
+    /// assert_eq!(outbox.undelivered()?, 2);
+    /// outbox.ship_to(&orders)?;
+    /// assert_eq!(outbox.undelivered()?, 0);
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn undelivered(&self) -> Result<u64> {
+        let (shared, lowest) = (&self.shared, self.lowest_offset());
+        let cursor = match &*shared.outbox() {
+            Some(outbox) => outbox.cursor(),
+            None => Outbox::cursor_in(&shared.backend)?.unwrap_or(lowest),
+        };
+        Ok(self.next_offset().0.saturating_sub(cursor.max(lowest).0))
     }
 }
 
@@ -126,6 +170,8 @@ struct Shipping<'a, B: Backend> {
 struct Pending {
     source: SourceId,
     batches: Vec<Vec<Record>>,
+    /// [`Outbox::removals`] before the batches were read.
+    removals: u64,
 }
 
 impl<'a, B: Backend> Shipping<'a, B> {
@@ -133,9 +179,26 @@ impl<'a, B: Backend> Shipping<'a, B> {
         let shared = &log.shared;
         let turn = shared.shipping.lock();
         let turn = turn.unwrap_or_else(PoisonError::into_inner);
+        let is_mapped = shared.writer()?.active().is_mapped();
+        // A sync frees prepared space by itself, unless that space is mapped.
+        if is_mapped && shared.is_disk_full() {
+            shared.free_prepared()?;
+        }
         // Ship only durable records. Otherwise a crash could give their offsets to others.
         log.sync()?;
-        shared.change_outbox(|_| ())?;
+        let is_first = shared.outbox().is_none();
+        match shared.change_outbox(|_| ()) {
+            Err(e) if e.is_for_want_of_space() => {
+                // Report the cursor's error if this frees nothing.
+                let _ = shared.free_prepared().and(shared.remove_delivered(true));
+                shared.change_outbox(|_| ())?;
+            }
+            stored => stored?,
+        }
+        if is_first {
+            // Have the next append check the free space by the rules for an outbox.
+            shared.writer()?.space_to = 0;
+        }
         Ok(Self {
             log,
             _turn: turn,
@@ -151,7 +214,9 @@ impl<'a, B: Backend> Shipping<'a, B> {
     fn next(&self) -> Result<Option<Pending>> {
         let (log, shared) = (self.log, &self.log.shared);
         loop {
-            let (source, offsets) = shared.change_outbox(|it| it.undelivered())?;
+            let ((source, offsets), removals) =
+                shared.change_outbox(|it| (it.undelivered(), it.removals))?;
+            let lowest = log.lowest_offset();
             let readable = log.durable_offset().min(log.next_offset());
             let end = offsets.end.min(self.end).min(readable);
             if offsets.start >= end {
@@ -160,14 +225,20 @@ impl<'a, B: Backend> Shipping<'a, B> {
             let read = whole_batches(log, offsets.start, end);
             // Wait for a running truncation. If there was one, the records may belong to another source.
             drop(shared.writer()?);
-            if shared.change_outbox(|it| it.undelivered())? != (source, offsets) {
+            if !self.still_has(offsets.start.max(lowest), removals)? {
                 continue;
             }
             match read {
                 Ok(batches) if batches.is_empty() => {
                     shared.change_outbox(|it| it.advance(source, end))?;
                 }
-                Ok(batches) => return Ok(Some(Pending { source, batches })),
+                Ok(batches) => {
+                    return Ok(Some(Pending {
+                        source,
+                        batches,
+                        removals,
+                    }));
+                }
                 Err(e @ Error::OffsetOutOfRange { lowest, .. }) => {
                     shared.change_outbox(|it| it.skip_to(lowest))?;
                     return Err(e);
@@ -177,22 +248,61 @@ impl<'a, B: Backend> Shipping<'a, B> {
         }
     }
 
-    /// Moves the cursor past these records.
+    /// Returns whether the records from `from` on are as they were at this count of [`Outbox::removals`]. Fails if the
+    /// log is closed.
+    fn still_has(&self, from: Offset, removals: u64) -> Result<bool> {
+        let outbox = self.log.shared.outbox_if_open()?;
+        Ok(outbox.as_ref().is_some_and(|it| it.removals == removals)
+            && from >= self.log.lowest_offset())
+    }
+
+    /// Delivers records one by one, until they must be read again after a removal.
+    fn deliver_each<E: From<Error>>(
+        &mut self,
+        pending: Pending,
+        deliver: &mut impl FnMut(&str, &Record) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (shared, source) = (&self.log.shared, pending.source);
+        let mut stored_at = shared.now();
+        for record in pending.batches.into_iter().flatten() {
+            let key = format!("{source}-{}", record.offset());
+            if !self.still_has(record.offset(), pending.removals)? {
+                break;
+            }
+            deliver(&key, &record)?;
+            self.delivered(source, [record], None);
+            let unstored = shared
+                .now()
+                .zip(stored_at)
+                .map(|(now, at)| now.abs_diff(at));
+            if unstored.is_none_or(|it| it >= UNSTORED_TIME_MAX) {
+                self.store()?;
+                stored_at = shared.now();
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the cursor past these records, in memory. Drops them, because they pin their segment's disk space.
     fn delivered(
         &mut self,
         source: SourceId,
-        batches: &[Vec<Record>],
+        records: impl IntoIterator<Item = Record>,
         receipt: Option<Receipt>,
-    ) -> Result<()> {
-        let Some(last) = batches.iter().flatten().next_back() else {
-            return Ok(());
-        };
-        self.records += batches.iter().map(|it| it.len() as u64).sum::<u64>();
-        self.log.shared.change_outbox(|outbox| {
-            outbox.advance(source, last.offset().next());
+    ) {
+        if let Some(outbox) = &mut *self.log.shared.outbox() {
+            for record in records {
+                outbox.advance(source, record.offset().next());
+                self.records += 1;
+            }
             outbox.receipt = receipt;
-        })?;
-        Ok(self.log.shared.remove_delivered()?)
+        }
+    }
+
+    /// Makes the cursor durable, and removes delivered records.
+    fn store(&self) -> Result<()> {
+        self.log.shared.change_outbox(|_| ())?;
+        Ok(self.log.shared.trim_delivered()?)
     }
 
     /// Moves the cursor back as far as possible. Returns the error that reports it.
@@ -204,7 +314,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
 
     /// Returns the number of delivered records.
     fn end(self) -> Result<u64> {
-        self.log.shared.remove_delivered()?;
+        self.log.shared.trim_delivered()?;
         Ok(self.records)
     }
 }
@@ -256,13 +366,19 @@ impl<B: Backend> Shared<B> {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the outbox, which is created at first, and makes the change durable.
-    fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> Result<T, BoxedError> {
-        let mut outbox = self.outbox();
+    /// Locks the outbox. Fails if the log is closed or poisoned.
+    fn outbox_if_open(&self) -> Result<MutexGuard<'_, Option<Outbox>>, BoxedError> {
+        let outbox = self.outbox();
         if self.closed.load(Acquire) {
             return Err(Error::Closed.into());
         }
         self.check_poisoned()?;
+        Ok(outbox)
+    }
+
+    /// Changes the outbox, which is created at first, and makes the change durable.
+    fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> Result<T, BoxedError> {
+        let mut outbox = self.outbox_if_open()?;
         let outbox = match &mut *outbox {
             Some(outbox) => outbox,
             none => {
@@ -288,26 +404,28 @@ impl<B: Backend> Shared<B> {
     pub(super) fn open_outbox(&self) -> Result<(), BoxedError> {
         *self.outbox() = Outbox::load(&self.backend)?;
         match self.renew_source(self.segments.load().next_offset()) {
-            // The log must open on a full disk. The new source is then stored before anything is shipped.
+            // The log must open on a full disk. The new source is then stored before anything is appended or shipped.
             Err(e) if e.is_for_want_of_space() => Ok(()),
             renewed => renewed,
         }
     }
 
-    /// Removes the full segments below the cursor.
-    fn remove_delivered(&self) -> Result<(), BoxedError> {
-        let below = || {
-            let list = self.segments.load();
-            let cursor = self.outbox().as_ref()?.cursor();
-            let first_end = list.entries().first()?.next?;
-            (first_end <= cursor).then(|| cursor.min(list.active().base))
-        };
-        if below().is_none() {
+    /// Makes a running shipment read its records again.
+    pub(super) fn count_rewrite(&self) {
+        if let Some(outbox) = &mut *self.outbox() {
+            outbox.removals += 1;
+        }
+    }
+
+    /// Stores the progress of an interrupted shipment when the log is closed, even if it is poisoned.
+    pub(super) fn store_cursor(&self, outbox: &mut Outbox) -> Result<(), BoxedError> {
+        if outbox.stored_cursor() == outbox.cursor() {
             return Ok(());
         }
-        let removing = self.removing();
-        below().map_or(Ok(()), |below| {
-            self.remove_segments_before(&removing, below)
-        })
+        // The cursor says nothing about other files that have taken the log's place.
+        if let Some(active) = &*self.segments.load().active().reading() {
+            active.check_in_place()?;
+        }
+        outbox.store(&self.backend)
     }
 }

@@ -34,16 +34,12 @@ impl<'a, B: Backend> CutCopy<'a, B> {
             base,
             store_bytes,
         };
-        let mut spare = SequentialWriter::new(backend, &copy.spare_name())?;
-        for _ in 0..spare_bytes.div_ceil(ZEROS.len() as u64) {
-            spare.put(&ZEROS)?;
-        }
-        spare.flush()?;
+        write_spare(backend, base, spare_bytes)?;
         Ok(Some(copy))
     }
 
     pub(crate) fn free_spare(&self) -> Result<(), BoxedError> {
-        remove_file(self.backend, &self.spare_name())
+        remove_file(self.backend, &spare_name(self.base))
     }
 
     /// Returns whether this copy is what a cut of the segment `base` to `store_bytes` bytes leaves.
@@ -60,10 +56,6 @@ impl<'a, B: Backend> CutCopy<'a, B> {
     fn copy_name(&self) -> String {
         store_name(self.base) + CUT_SUFFIX
     }
-
-    fn spare_name(&self) -> String {
-        index_name(self.base) + CUT_SUFFIX
-    }
 }
 
 impl<B: Backend> Drop for CutCopy<'_, B> {
@@ -71,4 +63,39 @@ impl<B: Backend> Drop for CutCopy<'_, B> {
         // Ignore errors: the next open removes leftover files.
         let _ = remove_file(self.backend, &self.copy_name()).and(self.free_spare());
     }
+}
+
+/// Fails if the disk has no space for a temporary file of `bytes` bytes, and then for an empty one. Ignores all
+/// other failures.
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub(crate) fn probe_space<B: Backend>(
+    backend: &B,
+    base: Offset,
+    bytes: u64,
+) -> std::io::Result<()> {
+    let empty = store_name(base) + CUT_SUFFIX;
+    let written = write_spare(backend, base, bytes)
+        .and_then(|()| SequentialWriter::new(backend, &empty).map(drop));
+    // Ignore errors: the next open removes leftover files.
+    let _ = remove_file(backend, &spare_name(base)).and(remove_file(backend, &empty));
+    match written
+        .err()
+        .filter(|e| e.is_for_want_of_space())
+        .map(Error::from)
+    {
+        Some(Error::Io { source, .. }) => Err(source),
+        _ => Ok(()),
+    }
+}
+
+fn write_spare<B: Backend>(backend: &B, base: Offset, bytes: u64) -> Result<(), BoxedError> {
+    let mut spare = SequentialWriter::new(backend, &spare_name(base))?;
+    for _ in 0..bytes.div_ceil(ZEROS.len() as u64) {
+        spare.put(&ZEROS)?;
+    }
+    spare.flush()
+}
+
+fn spare_name(base: Offset) -> String {
+    index_name(base) + CUT_SUFFIX
 }

@@ -1,18 +1,108 @@
 //! An outbox takes events, is shipped, trimmed, cut, restored and made anew, and is stopped at every operation of its
 //! own disk and of the destination's. Afterwards it takes more events and is shipped again. No event may arrive twice or
 //! out of order, and each must arrive unless it was removed on purpose, or was not durable.
+//!
+//! The outbox is also closed during deliveries. Every other one has a disk that is smaller than a segment.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    cell::Cell,
+    collections::{BTreeSet, HashMap},
+    io,
+};
 
 use fastrand::Rng;
-use proglog::{Durability, Error, Fault, FaultBackend, Log, Offset, Options, Result};
+use proglog::{
+    Access, Backend, BackendFile, Delivery, Destination, Durability, Error, Fault, FaultBackend,
+    FaultFile, Log, Offset, Options, Result, Shipment,
+};
 
 const STEPS: usize = 14;
+/// Space for the cursor, the margin that appends leave, and ten events.
+const SMALL_DISK_BYTES: u64 = 104 << 10;
 const FAULTS: [Fault; 3] = [Fault::Half, Fault::Error, Fault::Full];
 
 fn open(disk: &FaultBackend) -> Result<Log<FaultBackend>> {
     let options = Options::new().segment_bytes_max(300);
     Log::open_on(disk.clone(), options.durability(Durability::Buffered))
+}
+
+/// A disk that holds this many bytes.
+#[derive(Clone, Debug)]
+struct Limited(FaultBackend, u64);
+
+#[derive(Debug)]
+struct LimitedFile(FaultFile, Limited);
+
+impl Backend for Limited {
+    type File = LimitedFile;
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.list()
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<LimitedFile> {
+        Ok(LimitedFile(self.0.open(name, access)?, self.clone()))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        self.0.sync_directory()
+    }
+
+    fn available_bytes(&self) -> io::Result<Option<u64>> {
+        let bytes_of = |name: &String| self.0.open(name, Access::Read)?.len();
+        let used: io::Result<u64> = self.list()?.iter().map(bytes_of).sum();
+        Ok(Some(self.1.saturating_sub(used?)))
+    }
+}
+
+impl BackendFile for LimitedFile {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.0.read_at(buffer, position)
+    }
+
+    fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
+        let more = (position + bytes.len() as u64).saturating_sub(self.len()?);
+        if Some(more) > self.1.available_bytes()? {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.0.write_at(bytes, position)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_len(bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+}
+
+/// A destination that calls a function during each delivery.
+struct Watched<'a>(Log<FaultBackend>, &'a dyn Fn() -> Result<()>);
+
+impl Destination for Watched<'_> {
+    type Error = Error;
+
+    fn deliver(&self, shipment: &Shipment<'_>) -> Result<Delivery> {
+        let delivery = self.0.deliver(shipment)?;
+        (self.1)().map(|()| delivery)
+    }
 }
 
 /// The two disks, and what the program knows. An event is a number, which rises with each.
@@ -28,26 +118,69 @@ struct World {
     keys: Option<HashMap<u64, String>>,
     /// Whether the outbox was ever shipped, and so has an identity that a backup can keep.
     is_shipped: bool,
+    is_small: bool,
 }
 
 impl World {
-    fn take(&mut self, outbox: &Log<FaultBackend>, count: u64, how: Durability) -> Result<()> {
+    fn open(&self) -> Result<Log<Limited>> {
+        let (options, bytes) = match self.is_small {
+            true => (Options::new(), SMALL_DISK_BYTES),
+            false => (Options::new().segment_bytes_max(300), u64::MAX),
+        };
+        Log::open_on(
+            Limited(self.outbox.clone(), bytes),
+            options.durability(Durability::Buffered),
+        )
+    }
+
+    fn take(&mut self, outbox: &Log<Limited>, count: u64, how: Durability) -> Result<()> {
         let events = self.taken..self.taken + count;
         self.taken = events.end;
-        let values = Vec::from_iter(events.clone().map(|it| format!("{it:060}")));
-        outbox.append_batch_with(&values, how)?;
+        let digits = if self.is_small { 6000 } else { 60 };
+        let values = Vec::from_iter(events.clone().map(|it| format!("{it:0digits$}")));
+        match outbox.append_batch_with(&values, how) {
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+                self.ship(outbox)?;
+                outbox.append_batch_with(&values, how)?
+            }
+            appended => appended?,
+        };
         self.owed
             .extend(events.filter(|_| how == Durability::Synced));
         Ok(())
     }
 
-    fn ship(&mut self, outbox: &Log<FaultBackend>) -> Result<()> {
+    fn ship(&mut self, outbox: &Log<Limited>) -> Result<()> {
+        self.ship_and(outbox, &|| Ok(()))
+    }
+
+    /// Closes the outbox during a delivery, or after the last one, and opens it again.
+    fn ship_and_close(&mut self, outbox: Log<Limited>, delivery: u64) -> Result<Log<Limited>> {
+        let (waiting, begun) = (outbox.undelivered()?, Cell::new(0));
+        let shipped = self.ship_and(&outbox, &|| {
+            let n = begun.replace(begun.get() + 1);
+            assert!(n <= delivery, "a delivery after the close");
+            if n == delivery {
+                outbox.clone().close()?;
+            }
+            Ok(())
+        });
+        if !matches!(shipped, Err(Error::Closed)) {
+            shipped?;
+        }
+        outbox.close()?;
+        let outbox = self.open()?;
+        assert!(outbox.undelivered()? <= waiting.saturating_sub(delivery));
+        Ok(outbox)
+    }
+
+    fn ship_and(&mut self, outbox: &Log<Limited>, during: &dyn Fn() -> Result<()>) -> Result<()> {
         match &mut self.keys {
-            None => outbox.ship_to(&open(&self.orders)?)?,
+            None => outbox.ship_to(&Watched(open(&self.orders)?, during))?,
             Some(keys) => outbox.ship_with(|key, record| {
                 let event = event_in(record.value());
                 assert_eq!(keys.entry(event).or_insert_with(|| key.into()), key);
-                Ok::<_, Error>(())
+                during()
             })?,
         };
         self.is_shipped = true;
@@ -75,9 +208,9 @@ impl World {
     /// Runs a workload until its first error. Only the first outbox's disk can fail.
     fn run(&mut self, seed: u64) -> Result<()> {
         let mut random = Rng::with_seed(seed);
-        let mut outbox = open(&self.outbox)?;
+        let mut outbox = self.open()?;
         for _ in 0..STEPS {
-            match random.u8(..10) {
+            match random.u8(..12) {
                 0..3 => self.take(&outbox, random.u64(1..4), Durability::Synced)?,
                 3 => self.take(&outbox, 1, Durability::Buffered)?,
                 4..7 => self.ship(&outbox)?,
@@ -86,7 +219,7 @@ impl World {
                     if self.is_shipped {
                         self.backup = self.outbox.killed();
                     }
-                    outbox = open(&self.outbox)?;
+                    outbox = self.open()?;
                 }
                 8 => {
                     let Some(last) = outbox.scan(..).rev().nth(1).transpose()? else {
@@ -95,6 +228,7 @@ impl World {
                     self.give_up(|it| it > event_in(last.value()));
                     outbox.truncate_after(last.offset())?;
                 }
+                9..11 => outbox = self.ship_and_close(outbox, random.u64(..3))?,
                 _ => {
                     self.give_up(|_| true);
                     outbox.reset()?;
@@ -132,11 +266,11 @@ impl World {
     }
 
     fn check(&mut self, how: &str) {
-        // Take more events than were ever shipped from one offset on, in an opening that ships nothing.
-        let outbox = open(&self.outbox).unwrap();
+        // Take more events than were ever shipped from one offset on, in an opening that ships only if it is full.
+        let outbox = self.open().unwrap();
         self.take(&outbox, 4, Durability::Synced).unwrap();
         outbox.close().unwrap();
-        let outbox = open(&self.outbox).unwrap();
+        let outbox = self.open().unwrap();
         let before = self.arrived();
         self.ship(&outbox).unwrap();
         let arrived = self.arrived();
@@ -156,7 +290,10 @@ impl World {
             // A restore can bring back events that a cut had removed, so only the new ones need be in order.
             None => assert!(arrived[before.len()..].is_sorted(), "{how}: {arrived:?}"),
         }
-        assert_eq!(outbox.segments().len(), 1, "{how}: delivered segments stay");
+        assert!(
+            self.is_small || outbox.segments().len() == 1,
+            "{how}: delivered segments stay"
+        );
     }
 }
 
@@ -174,6 +311,7 @@ pub(crate) fn search(seed: u64) -> u64 {
         owed: BTreeSet::new(),
         keys: seed.is_multiple_of(3).then(HashMap::new),
         is_shipped: false,
+        is_small: seed.is_multiple_of(2),
     };
     let mut whole = new();
     whole.run(seed).unwrap();

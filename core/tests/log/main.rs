@@ -10,6 +10,7 @@ mod debug;
 mod drafts;
 mod examples;
 mod failing;
+mod full_outbox;
 mod gap_damage;
 mod gap_frames;
 mod gaps;

@@ -3,13 +3,20 @@
 use std::{
     collections::BTreeSet,
     io,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Barrier,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
+    time::Duration,
 };
 
 use proglog::{
-    Backend, Durability, Error, Header, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Backend, Compaction, Durability, Error, Fault, FaultBackend, Header, Log, MemoryBackend,
+    NewRecord, Offset, Options, Result, Retention,
 };
+
+use super::hooked::{Hooked, Moment};
 
 type MemoryLog = Log<MemoryBackend>;
 const FILE: &str = "proglog.outbox";
@@ -134,8 +141,8 @@ fn a_cut_during_a_delivery_loses_no_new_event() -> Result<()> {
             Ok::<_, Error>(())
         })?;
     }
-    assert_eq!(Vec::from_iter(got.iter().map(|it| it.1)), b"abcxyz");
-    assert_eq!(BTreeSet::from_iter(got.iter().map(|it| &it.0)).len(), 6);
+    assert_eq!(Vec::from_iter(got.iter().map(|it| it.1)), b"axyz");
+    assert_eq!(BTreeSet::from_iter(got.iter().map(|it| &it.0)).len(), 4);
     Ok(())
 }
 
@@ -313,5 +320,145 @@ fn a_snapshot_keeps_the_cursor_and_removing_the_log_removes_it() -> Result<()> {
     restored.append("d")?;
     restored.ship_to(&orders)?;
     assert_eq!(values(&orders), ["a", "b", "c", "d"]);
+    Ok(())
+}
+
+/// Ships the log, and calls `during` in each delivery. Returns the delivered offsets, and the result.
+fn ship<B: Backend>(log: &Log<B>, mut during: impl FnMut(u64)) -> (Vec<u64>, Result<u64>) {
+    let mut got = Vec::new();
+    let shipped = log.ship_with(|_, record| {
+        got.push(record.offset().0);
+        during(record.offset().0);
+        Ok(())
+    });
+    (got, shipped)
+}
+
+#[test]
+fn a_close_does_not_wait_for_the_delivery_under_way_and_repeats_only_that() -> Result<()> {
+    for is_inside in [false, true] {
+        let (files, meet) = (MemoryBackend::new(), Barrier::new(2));
+        let outbox = open(&files);
+        outbox.append_batch(["mail"; 5])?;
+        let close_if = |closes: bool| {
+            meet.wait();
+            let closed = closes.then(|| outbox.clone().close());
+            meet.wait();
+            closed.transpose().unwrap();
+        };
+        let (got, shipped) = thread::scope(|scope| {
+            scope.spawn(|| close_if(!is_inside));
+            ship(&outbox, |n| {
+                if n == 2 {
+                    close_if(is_inside);
+                }
+            })
+        });
+        assert!(matches!(shipped, Err(Error::Closed)), "{shipped:?}");
+        assert_eq!(got, [0, 1, 2]);
+        assert_eq!(ship(&open(&files), drop).0, [2, 3, 4]);
+    }
+    Ok(())
+}
+
+#[test]
+fn closing_a_poisoned_outbox_keeps_its_progress() -> Result<()> {
+    let disk = FaultBackend::new();
+    let outbox = Log::open_on(disk.clone(), Options::new())?;
+    outbox.append_batch(["mail"; 4])?;
+    outbox.ship_with(|_, _| Err(Error::Closed)).unwrap_err();
+    outbox.append("mail")?;
+    let (got, _) = ship(&outbox, |n| {
+        if n == 2 {
+            disk.fail(disk.operations(), Fault::Error);
+            outbox.append("lost").unwrap_err();
+        }
+    });
+    assert_eq!(got, [0, 1, 2]);
+    outbox.close().unwrap_err();
+    assert_eq!(ship(&Log::open_on(disk, Options::new())?, drop).0, [3, 4]);
+    Ok(())
+}
+
+#[test]
+fn a_crash_does_not_repeat_a_slow_delivery_and_fast_ones_share_a_sync() -> Result<()> {
+    let (disk, mut left) = (FaultBackend::new(), FaultBackend::new());
+    let outbox = Log::open_on(disk.clone(), Options::new())?;
+    outbox.append_batch(["mail"; 1000])?;
+    ship(&outbox, |n| match n {
+        5 => thread::sleep(Duration::from_secs(1)),
+        6 => left = disk.power_cut(0),
+        _ => {}
+    })
+    .1?;
+    assert_eq!(Log::open_on(left, Options::new())?.undelivered()?, 994);
+    assert!(disk.operations() < 200, "{}", disk.operations());
+    Ok(())
+}
+
+#[test]
+fn no_delivery_begins_after_its_record_was_removed() -> Result<()> {
+    let removals: [fn(&MemoryLog) -> Result<()>; 6] = [
+        |log| log.redact(Offset(1)).map(drop),
+        |log| log.truncate_after(Offset(2)),
+        |log| log.truncate_before(Offset(4)),
+        |log| log.enforce_retention_with(&Retention::new().bytes_max(2000), None),
+        |log| log.compact(&Compaction::new()).map(drop),
+        Log::reset,
+    ];
+    for remove in removals {
+        let (outbox, mut kept) = (new(), vec![0]);
+        for _ in 0..8 {
+            outbox.append(NewRecord::new(&[7; 400]).key("k"))?;
+        }
+        let (mut got, _) = ship(&outbox, |n| {
+            if n == 0 {
+                remove(&outbox).unwrap();
+                kept.extend(outbox.scan(Offset(1)..).map(|it| it.unwrap().offset().0));
+            }
+        });
+        got.extend(ship(&outbox, drop).0);
+        assert!(kept.len() < 8);
+        assert_eq!((got, outbox.undelivered()?), (kept, 0));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_shipment_omits_a_record_that_was_redacted_while_it_was_read() -> Result<()> {
+    let (moment, orders) = (Moment::default(), new());
+    let reads = moment.clone();
+    let files = Hooked::new(MemoryBackend::new(), move |operation, name, _| {
+        if (operation, name) == ("read", "1.store") {
+            reads.pass();
+        }
+    });
+    let outbox = Log::open_on(files, Options::new().segment_bytes_max(100))?;
+    for event in ["a", "b", "c"] {
+        outbox.append(&event.repeat(60))?;
+    }
+    // Open the segments now, so that the hook runs without a lock.
+    let kept = values(&outbox).split_off(1);
+    let other = outbox.clone();
+    moment.set(0, move || assert!(other.redact(Offset(0)).is_ok()));
+    outbox.ship_to(&orders)?;
+    assert_eq!(values(&orders), kept);
+    Ok(())
+}
+
+#[test]
+fn the_writer_and_a_reader_count_the_waiting_events() -> Result<()> {
+    let files = MemoryBackend::new();
+    let outbox = open(&files);
+    let of_reader = || Log::open_read_only_on(files.clone(), Options::new())?.undelivered();
+    outbox.append_batch(["mail"; 3])?;
+    assert_eq!((outbox.undelivered()?, of_reader()?), (3, 3));
+    assert_eq!(files.get(FILE), None);
+    ship(&outbox, |n| {
+        assert_eq!(outbox.undelivered().unwrap(), 3 - n)
+    })
+    .1?;
+    outbox.append("mail")?;
+    assert_eq!((outbox.undelivered()?, of_reader()?), (1, 1));
     Ok(())
 }

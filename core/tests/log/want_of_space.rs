@@ -264,3 +264,19 @@ fn a_recovery_without_room_for_its_copy_leaves_no_part_of_it() {
     );
     assert_eq!(log.append("fits").unwrap(), Offset(1));
 }
+
+#[test]
+fn an_outbox_drains_a_disk_that_does_not_report_its_free_space() -> Result<()> {
+    let (disk, mut shipped) = (Small::new(200_000, 0), 0);
+    let ship = || open(&disk)?.ship_with(|_, _| Ok::<_, Error>(()));
+    ship()?;
+    for round in 1..4 {
+        let taken = fill(&open(&disk)?, &[7; 1000]);
+        shipped += ship()?;
+        assert!(
+            shipped == taken && taken > round * 150,
+            "{shipped} of {taken}"
+        );
+    }
+    Ok(())
+}

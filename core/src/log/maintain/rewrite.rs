@@ -71,6 +71,8 @@ impl<B: Backend> Shared<B> {
             }
             Ok(false)
         })?;
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        self.count_rewrite();
         if !replaced {
             written.discard(&self.backend);
             index_in_place?;

@@ -19,6 +19,7 @@ pub(in crate::log) const OUTBOX_FILE: &str = "proglog.outbox";
 
 /// The file has two slots, which are written in turn. So a torn write leaves the earlier state.
 const SLOT_BYTES: usize = 4096;
+pub(super) const OUTBOX_BYTES: u64 = 2 * SLOT_BYTES as u64;
 const CHECKSUM_BYTES: usize = 8;
 const HEAD_BYTES: usize = CHECKSUM_BYTES + 56;
 const SOURCE_BYTES: usize = 24;
@@ -37,6 +38,10 @@ pub(in crate::log) struct Outbox {
     writes: u64,
     /// The state in the newest slot, encoded.
     stored: Vec<u8>,
+    /// The cursor of the last successful write.
+    stored_cursor: Offset,
+    /// Counts the cuts and rewrites since opening. Each outdates the records that were read before it.
+    pub(super) removals: u64,
 }
 
 impl Outbox {
@@ -46,30 +51,44 @@ impl Outbox {
         lowest: Offset,
         clock: Clock,
     ) -> Result<Self, BoxedError> {
-        // The second slot is written only after the first was synced, so no crash leaves both invalid.
-        if read(backend)?.len() > SLOT_BYTES {
-            let advice = "it is damaged; remove it, and the records that the log still has are shipped again as new ones";
-            let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
-            return Err(failed("read", backend, damaged));
-        }
+        check_unused(backend, &read(backend)?)?;
         Ok(Self {
             sources: vec![(lowest, new_source(clock))],
             cursor: lowest,
             receipt: None,
             writes: 0,
+            stored_cursor: lowest,
+            removals: 0,
             stored: Vec::new(),
         })
     }
 
     /// Reads the newest valid state, if there is one.
     pub(super) fn load<B: Backend>(backend: &B) -> Result<Option<Self>, BoxedError> {
+        Ok(Self::newest(&read(backend)?))
+    }
+
+    /// Reads the stored cursor, or returns `None` if the log was never shipped.
+    pub(super) fn cursor_in<B: Backend>(backend: &B) -> Result<Option<Offset>, BoxedError> {
         let file = read(backend)?;
+        match Self::newest(&file) {
+            Some(outbox) => Ok(Some(outbox.cursor)),
+            None => check_unused(backend, &file).map(|()| None),
+        }
+    }
+
+    fn newest(file: &[u8]) -> Option<Self> {
         let states = file.chunks_exact(SLOT_BYTES).filter_map(Self::decode);
-        Ok(states.max_by_key(|it| it.writes))
+        states.max_by_key(|it| it.writes)
     }
 
     pub(super) fn cursor(&self) -> Offset {
         self.cursor
+    }
+
+    /// Returns the offset below which records count as delivered even after a crash.
+    pub(super) fn stored_cursor(&self) -> Offset {
+        self.stored_cursor.min(self.cursor)
     }
 
     pub(super) fn has(&self, source: SourceId) -> bool {
@@ -113,6 +132,7 @@ impl Outbox {
         held: Range<Offset>,
         clock: Clock,
     ) -> Result<(), BoxedError> {
+        self.removals += 1;
         let sources = &mut self.sources;
         self.cursor = self.cursor.min(held.end);
         sources.retain(|it| it.0 < held.end);
@@ -161,6 +181,7 @@ impl Outbox {
         }
         self.writes += 1;
         self.stored = state;
+        self.stored_cursor = self.cursor;
         Ok(())
     }
 
@@ -200,9 +221,22 @@ impl Outbox {
             cursor,
             receipt: (source != NO_SOURCE).then_some(Receipt { source, last }),
             writes,
+            stored_cursor: cursor,
+            removals: 0,
             stored: Vec::new(),
         })
     }
+}
+
+/// Fails if a file without a valid slot once had one.
+fn check_unused<B: Backend>(backend: &B, file: &[u8]) -> Result<(), BoxedError> {
+    // The second slot is written only after the first was synced, so no crash leaves both invalid.
+    if file.len() > SLOT_BYTES {
+        let advice = "it is damaged; remove it, and the records that the log still has are shipped again as new ones";
+        let damaged = io::Error::new(io::ErrorKind::InvalidData, advice);
+        return Err(failed("read", backend, damaged));
+    }
+    Ok(())
 }
 
 /// Returns the bytes of both slots, as far as the file has them.
@@ -229,5 +263,12 @@ fn new_source(clock: Clock) -> SourceId {
 }
 
 fn failed<B: Backend>(action: &'static str, backend: &B, e: io::Error) -> BoxedError {
+    let e = match e.kind() {
+        kind @ (io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            let advice = "no disk space for the outbox's cursor; free some, and ship again";
+            io::Error::new(kind, advice)
+        }
+        _ => e,
+    };
     Error::io(action, format!("{}/{OUTBOX_FILE}", backend.name()), e)
 }
