@@ -26,7 +26,7 @@ const _: () = assert!(ENTRY_BYTES == 12);
 pub(crate) const LONE_ENTRY_BYTES_MAX: u64 = 2 * ENTRY_BYTES;
 
 /// The file is extended by at least this many bytes at a time, unless it is expected to stay smaller.
-pub(crate) const PREPARED_BYTES_MIN: u64 = 64 << 10;
+pub(crate) const PREPARED_BYTES_MIN: u64 = 16 << 10;
 /// Maximum number of entries per write. Entries are written in bulk because the overhead of a call exceeds the cost of
 /// copying them.
 const ENTRIES_AT_A_TIME: usize = (64 << 10) / ENTRY;

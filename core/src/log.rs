@@ -131,6 +131,8 @@ struct Shared<B: Backend> {
     worker: Worker<B>,
     remover: Worker<B>,
     sealer: Worker<B>,
+    #[cfg(not(target_family = "wasm"))]
+    awaited: awaited::Awaited<B>,
     subscribers: Subscribers,
     /// Held while a thread rewrites segments, for example to compact them.
     compacting: Mutex<()>,
@@ -161,7 +163,8 @@ impl Log<FsBackend> {
     /// `proglog` start as soon as there is work for them: [awaited appends](Log::append_async), sealing full segments,
     /// preparing space (see [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records
     /// that are older than [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned,
-    /// as after a failed append.
+    /// as after a failed append. After five seconds without an append, the threads end, and the log frees its buffers and
+    /// most of the space that it has prepared by itself. An open log needs four file descriptors.
     ///
     /// A relative path is resolved once, so the process may change its working directory afterwards.
     ///
@@ -318,6 +321,8 @@ impl<B: Backend> Log<B> {
             worker: Worker::default(),
             remover: Worker::default(),
             sealer: Worker::default(),
+            #[cfg(not(target_family = "wasm"))]
+            awaited: awaited::Awaited::default(),
             subscribers: Subscribers::default(),
             compacting: Mutex::default(),
             removing: Mutex::default(),
@@ -561,6 +566,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn producer_last(&self, id: impl AsRef<[u8]>) -> Result<Option<ProducerLast>> {
+        self.shared.finish_awaited();
         Ok(self.shared.producer_last(id.as_ref())?)
     }
 
@@ -670,7 +676,7 @@ impl<B: Backend> Log<B> {
         self.shared.backend.limitations()
     }
 
-    /// Syncs the log. Returns once every record is on stable storage.
+    /// Syncs the log. Returns once every record is on stable storage, also those of earlier awaited appends.
     ///
     /// # Errors
     ///
@@ -690,6 +696,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.sync()?)
     }
 
@@ -938,6 +945,14 @@ impl<B: Backend> Shared<B> {
         let directory = self.backend.remove_directory();
         directory.map_err(|e| Error::io("remove directory", self.backend.name(), e))
     }
+}
+
+/// Without threads, there are no awaited appends.
+#[cfg(target_family = "wasm")]
+impl<B: Backend> Shared<B> {
+    fn append_awaited(&self) {}
+
+    fn finish_awaited(&self) {}
 }
 
 /// A browser's log is shipped by the npm package, which keeps its own sources.

@@ -364,9 +364,15 @@ impl<B: Backend> Segment<B> {
         self.writer.is_mapped()
     }
 
-    /// Resumes preallocation after the last frame, if it was stopped.
-    pub(crate) fn prepare_again(&mut self) -> Result<(), BoxedError> {
-        self.writer.prepare_again(&self.reader.store)
+    /// See [`StoreWriter::prepare_again`].
+    pub(crate) fn prepare_again(&mut self, bytes: u64) -> Result<(), BoxedError> {
+        self.writer.prepare_again(&self.reader.store, bytes)
+    }
+
+    /// See [`StoreWriter::shrink`].
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn shrink(&mut self) -> Result<(), BoxedError> {
+        self.writer.shrink(&self.reader.store)
     }
 
     /// Syncs the segment and cuts off everything after its last frame and its last entry. The segment then opens

@@ -12,7 +12,7 @@ use std::{
 
 use super::{
     Segment, SegmentFiles, Shared,
-    producers::{Admitted, ProducerBatch, Producers},
+    producers::{Admitted, BATCHES_MAX, ProducerBatch, Producers},
 };
 use crate::{AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset, error::BoxedError};
 
@@ -109,13 +109,6 @@ impl<B: Backend> Writer<B> {
         }
     }
 
-    /// Remembers a producer's batch that was appended at offset `first`. Does nothing for records without a producer.
-    fn note(&mut self, numbered: Option<&ProducerBatch>, first: Offset) {
-        if let (Some(numbered), Some(producers)) = (numbered, &mut self.producers) {
-            producers.note(numbered, first);
-        }
-    }
-
     /// Replaces the active segment after records were removed from the end. Forgets the producers' last records,
     /// which may be among the removed ones.
     pub(super) fn replace_after_removal(&mut self, active: Segment<B>) {
@@ -170,6 +163,7 @@ impl<B: Backend> Shared<B> {
         {
             return self.append_if_admitted(records, options);
         }
+        self.append_awaited();
         let durability = options.durability.unwrap_or(self.options.durability);
         loop {
             let writer = self.writer()?;
@@ -197,6 +191,18 @@ impl<B: Backend> Shared<B> {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Unsynced<B>, BoxedError> {
+        self.append_awaited();
+        self.append_at_once(records, options, BATCHES_MAX)
+    }
+
+    /// Like [`Shared::append_unsynced`], but overtakes awaited appends. Remembers up to `batches_max` batches of the
+    /// producer.
+    pub(super) fn append_at_once(
+        self: &Arc<Self>,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+        batches_max: usize,
+    ) -> Result<Unsynced<B>, BoxedError> {
         let numbered = ProducerBatch::of(records.iter().map(|record| record.producer))?;
         let durability = options.durability.unwrap_or(self.options.durability);
         let (offsets, segment) = loop {
@@ -206,7 +212,9 @@ impl<B: Backend> Shared<B> {
             };
             let appended = self.append_by(writer, records, durability)?;
             if let Some((mut writer, offsets, bytes)) = appended {
-                writer.note(numbered.as_ref(), offsets.start);
+                if let (Some(numbered), Some(producers)) = (&numbered, writer.producers()) {
+                    producers.note_among(batches_max, numbered, offsets.start);
+                }
                 if durability != Durability::Synced {
                     break (
                         self.wait_for_durability(writer, offsets, bytes, durability)?,
@@ -272,6 +280,7 @@ impl<B: Backend> Shared<B> {
     ) -> Result<Option<Range<Offset>>, BoxedError> {
         let durability = options.durability.unwrap_or(self.options.durability);
         let bytes = drafts.len() as u64;
+        self.append_awaited();
         loop {
             let writer = self.writer()?;
             let next = writer.active.next_offset();
@@ -361,11 +370,6 @@ impl<B: Backend> Shared<B> {
             return Ok(offsets);
         }
         segment.publish(offsets.end);
-        if let Some((start, bytes)) = writer.active.take_wanted() {
-            let segment = Arc::clone(writer.active.reader());
-            // Have the worker map the next part of the file. Without a worker, it is mapped when it is needed.
-            self.wake_worker(|wanted| wanted.map = Some((segment, start, bytes)));
-        }
         if let Some(interval) = self.options.sync_interval
             && self.sync_due(&mut writer, interval)
         {
@@ -381,10 +385,15 @@ impl<B: Backend> Shared<B> {
     }
 
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
-    fn count_appended(&self, writer: &mut Writer<B>, end: Offset, bytes: u64) {
+    fn count_appended(self: &Arc<Self>, writer: &mut Writer<B>, end: Offset, bytes: u64) {
         self.commit.appended(end);
         if let Some(unsynced) = &mut writer.unsynced_bytes {
             *unsynced += bytes;
+        }
+        if let Some((start, bytes)) = writer.active.take_wanted() {
+            let segment = Arc::clone(writer.active.reader());
+            // Have the worker map the next part of the file. Without a worker, it is mapped when it is needed.
+            self.wake_worker(|wanted| wanted.map = Some((segment, start, bytes)));
         }
     }
 

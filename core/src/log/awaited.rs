@@ -1,27 +1,39 @@
 //! Appends that async code can await. They wait in a queue for the sealer thread, which appends them in order and then
-//! syncs once for all.
+//! syncs once for all. Any other call that changes the log first does that work itself, so it overtakes none of them.
 
 use std::{
-    fmt,
+    cell::Cell,
+    fmt, mem,
     ops::Range,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
     task::{Context, Poll, Waker},
 };
 
-use super::{Log, Shared};
-use crate::{AppendOptions, Backend, Error, Header, NewRecord, Offset, Result};
+use super::{Log, Shared, append::Unsynced, producers::AWAITED_BATCHES_MAX};
+use crate::{
+    AppendOptions, Backend, Error, Header, NewRecord, Offset, Result, error::BoxedError,
+    format::frame_bytes_max,
+};
 
 impl<B: Backend> Log<B> {
     /// Appends a record like [`Log::append`], but returns a future instead of blocking. It works with any runtime.
     ///
     /// The call copies the record, and passes it to a background thread of the log. That thread appends the records in
-    /// the order of the calls, and shares one sync among all that wait. A later [`Log::append`] or [`Log::sync`] does
-    /// not wait for them, but [`Log::close`] does.
+    /// the order of the calls, and shares one sync among all that wait. Every later call that changes or syncs the log
+    /// takes effect after them.
     ///
     /// **Dropping the future does not cancel the append.** You only do not learn its result. To retry after a timeout,
-    /// give the record a [producer](NewRecord::producer). The copies take memory until they are appended, so limit how
-    /// many appends are under way.
+    /// give the record a [producer](NewRecord::producer). The log remembers a producer's last 1,024 awaited appends, but
+    /// only the last 16 after it was reopened, or records were removed from its end.
+    ///
+    /// The copies take memory until their appends end. [`Log::queued_bytes`] shows how to limit that.
     ///
     /// A log from [`Log::open_on`] has no threads. There the call itself appends, and blocks.
     ///
@@ -82,6 +94,28 @@ impl<B: Backend> Log<B> {
             output: |offsets| offsets,
         }
     }
+
+    /// Returns about how many bytes of memory the [awaited appends](Log::append_async) that have not ended take, also
+    /// those whose futures were dropped. Takes no lock.
+    ///
+    /// To bound the queue, refuse work above a limit, or wait. An empty batch ends after all earlier appends:
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # use proglog::{AppendOptions, Log, Options};
+    /// # let log = Log::open(directory.path(), Options::new())?;
+    /// # futures_lite::future::block_on(async {
+    /// while log.queued_bytes() > 16 << 20 {
+    ///     log.append_batch_async::<&str>([], AppendOptions::new()).await?;
+    /// }
+    /// log.append_async("paid").await
+    /// # })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn queued_bytes(&self) -> u64 {
+        self.shared.awaited.bytes.load(Acquire)
+    }
 }
 
 /// The future of [`Log::append_async`] and [`Log::append_batch_async`]. It borrows neither the log nor the records.
@@ -95,7 +129,7 @@ impl<T> Future for Appending<T> {
     type Output = Result<T>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
-        let mut progress = self.outcome.lock();
+        let mut progress = lock(&self.outcome);
         match progress.result.take() {
             Some(result) => Poll::Ready(result.map(self.output)),
             None => {
@@ -113,8 +147,7 @@ impl<T> fmt::Debug for Appending<T> {
 }
 
 /// Passes the result of an append to its future.
-#[derive(Default)]
-struct Outcome(Mutex<Progress>);
+type Outcome = Mutex<Progress>;
 
 #[derive(Default)]
 struct Progress {
@@ -122,14 +155,82 @@ struct Progress {
     waker: Option<Waker>,
 }
 
-impl Outcome {
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The awaited appends that have not ended. Its locks are taken in the order of the fields.
+pub(super) struct Awaited<B: Backend> {
+    /// Held by the thread that syncs for the appends that it has taken from `appended`.
+    finishing: Mutex<()>,
+    /// Locked by the thread that carries out the appends of `queued`.
+    appended: Mutex<Vec<(Queued, Appended<B>)>>,
+    queued: Mutex<Vec<Queued>>,
+    /// The memory of all these appends. It is 0 only if there is no append.
+    bytes: AtomicU64,
+}
+
+type Appended<B> = Result<Unsynced<B>, BoxedError>;
+
+impl<B: Backend> Default for Awaited<B> {
+    fn default() -> Self {
+        Self {
+            finishing: Mutex::default(),
+            appended: Mutex::default(),
+            queued: Mutex::default(),
+            bytes: AtomicU64::new(0),
+        }
+    }
+}
+
+impl<B: Backend> fmt::Debug for Awaited<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Awaited").finish_non_exhaustive()
+    }
+}
+
+impl<B: Backend> Awaited<B> {
+    fn push(&self, append: Queued) {
+        self.bytes.fetch_add(append.bytes(), Relaxed);
+        lock(&self.queued).push(append);
+    }
+
+    /// Fails all appends, after a panic.
+    pub(super) fn abandon(&self) {
+        let mut appended = lock(&self.appended);
+        let _dropped = (
+            mem::take(&mut *appended),
+            mem::take(&mut *lock(&self.queued)),
+        );
+        drop(appended);
+    }
+}
+
+/// Marks a thread that holds the locks of an [`Awaited`]. It may wake a subscription, whose waker may close the log.
+struct Busy;
+
+thread_local! {
+    static IS_BUSY: Cell<bool> = const { Cell::new(false) };
+}
+
+impl Busy {
+    /// Returns `None` if the thread is marked already.
+    fn begin() -> Option<Self> {
+        if IS_BUSY.replace(true) {
+            return None;
+        }
+        Some(Self)
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        IS_BUSY.set(false);
     }
 }
 
 /// An append in the queue.
-pub(super) struct Queued {
+struct Queued {
     records: Vec<OwnedRecord>,
     options: AppendOptions,
     /// `None` once the future has its result.
@@ -137,9 +238,23 @@ pub(super) struct Queued {
 }
 
 impl Queued {
+    fn new(records: &[NewRecord<'_>], options: AppendOptions, outcome: &Arc<Outcome>) -> Self {
+        Self {
+            records: records.iter().map(OwnedRecord::of).collect(),
+            options,
+            outcome: Some(Arc::clone(outcome)),
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        let of_record =
+            |it: &OwnedRecord| size_of::<OwnedRecord>() as u64 + frame_bytes_max(&it.borrowed());
+        size_of::<(Self, Outcome)>() as u64 + self.records.iter().map(of_record).sum::<u64>()
+    }
+
     fn complete(&mut self, result: Result<Range<Offset>>) {
         let waker = self.outcome.take().and_then(|outcome| {
-            let mut progress = outcome.lock();
+            let mut progress = lock(&outcome);
             progress.result = Some(result);
             progress.waker.take()
         });
@@ -162,32 +277,71 @@ impl<B: Backend> Shared<B> {
     /// Gives an append to the sealer thread. Appends at once if no such thread can be started.
     fn queue(self: &Arc<Self>, records: &[NewRecord<'_>], options: AppendOptions) -> Arc<Outcome> {
         let outcome = Arc::<Outcome>::default();
-        let mut append = Some(Queued {
-            records: records.iter().map(OwnedRecord::of).collect(),
-            options,
-            outcome: Some(Arc::clone(&outcome)),
-        });
-        self.wake_sealer(|wanted| wanted.appends.extend(append.take()));
-        match append {
-            // The log is closing. Appending here would overtake the appends that the sealer still has.
-            Some(mut append) if self.sealer.is_stopped() => {
-                let poison = self.check_poisoned().err();
-                append.complete(Err(poison.map_or(Error::Closed, Error::from)));
+        let mut append = Some(Queued::new(records, options, &outcome));
+        self.wake_sealer(|wanted| {
+            wanted.append = true;
+            if let Some(append) = append.take() {
+                self.awaited.push(append);
             }
-            append => self.append_queued(Vec::from_iter(append)),
+        });
+        if let Some(mut append) = append {
+            let appended = if self.sealer.is_stopped() {
+                self.check_poisoned().and(Err(Error::Closed.into()))
+            } else {
+                self.append_awaited();
+                self.append_copy(&append)
+                    .and_then(|it| self.finish_append(it))
+            };
+            append.complete(appended.map_err(Error::from));
         }
         outcome
     }
 
-    /// Appends in order, syncs once, and completes the futures.
-    pub(super) fn append_queued(self: &Arc<Self>, appends: Vec<Queued>) {
-        let unsynced = Vec::from_iter(appends.iter().map(|append| {
-            let records = Vec::from_iter(append.records.iter().map(OwnedRecord::borrowed));
-            self.append_unsynced(&records, append.options)
+    /// Carries out the awaited appends so far, but leaves their sync to the sealer. Call it without any lock of the log.
+    #[inline(always)]
+    pub(super) fn append_awaited(self: &Arc<Self>) {
+        if self.awaited.bytes.load(Acquire) != 0 {
+            self.append_queued();
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn append_queued(self: &Arc<Self>) {
+        let Some(_busy) = Busy::begin() else { return };
+        let mut appended = lock(&self.awaited.appended);
+        let queued = mem::take(&mut *lock(&self.awaited.queued));
+        appended.extend(queued.into_iter().map(|append| {
+            let unsynced = self.append_copy(&append);
+            (append, unsynced)
         }));
-        for (mut append, unsynced) in appends.into_iter().zip(unsynced) {
-            let appended = unsynced.and_then(|it| self.finish_append(it));
-            append.complete(appended.map_err(Error::from));
+    }
+
+    fn append_copy(self: &Arc<Self>, append: &Queued) -> Appended<B> {
+        let records = Vec::from_iter(append.records.iter().map(OwnedRecord::borrowed));
+        self.append_at_once(&records, append.options, AWAITED_BATCHES_MAX)
+    }
+
+    /// Carries out the awaited appends so far, syncs once for all, and completes their futures. Call it without any
+    /// lock of the log.
+    pub(super) fn finish_awaited(self: &Arc<Self>) {
+        if self.awaited.bytes.load(Acquire) == 0 {
+            return;
+        }
+        self.append_queued();
+        let Some(busy) = Busy::begin() else { return };
+        let finishing = lock(&self.awaited.finishing);
+        let appended = mem::take(&mut *lock(&self.awaited.appended));
+        let finish = |(append, unsynced): (Queued, Appended<B>)| {
+            (append, unsynced.and_then(|it| self.finish_append(it)))
+        };
+        let finished = Vec::from_iter(appended.into_iter().map(finish));
+        let bytes = finished.iter().map(|(append, _)| append.bytes()).sum();
+        self.awaited.bytes.fetch_sub(bytes, Release);
+        // Unlock first, because a waker may call the log.
+        drop((finishing, busy));
+        for (mut append, result) in finished {
+            append.complete(result.map_err(Error::from));
         }
     }
 }
@@ -229,3 +383,6 @@ impl OwnedRecord {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -36,7 +36,7 @@ const PREPARED_PER_SYNCED: u64 = 8;
 /// Limits preallocation to this multiple of the bytes in the last sync. Writing the zeros delays syncs, so the limit
 /// keeps that delay proportional to their size.
 const SYNCS_PREPARED: u64 = 2048;
-/// After a sync of more than this many bytes, the worker preallocates only when the log is idle. Writing zeros between
+/// After a sync of more than this many bytes, the worker preallocates only when appends pause. Writing zeros between
 /// such large syncs would cost more time than it saves.
 const SYNCED_BYTES_MAX: u64 = 128 << 10;
 /// Without a worker, as in a browser, nothing is preallocated after a sync of more than this many bytes. Lower than
@@ -150,10 +150,15 @@ impl<B: Backend> Commit<B> {
         self.unsealed_count.load(Acquire)
     }
 
-    /// Returns how many bytes were synced since the log was opened.
+    /// Returns how many bytes were synced since the log was opened, or was last idle.
     #[cfg(not(target_family = "wasm"))]
     pub(super) fn synced_bytes(&self) -> u64 {
         self.lock().synced.bytes_in_all
+    }
+
+    #[cfg(not(target_family = "wasm"))]
+    pub(super) fn forget_synced_bytes(&self) {
+        self.lock().synced.bytes_in_all = 0;
     }
 
     fn lock_unsealed(&self) -> MutexGuard<'_, VecDeque<Unsealed<B>>> {

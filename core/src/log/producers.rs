@@ -26,7 +26,10 @@ const PRODUCERS_MAX: usize = 1024;
 /// If [`Producers::by_end`] has more entries than this, outdated ones are removed.
 const ENDS_MAX: usize = 4 * PRODUCERS_MAX;
 /// The number of batches that are remembered for each producer. A record that was appended alone counts as a batch.
-const BATCHES_MAX: usize = 16;
+pub(super) const BATCHES_MAX: usize = 16;
+/// The same for awaited appends, of which one producer can have many under way.
+#[cfg(not(target_family = "wasm"))]
+pub(super) const AWAITED_BATCHES_MAX: usize = 1024;
 /// The number of bytes that are read at a time while searching the log for producers.
 const READ_BYTES: usize = 256 << 10;
 
@@ -183,10 +186,11 @@ impl Producers {
             _ => return Known::New,
         };
         // The records may have been appended as one batch, or as several batches directly after each other.
-        for (at, first) in appended.iter().enumerate() {
-            let mut whole = *first;
-            let mut later = appended.range(at + 1..);
-            while whole.sequences != sequences
+        let mut later = appended
+            .iter()
+            .skip_while(|it| it.sequences.first < sequences.first);
+        if let Some(mut whole) = later.next().copied() {
+            while whole.sequences.last < sequences.last
                 && let Some(next) = later.next()
                 && next.first == whole.end()
             {
@@ -212,7 +216,17 @@ impl Producers {
     }
 
     /// Remembers the log's newest batch, which starts at offset `first`.
-    pub(super) fn note(&mut self, numbered: &ProducerBatch, first: Offset) {
+    fn note(&mut self, numbered: &ProducerBatch, first: Offset) {
+        self.note_among(BATCHES_MAX, numbered, first);
+    }
+
+    /// Like [`Producers::note`]. Forgets the producer's oldest batch if it has `batches_max` or more.
+    pub(super) fn note_among(
+        &mut self,
+        batches_max: usize,
+        numbered: &ProducerBatch,
+        first: Offset,
+    ) {
         let ProducerBatch { id, sequences } = *numbered;
         let new = Appended { sequences, first };
         let appended = self.appended.entry(id).or_default();
@@ -223,7 +237,7 @@ impl Producers {
             // the producer's history.
             appended.clear();
         }
-        if appended.len() == BATCHES_MAX {
+        if appended.len() >= batches_max {
             appended.pop_front();
         }
         appended.push_back(new);

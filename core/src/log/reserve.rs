@@ -42,6 +42,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn reserve(&self, bytes: u64) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.reserve(bytes)?)
     }
 }
@@ -79,7 +80,7 @@ impl<B: Backend> Shared<B> {
                 return Ok(());
             }
             let active = writer.active();
-            active.prepare_again()?;
+            active.prepare_again(bytes)?;
             (active.reader().clone(), active.store_bytes())
         };
         let to = end.saturating_add(bytes).min(self.end_of(&segment));

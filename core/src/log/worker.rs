@@ -1,7 +1,14 @@
-//! The background threads of a log, which do work that appends should not wait for. The worker prepares space, syncs
-//! when the sync interval is over, and wakes the remover for retention. The sealer seals full segments, and carries out
-//! awaited appends. It is a separate thread because its syncs would block the worker so long that appends would run out
-//! of mapped memory. Only logs in a directory have these threads, and each starts when it has something to do.
+//! The background threads of a log, which do work that appends should not wait for. Only logs in a directory have them,
+//! and each runs only while it has something to do.
+//!
+//! | thread | |
+//! |---|---|
+//! | worker | prepares and maps space, and syncs when the sync interval is over |
+//! | sealer | seals full segments, and carries out awaited appends. Its syncs would make appends run out of mapped memory if the worker did them |
+//! | remover | removes expired segments |
+
+#[cfg(not(target_family = "wasm"))]
+mod alarm;
 
 use std::{
     fmt,
@@ -20,12 +27,12 @@ use super::{SegmentFiles, Shared};
 use crate::Backend;
 #[cfg(not(target_family = "wasm"))]
 use {
-    super::{awaited::Queued, commit::UNSEALED_KEPT},
+    super::commit::UNSEALED_KEPT,
     crate::{FsBackend, Log, Offset},
     std::time::Instant,
 };
 
-/// The tasks of the worker, or of the sealer.
+/// The tasks of one thread.
 pub(super) struct Wanted<B: Backend> {
     pub(super) sync_new_files: bool,
     /// Whether to remove expired segments.
@@ -35,11 +42,29 @@ pub(super) struct Wanted<B: Backend> {
     /// The part of a store to map into memory.
     pub(super) map: Option<MapAhead<B>>,
     pub(super) sync_at: Option<Duration>,
-    /// Whether to preallocate space once the log is idle.
+    /// Whether to preallocate space once the appends pause.
     prepare_at_rest: bool,
+    /// Whether awaited appends were queued.
     #[cfg(not(target_family = "wasm"))]
-    pub(super) appends: Vec<Queued>,
+    pub(super) append: bool,
+    #[cfg(not(target_family = "wasm"))]
+    times: Times,
     stop: bool,
+    /// The thread that will do these tasks, if one is running.
+    thread: Option<JoinHandle<()>>,
+}
+
+/// The worker's schedule, which outlasts its thread. The times are those of [`Shared::now`].
+#[cfg(not(target_family = "wasm"))]
+#[derive(Default)]
+struct Times {
+    /// The time of the next search for expired segments.
+    look_at: Duration,
+    /// The log is idle if it still ends at `appended` at the time `idle_at`.
+    appended: u64,
+    idle_at: Duration,
+    /// Starts the thread again for its next timed task.
+    alarm: Option<alarm::Alarm>,
 }
 
 impl<B: Backend> Default for Wanted<B> {
@@ -52,8 +77,11 @@ impl<B: Backend> Default for Wanted<B> {
             sync_at: None,
             prepare_at_rest: false,
             #[cfg(not(target_family = "wasm"))]
-            appends: Vec::new(),
+            append: false,
+            #[cfg(not(target_family = "wasm"))]
+            times: Times::default(),
             stop: false,
+            thread: None,
         }
     }
 }
@@ -64,14 +92,13 @@ type MapAhead<B> = (Arc<SegmentFiles<<B as Backend>::File>>, u64, usize);
 /// Starts the thread of a log's worker.
 type Start<B> = fn(Arc<Shared<B>>) -> std::io::Result<JoinHandle<()>>;
 
-/// The worker of a log. It has no thread if the log cannot start one, or does not need one yet.
+/// The worker of a log. It has no thread if the log cannot start one, or does not need one now.
 pub(super) struct Worker<B: Backend> {
     start: OnceLock<Start<B>>,
     /// Whether the thread is running.
     employed: AtomicBool,
     /// Whether the thread is waiting for a pause in the appends.
     watches: AtomicBool,
-    thread: Mutex<Option<JoinHandle<()>>>,
     wanted: Mutex<Wanted<B>>,
     changed: Condvar,
 }
@@ -82,7 +109,6 @@ impl<B: Backend> Default for Worker<B> {
             start: OnceLock::new(),
             employed: false.into(),
             watches: false.into(),
-            thread: Mutex::default(),
             wanted: Mutex::default(),
             changed: Condvar::new(),
         }
@@ -112,18 +138,23 @@ impl<B: Backend> Worker<B> {
 
     /// Stops the thread, and waits until it has finished its current task.
     fn stop(&self) {
-        self.wanted().stop = true;
+        let mut wanted = self.wanted();
+        wanted.stop = true;
+        let thread = wanted.thread.take();
+        drop(wanted);
         self.changed.notify_all();
-        let thread = self
-            .thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
         // Waking a task can drop the log's last handle on this very thread.
         if let Some(thread) = thread.filter(|it| !is_current(it)) {
             // Ignore errors: a thread that panicked has already poisoned the log.
             let _ = thread.join();
         }
+        self.employed.store(false, Release);
+    }
+
+    /// Lets the calling thread go, which must then return. The next task starts another.
+    #[cfg(not(target_family = "wasm"))]
+    fn dismiss(&self, wanted: &mut Wanted<B>) {
+        wanted.thread = None;
         self.employed.store(false, Release);
     }
 
@@ -154,37 +185,27 @@ impl<B: Backend> Shared<B> {
         self.remover.stop();
         self.sealer.stop();
         // Appends are left only if this is the sealer's own thread.
-        #[cfg(not(target_family = "wasm"))]
-        {
-            let appends = std::mem::take(&mut self.sealer.wanted().appends);
-            self.append_queued(appends);
-        }
+        self.finish_awaited();
     }
 
     fn wake(self: &Arc<Self>, worker: &Worker<B>, want: impl FnOnce(&mut Wanted<B>)) -> bool {
-        if !worker.is_employed() && !self.start(worker) {
+        let Some(start) = worker.start.get() else {
             return false;
-        }
+        };
         let mut wanted = worker.wanted();
         if wanted.stop {
             return false;
         }
+        if wanted.thread.is_none() {
+            let Ok(thread) = start(Arc::clone(self)) else {
+                return false;
+            };
+            wanted.thread = Some(thread);
+            worker.employed.store(true, Release);
+        }
         want(&mut wanted);
         worker.changed.notify_all();
         true
-    }
-
-    fn start(self: &Arc<Self>, worker: &Worker<B>) -> bool {
-        let Some(start) = worker.start.get() else {
-            return false;
-        };
-        let mut thread = worker.thread.lock().unwrap_or_else(PoisonError::into_inner);
-        if thread.is_none() && !worker.wanted().stop {
-            // Ignore errors: without a thread, appends do the work.
-            *thread = start(Arc::clone(self)).ok();
-            worker.employed.store(thread.is_some(), Release);
-        }
-        thread.is_some()
     }
 
     /// Tells the worker to prepare space once no records have been appended for a while.
@@ -193,18 +214,19 @@ impl<B: Backend> Shared<B> {
             self.wake_worker(|wanted| wanted.prepare_at_rest = true);
         }
     }
+}
 
-    /// The worker thread's main loop: runs tasks until the worker is stopped.
-    #[cfg(not(target_family = "wasm"))]
+#[cfg(not(target_family = "wasm"))]
+impl Shared<FsBackend> {
+    /// The worker thread's main loop: runs tasks until the worker is stopped, or the log is idle.
     fn work(self: &Arc<Self>) {
         let worker = &self.worker;
         let _ended = Ending(self, worker);
         // The end of the log when the thread last checked for a pause in the appends; `None` if it is not waiting for
         // one.
         let mut watched: Option<Offset> = None;
-        // How often to search for expired segments, and the time of the next search.
         let look_every = self.options.retention.age_max.map(look_every);
-        let mut look_at = Duration::ZERO;
+        let mut has_shrunk = false;
         let mut wanted = worker.wanted();
         while !wanted.stop {
             let now = self.now().unwrap_or_default();
@@ -213,8 +235,12 @@ impl<B: Backend> Shared<B> {
                 wanted.sync_at = None;
             }
             let new_files = std::mem::take(&mut wanted.sync_new_files);
-            let looks = look_every.filter(|_| look_at <= now);
-            look_at = looks.map_or(look_at, |every| now + every);
+            let (times, appended) = (&mut wanted.times, self.appended().0);
+            let looks = look_every.filter(|_| times.look_at <= now);
+            times.look_at = looks.map_or(times.look_at, |every| now + every);
+            if times.appended != appended {
+                (times.appended, times.idle_at, has_shrunk) = (appended, now + IDLE, false);
+            }
             let retain = std::mem::take(&mut wanted.retain) || looks.is_some();
             let (prepare, map) = (wanted.prepare.take(), wanted.map.take());
             if std::mem::take(&mut wanted.prepare_at_rest) || prepare.is_some() {
@@ -227,7 +253,7 @@ impl<B: Backend> Shared<B> {
                 if new_files {
                     let _ = self.poison_if_failed(self.sync_new_files());
                 }
-                if let Some((segment, start, bytes)) = map {
+                if let Some((segment, start, bytes @ 1..)) = map {
                     segment.map_ahead(start, bytes);
                 }
                 if let Some((segment, to)) = prepare {
@@ -243,23 +269,32 @@ impl<B: Backend> Shared<B> {
                 wanted = worker.wanted();
                 continue;
             }
-            let due = [wanted.sync_at, look_every.map(|_| look_at)];
-            let until_due = due.into_iter().flatten().map(|at| at.saturating_sub(now));
-            let wait = until_due.chain(watched.map(|_| AT_REST)).min();
-            let timed_out = match wait {
-                Some(wait) => {
-                    let waited = worker.changed.wait_timeout(wanted, wait);
-                    let (woken, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-                    wanted = woken;
-                    waited.timed_out()
+            let due = [wanted.sync_at, look_every.map(|_| wanted.times.look_at)];
+            let until_due = due
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|at| at.saturating_sub(now));
+            if watched.is_none() && wanted.times.idle_at <= now {
+                if !std::mem::replace(&mut has_shrunk, true) {
+                    drop(wanted);
+                    self.shrink();
+                    wanted = worker.wanted();
+                    continue;
                 }
-                None => {
-                    let waited = worker.changed.wait(wanted);
-                    wanted = waited.unwrap_or_else(PoisonError::into_inner);
-                    false
+                wanted.times.alarm = until_due.and_then(|wait| alarm::Alarm::set(self, wait));
+                if until_due.is_none() || wanted.times.alarm.is_some() {
+                    return worker.dismiss(&mut wanted);
                 }
-            };
-            if timed_out && let Some(appended) = watched {
+            }
+            let wait = watched.map_or(IDLE_POLL, |_| AT_REST);
+            let wait = until_due.map_or(wait, |due| due.min(wait));
+            let (woken, waited) =
+                (worker.changed.wait_timeout(wanted, wait)).unwrap_or_else(PoisonError::into_inner);
+            wanted = woken;
+            if waited.timed_out()
+                && let Some(appended) = watched
+            {
                 drop(wanted);
                 let now = self.appended();
                 watched = (now != appended).then_some(now);
@@ -274,7 +309,6 @@ impl<B: Backend> Shared<B> {
 
     /// The sealer thread's main loop. Once a segment is full, seals it when appends pause, [`UNSEALED_KEPT`] segments
     /// have gathered, or [`UNSEALED_TIME_MAX`] is over. Sealing during a burst would slow the appends by a quarter.
-    #[cfg(not(target_family = "wasm"))]
     fn seal_and_append(self: &Arc<Self>) {
         let sealer = &self.sealer;
         let _ended = Ending(self, sealer);
@@ -282,23 +316,29 @@ impl<B: Backend> Shared<B> {
             None => self.commit.unsealed(),
             Some(_) => 0,
         };
-        let may_wait = |wanted: &Wanted<B>, full| {
-            !wanted.stop && wanted.appends.is_empty() && unsealed() < full
-        };
+        let may_wait =
+            |wanted: &Wanted<FsBackend>, full| !wanted.stop && !wanted.append && unsealed() < full;
         let mut full_since: Option<Instant> = None;
         loop {
             let (appended, wanted) = (self.appended(), sealer.wanted());
             let mut wanted = if full_since.is_none() {
-                let woken = sealer.changed.wait_while(wanted, |it| may_wait(it, 1));
-                woken.unwrap_or_else(PoisonError::into_inner)
+                let woken = sealer
+                    .changed
+                    .wait_timeout_while(wanted, IDLE, |it| may_wait(it, 1));
+                let (mut wanted, waited) = woken.unwrap_or_else(PoisonError::into_inner);
+                if waited.timed_out() {
+                    return sealer.dismiss(&mut wanted);
+                }
+                wanted
             } else {
                 let goes_on = |it: &mut _| may_wait(it, UNSEALED_KEPT);
                 let woken = sealer.changed.wait_timeout_while(wanted, AT_REST, goes_on);
                 woken.unwrap_or_else(PoisonError::into_inner).0
             };
-            let (appends, stop) = (std::mem::take(&mut wanted.appends), wanted.stop);
+            wanted.append = false;
+            let stop = wanted.stop;
             drop(wanted);
-            self.append_queued(appends);
+            self.finish_awaited();
             if stop {
                 return;
             }
@@ -314,8 +354,18 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Preallocates as many bytes as the log has synced since it was opened. Stops as soon as a record is appended.
-    #[cfg(not(target_family = "wasm"))]
+    /// Frees the memory and the disk space that an idle log holds for its next appends.
+    fn shrink(&self) {
+        self.commit.forget_synced_bytes();
+        if let Ok(mut writer) = self.writer()
+            && let Err(e) = writer.active().shrink()
+            && !e.left_all_as_it_was()
+        {
+            self.poison_with(e.to_string());
+        }
+    }
+
+    /// Preallocates as many bytes as the log has synced since it was last idle. Stops as soon as a record is appended.
     fn prepare_until_appended(&self, appended: Offset) {
         let ahead = self.commit.synced_bytes().min(self.backend.prepare_bytes());
         let (segment, end) = {
@@ -326,27 +376,19 @@ impl<B: Backend> Shared<B> {
         let at_rest = || self.appended() == appended && !self.worker.wanted().stop;
         let _ = self.prepare(&segment, end.saturating_add(ahead), at_rest);
     }
-}
 
-#[cfg(not(target_family = "wasm"))]
-impl Shared<FsBackend> {
     /// The remover thread's main loop. Retention can take minutes, for which the worker's syncs must not wait.
     fn retain(&self) {
         let remover = &self.remover;
         let _ended = Ending(self, remover);
         let mut wanted = remover.wanted();
-        loop {
-            while std::mem::take(&mut wanted.retain) {
-                drop(wanted);
-                // Ignore errors: the next search for expired segments tries again.
-                let _ = self.enforce_retention();
-                wanted = remover.wanted();
-            }
-            if wanted.stop {
-                return;
-            }
-            wanted = (remover.changed.wait(wanted)).unwrap_or_else(PoisonError::into_inner);
+        while std::mem::take(&mut wanted.retain) {
+            drop(wanted);
+            // Ignore errors: the next search for expired segments tries again.
+            let _ = self.enforce_retention();
+            wanted = remover.wanted();
         }
+        remover.dismiss(&mut wanted);
     }
 }
 
@@ -359,11 +401,11 @@ struct Ending<'a, B: Backend>(&'a Shared<B>, &'a Worker<B>);
 impl<B: Backend> Drop for Ending<'_, B> {
     fn drop(&mut self) {
         let Self(shared, worker) = self;
-        shared.poison_if_panicking("doing background work");
-        let mut wanted = worker.wanted();
-        wanted.stop = true;
-        let _appends = std::mem::take(&mut wanted.appends);
-        drop(wanted);
+        if std::thread::panicking() {
+            shared.poison_with("a thread panicked while doing background work".to_owned());
+            worker.wanted().stop = true;
+            shared.awaited.abandon();
+        }
     }
 }
 
@@ -378,7 +420,14 @@ fn look_every(age_max: Duration) -> Duration {
 #[cfg(not(target_family = "wasm"))]
 const UNSEALED_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// After this time without an append, the log counts as idle.
+/// After this time without an append, the log is idle, and its threads end.
+#[cfg(not(target_family = "wasm"))]
+const IDLE: Duration = Duration::from_secs(5);
+/// How often the worker checks for appends that have not woken it.
+#[cfg(not(target_family = "wasm"))]
+const IDLE_POLL: Duration = Duration::from_secs(1);
+
+/// After this time without an append, the appends have paused.
 #[cfg(not(target_family = "wasm"))]
 const AT_REST: Duration = Duration::from_millis(50);
 
@@ -399,7 +448,7 @@ impl Log<FsBackend> {
             .start
             .set(|shared| thread().spawn(move || shared.seal_and_append()));
         if self.shared.options.retention.age_max.is_some() {
-            self.shared.start(worker);
+            self.shared.wake_worker(|_| ());
         }
     }
 }

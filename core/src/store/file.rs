@@ -526,6 +526,20 @@ impl<F: BackendFile> StoreFile<F> {
         *prepared
     }
 
+    /// Frees the zeros from `end` on, and the memory that was mapped ahead. This needs no sync: after a crash, the file
+    /// may end in any number of zeros.
+    #[cfg(not(target_family = "wasm"))]
+    pub(super) fn cut_prepared(&self, end: u64) -> Result<(), BoxedError> {
+        let mut prepared = self.prepared();
+        self.take_next_tail();
+        if *prepared != u64::MAX && *prepared > end && self.file_bytes()? > end {
+            let cut = self.file().and_then(|file| file.set_len(end));
+            cut.map_err(|e| self.failed("truncate", e))?;
+            *prepared = end;
+        }
+        Ok(())
+    }
+
     /// Takes the memory that was mapped ahead, if any, and the position of its first byte.
     pub(super) fn take_next_tail(&self) -> Option<(u64, Tail)> {
         self.next_tail().take()

@@ -15,7 +15,8 @@ const BUFFER_BYTES_MAX: usize = 256 << 10;
 const OVERLAP_BYTES: usize = 4 << 10;
 /// Frames of at least this size are written directly, without the buffer.
 const LARGE_BYTES: usize = BUFFER_BYTES / 2;
-/// Smallest and largest part of the file that is mapped for writing, in bytes.
+/// Smallest and largest part of the file that is mapped for writing, in bytes. The first part has only `LARGE_BYTES`,
+/// because many logs never fill it.
 const MAPPED_BYTES: RangeInclusive<usize> = 256 << 10..=4 << 20;
 
 /// If a sync is expected, write-back is started in chunks of this size, so that it overlaps with the encoding.
@@ -35,8 +36,8 @@ pub(crate) struct StoreWriter {
     refused: bool,
     /// How many bytes to map next.
     mapped_bytes: usize,
-    /// Position at which the next mapping should start. `None` once `take_wanted` has returned it.
-    wanted: Option<u64>,
+    /// The next result of `take_wanted`.
+    wanted: Option<(u64, usize)>,
     /// An emptied buffer, kept for reuse.
     spare: Option<Tail>,
     end: u64,
@@ -45,6 +46,8 @@ pub(crate) struct StoreWriter {
     claimed: u64,
     /// Position up to which write-back was started ahead of a sync.
     begun: u64,
+    /// Position up to which the user has reserved space.
+    reserved: u64,
 }
 
 impl StoreWriter {
@@ -56,13 +59,14 @@ impl StoreWriter {
             tail_start: end,
             mapped: false,
             refused: false,
-            mapped_bytes: *MAPPED_BYTES.start(),
+            mapped_bytes: LARGE_BYTES,
             wanted: None,
             spare: None,
             end,
             written: end,
             claimed: 0,
             begun: 0,
+            reserved: 0,
         }
     }
 
@@ -112,12 +116,14 @@ impl StoreWriter {
         self.flush(store)?;
         self.begin_sync(store);
         if mapped && !self.refused {
+            let is_first = self.mapped_bytes == LARGE_BYTES;
             match self.map(store) {
                 Ok(Some(tail)) => {
                     // Make the next mapping overlap this one, because the writer may switch to it up to `BUFFER_BYTES`
                     // before the end.
                     let end = self.end - tail.filled() as u64 + tail.capacity() as u64;
-                    self.wanted = Some(end.saturating_sub(BUFFER_BYTES as u64));
+                    let start = end.saturating_sub(BUFFER_BYTES as u64);
+                    self.wanted = (!is_first).then_some((start, self.mapped_bytes));
                     self.use_tail(store, tail, true);
                     return Ok(());
                 }
@@ -181,7 +187,12 @@ impl StoreWriter {
     ) -> Result<Tail, BoxedError> {
         match self.spare.take() {
             Some(spare) if spare.capacity() == capacity => Ok(spare),
-            _ => Tail::heap(capacity).map_err(|e| store.failed("allocate memory for", e)),
+            _ => {
+                if self.tail.is_some() {
+                    self.wanted = Some((0, 0));
+                }
+                Tail::heap(capacity).map_err(|e| store.failed("allocate memory for", e))
+            }
         }
     }
 
@@ -205,7 +216,7 @@ impl StoreWriter {
             return Ok(Some(tail));
         }
         let bytes = self.mapped_bytes;
-        self.mapped_bytes = (bytes * 2).min(*MAPPED_BYTES.end());
+        self.mapped_bytes = (bytes * 2).clamp(*MAPPED_BYTES.start(), *MAPPED_BYTES.end());
         // Hold the lock while mapping. Otherwise another thread could write zeros further on and leave a hole in the
         // file before them, which mapping would not fill.
         let mut prepared = store.prepared();
@@ -233,10 +244,10 @@ impl StoreWriter {
     }
 
     /// Returns the position and the number of bytes that should be mapped ahead, if any. Each request is returned once.
+    /// A request for no bytes only starts the worker, which frees large buffers once the log is idle.
     #[inline]
     pub(crate) fn take_wanted(&mut self) -> Option<(u64, usize)> {
-        let start = self.wanted.take()?;
-        Some((start, self.mapped_bytes))
+        self.wanted.take()
     }
 
     /// Switches to a new buffer or mapping. All frames in the old one must already be in the file.
@@ -332,11 +343,30 @@ impl StoreWriter {
         self.mapped
     }
 
-    /// Resumes preallocation after the last frame, if it was stopped.
-    pub(crate) fn prepare_again<F: BackendFile>(
+    /// Flushes the frames, and frees the buffers, the mappings, and the zeros beyond the next `BUFFER_BYTES`, unless
+    /// those are reserved.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn shrink<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
     ) -> Result<(), BoxedError> {
+        self.flush(store)?;
+        store.publish_tail(None);
+        *self = Self {
+            refused: self.refused,
+            reserved: self.reserved,
+            ..Self::after(store)
+        };
+        store.cut_prepared(self.reserved.max(self.end + BUFFER_BYTES as u64))
+    }
+
+    /// Resumes preallocation after the last frame, if it was stopped. The next `bytes` bytes stay when the log is idle.
+    pub(crate) fn prepare_again<F: BackendFile>(
+        &mut self,
+        store: &StoreFile<F>,
+        bytes: u64,
+    ) -> Result<(), BoxedError> {
+        self.reserved = self.reserved.max(self.end.saturating_add(bytes));
         if store.prepare_again(self.end)? {
             // While preallocation was stopped, the writer's claim covered the whole file. Reset the claim.
             self.claimed = self.end;

@@ -75,6 +75,93 @@ fn dropped_futures_append_all_the_same_before_the_log_closes() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn no_call_overtakes_earlier_awaited_appends() -> Result<()> {
+    /// A call after 100 appends, and the next offset that it leaves.
+    type Case = (fn(&Log) -> Result<()>, u64);
+    let cases: [Case; 9] = [
+        (
+            |log| log.append("later").map(|it| assert_eq!(it.0, 100)),
+            101,
+        ),
+        (
+            |log| {
+                log.append_batch_with(["later"], Durability::Buffered)
+                    .map(|it| assert_eq!(it.start.0, 100))
+            },
+            101,
+        ),
+        (
+            |log| log.sync().map(|()| assert_eq!(log.durable_offset().0, 100)),
+            100,
+        ),
+        (
+            |log| {
+                log.producer_last("app")
+                    .map(|it| assert_eq!(it.unwrap().sequence, 99))
+            },
+            100,
+        ),
+        (|log| log.truncate_after(Offset(49)), 50),
+        (
+            |log| {
+                log.truncate_before(Offset(100))
+                    .map(|()| assert!(log.lowest_offset().0 > 0))
+            },
+            100,
+        ),
+        (|log| log.redact(Offset(99)).map(drop), 100),
+        (|log| log.skip_to(Offset(105)), 105),
+        (Log::reset, 0),
+    ];
+    for (call, next) in cases.repeat(3) {
+        let directory = tempdir().unwrap();
+        let log = Log::open(&directory, Options::new().segment_bytes_max(3000))?;
+        let append = |n| log.append_async(NewRecord::new("event").producer("app", n));
+        let appends = Vec::from_iter((0..100).map(append));
+        call(&log)?;
+        for (n, append) in (0..).zip(appends) {
+            assert_eq!(block_on(append)?, Offset(n));
+        }
+        assert_eq!((log.next_offset().0, log.queued_bytes()), (next, 0));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_thousand_appends_of_each_producer_can_be_retried() -> Result<()> {
+    let directory = tempdir().unwrap();
+    let log = Log::open(&directory, Options::new())?;
+    let append = |n: u64| {
+        let id = if n.is_multiple_of(2) { "even" } else { "odd" };
+        log.append_async(NewRecord::new("event").producer(id, n))
+    };
+    (0..2050).for_each(|n| drop(append(n)));
+    for (n, retry) in (2..).zip(Vec::from_iter((2..2050).map(append))) {
+        assert_eq!(block_on(retry)?, Offset(n));
+    }
+    let forgotten = block_on(append(0));
+    assert!(matches!(forgotten, Err(Error::SequenceConflict { .. })));
+    assert_eq!(log.next_offset(), Offset(2050));
+    Ok(())
+}
+
+#[test]
+fn the_queue_counts_appends_whose_futures_were_dropped() -> Result<()> {
+    static STALL: Mutex<()> = Mutex::new(());
+    let clock = proglog::Clock::custom(|| STALL.lock().map_or(0, |_| 1));
+    let directory = tempdir().unwrap();
+    let log = Log::open(&directory, Options::new().clock(clock))?;
+    let stall = STALL.lock().unwrap();
+    (0..100).for_each(|_| drop(log.append_async(&[1; 10_000])));
+    let queued = log.queued_bytes();
+    drop(stall);
+    assert!((1_000_000..1_100_000).contains(&queued), "{queued}");
+    block_on(log.append_batch_async::<&str>([], AppendOptions::new()))?;
+    assert_eq!((log.next_offset().0, log.queued_bytes()), (100, 0));
+    Ok(())
+}
+
 /// A task that owns a log, and ends when it is woken, as under an executor that is shutting down.
 struct Task(Mutex<Option<Log>>, mpsc::Sender<()>, bool);
 

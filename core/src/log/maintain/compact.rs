@@ -249,6 +249,7 @@ impl<B: Backend> Log<B> {
     #[doc(hidden)]
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
     pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
+        self.shared.finish_awaited();
         let shared = &self.shared;
         shared.check_writable()?;
         let (_compacting, cuts) = shared.begin_rewrites();

@@ -28,6 +28,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn append_frames(&self, frames: Frames) -> Result<()> {
+        self.shared.finish_awaited();
         self.shared.check_writable()?;
         let frames = frames.checked_from(self.next_offset())?;
         let mut rest = frames.as_slice();

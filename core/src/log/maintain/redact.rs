@@ -48,6 +48,7 @@ impl<B: Backend> Log<B> {
     #[doc(hidden)]
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
     pub async fn redact_in_steps(&self, offset: Offset) -> Result<bool> {
+        self.shared.finish_awaited();
         let shared = &self.shared;
         shared.check_writable()?;
         let (_compacting, cuts) = shared.begin_rewrites();
@@ -111,6 +112,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
+        self.shared.finish_awaited();
         let shared = &self.shared;
         shared.check_writable()?;
         if gaps.windows(2).any(|pair| pair[0].last >= pair[1].first) {

@@ -80,6 +80,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn enforce_retention(&self) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.enforce_retention()?)
     }
 
@@ -106,6 +107,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
+        self.shared.finish_awaited();
         let now_ms = now_ms.or_else(|| self.shared.options.clock.now_ms());
         let shared = &self.shared;
         Ok(shared.enforce_retention_at(&shared.removing(), retention, now_ms, usize::MAX)?)

@@ -67,6 +67,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.skip_to(next, cause)?)
     }
 }

@@ -44,6 +44,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn truncate_before(&self, offset: Offset) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.truncate_before(offset)?)
     }
 
@@ -70,6 +71,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn truncate_after(&self, offset: Offset) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.truncate_after(offset)?)
     }
 
@@ -91,6 +93,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn reset(&self) -> Result<()> {
+        self.shared.finish_awaited();
         Ok(self.shared.reset()?)
     }
 }
