@@ -364,6 +364,12 @@ impl<B: Backend> Segment<B> {
         self.writer.is_mapped()
     }
 
+    /// Returns the position up to which the user has reserved space.
+    #[cfg(not(target_os = "unknown"))]
+    pub(crate) fn reserved_to(&self) -> u64 {
+        self.writer.reserved
+    }
+
     /// See [`StoreWriter::prepare_again`].
     pub(crate) fn prepare_again(&mut self, bytes: u64) -> Result<(), BoxedError> {
         self.writer.prepare_again(&self.reader.store, bytes)

@@ -85,6 +85,15 @@ impl<B: Backend> Writer<B> {
             || self.active.store_bytes().saturating_add(bytes) <= self.space_to
     }
 
+    /// Makes the next append check the free space again. A quota shows only when a write fails.
+    fn doubt_space(&mut self) {
+        self.space_to = 0;
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        {
+            self.had_space = false;
+        }
+    }
+
     /// Returns whether frames may be copied into the mapped file.
     #[inline]
     pub(super) fn maps(&self) -> bool {
@@ -267,7 +276,7 @@ impl<B: Backend> Shared<B> {
         let before = writer.active.store_bytes();
         let mapped = writer.maps();
         let appended = writer.active.append_frames(&batch, durability, mapped);
-        let offsets = self.poison_if_begun(appended, &writer, before)?;
+        let offsets = self.poison_if_begun(appended, &mut writer, before)?;
         let bytes = writer.active.store_bytes() - before;
         Ok(Some((writer, offsets, bytes)))
     }
@@ -291,7 +300,7 @@ impl<B: Backend> Shared<B> {
             if let Some(mut writer) = self.with_room(writer, drafts.records, bytes)? {
                 let before = writer.active.store_bytes();
                 let appended = writer.active.append_verbatim(&drafts, durability);
-                let offsets = self.poison_if_begun(appended, &writer, before)?;
+                let offsets = self.poison_if_begun(appended, &mut writer, before)?;
                 return self
                     .wait_for_durability(writer, offsets, bytes, durability)
                     .map(Some);
@@ -305,7 +314,7 @@ impl<B: Backend> Shared<B> {
     fn poison_if_begun<T>(
         &self,
         appended: Result<T, BoxedError>,
-        writer: &Writer<B>,
+        writer: &mut Writer<B>,
         store_bytes_before: u64,
     ) -> Result<T, BoxedError> {
         appended.map_err(|e| {
@@ -313,6 +322,7 @@ impl<B: Backend> Shared<B> {
             if is_begun || !e.left_all_as_it_was() {
                 return self.poisoned_by(e);
             }
+            writer.doubt_space();
             e
         })
     }
@@ -448,6 +458,7 @@ impl<B: Backend> Shared<B> {
             Err(e) if e.left_all_as_it_was() => {
                 // Poison the log after all if its directory was moved or replaced, because a retry cannot succeed.
                 self.poison_if_failed(writer.active.reader().check_in_place())?;
+                writer.doubt_space();
                 Err(e)
             }
             rolled => self.poison_if_failed(rolled),

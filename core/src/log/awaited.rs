@@ -3,11 +3,11 @@
 
 use std::{
     cell::Cell,
-    fmt, mem,
+    fmt, io, mem,
     ops::Range,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{
             AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
@@ -39,7 +39,8 @@ impl<B: Backend> Log<B> {
     ///
     /// # Errors
     ///
-    /// The future returns those of [`Log::append`].
+    /// The future returns those of [`Log::append`]. After an [`Error::Io`], as on a full disk, the awaited appends that
+    /// were made before the future has returned it, or was dropped, fail too.
     ///
     /// # Example
     ///
@@ -131,7 +132,10 @@ impl<T> Future for Appending<T> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
         let mut progress = lock(&self.outcome);
         match progress.result.take() {
-            Some(result) => Poll::Ready(result.map(self.output)),
+            Some(result) => {
+                progress.is_reported = true;
+                Poll::Ready(result.map(self.output))
+            }
             None => {
                 progress.waker = Some(context.waker().clone());
                 Poll::Pending
@@ -153,6 +157,8 @@ type Outcome = Mutex<Progress>;
 struct Progress {
     result: Option<Result<Range<Offset>>>,
     waker: Option<Waker>,
+    /// Whether the future has returned the result.
+    is_reported: bool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -165,9 +171,16 @@ pub(super) struct Awaited<B: Backend> {
     finishing: Mutex<()>,
     /// Locked by the thread that carries out the appends of `queued`.
     appended: Mutex<Vec<(Queued, Appended<B>)>>,
-    queued: Mutex<Vec<Queued>>,
+    queued: Mutex<Queue>,
     /// The memory of all these appends. It is 0 only if there is no append.
     bytes: AtomicU64,
+}
+
+#[derive(Default)]
+struct Queue {
+    appends: Vec<Queued>,
+    /// The last append that the disk has refused, and why.
+    refused: Option<(Weak<Outcome>, io::ErrorKind)>,
 }
 
 type Appended<B> = Result<Unsynced<B>, BoxedError>;
@@ -190,20 +203,40 @@ impl<B: Backend> fmt::Debug for Awaited<B> {
 }
 
 impl<B: Backend> Awaited<B> {
-    fn push(&self, append: Queued) {
+    fn push(&self, mut append: Queued) {
         self.bytes.fetch_add(append.bytes(), Relaxed);
-        lock(&self.queued).push(append);
+        let mut queue = lock(&self.queued);
+        if let Some((outcome, kind)) = &queue.refused
+            && outcome.upgrade().is_some_and(|it| !lock(&it).is_reported)
+        {
+            append.refusal = Some(*kind);
+        }
+        queue.appends.push(append);
+    }
+
+    /// Refuses all appends until the caller of `refused` has its error, so that none takes its place unnoticed.
+    fn refuse_after(&self, refused: &Queued, kind: io::ErrorKind, taken: &mut [Queued]) {
+        let mut queue = lock(&self.queued);
+        queue.refused = (refused.outcome.as_ref()).map(|it| (Arc::downgrade(it), kind));
+        for later in taken.iter_mut().chain(&mut queue.appends) {
+            later.refusal = Some(kind);
+        }
     }
 
     /// Fails all appends, after a panic.
     pub(super) fn abandon(&self) {
         let mut appended = lock(&self.appended);
-        let _dropped = (
-            mem::take(&mut *appended),
-            mem::take(&mut *lock(&self.queued)),
-        );
+        let mut all = mem::take(&mut lock(&self.queued).appends);
+        all.extend(appended.drain(..).map(|(append, _)| append));
         drop(appended);
+        self.bytes
+            .fetch_sub(all.iter().map(Queued::bytes).sum(), Release);
     }
+}
+
+/// Returns whether this thread is carrying out awaited appends, so that the sealer may be waiting for it.
+pub(super) fn is_busy() -> bool {
+    IS_BUSY.get()
 }
 
 /// Marks a thread that holds the locks of an [`Awaited`]. It may wake a subscription, whose waker may close the log.
@@ -233,6 +266,8 @@ impl Drop for Busy {
 struct Queued {
     records: Vec<OwnedRecord>,
     options: AppendOptions,
+    /// Why the disk has refused an earlier append, if this one must fail with it.
+    refusal: Option<io::ErrorKind>,
     /// `None` once the future has its result.
     outcome: Option<Arc<Outcome>>,
 }
@@ -242,6 +277,7 @@ impl Queued {
         Self {
             records: records.iter().map(OwnedRecord::of).collect(),
             options,
+            refusal: None,
             outcome: Some(Arc::clone(outcome)),
         }
     }
@@ -310,14 +346,29 @@ impl<B: Backend> Shared<B> {
     fn append_queued(self: &Arc<Self>) {
         let Some(_busy) = Busy::begin() else { return };
         let mut appended = lock(&self.awaited.appended);
-        let queued = mem::take(&mut *lock(&self.awaited.queued));
-        appended.extend(queued.into_iter().map(|append| {
+        let mut queued = mem::take(&mut lock(&self.awaited.queued).appends).into_iter();
+        while let Some(append) = queued.next() {
             let unsynced = self.append_copy(&append);
-            (append, unsynced)
-        }));
+            if let Err(e) = &unsynced
+                && let (Error::Io { source, .. }, None) = (&**e, append.refusal)
+            {
+                (self.awaited).refuse_after(&append, source.kind(), queued.as_mut_slice());
+            }
+            appended.push((append, unsynced));
+        }
     }
 
     fn append_copy(self: &Arc<Self>, append: &Queued) -> Appended<B> {
+        if let Some(kind) = append.refusal {
+            self.check_poisoned()?;
+            let cause =
+                format!("an earlier awaited append has failed ({kind}); await that one first");
+            return Err(Error::io(
+                "append to",
+                self.backend.name(),
+                io::Error::new(kind, cause),
+            ));
+        }
         let records = Vec::from_iter(append.records.iter().map(OwnedRecord::borrowed));
         self.append_at_once(&records, append.options, AWAITED_BATCHES_MAX)
     }

@@ -191,6 +191,8 @@ impl<'a, B: Backend> Shipping<'a, B> {
             Err(e) if e.is_for_want_of_space() => {
                 // Report the cursor's error if this frees nothing.
                 let _ = shared.free_prepared().and(shared.remove_delivered(true));
+                // Keep appends from probing the disk, which takes the margin for a moment.
+                let _writer = shared.writer()?;
                 shared.change_outbox(|_| ())?;
             }
             stored => stored?,

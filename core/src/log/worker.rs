@@ -144,7 +144,7 @@ impl<B: Backend> Worker<B> {
         drop(wanted);
         self.changed.notify_all();
         // Waking a task can drop the log's last handle on this very thread.
-        if let Some(thread) = thread.filter(|it| !is_current(it)) {
+        if let Some(thread) = thread.filter(can_be_joined) {
             // Ignore errors: a thread that panicked has already poisoned the log.
             let _ = thread.join();
         }
@@ -163,8 +163,13 @@ impl<B: Backend> Worker<B> {
     }
 }
 
-fn is_current(thread: &JoinHandle<()>) -> bool {
-    cfg!(not(target_family = "wasm")) && thread.thread().id() == std::thread::current().id()
+/// Returns `false` for the calling thread, and for one that may be waiting for it.
+fn can_be_joined(thread: &JoinHandle<()>) -> bool {
+    #[cfg(not(target_family = "wasm"))]
+    if super::awaited::is_busy() {
+        return false;
+    }
+    cfg!(target_family = "wasm") || thread.thread().id() != std::thread::current().id()
 }
 
 impl<B: Backend> Shared<B> {

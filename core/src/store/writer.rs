@@ -47,7 +47,7 @@ pub(crate) struct StoreWriter {
     /// Position up to which write-back was started ahead of a sync.
     begun: u64,
     /// Position up to which the user has reserved space.
-    reserved: u64,
+    pub(crate) reserved: u64,
 }
 
 impl StoreWriter {

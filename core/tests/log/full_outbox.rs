@@ -9,6 +9,7 @@ use std::{
     thread,
 };
 
+use futures_lite::future::block_on;
 use proglog::{Durability, Error, Log, Offset, Options, Result};
 
 const DISK_BYTES: u64 = 4 << 20;
@@ -153,5 +154,37 @@ fn on_a_disk_that_another_filled_only_the_first_cursor_needs_space() -> Result<(
     let outbox = open()?;
     assert_eq!(ship(&outbox)?, 100);
     assert!(fill(&outbox, 4000) > 100);
+    Ok(())
+}
+
+#[test]
+fn no_awaited_append_takes_the_place_of_one_that_the_disk_has_refused() -> Result<()> {
+    let Some(disk) = small_disk() else {
+        return Ok(());
+    };
+    let log = Log::open(disk.join("log"), Options::new())?;
+    let mut refused = log.append_async(&vec![7; 5 << 20]);
+    let queued = log.append_async("beside it");
+    assert!(is_full(&block_on(queued).unwrap_err()));
+    assert!(is_full(
+        &block_on(log.append_async("after it")).unwrap_err()
+    ));
+    assert!(is_full(&block_on(&mut refused).unwrap_err()));
+    assert_eq!(block_on(log.append_async("knowing of it"))?, Offset(0));
+    Ok(())
+}
+
+#[test]
+fn reserved_space_is_not_kept_for_the_cursor() -> Result<()> {
+    let Some(disk) = small_disk() else {
+        return Ok(());
+    };
+    let log = Log::open(
+        disk.join("log"),
+        Options::new().durability(Durability::Written),
+    )?;
+    log.reserve(32 << 10)?;
+    fill_by_another(&disk);
+    assert!(fill(&log, 1000) >= 30);
     Ok(())
 }

@@ -94,7 +94,7 @@ fn a_failed_write_back_is_made_up_for_wherever_the_last_entry_leads() -> Result<
 #[test]
 fn an_entry_that_leads_into_a_value_cuts_nothing() -> Result<()> {
     let other = with_unconfirmed(&FaultBackend::new(), b"")?.read(Offset(4))?;
-    let (disk, frame) = (FaultBackend::new(), &other.frame()[..]);
+    let (disk, frame) = (FaultBackend::new(), other.frame());
     let _log = with_unconfirmed(&disk, frame)?;
     let disk = disk.killed();
     let store = disk.get("0.store").unwrap();

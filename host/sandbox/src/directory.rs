@@ -294,6 +294,13 @@ impl WasiDir for GuestDir {
         require_plain(path)?;
         if let Some(bytes) = compared {
             self.shared.may_write()?;
+            // The guest's time limit cannot interrupt a comparison. After a refusal, it copies the file.
+            const COMPARED_BYTES_MAX: u64 = 1 << 30;
+            if bytes.end.saturating_sub(bytes.start) > COMPARED_BYTES_MAX
+                || !self.shared.has_file(path).await?
+            {
+                return Err(Errno::Noent.into());
+            }
             // Open the file again, so that the guest's own descriptor still reports a failed write.
             let file = self.shared.host.open(path, Access::Write);
             let is_durable = file.and_then(|file| file.sync_and_compare(bytes));

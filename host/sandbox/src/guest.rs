@@ -448,11 +448,6 @@ impl Guest {
         self.offset(result)
     }
 
-    pub(super) fn enforce_retention(&mut self) -> Result<()> {
-        let (retention, now_ms) = self.retention_now()?;
-        self.enforce_retention_with(&retention, now_ms)
-    }
-
     /// Returns the log's configured retention and the time. Uses an [`AgeClock`] to avoid removing records too early if
     /// the host's clock is wrong.
     pub(super) fn retention_now(&mut self) -> Result<(Retention, Option<u64>)> {

@@ -97,7 +97,7 @@ impl GuestLog {
         let names_made = runner.directory.names_made();
         let appended = runner.change(call)?;
         if has_retention && runner.directory.names_made() != names_made {
-            runner.in_background(Guest::enforce_retention);
+            runner.in_background(|guest| runner.remove_some_expired(guest));
         }
         Ok(appended)
     }

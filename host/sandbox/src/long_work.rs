@@ -63,11 +63,7 @@ impl Runner {
         &self,
         end: impl FnOnce(&mut Guest) -> Result<Option<Offset>, Fault>,
     ) -> Result<()> {
-        // Use the files' names, because the guest would open every segment to list it.
-        let names = self.directory.host().list().unwrap_or_default();
-        let base = |name: &String| name.strip_suffix(".store")?.parse().ok().map(Offset);
-        let mut bases: Vec<Offset> = names.iter().filter_map(base).collect();
-        bases.sort_unstable();
+        let bases = self.bases();
         if bases.len() > 2
             && let Some(end) = self.call(end)?
         {
@@ -77,6 +73,28 @@ impl Runner {
             }
         }
         Ok(())
+    }
+
+    /// Enforces the log's retention within an append. Leaves most of a large backlog to the next ones, as the core does.
+    pub(super) fn remove_some_expired(&self, guest: &mut Guest) -> Result<(), Fault> {
+        const REMOVED_MAX: usize = 16;
+        let (retention, now_ms) = guest.retention_now()?;
+        match self.bases().get(REMOVED_MAX) {
+            Some(&end) if guest.retained_from(&retention, now_ms)? > end => {
+                guest.truncate_before(end)
+            }
+            _ => guest.enforce_retention_with(&retention, now_ms),
+        }
+    }
+
+    /// Returns the base offsets of the segments, lowest first.
+    fn bases(&self) -> Vec<Offset> {
+        // Use the files' names, because the guest would open every segment to list it.
+        let names = self.directory.host().list().unwrap_or_default();
+        let base = |name: &String| name.strip_suffix(".store")?.parse().ok().map(Offset);
+        let mut bases: Vec<Offset> = names.iter().filter_map(base).collect();
+        bases.sort_unstable();
+        bases
     }
 
     pub(super) fn truncate_after(&self, offset: Offset) -> Result<()> {

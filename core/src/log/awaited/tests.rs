@@ -31,12 +31,10 @@ impl Model {
             Durability::Written,
             Durability::Buffered,
         ][rng.usize(..3)];
-        // A failed append need not poison the log. The later ones must then fail too, or they would take its offset.
-        let in_place = AppendOptions::from(durability).expected_next_offset(next as u64);
         match rng.u8(..14) {
             0..7 => {
                 let outcome = Arc::default();
-                let append = Queued::new(&[NewRecord::new(&value)], in_place, &outcome);
+                let append = Queued::new(&[NewRecord::new(&value)], durability.into(), &outcome);
                 log.shared.awaited.push(append);
                 self.awaited.push((outcome, next, durability));
                 self.values.push(value);
@@ -44,6 +42,8 @@ impl Model {
             7 => log.shared.append_awaited(),
             8 => log.shared.finish_awaited(),
             9 => {
+                // A failed awaited append stops only the awaited ones after it.
+                let in_place = AppendOptions::from(durability).expected_next_offset(next as u64);
                 self.values.push(value.clone());
                 assert_eq!(log.append_with(&value, in_place)?, Offset(next as u64));
             }

@@ -37,14 +37,14 @@ impl<B: Backend> Shared<B> {
         if writer.has_space_for(bytes) {
             return Ok(Some(writer));
         }
-        let has_unsealed = self.commit.unsealed() > 0;
+        let unsealed = self.commit.unsealed();
         match self.check_space(&mut writer, records, bytes) {
             // Sealing frees the space that was prepared in earlier segments.
-            Err(e) if e.is_for_want_of_space() && has_unsealed => {
+            Err(e) if e.is_for_want_of_space() && unsealed > 0 => {
                 drop(writer);
-                self.lead().seal_all().map(|()| None)
+                self.seal_to_fewer_than(unsealed).map(|()| None)
             }
-            Err(e) if e.is_for_want_of_space() && self.outbox().is_some() => {
+            Err(e) if e.is_for_want_of_space() && self.delivered_below(true).is_some() => {
                 drop(writer);
                 self.remove_delivered(true)?;
                 self.check_space(&mut *self.writer()?, records, bytes)?;
@@ -78,8 +78,9 @@ impl<B: Backend> Shared<B> {
         let free = (self.available_bytes().saturating_add(file_bytes)).saturating_sub(used);
         let wanted = bytes + records * ENTRY_BYTES;
         let left = free.saturating_sub(wanted);
-        // Mapping may have taken the margin; other prepared space is there to be used up.
-        let is_prepared = !active.is_mapped() && end + bytes <= file_bytes;
+        // Mapping may have taken the margin; reserved and other prepared space is there to be used up.
+        let may_use_up = !active.is_mapped() || end + bytes <= active.reserved_to();
+        let is_prepared = may_use_up && end + bytes <= file_bytes;
         // The index may prepare this much at any sync.
         let index_bytes = PREPARED_BYTES_MIN + 2 * next.since(base) * ENTRY_BYTES;
         let mut unchecked = left.saturating_sub(index_bytes) / FREE_PART;

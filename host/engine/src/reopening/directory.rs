@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, Write},
+    io::{self, Read},
     path::Path,
     thread,
     time::{Duration, SystemTime},
@@ -13,7 +13,10 @@ use crate::{Error, ErrorKind, Result, failed};
 
 /// How long the log's files must stay unchanged before reopening. Avoids opening a half-restored backup.
 const QUIET: Duration = Duration::from_millis(300);
-const PROBE_BYTES: usize = 64 << 10;
+/// The probe takes this part of the log's size, within these limits. That is twice what the log's appends leave free.
+const PROBE_PART: u64 = 32;
+const PROBE_BYTES_MIN: u64 = 64 << 10;
+const PROBE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn require_log(directory: &Path) -> Result<()> {
     let is_segment_file = |name: &String| {
@@ -45,10 +48,13 @@ pub(super) fn require_quiet(directory: &Path) -> Result<()> {
 /// behind.
 pub(super) fn probe(directory: &Path) -> Result<()> {
     let path = directory.join("probe.tmp");
+    let files = log_files(directory).unwrap_or_default();
+    let log_bytes: u64 = files.values().map(|&(bytes, _)| bytes).sum();
+    let bytes = (log_bytes / PROBE_PART).clamp(PROBE_BYTES_MIN, PROBE_BYTES_MAX);
     let write = || -> io::Result<()> {
         let mut file = File::create(&path)?;
         fs::remove_file(&path)?;
-        file.write_all(&[0; PROBE_BYTES])?;
+        io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
         file.sync_data()
     };
     write().map_err(|error| failed("write to", directory, &error))
