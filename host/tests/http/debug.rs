@@ -17,8 +17,10 @@ fn check(value: &dyn Debug, secret: &str) {
 
 #[test]
 fn settings_show_no_secrets() {
-    let mut access = RemoteAccess::default();
-    access.token = Some(SECRET.to_owned());
+    let access = RemoteAccess {
+        token: Some(SECRET.to_owned()),
+        ..RemoteAccess::default()
+    };
     check(&access, SECRET);
     let url = format!("http://me:{SECRET}@127.0.0.1:1/?key={SECRET}");
     #[cfg(feature = "nats")]
