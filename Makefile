@@ -6,6 +6,7 @@ DATA ?= ./data
 ENGINE ?= wasm
 
 # The first seed of all random tests. Without it, `make test-long` and `make fuzz` draw one, and the others begin with 0.
+SEED =
 ifneq ($(SEED),)
 $(if $(shell echo '$(SEED)' | grep -Ex '0|[1-9][0-9]{0,9}'),,$(error give SEED as a number of at most ten digits))
 export PROGLOG_SEED := $(SEED)
