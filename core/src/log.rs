@@ -676,7 +676,8 @@ impl<B: Backend> Log<B> {
         self.shared.backend.limitations()
     }
 
-    /// Syncs the log. Returns once every record is on stable storage, also those of earlier awaited appends.
+    /// Syncs the log. Returns once every record is on stable storage, also those of earlier awaited appends. If one
+    /// of these was refused, only its future reports that.
     ///
     /// # Errors
     ///

@@ -260,8 +260,11 @@ impl<B: Backend> Shared<B> {
         drop(state);
         let leading = Leading::new(self);
         let gathering = gathering.wait_for_more(&self.commit.arrived);
-        let synced = leading.sync();
-        let (reader, end) = self.poison_if_failed(synced)?;
+        let (reader, end) = leading.sync().map_err(|e| match *e {
+            // A cut has removed the records, so the close has not made `end` durable. Nothing has failed.
+            Error::Closed => e,
+            _ => self.poisoned_by(e),
+        })?;
         let synced = leading.end(|state| {
             state.gathering = gathering.synced(&self.commit.arrived);
             state.synced_to(reader.base(), end)
@@ -495,5 +498,22 @@ impl<B: Backend> Shared<B> {
             return Err(Error::ReadOnly.into());
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Durability, Error, Log, MemoryBackend, Options};
+
+    #[test]
+    fn an_append_that_a_cut_and_a_close_overtake_does_not_poison_the_log() {
+        let log = Log::open_on(MemoryBackend::new(), Options::new()).unwrap();
+        let unsynced = log
+            .shared
+            .append_unsynced(&["cut".into()], Durability::Synced.into());
+        log.reset().unwrap();
+        log.clone().close().unwrap();
+        log.shared.finish_append(unsynced.unwrap()).unwrap_err();
+        assert!(matches!(log.append("late"), Err(Error::Closed)));
     }
 }

@@ -28,7 +28,6 @@ const ENDS_MAX: usize = 4 * PRODUCERS_MAX;
 /// The number of batches that are remembered for each producer. A record that was appended alone counts as a batch.
 pub(super) const BATCHES_MAX: usize = 16;
 /// The same for awaited appends, of which one producer can have many under way.
-#[cfg(not(target_family = "wasm"))]
 pub(super) const AWAITED_BATCHES_MAX: usize = 1024;
 /// The number of bytes that are read at a time while searching the log for producers.
 const READ_BYTES: usize = 256 << 10;
@@ -220,7 +219,7 @@ impl Producers {
         self.note_among(BATCHES_MAX, numbered, first);
     }
 
-    /// Like [`Producers::note`]. Forgets the producer's oldest batch if it has `batches_max` or more.
+    /// Like [`Producers::note`]. Keeps `batches_max` batches, unless awaited appends have left more already.
     pub(super) fn note_among(
         &mut self,
         batches_max: usize,
@@ -237,7 +236,7 @@ impl Producers {
             // the producer's history.
             appended.clear();
         }
-        if appended.len() >= batches_max {
+        if appended.len() == batches_max || appended.len() == AWAITED_BATCHES_MAX {
             appended.pop_front();
         }
         appended.push_back(new);

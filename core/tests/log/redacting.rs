@@ -313,3 +313,21 @@ fn a_reset_at_the_start_of_a_redaction_leaves_one_segment() -> Result<()> {
     assert!(has(&files, b"new"));
     Ok(())
 }
+
+#[test]
+fn a_redaction_succeeds_if_its_segment_is_removed_just_before_the_rewrite() -> Result<()> {
+    let moment = crate::hooked::Moment::default();
+    let at_opening = moment.clone();
+    let files = crate::hooked::Hooked::new(MemoryBackend::new(), move |operation, name, _| {
+        if (operation, name) == ("open to read", "0.store") {
+            at_opening.pass();
+        }
+    });
+    let log = Log::open_on(files, Options::new())?;
+    log.append("secret")?;
+    let remover = log.clone();
+    moment.set(0, move || remover.truncate_before(Offset(1)).unwrap());
+    log.redact(Offset(0))?;
+    assert_eq!(log.lowest_offset(), Offset(1));
+    Ok(())
+}

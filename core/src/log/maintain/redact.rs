@@ -62,11 +62,11 @@ impl<B: Backend> Log<B> {
         loop {
             let entry = self.sealed_entry_of(offset)?;
             let name = store_name(entry.base);
-            let is_shared = shared
-                .backend
-                .open(&name, Access::Read)
-                .and_then(|store| store.is_shared())
-                .map_err(|e| Error::io("open", name, e))?;
+            let store = shared.backend.open(&name, Access::Read);
+            let is_shared = match store.and_then(|store| store.is_shared()) {
+                Err(_) if self.was_truncated(offset, &cuts)? => return Ok(false),
+                found => found.map_err(|e| Error::io("open", name, e))?,
+            };
             let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
             if self.was_truncated(offset, &cuts)?
