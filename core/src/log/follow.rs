@@ -51,8 +51,10 @@ impl Default for Patience {
 impl Patience {
     /// Allows enough retries to outlast a reset, which syncs the directory several times before it creates a segment.
     pub(super) fn for_reset() -> Self {
+        // A module cannot sleep. These tries take it some seconds, and must end well within its host's time limit.
+        let factor = if cfg!(target_family = "wasm") { 5 } else { 20 };
         Self {
-            left: TRIES * 20,
+            left: TRIES * factor,
             waited: false,
         }
     }
