@@ -60,7 +60,9 @@ test("the text shows before any script has run, and nothing moves afterwards", a
     await page.getByLabel("Value to append").fill(`early at ${width}`);
     const before = await boxes();
     scripts.dispatchEvent(new Event("release"));
-    await button("Append to both").click();
+    // While a click waits for its button, Playwright scrolls the page.
+    await page.locator(".both button:enabled").first().waitFor();
+    await page.keyboard.press("Enter");
     await page.locator("samp", { hasText: `early at ${width}` }).nth(1).waitFor();
     // The second visit finds a record, and draws its segment far below.
     if (width === 1280) await page.locator(".segments button").waitFor();

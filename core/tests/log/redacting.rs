@@ -316,9 +316,9 @@ fn a_reset_at_the_start_of_a_redaction_leaves_one_segment() -> Result<()> {
 
 #[test]
 fn a_redaction_succeeds_if_its_segment_is_removed_just_before_the_rewrite() -> Result<()> {
-    let moment = crate::hooked::Moment::default();
+    let moment = Moment::default();
     let at_opening = moment.clone();
-    let files = crate::hooked::Hooked::new(MemoryBackend::new(), move |operation, name, _| {
+    let files = Hooked::new(MemoryBackend::new(), move |operation, name, _| {
         if (operation, name) == ("open to read", "0.store") {
             at_opening.pass();
         }

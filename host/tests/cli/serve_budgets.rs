@@ -168,7 +168,8 @@ fn producers_stay_within_the_budget_and_reads_load_none(engine: &str) {
     site.start();
     (names.iter()).for_each(|it| assert_eq!(site.append(it, "1"), 204));
     site.stop();
-    site.start();
+    // How much freed memory the allocator still holds depends on timing, so let it hold none.
+    site.start_with(&[("MIMALLOC_PURGE_DELAY", "0")]);
     // All these producers take over 30 MiB.
     let before = memory_mib(&site, "RssAnon");
     let grown = |site: &Site| memory_mib(site, "RssAnon").saturating_sub(before);

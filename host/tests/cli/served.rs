@@ -63,8 +63,12 @@ impl Site {
     }
 
     pub(crate) fn start(&mut self) {
+        self.start_with(&[]);
+    }
+
+    pub(crate) fn start_with(&mut self, variables: &[(&str, &str)]) {
         let mut command = proglog(&self.engine, "serve", &[&"--dir", &self.dir]);
-        command.args(&self.flags);
+        command.args(&self.flags).envs(variables.iter().copied());
         self.served = Some(Server::start(command));
     }
 
