@@ -48,7 +48,7 @@ export const GROUPS = {
     tools: ["ruff", "schemathesis"],
     programs: ["public_api"],
     checks: ["doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
-    alone: ["openapi"],
+    alone: ["openapi EXAMPLES=5"],
   },
 };
 
