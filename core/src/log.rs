@@ -418,6 +418,8 @@ impl<B: Backend> Log<B> {
         record: impl Into<NewRecord<'a>>,
         options: impl Into<AppendOptions>,
     ) -> Result<Offset> {
+        // Do this first, or the compiler forgets which fields of the record are empty.
+        self.shared.append_awaited();
         let record = record.into();
         Ok(self.shared.append(&record, options.into())?)
     }

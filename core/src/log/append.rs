@@ -139,7 +139,7 @@ impl<B: Backend> Writer<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    /// Appends a record and waits until it is as durable as requested.
+    /// Appends a record and waits until it is as durable as requested. The caller has carried out the awaited appends.
     pub(super) fn append(
         self: &Arc<Self>,
         record: &NewRecord<'_>,
@@ -157,6 +157,7 @@ impl<B: Backend> Shared<B> {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>, BoxedError> {
+        self.append_awaited();
         self.append_all(records, options)
     }
 
@@ -172,7 +173,6 @@ impl<B: Backend> Shared<B> {
         {
             return self.append_if_admitted(records, options);
         }
-        self.append_awaited();
         let durability = options.durability.unwrap_or(self.options.durability);
         loop {
             let writer = self.writer()?;
