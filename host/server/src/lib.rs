@@ -15,6 +15,7 @@ mod mirror;
 pub mod positions;
 mod quota;
 mod reserve;
+mod restore;
 mod served;
 #[cfg(test)]
 mod simulator;
@@ -38,13 +39,13 @@ pub use home::{EngineKind, Home, open, open_telling};
 pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
+pub use restore::{Restored, restore};
 #[doc(hidden)]
 pub use served::first_of_last;
 #[doc(hidden)]
 pub use sound::sound_records;
 pub use streams::{
-    CopiedStreams, DirectoryCopy, Restored, StreamLimits, Streams, restore, snapshot,
-    snapshot_streams,
+    CopiedStreams, DirectoryCopy, StreamLimits, Streams, snapshot, snapshot_streams,
 };
 pub use write_rules::WriteRules;
 

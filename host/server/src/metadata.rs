@@ -9,21 +9,12 @@ use std::{
 use percent_encoding::percent_decode_str;
 use proglog::{FsBackend, Offset, Options};
 use proglog_engine::home::STREAMS;
-use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 pub use crate::streams::commands::offline::{Removal, remove_records};
-#[doc(hidden)]
-pub use crate::streams::{
-    catalog::mark_changed,
-    commands::{
-        direct::DirectStreams,
-        offline::{
-            check_not_closed, exchange_positions, export_effects, import_effects, keep_senders,
-            last_sent, stream_home, takes_only_json,
-        },
-        online::Remover,
-    },
-};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,
@@ -36,9 +27,23 @@ use crate::{
     sound::sound_records,
     streams::{
         Config, GAPS_FILE, METADATA_FILES,
+        commands::offline::accept_end,
         copies::backlog::{wait_for_files, wait_for_stream, written_streams},
         metadata::{lost, summary},
     },
+};
+
+#[doc(hidden)]
+pub use crate::streams::{
+    commands::{
+        direct::DirectStreams,
+        offline::{
+            check_not_closed, exchange_positions, export_effects, import_effects, keep_senders,
+            last_sent, stream_home, takes_only_json,
+        },
+        online::Remover,
+    },
+    sole::catalog::mark_changed,
 };
 
 /// A file that cannot be used.
@@ -209,7 +214,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
     match file {
         JOURNAL => return journal::repair(directory),
         FILES => return repair_files(directory).map(drop),
-        END => return lost::accept_end(&home),
+        END => return accept_end(&home),
         _ => {}
     }
     let content = home.backend.read(file)?;
@@ -253,7 +258,7 @@ pub fn is_metadata_name(name: &str) -> bool {
         GAPS_FILE,
         SIGNING_KEY_FILE,
         reserve::FILE,
-        crate::streams::catalog::FILE,
+        crate::streams::sole::catalog::FILE,
     ]);
     let mut ends = files.filter_map(|file| name.strip_prefix(file));
     ends.any(|it| matches!(it, "" | ".new") || it.starts_with(".damaged-"))

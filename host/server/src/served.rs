@@ -28,6 +28,7 @@ mod request;
 mod resting;
 mod staging;
 mod tail;
+mod turn;
 mod verdict;
 mod writer;
 

@@ -120,3 +120,10 @@ pub(crate) fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Opt
 pub(crate) fn store_bytes(log: &dyn Engine) -> Result<u64> {
     Ok(log.segments()?.iter().map(|it| it.store_bytes).sum())
 }
+
+/// Fails if the segment that holds `offset` is damaged, because a redaction could not rewrite that segment.
+pub(crate) fn check_segment(engine: &dyn Engine, offset: Offset) -> Result<()> {
+    let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
+    let offsets = segment.map_or(offset..offset, |it| it.base..it.next);
+    sound_records(engine, offsets, |_| ())?.map_or(Ok(()), Err)
+}

@@ -1,26 +1,30 @@
 //! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 
 mod accounts;
-pub(crate) mod catalog;
 mod changes;
+mod checks;
 pub(crate) mod clock;
 pub(crate) mod commands;
 mod compact;
+mod conditions;
+mod config_file;
 mod configure;
 pub(crate) mod copies;
 mod create;
+mod expiry;
+mod followers;
 pub(crate) mod joined;
 mod list;
-mod memory;
 pub(crate) mod metadata;
 mod policy;
 mod redact;
-mod removal;
-mod replay;
+mod registry;
+mod review;
+mod root;
 mod settings;
+pub(crate) mod sole;
 mod stream;
 mod summarize;
-mod tidy;
 
 use std::{
     collections::BTreeMap,
@@ -38,40 +42,42 @@ use tokio::{sync::watch, time::Instant};
 
 use self::{
     accounts::Accounts,
-    catalog::{Comparison, OwnCatalog, Stage},
-    changes::followers::Followers,
     clock::ServerClock,
-    memory::{cache::Cache, claims::Claims, named::Named},
-    removal::{Deletion, files::RemovedFiles, space::Spare},
+    conditions::Conditions,
+    followers::Followers,
+    joined::cache::Cache,
+    registry::{claims::Claims, named::Named},
     settings::Settings,
-    tidy::conditions::Conditions,
+    sole::{
+        catalog::{Comparison, OwnCatalog, Stage},
+        removal::{Deletion, files::RemovedFiles, space::Spare},
+    },
 };
 pub(crate) use self::{
-    changes::{ChangePage, Changed, followers::Follower},
+    changes::{ChangePage, Changed},
+    clock::trace::Absence,
+    conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     configure::{Changeable, SettingsChange},
     copies::{
         effects::{adopt_effects, removed_effects},
         state::CopiedState,
     },
     create::{Create, ForkFrom, without_state},
+    followers::Follower,
+    joined::cache::Pin,
     list::{Listed, Selection, readable},
-    memory::cache::Pin,
     metadata::{
         config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
         files::METADATA_FILES,
         gaps::{FILE as GAPS_FILE, Gap},
     },
-    removal::{erasure::erase_copy, kept::Kept, trace::Absence},
     settings::for_full_batches,
+    sole::removal::{erasure::erase_copy, kept::Kept},
     stream::Stream,
     summarize::Summarize,
-    tidy::conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
 };
 pub use self::{
-    copies::{
-        restore::{Restored, restore},
-        snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
-    },
+    copies::snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
     settings::StreamLimits,
 };
 use crate::{

@@ -8,10 +8,7 @@ use std::sync::Arc;
 use proglog::Retention;
 
 pub(crate) use self::webhook::Webhook;
-use crate::{
-    access::{LogName, covers},
-    streams::StreamRetention,
-};
+use crate::access::{LogName, covers};
 
 /// Selects the streams that record authors, those whose writes a backend must approve, and those with a default
 /// retention. Pass the rules to [`Streams::with_write_rules`](crate::Streams::with_write_rules).
@@ -106,18 +103,10 @@ impl WriteRules {
         narrowest(&self.checks, stream)
     }
 
-    /// Fills in the limits that the creator of a stream has left out.
-    pub(crate) fn with_default_retention(
-        &self,
-        stream: &str,
-        given: StreamRetention,
-    ) -> StreamRetention {
+    /// Returns the limits in bytes and in seconds for a stream whose creator leaves them out.
+    pub(crate) fn default_retention(&self, stream: &str) -> (Option<u64>, Option<u64>) {
         let default = |limits: &[_]| narrowest(limits, stream).copied();
-        StreamRetention {
-            retain_bytes: given.retain_bytes.or(default(&self.retain_bytes)),
-            retain_seconds: given.retain_seconds.or(default(&self.retain_seconds)),
-            ..given
-        }
+        (default(&self.retain_bytes), default(&self.retain_seconds))
     }
 }
 

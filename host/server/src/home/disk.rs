@@ -19,10 +19,8 @@ use proglog_engine::{
 };
 
 use super::SharedStores;
+pub(crate) use super::shared_stores::Identity;
 use crate::{Engine, EngineKind, Mode, Result, hash};
-
-/// The device and inode numbers of a directory.
-pub(crate) type Identity = (u64, u64);
 
 /// Holds a directory lock or ownership of a journal until it is dropped.
 pub(crate) type Guard = Box<dyn Send>;

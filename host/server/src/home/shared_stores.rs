@@ -9,9 +9,10 @@ use std::{
     time::SystemTime,
 };
 
-use super::disk::Identity;
 use crate::lock;
 
+/// The device and inode numbers of a directory.
+pub(crate) type Identity = (u64, u64);
 /// Identifies the content of a file. An inode's number alone may be reused.
 type Version = (Identity, u64, SystemTime);
 /// The first copy of a store. Locked while it is written.

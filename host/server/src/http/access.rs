@@ -6,8 +6,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::{
+    Server,
     call::Call,
-    cors::allowed_origin,
     forwarded,
     headers::{ascii, rare},
 };
@@ -149,4 +149,12 @@ pub(super) fn check_host(hosts: &[String], headers: &HeaderMap) -> Outcome<()> {
     }
     let message = "this server does not answer to this host name; allow the name with `proglog serve --allow-host`";
     Err(ServerError::protocol(421, "other_host", message))
+}
+
+/// Returns the request's origin if the server's options list it.
+pub(super) fn allowed_origin<'a>(
+    server: &Server,
+    request: &'a HeaderMap,
+) -> Option<&'a HeaderValue> {
+    (request.get(header::ORIGIN)).filter(|it| server.options.allowed_origins.contains(it))
 }

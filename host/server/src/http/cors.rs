@@ -11,6 +11,7 @@ use axum::{
 
 use super::{
     Server,
+    access::allowed_origin,
     durable::{HEADERS, SKIPPED, SentIn},
     headers::add_vary,
     records,
@@ -63,14 +64,6 @@ impl Grant {
         }
         add_vary(headers, const { HeaderValue::from_static("origin") });
     }
-}
-
-/// Returns the request's origin if the server's options list it.
-pub(super) fn allowed_origin<'a>(
-    server: &Server,
-    request: &'a HeaderMap,
-) -> Option<&'a HeaderValue> {
-    (request.get(header::ORIGIN)).filter(|it| server.options.allowed_origins.contains(it))
 }
 
 pub(super) fn preflight(server: &Server) -> Response {

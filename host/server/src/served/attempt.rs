@@ -8,8 +8,8 @@ use proglog_engine::joined::{JoinedLog, lost_race};
 use super::{
     Appended, Commit, ServedLog,
     commit::{Job, Way, answer},
-    joined::Turn,
     queue::{Queue, Worker, submit},
+    turn::Turn,
     writer::Writer,
 };
 use crate::{

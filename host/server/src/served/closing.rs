@@ -49,7 +49,7 @@ impl ServedLog {
         {
             writer.staging = None;
             writer.policy.files().iter_mut().for_each(|it| it.unload());
-            self.count_senders(&writer);
+            self.count_senders(&*writer.policy);
         }
     }
 
@@ -139,7 +139,7 @@ impl ServedLog {
             // Ignore errors: without a checkpoint, the next opening only takes longer.
             let _ = writer.policy.files().and_then(|it| it.close(open.engine()));
         }
-        self.count_senders(writer);
+        self.count_senders(&*writer.policy);
         let closed = open.engine().close_anyway();
         self.change_view(|view| {
             view.open = None;

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{ServedLog, writer::Writer};
+use super::{Policy, ServedLog};
 use crate::{
     Engine, Outcome, ServerError,
     blocking::{self, WAIT_MAX},
@@ -116,8 +116,8 @@ impl ServedLog {
     }
 
     /// Updates this log's part of [`SENDER_BYTES`].
-    pub(super) fn count_senders(&self, writer: &Writer) {
-        self.set_sender_bytes(writer.policy.sender_bytes() / SENDER_STEP_BYTES * SENDER_STEP_BYTES);
+    pub(super) fn count_senders(&self, policy: &dyn Policy) {
+        self.set_sender_bytes(policy.sender_bytes() / SENDER_STEP_BYTES * SENDER_STEP_BYTES);
     }
 
     fn set_sender_bytes(&self, bytes: u64) {

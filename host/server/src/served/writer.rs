@@ -348,7 +348,7 @@ impl ServedLog {
 
     pub(super) fn publish_offsets(&self, writer: &Writer, offsets: Range<Offset>) {
         let (lowest, next) = (offsets.start, offsets.end);
-        self.count_senders(writer);
+        self.count_senders(&*writer.policy);
         let edition = writer.open.as_ref().map(|it| edition_of(it.engine()));
         let edition = edition.unwrap_or_default();
         self.view.send_if_modified(|view| {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     home::disk::Disk,
-    streams::catalog::{FILE, SEAL_FILE},
+    streams::{metadata::seal::FILE as SEAL_FILE, sole::catalog::FILE},
 };
 
 /// Enough pages to be up to date.

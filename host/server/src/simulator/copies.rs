@@ -18,11 +18,9 @@ use super::{
 use crate::{
     DirectoryCopy, Result,
     home::disk::Disk,
+    restore::{replace_all, replace_stream},
     served::JournalLimits,
-    streams::{
-        Config,
-        copies::restore::{replace_all, replace_stream},
-    },
+    streams::Config,
 };
 
 const SNAPSHOT: &str = "/snapshot";

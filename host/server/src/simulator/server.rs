@@ -23,7 +23,7 @@ use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams, WriteRules,
     http::{App, Guards, HttpOptions},
     served::{Journal, JournalLimits, Unreadable},
-    streams::catalog::Stage,
+    streams::sole::catalog::Stage,
     tenant::{self, tests::admitted},
 };
 

@@ -3,8 +3,6 @@
 //! A single server's catalog holds the [`Usage`] of every stream, so its accounts are exact. A joined server copies the
 //! totals from the storage, more often near a limit.
 
-pub(super) mod review;
-
 use std::{
     collections::HashMap,
     sync::{
@@ -14,14 +12,15 @@ use std::{
     time::Duration,
 };
 
+use proglog::Options;
 use proglog_engine::catalog::{Catalog, Totals};
 use tokio::{sync::Mutex as AsyncMutex, time::Instant};
 
-use self::review::{GROWTH_MAX, Wanted};
-use super::{Config, OwnerKey};
+use super::{Config, OwnerKey, metadata::summary};
 use crate::{
-    Outcome, Quota, Quotas, lock,
+    Home, Mode, Outcome, Quota, Quotas, Result, lock,
     quota::{exceeded, noun, raise},
+    sound::store_bytes,
 };
 
 /// An append accepts copied totals up to `remaining quota / BYTES_PER_SECOND` seconds old, clamped to `AGE_SECONDS`.
@@ -32,6 +31,16 @@ const FEW_STREAMS: u64 = 256;
 /// Sentinel values of [`Usage::bytes`]. Both are charged as 0 bytes.
 pub(super) const UNMEASURED: u64 = u64::MAX - 1;
 const RELEASED: u64 = u64::MAX;
+/// The largest ratio of stored size to request size. Tiny messages reach it, because of the overhead per frame.
+pub(super) const GROWTH_MAX: u64 = 32;
+
+/// What a request wants to add to an account.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted {
+    pub(super) bytes: u64,
+    /// `None` for an append.
+    pub(super) is_fork: Option<bool>,
+}
 
 #[derive(Default)]
 pub(super) struct Accounts {
@@ -318,4 +327,14 @@ impl Drop for Usage {
     fn drop(&mut self) {
         self.release();
     }
+}
+
+/// Returns the size of the records and the summary in a stream's own files.
+pub(super) fn stored_bytes(server: &Home, home: &Home) -> Result<u64> {
+    let log = match (&server.disk, home.backend.path()) {
+        (Some(disk), Some(path)) => disk.inspect_log(path)?,
+        _ => home.open(Mode::Read, Options::new())?,
+    };
+    let summary = summary::describe(home).ok().flatten();
+    Ok(store_bytes(&*log)? + summary.map_or(0, |it| it.bytes))
 }

@@ -1,19 +1,14 @@
 //! Finds one page of the streams that have changed since a cursor.
 
-pub(super) mod followers;
-
 use std::{ops::Range, time::Duration};
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
 use tokio::time::Instant;
 
-use self::followers::Follower;
-use super::{Streams, catalog::Stage, joined::changes::with_end};
-use crate::{
-    ErrorKind, Outcome, ServerError, blocking,
-    served::{Bounds, Need},
-    sha256,
+use super::{
+    Streams, followers::Follower, joined::changes::with_end, sole::catalog::Stage, stream::end_of,
 };
+use crate::{ErrorKind, Outcome, ServerError, blocking, served::Need, sha256};
 
 /// How many logs are read in parallel, if the catalog lacks their ends.
 const READ_AT_ONCE: usize = 8;
@@ -120,15 +115,5 @@ impl Streams {
         let follower = self.settings.followers.add(names);
         self.poll_for_followers();
         follower
-    }
-}
-
-pub(super) fn end_of(bounds: &Bounds) -> End {
-    End {
-        lowest: bounds.lowest,
-        next: bounds.end(),
-        life: bounds.lives.cursor(bounds.end()).life,
-        revision: bounds.revision,
-        is_closed: bounds.closed_at.is_some(),
     }
 }

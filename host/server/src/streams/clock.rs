@@ -1,5 +1,7 @@
 //! The clock that all streams of a server use for retention by age and for expiry.
 
+pub(super) mod trace;
+
 use std::{mem, sync::Mutex, time::Duration};
 
 use proglog::{AgeClock, Offset, Retention};
@@ -7,7 +9,7 @@ use proglog_engine::catalog::LIFE_MAX;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::removal::trace::Trace;
+use self::trace::Trace;
 use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";

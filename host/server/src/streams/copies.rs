@@ -2,6 +2,5 @@
 
 pub(crate) mod backlog;
 pub(super) mod effects;
-pub(crate) mod restore;
 pub(crate) mod snapshot;
 pub(super) mod state;

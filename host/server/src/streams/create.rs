@@ -1,7 +1,5 @@
 //! Creates streams and forks.
 
-pub(super) mod first_files;
-
 use std::{
     iter,
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -21,13 +19,13 @@ use tokio::sync::Semaphore;
 
 use super::{
     Config, Expiry, OwnerKey, Stream, StreamRetention, Streams,
-    catalog::Stage,
     joined::{add_fork, binding},
     metadata::{
         checkpoint::Checkpoint,
         config::{Fork, home_of, media_type},
     },
     policy::as_race,
+    sole::catalog::Stage,
     stream::Origin,
 };
 use crate::{
@@ -69,7 +67,12 @@ impl Create {
         let mut config = Config::new(name, self.content_type.as_deref().unwrap_or(ANY_BYTES));
         config.expiry = self.expiry.clone();
         config.retention = self.retention.clone();
-        config.set_retention(rules.with_default_retention(name, self.retention.clone()));
+        let (bytes, seconds) = rules.default_retention(name);
+        config.set_retention(StreamRetention {
+            retain_bytes: self.retention.retain_bytes.or(bytes),
+            retain_seconds: self.retention.retain_seconds.or(seconds),
+            ..self.retention
+        });
         config.owner = self.owner.clone();
         config
     }

@@ -4,10 +4,12 @@
 //! A deletion or an expiry happens when [`Mark::End`] is stored in the stream's log, so it is ordered among the appends.
 //! Whichever server sees that mark erases the stream, or records it as deleted while it has forks.
 
+pub(super) mod cache;
 pub(super) mod changes;
 mod forks;
 pub(super) mod inherited_trace;
 mod polling;
+pub(super) mod redact;
 
 use std::{
     num::NonZero,
@@ -20,8 +22,7 @@ use proglog_engine::joined::{Mark, Tip, lost_race};
 
 pub(super) use self::forks::{add_fork, finished_forks};
 use super::{
-    Config, Stream, Streams, clock::ServerClock, home_of, metadata::config_file::ConfigFile,
-    stream::Origin,
+    Config, Stream, Streams, clock::ServerClock, config_file::ConfigFile, home_of, stream::Origin,
 };
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,

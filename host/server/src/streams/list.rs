@@ -6,8 +6,7 @@ use proglog::Offset;
 use proglog_engine::catalog::{End, Entry};
 
 use super::{
-    Config, Expiry, Stream, Streams, accounts::review::stored_bytes, catalog::Stage,
-    stream::Details,
+    Config, Expiry, Stream, Streams, accounts::stored_bytes, sole::catalog::Stage, stream::Details,
 };
 use crate::{
     Outcome, ServerError,

@@ -2,9 +2,9 @@
 
 pub(crate) mod checkpoint;
 pub(super) mod config;
-pub(super) mod config_file;
 pub(super) mod files;
 pub(crate) mod gaps;
 pub(crate) mod lost;
 pub(super) mod revision;
+pub(crate) mod seal;
 pub(crate) mod summary;

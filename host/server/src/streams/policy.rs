@@ -1,7 +1,6 @@
 //! The [`Policy`] of a stream: tracks its state, and enforces its limits and retention.
 
 mod joined;
-pub(super) mod root;
 mod verdict;
 
 use std::{
@@ -17,10 +16,10 @@ use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
 use super::{
     Settings,
+    config_file::{ConfigFile, Unreported},
     metadata::{
         checkpoint::Checkpoint,
         config::{Config, Intent},
-        config_file::{ConfigFile, Unreported},
         lost, summary,
     },
 };

@@ -1,7 +1,6 @@
 //! Removes one record from a stream, and from the streams that share it through a fork.
 
-mod intent;
-mod joined;
+pub(super) mod intent;
 
 use std::{
     collections::HashSet,
@@ -17,14 +16,17 @@ use tokio::time::Instant;
 use self::intent::{
     is_erased, is_unreadable, of_another_stream, replace_intent, store_intent, warn_of_copy,
 };
-use super::{Stream, Streams, catalog::Stage, memory::claims::Claim, metadata::summary};
+use super::{
+    Stream, Streams, joined::redact as joined, metadata::summary, registry::claims::Claim,
+    sole::catalog::Stage,
+};
 use crate::{
     Copies, Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     blocking::WAIT_MAX,
     home::until_won,
     lock,
     served::Change,
-    sound::{is_damaged, read_if_present, read_sound, sound_records},
+    sound::{check_segment, is_damaged, read_if_present, read_sound},
 };
 
 impl Streams {
@@ -101,7 +103,7 @@ impl Streams {
     }
 
     /// Redacts a record of `family[0]`.
-    fn redact_in_family(
+    pub(super) fn redact_in_family(
         &self,
         family: &[Arc<Stream>],
         offset: Offset,
@@ -402,13 +404,6 @@ fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {
         name.contains("summary.damaged-")
             || name.contains(".store.damaged-") && has_it(&file.path())
     })
-}
-
-/// Fails if the segment that holds `offset` is damaged, because a redaction could not rewrite that segment.
-pub(super) fn check_segment(engine: &dyn Engine, offset: Offset) -> Result<()> {
-    let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
-    let offsets = segment.map_or(offset..offset, |it| it.base..it.next);
-    sound_records(engine, offsets, |_| ())?.map_or(Ok(()), Err)
 }
 
 /// Redacts a record in one stream, or only in its summary if the record is gone. Notes a withdrawn summary in `copies`.

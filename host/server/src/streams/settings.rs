@@ -12,8 +12,8 @@ use proglog::{Offset, Options};
 use proglog_engine::catalog::Catalog;
 
 use super::{
-    accounts::Accounts, catalog::OwnCatalog, changes::followers::Followers, clock::ServerClock,
-    metadata::config::Config,
+    accounts::Accounts, clock::ServerClock, followers::Followers, metadata::config::Config,
+    sole::catalog::OwnCatalog,
 };
 use crate::{
     Engine, Home, Mode, Outcome, Result, ServerError,

@@ -11,14 +11,14 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::joined::Tip;
+use proglog_engine::{catalog::End, joined::Tip};
 
 use super::{
     Settings,
     accounts::Usage,
+    config_file::ConfigFile,
     metadata::{
         config::{Config, Expiry},
-        config_file::ConfigFile,
         gaps::{self, Gaps},
     },
     policy::{StreamPolicy, use_step},
@@ -285,5 +285,15 @@ impl Stream {
             true => left.max(Duration::from_millis(1)),
             false => left,
         }
+    }
+}
+
+pub(super) fn end_of(bounds: &Bounds) -> End {
+    End {
+        lowest: bounds.lowest,
+        next: bounds.end(),
+        life: bounds.lives.cursor(bounds.end()).life,
+        revision: bounds.revision,
+        is_closed: bounds.closed_at.is_some(),
     }
 }

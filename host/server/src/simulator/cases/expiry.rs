@@ -11,7 +11,7 @@ use crate::{
         server::DIRECTORY,
         simulation::Simulation,
     },
-    streams::catalog::{FILE, SEAL_FILE},
+    streams::{metadata::seal::FILE as SEAL_FILE, sole::catalog::FILE},
 };
 
 const WEEK_SECONDS: u64 = 7 * 24 * 60 * 60;

@@ -2,14 +2,15 @@
 
 use std::{ops::Range, path::Path};
 
-use proglog::{Clock, Offset, ProducerLast};
+use proglog::{Clock, Offset, Options, ProducerLast};
 use proglog_engine::home::closed_stream;
 
 use crate::{
-    Engine, EngineKind, ErrorKind, Home, Result,
+    Engine, EngineKind, ErrorKind, Home, Mode, Result,
     home::encoded_name,
     positions,
     served::{Change, Readers},
+    sound::check_segment,
     state::{NO_HEADERS, record_sender},
     streams::{
         Config, CopiedState,
@@ -18,7 +19,6 @@ use crate::{
             checkpoint::{self, Checkpoint},
             summary,
         },
-        redact::check_segment,
     },
 };
 
@@ -239,4 +239,14 @@ fn load(home: &Home, log: &dyn Engine) -> Result<Option<Checkpoint>> {
 
 fn has(home: &Home, file: &str) -> Result<bool> {
     Ok(home.backend.read_start(file, 0)?.is_some())
+}
+
+/// Brings a stream's metadata in line with a log that has lost its last records, as its server would.
+pub(crate) fn accept_end(home: &Home) -> Result<()> {
+    let log = home.open(Mode::Write, Options::new())?;
+    if summary::describe(home)?.and_then(|it| it.offset) > Some(log.next_offset()?) {
+        summary::set_aside(home)?;
+        home.backend.remove(summary::FILE)?;
+    }
+    note_cut(home, &*log).and(log.close())
 }

@@ -18,7 +18,7 @@ use proglog::{CopyOwner, Offset, Options, Unfinished};
 use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
-pub(super) use self::room::{can_link, space_freed_by, space_of};
+pub(crate) use self::room::{can_link, space_freed_by, space_of};
 use self::{
     log::{Full, LogCopy, Metadata},
     room::Room,
@@ -32,7 +32,7 @@ use crate::{
     },
     reserve::Space,
     served::READERS_FILE,
-    streams::{METADATA_FILES, removal::files::complete_trace},
+    streams::{METADATA_FILES, sole::removal::files::complete_trace},
 };
 
 /// Up to this many streams are synced one by one. A sync of the whole file system would wait for other programs too.
@@ -183,13 +183,13 @@ impl DirectoryCopy {
     }
 
     /// Lets the copy use the reserve of the source's server. A restore must work on a disk that is nearly full.
-    pub(super) fn without_reserve(mut self) -> Self {
+    pub(crate) fn without_reserve(mut self) -> Self {
         self.room = None;
         self
     }
 
     /// Copies one stream durably, to a new directory among the streams of an unfinished copy.
-    pub(super) fn copy_stream(disk: Arc<dyn Disk>, from: &Path, to: &Path) -> Result<()> {
+    pub(crate) fn copy_stream(disk: Arc<dyn Disk>, from: &Path, to: &Path) -> Result<()> {
         let copy = LogCopy {
             disk: &*disk,
             home: Home::on_disk(Arc::clone(&disk), from.to_owned()),

@@ -8,7 +8,7 @@ use std::{
 
 use proglog_engine::catalog::Catalog;
 
-use crate::{ErrorKind, Streams, streams::changes::followers::Followers};
+use crate::{ErrorKind, Streams, streams::followers::Followers};
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 
-use super::{checkpoint, summary};
+use super::{checkpoint, seal, summary};
 use crate::{
     Home, Result,
     home::CONFIG_FILE,
     positions,
     served::{Position, READERS_FILE},
-    streams::{Config, catalog, clock},
+    streams::{Config, clock},
 };
 
 pub(crate) struct MetadataFile {
@@ -67,9 +67,9 @@ pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
         loses: "the names of the latest removed streams, and the last trusted time; at its next start, the server recovers it from the streams' last records",
     },
     MetadataFile {
-        name: catalog::SEAL_FILE,
+        name: seal::FILE,
         is_of_server: true,
-        check: parses::<catalog::Seal>,
+        check: parses::<seal::Seal>,
         loses: "when the streams were last used; every time to live begins again",
     },
 ];

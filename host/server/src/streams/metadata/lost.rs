@@ -6,52 +6,23 @@ use std::{
     fs, io,
     ops::Range,
     path::{Path, PathBuf},
-    sync::atomic::Ordering::SeqCst,
 };
 
 use proglog::{Offset, Options};
 
 use super::{
     checkpoint::{self, Checkpoint},
-    config_file::ConfigFile,
     summary,
 };
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
     home::disk::{Disk, failed},
-    metrics::METRICS,
-    streams::{Config, METADATA_FILES, commands::offline},
+    streams::{Config, METADATA_FILES},
 };
 
 const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
-const STORE: &str = ".store";
+pub(in crate::streams) const STORE: &str = ".store";
 const INDEX: &str = ".index";
-
-impl ConfigFile {
-    /// Fails if the stream has lost all its stores, because opening its log would begin a new one. Reports the loss
-    /// of the last store, whose index the opening removes.
-    pub(in crate::streams) fn check_stores(&self, disk: Option<&dyn Disk>) -> Result<()> {
-        let Some((disk, path)) = disk.zip(self.home.backend.path()) else {
-            return Ok(());
-        };
-        let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
-        let is_lost = last_base(&names, STORE).is_none() && !self.may_lack_log.load(SeqCst);
-        let was_lost = self.is_log_lost.swap(is_lost, SeqCst);
-        let is_cut = self.with(|it| it.cutting.is_some());
-        match lost_store(disk, &self.home, &names) {
-            Some(error) if is_lost && was_lost => Err(error),
-            Some(error) if is_lost => {
-                METRICS.report_damage("stream", &error);
-                Err(error)
-            }
-            Some(error) if !is_cut && last_base(&names, STORE).is_some() => {
-                METRICS.report_damage("stream", &error);
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-}
 
 /// Returns the base offset in the name of a store or an index.
 fn base_of(name: &str, suffix: &str) -> Option<Offset> {
@@ -60,7 +31,7 @@ fn base_of(name: &str, suffix: &str) -> Option<Offset> {
     (base.to_string() == digits).then_some(Offset(base))
 }
 
-fn last_base(names: &[String], suffix: &str) -> Option<Offset> {
+pub(in crate::streams) fn last_base(names: &[String], suffix: &str) -> Option<Offset> {
     names.iter().filter_map(|it| base_of(it, suffix)).max()
 }
 
@@ -70,7 +41,7 @@ pub(in crate::streams) fn is_sealed_store(names: &[String]) -> impl Fn(&str) -> 
     move |name| base_of(name, STORE).is_some_and(|it| Some(it) != last)
 }
 
-pub(in crate::streams) fn is_of_segment(name: &str) -> bool {
+pub(crate) fn is_of_segment(name: &str) -> bool {
     base_of(name, STORE).or(base_of(name, INDEX)).is_some()
 }
 
@@ -79,7 +50,7 @@ pub(in crate::streams) fn is_copied(name: &str) -> bool {
     is_of_segment(name) || METADATA_FILES.iter().any(|it| it.name == name)
 }
 
-pub(in crate::streams) fn has_no_store(disk: &dyn Disk, path: &Path) -> bool {
+pub(crate) fn has_no_store(disk: &dyn Disk, path: &Path) -> bool {
     // Nearly all streams still have their first segment, which saves a listing.
     disk.identity(&path.join("0.store")).is_none()
         && (disk.names(path)).is_ok_and(|it| last_base(&it, STORE).is_none())
@@ -116,7 +87,11 @@ pub(in crate::streams) fn short_log(Range { start, end }: &Range<Offset>) -> Err
 }
 
 /// Returns the damage if a stream, whose directory has these files, lacks its last store.
-fn lost_store(disk: &dyn Disk, home: &Home, names: &[String]) -> Option<Error> {
+pub(in crate::streams) fn lost_store(
+    disk: &dyn Disk,
+    home: &Home,
+    names: &[String],
+) -> Option<Error> {
     let Some(store) = last_base(names, STORE) else {
         return Some(no_store(home));
     };
@@ -222,16 +197,6 @@ pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bo
     }
     (disk.sync_directory(path)).map_err(|it| failed("sync", path, &it))?;
     Ok(is_whole)
-}
-
-/// Brings a stream's metadata in line with a log that has lost its last records, as its server would.
-pub(crate) fn accept_end(home: &Home) -> Result<()> {
-    let log = home.open(Mode::Write, Options::new())?;
-    if summary::describe(home)?.and_then(|it| it.offset) > Some(log.next_offset()?) {
-        summary::set_aside(home)?;
-        home.backend.remove(summary::FILE)?;
-    }
-    offline::note_cut(home, &*log).and(log.close())
 }
 
 /// Renames a file to `FILE.damaged-N`.

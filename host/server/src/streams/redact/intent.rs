@@ -17,8 +17,8 @@ use crate::{
     sound::fingerprint,
     streams::{
         Stream, Streams,
-        catalog::Stage,
         metadata::{config::Intent, summary},
+        sole::catalog::Stage,
     },
 };
 
@@ -75,7 +75,7 @@ impl Streams {
 
     /// Redacts the record in all members of the family whose ids are not in `done`, and then removes the intent. A single
     /// server passes the family that it has `claimed`.
-    pub(super) fn finish_intent(
+    pub(in crate::streams) fn finish_intent(
         &self,
         stream: &Arc<Stream>,
         intent: &Intent,
@@ -147,7 +147,7 @@ impl Streams {
     }
 }
 
-pub(super) fn current_intent(stream: &Stream, offset: Offset) -> Outcome<Intent> {
+pub(in crate::streams) fn current_intent(stream: &Stream, offset: Offset) -> Outcome<Intent> {
     let log = stream.log();
     log.until_current(|| log.inspect(|engine, bounds| intent_at(engine, &bounds, offset)))
 }
@@ -193,7 +193,7 @@ fn intent_at(engine: &dyn Engine, bounds: &Bounds, offset: Offset) -> Outcome<In
 }
 
 /// Logs the error and returns a generic one, because the message may name a stream that the client must not see.
-pub(super) fn of_another_stream(error: ServerError) -> ServerError {
+pub(in crate::streams) fn of_another_stream(error: ServerError) -> ServerError {
     let Some(kind) = error.log_kind().filter(|_| !error.is_lost_race()) else {
         return error;
     };
@@ -214,7 +214,11 @@ pub(super) fn is_unreadable(error: &ServerError) -> bool {
     error.log_kind() == Some(ErrorKind::Corrupt) || is_erased(error)
 }
 
-pub(super) fn unless_unreadable(outcome: Outcome<()>, name: &str, offset: Offset) -> Outcome<()> {
+pub(in crate::streams) fn unless_unreadable(
+    outcome: Outcome<()>,
+    name: &str,
+    offset: Offset,
+) -> Outcome<()> {
     match outcome {
         Err(error) if is_erased(&error) => {}
         Err(error) if is_unreadable(&error) => warn_of_copy(name, offset),

@@ -62,7 +62,7 @@ impl Room {
 }
 
 /// Returns whether files of `log` can be hard-linked into `directory`. Two mounts of one disk cannot.
-pub(in crate::streams) fn can_link(disk: &dyn Disk, log: &Path, directory: &Path) -> bool {
+pub(crate) fn can_link(disk: &dyn Disk, log: &Path, directory: &Path) -> bool {
     // Leave the stores alone: a writer stops appending to one that has a second name.
     let names = disk.names(log).unwrap_or_default();
     let mut files = names.iter().filter(|it| lost::is_copied(it));
@@ -75,7 +75,7 @@ pub(in crate::streams) fn can_link(disk: &dyn Disk, log: &Path, directory: &Path
 }
 
 /// Estimates the space that copies of these logs take. Leaves out their sealed stores if those `are_linked`.
-pub(in crate::streams) fn space_of<'a>(
+pub(crate) fn space_of<'a>(
     disk: &dyn Disk,
     logs: impl IntoIterator<Item = &'a Path>,
     are_linked: bool,
@@ -86,7 +86,7 @@ pub(in crate::streams) fn space_of<'a>(
 }
 
 /// Estimates the space that removing these logs frees. A file that another log or a snapshot shares frees none.
-pub(in crate::streams) fn space_freed_by<'a>(
+pub(crate) fn space_freed_by<'a>(
     disk: &dyn Disk,
     logs: impl IntoIterator<Item = &'a Path>,
 ) -> Space {

@@ -1,0 +1,108 @@
+//! Remembers recent stream removals, so that a client can distinguish a removed stream from a lost one. Streams are
+//! lost when the server's directory is emptied or restored from a backup.
+
+use std::collections::VecDeque;
+
+pub(in crate::streams) use proglog_engine::catalog::Removal as Cause;
+use serde::{Deserialize, Serialize};
+
+/// How many removals are remembered by name.
+const REMOVALS_MAX: usize = 1000;
+
+/// Covers every stream ever removed from a server: recent ones by name, the rest by an upper bound on their life
+/// numbers.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(in crate::streams) struct Trace {
+    /// An upper bound on the life numbers of removed streams that are not in `removals`.
+    forgotten_life: u64,
+    /// The recent removals as `(name hash, last life, cause)`, oldest first.
+    removals: VecDeque<(u64, u64, Cause)>,
+    #[serde(skip)]
+    pub(in crate::streams) is_unstored: bool,
+}
+
+/// Tells a client whether a missing stream was removed or lost.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Absence {
+    /// If the client knows a higher life number for this name, its stream was lost rather than removed.
+    pub(in crate::streams) removed_life: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::streams) removal: Option<Cause>,
+}
+
+impl Trace {
+    /// Returns a trace in which any stream with a life number up to `forgotten_life` may have been removed.
+    pub(in crate::streams) fn after(forgotten_life: u64) -> Self {
+        Self {
+            forgotten_life,
+            ..Self::default()
+        }
+    }
+
+    pub(in crate::streams) fn add(&mut self, name: &str, life: u64, cause: Cause) {
+        self.removals.push_back((hash(name), life, cause));
+        self.is_unstored = true;
+        if self.removals.len() > REMOVALS_MAX
+            && let Some((_, life, _)) = self.removals.pop_front()
+        {
+            self.forgotten_life = self.forgotten_life.max(life);
+        }
+    }
+
+    /// Records the removal of a stream whose name is unknown. `life` is its last life number.
+    pub(in crate::streams) fn add_unnamed(&mut self, life: u64) {
+        if life > self.forgotten_life && !self.removals.iter().any(|it| it.1 == life) {
+            self.forgotten_life = life;
+            self.is_unstored = true;
+        }
+    }
+
+    pub(in crate::streams) fn last_life(&self) -> u64 {
+        (self.removals.iter()).fold(self.forgotten_life, |last, it| last.max(it.1))
+    }
+
+    pub(in crate::streams) fn absence(&self, name: &str) -> Absence {
+        let name = hash(name);
+        let found = self.removals.iter().rfind(|it| it.0 == name);
+        Absence {
+            removed_life: self.forgotten_life.max(found.map_or(0, |it| it.1)),
+            removal: found.map(|it| it.2),
+        }
+    }
+}
+
+/// Names are stored as hashes, because a name may be private and must not outlast its stream.
+fn hash(name: &str) -> u64 {
+    crate::hash(name.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_that_is_forgotten_still_bounds_the_lives() {
+        let mut trace = Trace::default();
+        trace.add("a", 70, Cause::Deleted);
+        trace.add_unnamed(70);
+        let told = |trace: &Trace, name| serde_json::to_string(&trace.absence(name)).unwrap();
+        assert_eq!(
+            told(&trace, "a"),
+            r#"{"removedLife":70,"removal":"deleted"}"#
+        );
+        assert_eq!(told(&trace, "b"), r#"{"removedLife":0}"#);
+        (0..REMOVALS_MAX).for_each(|it| trace.add(&it.to_string(), 5, Cause::Expired));
+        assert_eq!(told(&trace, "a"), r#"{"removedLife":70}"#);
+        trace.add_unnamed(80);
+        assert_eq!(
+            told(&trace, "7"),
+            r#"{"removedLife":80,"removal":"expired"}"#
+        );
+        trace.add("7", 90, Cause::Deleted);
+        assert_eq!(
+            told(&trace, "7"),
+            r#"{"removedLife":90,"removal":"deleted"}"#
+        );
+    }
+}

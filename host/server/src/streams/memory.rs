@@ -1,6 +1,0 @@
-//! The streams that a server has in memory: how they are found, locked and evicted.
-
-pub(super) mod cache;
-pub(super) mod claims;
-pub(super) mod lookup;
-pub(super) mod named;

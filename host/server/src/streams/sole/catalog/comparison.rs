@@ -1,0 +1,300 @@
+//! Loads a single server's catalog, and compares it with the streams.
+//!
+//! A few streams are compared at the start. For many, [`Streams::sweep`] does the work in steps, and a request that needs a
+//! [`Stage`] helps it. Requests by name need none.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex, OnceLock, atomic::Ordering::SeqCst},
+};
+
+use percent_encoding::percent_decode_str;
+
+use super::{OwnCatalog, Row, Stage, Update, index::text};
+use crate::{
+    Error, ErrorKind, Home, Result, Streams, blocking,
+    home::{CONFIG_FILE, directory_name},
+    lock,
+    streams::{
+        Config, READ_AT_ONCE, Stream, home_of,
+        metadata::{checkpoint, lost, summary},
+        stream::Origin,
+    },
+};
+
+const COMPARED_PER_STEP: usize = 1024;
+
+/// The names that remain to be compared. Held during a step.
+pub(in crate::streams) type Comparison = Mutex<Vec<Arc<[u8]>>>;
+
+impl Streams {
+    /// Loads the catalog up to a stage, while `go_on` returns `true`. Does nothing on a joined server. Fails only if the streams
+    /// cannot be listed; the next call then tries again.
+    pub(in crate::streams) fn load_catalog_while(
+        &self,
+        wanted: Stage,
+        go_on: impl Fn() -> bool,
+    ) -> Result<()> {
+        let Some(own) = self.own_catalog().filter(|_| self.journal_error.is_none()) else {
+            return Ok(());
+        };
+        while own.stage() < wanted && go_on() {
+            let uncompared = &mut *lock(&self.comparison);
+            let before = own.stage();
+            match before {
+                stage if stage >= wanted => {}
+                Stage::Unread => own.read(),
+                Stage::Read => *uncompared = self.list_streams(own)?,
+                _ if uncompared.is_empty() => self.finish_comparison(own, uncompared),
+                _ => {
+                    let names =
+                        uncompared.split_off(uncompared.len().saturating_sub(COMPARED_PER_STEP));
+                    self.for_each(names, |name| {
+                        let name = text(&name);
+                        let home = home_of(self.home(), &name).ok()?;
+                        Some((self.compare(own, &name, &home).err()?, home))
+                    })?;
+                }
+            }
+            // Until now, a deleted stream has stayed in its place, in case it has forks.
+            if own.stage() > before && self.knows_forks() && lock(&self.found_unreadable).is_none()
+            {
+                self.remove_due(self.all());
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn load_catalog(&self, wanted: Stage) -> Result<()> {
+        self.load_catalog_while(wanted, || !self.settings.is_closed.load(SeqCst))
+    }
+
+    /// Waits until the catalog has all forks, and all removed streams.
+    pub(in crate::streams) fn load_forks(&self) -> Result<()> {
+        self.load_catalog(Stage::Read)?;
+        (self.own_catalog()).map_or(Ok(()), |it| self.load_catalog(it.stage_of_forks()))
+    }
+
+    /// Like [`Streams::load_forks`], and removes the descendants of `source` if they are all deleted. An earlier run may have left
+    /// them in their places, and their rows show that only after the comparison.
+    pub(in crate::streams) fn load_forks_of(&self, source: &Stream) -> Result<()> {
+        self.load_forks()?;
+        let Some(own) = self.own_catalog().filter(|_| !self.has_known_fork(source)) else {
+            return Ok(());
+        };
+        let (mut sources, mut ended) = (vec![source.config.id], BTreeMap::new());
+        while let Some(id) = sources.pop() {
+            for fork in own.forks_of(id).iter().filter_map(|it| self.find(it)) {
+                let id = fork.config.id;
+                if !fork.is_ending() {
+                    return Ok(());
+                } else if ended.insert(id, fork).is_none() {
+                    sources.push(id);
+                }
+            }
+        }
+        if !ended.is_empty() {
+            // Wait for a step of the comparison, which may be removing them already.
+            let _no_step = lock(&self.comparison);
+            self.remove_due(ended.into_values().collect());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the catalog is sure that a fork of `source` is not deleted. Always `true` on a joined server.
+    pub(in crate::streams) fn has_known_fork(&self, source: &Stream) -> bool {
+        self.own_catalog().is_none_or(|own| {
+            own.stage() == Stage::Compared
+                && own.has_fork(source.config.id, |it| !it.facts.is_deleted)
+        })
+    }
+
+    pub(in crate::streams) fn knows_forks(&self) -> bool {
+        (self.own_catalog()).is_none_or(|it| it.stage() >= it.stage_of_forks())
+    }
+
+    /// Adds the streams that the catalog lacks, and drops those that are gone. Returns the names of the others.
+    fn list_streams(&self, own: &OwnCatalog) -> Result<Vec<Arc<[u8]>>> {
+        // Take the names before the listing, so that a new stream does not look as if it were gone.
+        let mut names = Vec::from_iter(lock(&own.state).index.rows().keys().cloned());
+        let homes = self.note_damage(self.home(), self.home().streams())?;
+        let key = |it: &Home| {
+            it.to_string()
+                .rsplit(['/', '\\'])
+                .next()
+                .map(Box::<str>::from)
+        };
+        let mut unknown = HashMap::<_, _>::from_iter(homes.iter().map(key).zip(0..));
+        // On NATS, only a request can tell a stream from the leftovers of one, so every home counts as unknown.
+        let has_stamps = self.home().disk.is_some();
+        let gone = Vec::from_iter(names.extract_if(.., |name| {
+            match directory_name(&text(name)).map(Box::from) {
+                key if has_stamps => unknown.remove(&key).is_none(),
+                key => !unknown.contains_key(&key),
+            }
+        }));
+        names.retain(|_| has_stamps);
+        let mut unknown = Vec::from_iter(unknown.into_values());
+        unknown.sort_unstable();
+        let unknown = Vec::from_iter(unknown.into_iter().map(|it: usize| homes[it].clone()));
+        drop(homes);
+        self.for_each(unknown, |home| Some((self.adopt(own, &home).err()?, home)))?;
+        let unfinished = own.select(|row, index| {
+            row.facts.is_unfinished
+                || row.facts.is_deleted && index.forks_of(row.id).next().is_none()
+        });
+        // Loading drops the row of a stream that is gone, and puts one with unfinished work where `tidy` sees it.
+        let loaded = gone.iter().map(|it| text(it)).chain(unfinished);
+        let loaded = loaded.chain(self.held_back.keys().cloned());
+        self.for_each(loaded.collect(), |name| {
+            let error = self.load_stream(&name).err()?;
+            own.note_damage(&name);
+            Some((error, home_of(self.home(), &name).ok()?))
+        })?;
+        lock(&own.state).stage = Stage::Listed;
+        Ok(names)
+    }
+
+    /// Runs `work` for each item, and notes the errors as damage. Fails at the first outage, for which every item would wait.
+    fn for_each<T: Send>(
+        &self,
+        items: Vec<T>,
+        work: impl Fn(T) -> Option<(Error, Home)> + Sync,
+    ) -> Result<()> {
+        let (outage, threads) = (
+            OnceLock::new(),
+            self.home().disk.as_ref().map_or(1, |_| READ_AT_ONCE),
+        );
+        let failures = blocking::map(items, threads, |item| {
+            let (error, home) = (outage.get().is_none()).then(|| work(item))??;
+            match error.kind() {
+                ErrorKind::Unavailable => outage.set(error).ok().and(None),
+                _ => Some((home.to_string(), error)),
+            }
+        });
+        for (home, error) in BTreeMap::from_iter(failures.into_iter().flatten()) {
+            self.report_unreadable(&error);
+            lock(&self.damaged).insert(home, error);
+        }
+        outage.into_inner().map_or(Ok(()), Err)
+    }
+
+    /// Adds the stream in a home that the catalog does not know. If the stream was removed, schedules its files for deletion.
+    fn adopt(&self, own: &OwnCatalog, home: &Home) -> Result<()> {
+        let place = home.to_string();
+        let is_at = |name: &str| home_of(self.home(), name).is_ok_and(|it| it.to_string() == place);
+        let name = percent_decode_str(place.rsplit(['/', '\\']).next().unwrap_or_default());
+        let name = name.decode_utf8_lossy();
+        if home.backend.is_discarded()? {
+            if !self.named().is_building(home) {
+                let life = self.removed_files.adopt(home);
+                self.settings.clock.note_life(life);
+                lock(&self.settings.clock.trace).add_unnamed(life);
+            }
+            if is_at(&name) {
+                own.remove(&name, None);
+            }
+            return Ok(());
+        } else if is_at(&name) && self.compare(own, &name, home)? {
+            return Ok(());
+        }
+        // The directory's name has a hash, or is not that of its stream.
+        let Some(config) = Config::of_log(home)? else {
+            return Ok(());
+        };
+        if is_at(&config.name) {
+            return self.compare(own, &config.name, home).map(drop);
+        }
+        // Serve a renamed directory too, unless another has the same stream. It stays in memory, as no name leads to it.
+        let (name, in_place) = (config.name.clone(), self.load_stream(&config.name));
+        let mut named = self.named();
+        if matches!(in_place, Ok(Some(_)))
+            || named.contains_key(&name)
+            || named.building(&name).is_some()
+        {
+            let message = format!(
+                "{home} is a second copy of the stream {name:?} and is not served; move it elsewhere"
+            );
+            return Err(Error::new(ErrorKind::Io, message));
+        }
+        let stream = self.stored_stream(config, home.clone(), Origin::Files);
+        self.register_in(&mut named, &stream, true);
+        Ok(())
+    }
+
+    /// Brings a stream's row up to date if its files have changed. Returns whether the stream exists.
+    pub(super) fn compare(&self, own: &OwnCatalog, name: &str, home: &Home) -> Result<bool> {
+        let (stamp, known) = (self.stamp_of(home), own.with_row(name, |it| it.stamp));
+        // Only a stream that is not in memory can get its stamp.
+        if own.stage() < Stage::Compared && stamp.is_some() && stamp != known {
+            (self.cached(name))
+                .filter(|it| !it.was_used())
+                .inspect(|it| _ = self.evict(it));
+        }
+        if stamp.is_some_and(|it| !own.compare(name, it)) {
+            return Ok(true);
+        }
+        let was_cached = self.cached(name).is_some();
+        let loaded = self.load_stream(name).inspect_err(|error| {
+            own.note_damage(name);
+            if error.kind() != ErrorKind::Corrupt {
+                own.read_again(name);
+            }
+        });
+        let Some(stream) = loaded? else {
+            return Ok(false);
+        };
+        if let Some((disk, path)) = self.home().disk.as_ref().zip(home.backend.path())
+            && !stream.is_leaving()
+            && !stream.file.may_lack_log.load(SeqCst)
+            && lost::has_no_store(&**disk, path)
+        {
+            stream.file.is_log_lost.store(true, SeqCst);
+            self.report_unreadable(&lost::no_store(home));
+        }
+        let mut state = lock(&own.state);
+        // Without a stamp, the next start examines the stream again.
+        let is_plain =
+            !was_cached && !stream.file.is_log_lost.load(SeqCst) && stream.known_bounds().is_none();
+        state.index.edit(name, |row| match stamp {
+            Some(stamp) if is_plain => row.set_stamp(stamp),
+            Some(_) => row.set_stamp(0),
+            None => Update::None,
+        });
+        if stamp.is_none() && known.is_some() {
+            state.schedule(name, true);
+        }
+        drop(state);
+        if !was_cached {
+            self.evict(&stream);
+        }
+        Ok(true)
+    }
+
+    fn finish_comparison(&self, own: &OwnCatalog, uncompared: &mut Vec<Arc<[u8]>>) {
+        uncompared.shrink_to_fit();
+        let mut state = own.current();
+        let is_listed =
+            |row: &Row| !row.facts.is_deleted && state.expired.contains(&(row.id, row.life));
+        let rows = state.index.rows().iter().filter(|it| is_listed(it.1));
+        let (names, expired): (Vec<_>, _) = rows
+            .map(|(name, row)| (text(name), (row.id, row.life)))
+            .unzip();
+        state.expired = expired;
+        names.iter().for_each(|it| state.schedule(it, false));
+        state.stage = Stage::Compared;
+        drop(state);
+        self.count_lost_logs(&self.all());
+    }
+
+    /// Returns a hash of the sizes and times of a stream's files, or 0 if they cannot be listed. `None` on NATS.
+    pub(in crate::streams) fn stamp_of(&self, home: &Home) -> Option<u64> {
+        let (disk, path) = self.home().disk.as_ref().zip(home.backend.path())?;
+        // Leave out the files that a read may write.
+        let counts = |name: &str| {
+            lost::is_of_segment(name)
+                || [CONFIG_FILE, checkpoint::FILE, summary::FILE].contains(&name)
+        };
+        Some(disk.stamp(path, counts).map_or(0, |it| it.max(1)))
+    }
+}

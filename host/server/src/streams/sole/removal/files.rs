@@ -1,0 +1,452 @@
+//! The files of removed streams. They are kept for a while, so that an operator can bring them back.
+//!
+//! A removed stream's directory is renamed to `.removed-ID-TIME-LIFE-SOURCE`. The name holds all the metadata that a
+//! server needs, so startup reads none of these directories.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    mem,
+    ops::Bound::{Excluded, Included, Unbounded},
+    path::Path,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+};
+
+use proglog_engine::home::STREAMS;
+
+use crate::{
+    ErrorKind, Home, Result, blocking,
+    home::{CONFIG_FILE, REMOVED, UNFINISHED, disk::failed},
+    lock, random,
+    streams::{
+        Config, READ_AT_ONCE,
+        clock::{self, ClockFile},
+        registry::claims::Claims,
+    },
+};
+
+/// A value of [`RemovedStream::source`]: the stream may be related to any other.
+const UNKNOWN: u64 = u64::MAX;
+/// A round of deletions ends after this many have failed.
+const FAILURES_MAX: usize = 100;
+const DELETED_PER_SYNC: usize = 1024;
+
+pub(crate) struct RemovedFiles {
+    server: Home,
+    /// The removed streams, oldest first, until their files are gone.
+    kept: Mutex<BTreeMap<RemovedStream, Entry>>,
+    /// Those of `kept` that can be brought back, by their names. Lock it after `kept`.
+    names: Mutex<BTreeSet<(Arc<str>, RemovedStream)>>,
+    /// Whether `names` has the streams that an earlier server has removed. Held while their names are read.
+    has_all_names: Mutex<bool>,
+    /// Discarded homes not named like a [`RemovedStream`]: from unfinished creations or earlier releases, or on NATS.
+    leftovers: Mutex<BTreeMap<String, Home>>,
+    /// Held while a leftover is renamed.
+    renaming: Mutex<()>,
+    /// The number of failed renames and syncs. `covered_failures` counts those followed by a successful sync.
+    failures: AtomicU64,
+    covered_failures: AtomicU64,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// The stream's key in [`RemovedFiles::names`].
+    name: Option<Arc<str>>,
+    /// Whether a thread is deleting the files, or [holds](RemovedFiles::hold) them.
+    is_taken: bool,
+}
+
+/// Keeps the files of a removed stream from being deleted, until it is dropped.
+pub(super) struct Held<'a> {
+    removed_files: &'a RemovedFiles,
+    removed: RemovedStream,
+    pub(super) home: Home,
+}
+
+/// The directory of one removed stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RemovedStream {
+    pub(super) removed_ms: u64,
+    id: u64,
+    /// The stream's last life number. A new stream with the same name must not reuse it.
+    life: u64,
+    /// For a fork, the id of a stream that it descends from, or [`UNKNOWN`]. 0 for other streams.
+    source: u64,
+}
+
+impl RemovedFiles {
+    pub(crate) fn new(server: Home) -> Self {
+        Self {
+            server,
+            kept: Mutex::default(),
+            names: Mutex::default(),
+            has_all_names: Mutex::default(),
+            leftovers: Mutex::default(),
+            renaming: Mutex::default(),
+            failures: AtomicU64::new(0),
+            covered_failures: AtomicU64::new(0),
+        }
+    }
+
+    pub(in crate::streams) fn count(&self) -> usize {
+        lock(&self.kept).len() + lock(&self.leftovers).len()
+    }
+
+    /// Registers a discarded home, and returns the last life of its stream.
+    pub(in crate::streams) fn adopt(&self, home: &Home) -> u64 {
+        if let Some(removed) = RemovedStream::in_home(home) {
+            lock(&self.kept).entry(removed).or_default();
+            return removed.life;
+        }
+        lock(&self.leftovers).insert(home.to_string(), home.clone());
+        let config = Config::read(home).ok().flatten();
+        config.map_or(0, |it| it.lives.latest())
+    }
+
+    /// Moves a stream's files aside. The move is durable after [`RemovedFiles::sync`]. Safe to retry.
+    pub(crate) fn add(&self, home: &Home, config: Option<&Config>, now_ms: u64) -> Result<()> {
+        self.add_descendant(home, config, config, now_ms)
+    }
+
+    /// Like [`RemovedFiles::add`], for a stream whose line of sources ends at `first`. The link to that stream outlasts the
+    /// forks in between, so that a redaction still finds the files.
+    pub(super) fn add_descendant(
+        &self,
+        home: &Home,
+        config: Option<&Config>,
+        first: Option<&Config>,
+        now_ms: u64,
+    ) -> Result<()> {
+        let (Some(disk), Some(path)) = (&self.server.disk, home.backend.path()) else {
+            let left = home.backend.discard(0)?;
+            lock(&self.leftovers).extend(left.map(|it| (it.to_string(), Home::of(it))));
+            return Ok(());
+        };
+        self.server.backend.check_in_charge()?;
+        let mut removed = RemovedStream::of(config, now_ms);
+        if let Some(first) = first.filter(|it| it.id != removed.id) {
+            removed.source = first.fork.as_ref().map_or(first.id, |_| UNKNOWN);
+        }
+        // A restored stream has the id of the one that it has replaced.
+        while disk
+            .identity(&path.with_file_name(removed.name()))
+            .is_some()
+        {
+            removed.removed_ms += 1;
+        }
+        let renamed = disk.exists(path).and_then(|exists| {
+            if exists {
+                // The rename may happen despite an error.
+                let renamed = disk.rename(path, &path.with_file_name(removed.name()));
+                if renamed.is_ok() || disk.identity(path).is_none() {
+                    lock(&self.kept).entry(removed).or_default();
+                    self.note_name(removed, config.filter(|_| !is_unfinished(path)));
+                }
+                renamed?;
+            }
+            Ok(())
+        });
+        self.note(renamed.map_err(|error| failed("remove", path, &error)))
+    }
+
+    fn note_name(&self, removed: RemovedStream, config: Option<&Config>) {
+        if let Some(config) = config.filter(|it| !it.is_erased)
+            && let Some(entry) = lock(&self.kept).get_mut(&removed)
+        {
+            let name = entry
+                .name
+                .get_or_insert_with(|| config.name.as_str().into());
+            lock(&self.names).insert((Arc::clone(name), removed));
+        }
+    }
+
+    /// Visits the removed streams by name from `first` on, each name's oldest first, while `visit` returns `true`. The
+    /// first call reads the configurations of those that an earlier server has removed.
+    pub(super) fn visit_from(
+        &self,
+        first: &str,
+        mut visit: impl FnMut(&Arc<str>, RemovedStream) -> bool,
+    ) {
+        let mut has_all_names = lock(&self.has_all_names);
+        if !*has_all_names {
+            let read = blocking::map(self.unnamed(), READ_AT_ONCE, |removed| {
+                let config = Config::read_if_whole(&self.home_of(removed));
+                self.note_name(removed, config.as_ref().ok().and_then(Option::as_ref));
+                config
+                    .err()
+                    .is_none_or(|it| it.kind() == ErrorKind::Corrupt)
+            });
+            *has_all_names = read.into_iter().all(|it| it);
+        }
+        drop(has_all_names);
+        let (names, first) = (lock(&self.names), (first.into(), RemovedStream::default()));
+        names.range(first..).all(|it| visit(&it.0, it.1));
+    }
+
+    fn unnamed(&self) -> Vec<RemovedStream> {
+        let kept = lock(&self.kept);
+        Vec::from_iter(kept.iter().filter(|it| it.1.name.is_none()).map(|it| *it.0))
+    }
+
+    /// Returns the removed streams whose names are lost, so that no request can bring them back. Call
+    /// [`RemovedFiles::named`] first.
+    pub(super) fn nameless(&self) -> Vec<RemovedStream> {
+        let is_lost = |it: &RemovedStream| match Config::read_if_whole(&self.home_of(*it)) {
+            Ok(config) => config.is_none(),
+            Err(error) => error.kind() == ErrorKind::Corrupt,
+        };
+        self.unnamed().into_iter().filter(is_lost).collect()
+    }
+
+    /// Returns the removed streams of this name, oldest first.
+    pub(super) fn named(&self, name: &str) -> Vec<RemovedStream> {
+        let mut found = Vec::new();
+        self.visit_from(name, |it, removed| {
+            found.extend((**it == *name).then_some(removed));
+            **it == *name
+        });
+        found
+    }
+
+    pub(super) fn home_of(&self, removed: RemovedStream) -> Home {
+        Home::of(self.server.backend.stream(&removed.name()))
+    }
+
+    /// Returns when the oldest stream was removed.
+    pub(super) fn oldest_ms(&self) -> Option<u64> {
+        lock(&self.kept).keys().next().map(|it| it.removed_ms)
+    }
+
+    /// Returns `None` if the files are gone, or another thread has taken them.
+    pub(super) fn hold(&self, removed: RemovedStream) -> Option<Held<'_>> {
+        (self.set_taken(removed, true) == Some(false)).then(|| Held {
+            removed_files: self,
+            removed,
+            home: self.home_of(removed),
+        })
+    }
+
+    /// Makes all earlier calls of [`RemovedFiles::add`] durable.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let (Some(disk), Some(server)) = (&self.server.disk, self.server.backend.path()) else {
+            return Ok(());
+        };
+        let (streams, failures) = (server.join(STREAMS), self.failures.load(SeqCst));
+        let synced = disk.sync_directory(&streams);
+        self.note(synced.map_err(|error| failed("sync", &streams, &error)))?;
+        self.covered_failures.fetch_max(failures, SeqCst);
+        Ok(())
+    }
+
+    fn note(&self, outcome: Result<()>) -> Result<()> {
+        self.failures.fetch_add(outcome.is_err().into(), SeqCst);
+        outcome
+    }
+
+    /// Returns whether a power cut could undo a failed removal, and bring back a stream whose name now looks free.
+    pub(in crate::streams) fn is_in_doubt(&self) -> bool {
+        self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
+    }
+
+    /// Gives leftover directories [`RemovedStream`] names, and deletes leftovers on NATS.
+    /// Stops when `go_on` returns `false`.
+    pub(in crate::streams) fn sort_leftovers(
+        &self,
+        claims: &Arc<Claims>,
+        now_ms: u64,
+        go_on: impl Fn() -> bool,
+    ) {
+        let leftovers = lock(&self.leftovers).clone();
+        for (place, home) in leftovers.into_iter().take_while(|_| go_on()) {
+            let _alone = lock(&self.renaming);
+            // Claim the name: on NATS, a new stream of the same name would use the same storage.
+            let claim = claims.try_claim_home(&home);
+            let is_gone = match home.backend.path() {
+                Some(path) => {
+                    let config = Config::read(&home).ok().flatten();
+                    if is_unfinished(path) && config.is_some() {
+                        // Nobody should bring back a stream that never existed. Ignore errors: the disk may be full.
+                        let _ = home.backend.remove(CONFIG_FILE);
+                    }
+                    self.add(&home, config.as_ref(), now_ms).is_ok()
+                }
+                None => claim.is_some() && home.backend.delete().is_ok(),
+            };
+            if is_gone {
+                lock(&self.leftovers).remove(&place);
+            }
+        }
+    }
+
+    /// Deletes the files of streams removed at or after `from_ms`, oldest first, while `is_due` accepts the removal
+    /// time. Skips streams that another thread is deleting. Calls `prepare` between choosing a batch and deleting it.
+    /// Returns the first error.
+    pub(super) fn delete_while(
+        &self,
+        from_ms: u64,
+        is_due: impl Fn(u64) -> bool,
+        prepare: impl Fn(),
+    ) -> Result<()> {
+        let first = RemovedStream {
+            removed_ms: from_ms,
+            ..RemovedStream::default()
+        };
+        let (mut from, mut errors) = (Included(first), Vec::new());
+        while errors.len() < FAILURES_MAX {
+            let oldest = |count| {
+                let kept = lock(&self.kept);
+                Vec::from_iter(kept.range((from, Unbounded)).take(count).map(|it| *it.0))
+            };
+            if !oldest(1).iter().any(|it| is_due(it.removed_ms)) {
+                break;
+            }
+            let batch = oldest(DELETED_PER_SYNC);
+            prepare();
+            // Sync the renames first, or a power cut could bring back a partly deleted stream.
+            self.sync()?;
+            for removed in batch.into_iter().take_while(|it| is_due(it.removed_ms)) {
+                errors.extend(
+                    self.hold(removed)
+                        .and_then(|_held| self.delete(removed).err()),
+                );
+                from = Excluded(removed);
+            }
+        }
+        errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Sets whether a thread is deleting `removed`. Returns the previous value, or `None` if its files are gone.
+    fn set_taken(&self, removed: RemovedStream, is_taken: bool) -> Option<bool> {
+        (lock(&self.kept).get_mut(&removed)).map(|it| mem::replace(&mut it.is_taken, is_taken))
+    }
+
+    /// Deletes the files of a removed stream. Call [`RemovedFiles::sync`] first.
+    pub(super) fn delete(&self, removed: RemovedStream) -> Result<()> {
+        let home = self.home_of(removed).backend;
+        if let Some((disk, path)) = self.server.disk.as_ref().zip(home.path()) {
+            // Remove the configuration first, so that an interruption leaves nothing that could be brought back.
+            // Ignore errors: the next step meets them too.
+            let _ = disk.remove_file(&path.join(CONFIG_FILE));
+        }
+        home.delete()?;
+        self.forget(removed);
+        Ok(())
+    }
+
+    fn forget(&self, removed: RemovedStream) {
+        let mut kept = lock(&self.kept);
+        if let Some(name) = kept.remove(&removed).and_then(|it| it.name) {
+            lock(&self.names).remove(&(name, removed));
+        }
+    }
+
+    /// Deletes the files of the streams that are linked to one of these ids through forks, and that `selects` accepts.
+    /// Returns whether none are left. Call [`RemovedFiles::sort_leftovers`] first.
+    pub(in crate::streams) fn delete_related(
+        &self,
+        mut ids: HashSet<u64>,
+        selects: impl Fn(&Home) -> bool,
+    ) -> bool {
+        let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
+        let mut related = loop {
+            let is_related = |it: &&RemovedStream| {
+                it.source == UNKNOWN || ids.contains(&it.id) || ids.contains(&it.source)
+            };
+            let found = Vec::from_iter(lock(&self.kept).keys().filter(is_related).copied());
+            let (known, linked) = (ids.len(), found.iter().flat_map(|it| [it.id, it.source]));
+            ids.extend(linked.filter(|&it| it != 0));
+            if ids.len() == known {
+                break found;
+            }
+        };
+        related.retain(|&it| selects(&self.home_of(it)));
+        let is_synced = related.is_empty() || self.sync().is_ok();
+        let left = (related.into_iter()).filter(|&it| !is_synced || self.delete(it).is_err());
+        left.count() == 0 && !has_leftovers
+    }
+}
+
+impl Held<'_> {
+    /// Durably renames the stream's directory to that of `home`. After an error, the stream may be in either place.
+    pub(super) fn move_to(&self, home: &Home) -> Result<()> {
+        let (removed_files, paths) = (
+            self.removed_files,
+            self.home.backend.path().zip(home.backend.path()),
+        );
+        let Some((disk, (from, to))) = removed_files.server.disk.as_ref().zip(paths) else {
+            return Ok(());
+        };
+        removed_files.server.backend.check_in_charge()?;
+        let renamed = disk.rename(from, to);
+        if disk.identity(from).is_none() {
+            removed_files.forget(self.removed);
+        }
+        removed_files.note(renamed.map_err(|error| failed("create", to, &error)))?;
+        removed_files.sync()
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.removed_files.set_taken(self.removed, false);
+    }
+}
+
+fn is_unfinished(directory: &Path) -> bool {
+    (directory.file_name()).is_some_and(|it| it.to_string_lossy().starts_with(UNFINISHED))
+}
+
+/// Adds the streams removed from `server` to the removal trace in `copy`. Call this after copying the streams. A
+/// running server may not have stored its latest removals yet, so they are also taken from directory names.
+pub(in crate::streams) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
+    // List before reading the trace, so that no removal is missed: the server stores it before deleting the directory.
+    let homes = server.streams()?;
+    let content = server.backend.read(clock::FILE)?.unwrap_or_default();
+    // Without a trace, a server assumes that any earlier stream may have been removed.
+    if let Ok(mut file) = server.parse_json::<ClockFile>(clock::FILE, &content)
+        && let Some(trace) = &mut file.trace
+    {
+        let removed = homes.iter().filter_map(RemovedStream::in_home);
+        removed.for_each(|it| trace.add_unnamed(it.life));
+        if trace.is_unstored || copy.backend.read(clock::FILE)? != Some(content) {
+            copy.write_json(clock::FILE, &file)?;
+        }
+    }
+    Ok(())
+}
+
+impl RemovedStream {
+    fn of(config: Option<&Config>, removed_ms: u64) -> Self {
+        Self {
+            removed_ms: config.and_then(|it| it.removed_ms).unwrap_or(removed_ms),
+            id: config.map_or_else(random, |it| it.id),
+            life: config.map_or(0, |it| it.lives.latest()),
+            source: config.map_or(UNKNOWN, |it| it.fork.as_ref().map_or(0, |it| it.id)),
+        }
+    }
+
+    fn name(&self) -> String {
+        let Self {
+            removed_ms,
+            id,
+            life,
+            source,
+        } = self;
+        format!("{REMOVED}{id:016x}-{removed_ms}-{life}-{source:x}")
+    }
+
+    pub(super) fn in_home(home: &Home) -> Option<Self> {
+        let name = home.backend.path()?.file_name()?.to_str()?;
+        let mut parts = name.strip_prefix(REMOVED)?.split('-');
+        let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
+        let removed = Self {
+            id: number(16)?,
+            removed_ms: number(10)?,
+            life: number(10)?,
+            source: number(16)?,
+        };
+        (removed.name() == name).then_some(removed)
+    }
+}

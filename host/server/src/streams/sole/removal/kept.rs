@@ -1,0 +1,308 @@
+//! Lists, brings back, redacts and erases the removed streams whose records a server still keeps.
+//!
+//! A removed stream with forks stays in its place. Any other is in [`RemovedFiles`](super::files::RemovedFiles).
+
+use std::sync::{Arc, PoisonError, atomic::Ordering::SeqCst};
+
+use proglog::Offset;
+use serde::Serialize;
+use tokio::sync::Semaphore;
+
+use super::files::{Held, RemovedStream};
+use crate::{
+    Copies, Error, ErrorKind, Home, Outcome, ServerError, blocking,
+    served::ServedLog,
+    streams::{
+        Config, Stream, Streams,
+        accounts::{UNMEASURED, Usage, stored_bytes},
+        stream::Origin,
+    },
+};
+
+/// A removed stream that can be brought back.
+#[derive(Serialize)]
+pub(crate) struct Kept {
+    pub(crate) name: String,
+    pub(crate) removed_ms: u64,
+    /// `None` if its files cannot be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) bytes: Option<u64>,
+}
+
+/// A removed stream's log, while a redaction changes it.
+pub(in crate::streams) struct Apart<'a> {
+    log: Arc<ServedLog>,
+    _held: Held<'a>,
+}
+
+impl Drop for Apart<'_> {
+    fn drop(&mut self) {
+        // Ignore errors: the redaction is durable, or has failed.
+        let _ = self.log.close();
+    }
+}
+
+impl Streams {
+    /// Returns the first kept streams after the name `after` that have the prefix and are `visible`, and whether there
+    /// are more. Returns over `limit` only to keep the streams of one name together.
+    pub(crate) fn list_kept(
+        &self,
+        (prefix, after, limit): (&str, &str, usize),
+        visible: impl Fn(&str) -> bool,
+    ) -> Outcome<(Vec<Kept>, bool)> {
+        self.load_forks()?;
+        let is_wanted = |name: &str| name.starts_with(prefix) && name > after && visible(name);
+        let mut found: Vec<(String, u64, Home)> = Vec::new();
+        self.removed_files
+            .visit_from(prefix.max(after), |name, removed| {
+                let is_full = found.len() > limit && found.last().is_some_and(|it| *it.0 != **name);
+                if is_wanted(name) && !is_full {
+                    found.push((
+                        name.to_string(),
+                        removed.removed_ms,
+                        self.removed_files.home_of(removed),
+                    ));
+                }
+                name.starts_with(prefix) && !is_full
+            });
+        let in_place = self.all().into_iter().filter_map(|it| {
+            let removed_ms = kept_since(&it).filter(|_| is_wanted(&it.config.name))?;
+            Some((it.config.name.clone(), removed_ms, it.file.home.clone()))
+        });
+        found.extend(in_place);
+        found.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
+        let last = found.get(limit.saturating_sub(1)).map(|it| it.0.clone());
+        let count = found.partition_point(|it| last.as_ref().is_none_or(|last| it.0 <= *last));
+        let has_more = found.len() > limit;
+        let describe = |(name, removed_ms, home)| Kept {
+            name,
+            removed_ms,
+            bytes: stored_bytes(self.home(), &home).ok(),
+        };
+        Ok((
+            found.into_iter().take(count).map(describe).collect(),
+            has_more,
+        ))
+    }
+
+    /// Claims a name, and then runs `work` with one of `threads`.
+    pub(crate) async fn with_claim<T: Send + 'static>(
+        self: Arc<Self>,
+        name: String,
+        threads: &Arc<Semaphore>,
+        work: impl FnOnce(&Self, &str) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        let claim = self.claims.claim(&[&name]).await?;
+        blocking::run(threads, move || {
+            let _claim = claim;
+            work(&self, &name)
+        })
+        .await
+    }
+
+    /// Brings back the stream of this name that was removed at `removed_ms`, or last. Drops an expiry time that has
+    /// passed. The caller must have claimed the name.
+    pub(crate) fn undelete(&self, name: &str, removed_ms: Option<u64>) -> Outcome<Arc<Stream>> {
+        self.check_keeps()?;
+        let home = self.home_for(name)?;
+        let is_wanted = |ms: u64| removed_ms.is_none_or(|it| it == ms);
+        let present = self.without_ending(name)?;
+        if present.as_deref().and_then(kept_since).is_none()
+            && self.removed_files.named(name).is_empty()
+        {
+            return Err(not_kept());
+        }
+        let _no_redaction = (self.redacting.write()).unwrap_or_else(PoisonError::into_inner);
+        if let Some(old) = present
+            .as_ref()
+            .filter(|it| kept_since(it).is_some_and(is_wanted))
+        {
+            return self.undelete_in_place(old);
+        }
+        let removed = self
+            .removed_files
+            .named(name)
+            .into_iter()
+            .rfind(|it| is_wanted(it.removed_ms));
+        let (held, mut config) = self.hold(removed)?;
+        match present {
+            Some(present) if present.is_leaving() => return Err(ServerError::NameInUse),
+            None if self.damage_of(name).is_none() => {}
+            _ => {
+                let message = "another stream has this name now; delete that one first, and then choose this one by the \
+                    time of its removal (--removed-at, or removed_ms)";
+                return Err(ServerError::protocol(409, "exists", message));
+            }
+        }
+        let usage = self.reserve_again(&mut config, &held.home)?;
+        if self.revive(&mut config) {
+            config.write(&held.home)?;
+        }
+        // Without this, a replay could repeat a deletion that is in the journal.
+        self.void_entries(&[name])?;
+        self.named().set_building(name, Some(config.id));
+        let moved = held.move_to(&home);
+        if moved.is_err() && Config::read(&home).ok().flatten().is_none() {
+            self.named().set_building(name, None);
+            moved.clone()?;
+        }
+        let stream = self.register_again(config, home, usage);
+        Ok(moved.map(|()| stream)?)
+    }
+
+    fn undelete_in_place(&self, old: &Stream) -> Outcome<Arc<Stream>> {
+        let (mut config, home) = (Config::clone(&old.current()), old.file.home.clone());
+        let is_charged = old.file.usage.as_ref().is_some_and(|it| !it.is_released());
+        let mut usage = match is_charged {
+            true => None,
+            false => self.reserve_again(&mut config, &home)?,
+        };
+        self.revive(&mut config);
+        old.file.update(|it| it.clone_from(&config))?;
+        // Ignore errors: the next opening recovers the log.
+        let _ = old.log().close();
+        if is_charged {
+            old.file.release_usage();
+            let (accounts, is_fork) = (&self.settings.accounts, config.fork.is_some());
+            usage = config
+                .owner
+                .as_mut()
+                .map(|it| accounts.count(it, is_fork, UNMEASURED));
+        }
+        Ok(self.register_again(config, home, usage))
+    }
+
+    /// Charges a removed stream to its owner. Fails if that would exceed a limit.
+    fn reserve_again(&self, config: &mut Config, home: &Home) -> Outcome<Option<Arc<Usage>>> {
+        (self.settings.accounts).reserve(config, stored_bytes(self.home(), home).unwrap_or(0))
+    }
+
+    /// Clears all that would remove a stream again at once. Returns whether there was any.
+    fn revive(&self, config: &mut Config) -> bool {
+        let before = config.clone();
+        (config.is_deleted, config.removed_ms) = (false, None);
+        if config.expiry.at_ms().is_some_and(|it| it <= self.wall_ms()) {
+            config.expiry.expires_at = None;
+        }
+        *config != before
+    }
+
+    fn register_again(&self, config: Config, home: Home, usage: Option<Arc<Usage>>) -> Arc<Stream> {
+        self.settings.clock.note_life(config.lives.latest());
+        let stream = Stream::new(config, home, &self.settings, Origin::Files, (usage, None));
+        self.register(&stream);
+        self.store_catalog();
+        stream
+    }
+
+    /// Erases the records of all removed streams of this name now. The caller must have claimed the name.
+    pub(crate) fn erase_kept(&self, name: &str) -> Outcome<()> {
+        self.check_not_replaced()?;
+        let deleted = self
+            .without_ending(name)?
+            .filter(|it| it.is_deleted() && !self.is_joined());
+        // A stream that was deleted with a damaged configuration may have had this name.
+        let removed = [
+            self.removed_files.named(name),
+            self.removed_files.nameless(),
+        ]
+        .concat();
+        let deleted = deleted.filter(|it| !it.is_empty.load(SeqCst));
+        if deleted.is_none() && removed.is_empty() {
+            return Err(not_kept());
+        }
+        self.with_space(|| {
+            deleted.map_or(Ok(()), |it| self.erase(&it))?;
+            self.store_trace();
+            self.removed_files.sync()?;
+            removed
+                .into_iter()
+                .try_for_each(|it| self.removed_files.delete(it))?;
+            Ok(self.removed_files.sync()?)
+        })?;
+        // The journal may still have the streams' last records.
+        Ok(self
+            .settings
+            .journal
+            .iter()
+            .try_for_each(|it| it.checkpoint())?)
+    }
+
+    /// Redacts a record in the stream of this name that was removed last. `error` is the answer if none is kept.
+    pub(crate) async fn redact_kept(
+        self: Arc<Self>,
+        (name, offset): (String, Offset),
+        visible: impl Fn(&str) -> bool + Send + Sync + 'static,
+        threads: &Arc<Semaphore>,
+        error: ServerError,
+    ) -> Outcome<Copies> {
+        let find = move |this: &Self, name: &str| {
+            if let Some(in_place) = this.without_ending(name)? {
+                return Ok(in_place);
+            }
+            let removed = this.removed_files.named(name).pop().ok_or(error.clone())?;
+            let home = this.removed_files.home_of(removed);
+            let config = Config::read(&home)?.ok_or(error)?;
+            Ok(Stream::new(
+                config,
+                home,
+                &this.settings,
+                Origin::Files,
+                (None, None),
+            ))
+        };
+        let stream = Arc::clone(&self).with_claim(name, threads, find).await?;
+        self.redact(stream, offset, visible).await
+    }
+
+    /// Keeps the files of a stream that is not served in place until the result is dropped, and then closes its log.
+    /// Fails if the stream was removed or brought back since it was found.
+    pub(in crate::streams) fn hold_apart(&self, stream: &Stream) -> Outcome<Apart<'_>> {
+        let held =
+            RemovedStream::in_home(&stream.file.home).and_then(|it| self.removed_files.hold(it));
+        Ok(Apart {
+            log: stream.log(),
+            _held: held.ok_or(ServerError::Busy)?,
+        })
+    }
+
+    /// Returns the stream of this name, after removing it if it has expired or its deletion has begun. A stream with
+    /// forks stays.
+    fn without_ending(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
+        self.load_forks()?;
+        let ending = self
+            .try_to_find(name)?
+            .filter(|it| it.is_ending() && !self.is_joined());
+        ending.map_or(Ok(()), |it| self.with_space(|| self.remove(&it)))?;
+        Ok(self.find(name))
+    }
+
+    fn hold(&self, removed: Option<RemovedStream>) -> Outcome<(Held<'_>, Config)> {
+        let held = removed
+            .and_then(|it| self.removed_files.hold(it))
+            .ok_or_else(not_kept)?;
+        let config = Config::read(&held.home)?.ok_or_else(not_kept)?;
+        Ok((held, config))
+    }
+
+    fn check_keeps(&self) -> Outcome<()> {
+        let message = "only a server with a directory keeps removed streams; restore the stream from a backup";
+        (self.home().disk.as_ref().map(drop))
+            .ok_or(Error::new(ErrorKind::Unsupported, message).into())
+    }
+}
+
+/// Returns when a stream was removed, if it is kept in its place.
+fn kept_since(stream: &Stream) -> Option<u64> {
+    let is_kept = stream.is_deleted() && stream.file.home.backend.path().is_some();
+    is_kept.then(|| {
+        stream
+            .file
+            .with(|it| it.removed_ms.filter(|_| !it.is_erased))
+    })?
+}
+
+fn not_kept() -> ServerError {
+    let message = "no such removed stream is kept; `proglog list --removed` shows those that are";
+    Error::new(ErrorKind::NotFound, message).into()
+}
