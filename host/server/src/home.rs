@@ -5,6 +5,7 @@ pub(crate) mod disk;
 mod joined;
 mod json;
 mod mark;
+mod metadata_file;
 mod name;
 mod open;
 mod shared_stores;
@@ -19,6 +20,7 @@ pub(crate) use self::{
     directory::{REMOVED, SPARE_INODES, UNFINISHED},
     joined::{Racing, until_won},
     json::{corrected, sealed},
+    metadata_file::{Content, MetadataFile},
     name::{NAME_CHARS_MAX, directory_name, encoded_name},
     shared_stores::{SharedStores, inode_of},
 };

@@ -362,7 +362,7 @@ impl Streams {
             let log = self
                 .find(name)?
                 .file
-                .home
+                .home()
                 .open(Mode::Read, Options::new())
                 .ok()?;
             let last = Offset(log.next_offset().ok()?.0.checked_sub(1)?);

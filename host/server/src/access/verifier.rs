@@ -176,11 +176,12 @@ impl Verifier {
         }
     }
 
-    async fn signing_key(self: &Arc<Self>, creates: bool) -> Outcome<Option<Arc<hmac::Key>>> {
-        if self.signing_key.get().is_none() {
-            let this = Arc::clone(self);
-            blocking::run(&self.threads, move || Ok(this.signing_key.load(creates)?)).await?;
+    async fn signing_key(self: &Arc<Self>, creates: bool) -> Outcome<Option<hmac::Key>> {
+        if let Some(key) = self.signing_key.get() {
+            return Ok(Some(key));
         }
+        let this = Arc::clone(self);
+        blocking::run(&self.threads, move || Ok(this.signing_key.load(creates)?)).await?;
         Ok(self.signing_key.get())
     }
 }

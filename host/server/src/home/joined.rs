@@ -35,6 +35,11 @@ impl Home {
         self.joined().is_some()
     }
 
+    /// Returns the storage's [era](JoinedHome::era). A single server has none.
+    pub(crate) fn era(&self) -> Option<u64> {
+        self.joined().map(JoinedHome::era)
+    }
+
     /// Binds this home to the stream `id`, as opposed to a later stream of the same name: see [`JoinedHome::pinned`].
     pub(crate) fn pinned(self, id: u64) -> Self {
         let pinned = self.joined().map(|it| Self::of(it.pinned(id)));

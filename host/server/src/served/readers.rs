@@ -14,7 +14,7 @@ use super::{Cursor, ServedLog, rewritable};
 use crate::{
     Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
     access::split_owner,
-    home::{NAME_CHARS_MAX, until_won},
+    home::{Content, MetadataFile, NAME_CHARS_MAX},
     lock,
     quota::{exceeded, noun, raise},
     sha256,
@@ -26,13 +26,11 @@ pub(crate) const FILE: &str = "readers.json";
 /// reader skip records.
 pub(crate) struct Readers {
     /// `None` for a server without streams, which has no named readers.
-    home: Option<Home>,
-    /// The stored positions. `None` until the file was read.
-    positions: Mutex<Option<Arc<Positions>>>,
+    file: Option<MetadataFile<Positions>>,
     /// The pending edits, in order. The next write stores them all at once.
     edits: Mutex<Vec<Edit>>,
-    /// Locked during a write.
-    file: Mutex<FileState>,
+    /// Whether all writes are refused. Locked during a write.
+    is_closed: Mutex<bool>,
 }
 
 type Positions = BTreeMap<String, Position>;
@@ -42,12 +40,14 @@ type Apply = Box<dyn Fn(&mut Positions, Instant) -> Outcome<()> + Send>;
 /// A pending edit, and the slot that receives its result for [`Readers::edit`].
 type Edit = (Apply, Arc<OnceLock<Result<Outcome<()>>>>);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FileState {
-    Current,
-    /// The last write failed, so the positions in the file may differ from those in memory.
-    Unknown,
-    Closed,
+impl Content for Positions {
+    fn load(home: &Home, _: &Self) -> Result<Self> {
+        Ok(home.read_json(FILE)?.unwrap_or_default())
+    }
+
+    fn store(&self, home: &Home, version: u64) -> Result<()> {
+        home.write_json_if(FILE, self, version).map(drop)
+    }
 }
 
 /// The next offset that a reader needs.
@@ -98,27 +98,19 @@ impl ReaderQuota {
 impl Readers {
     pub(crate) fn new(home: Option<Home>) -> Self {
         Self {
-            home,
-            positions: Mutex::default(),
+            file: home.map(MetadataFile::unread),
             edits: Mutex::default(),
-            file: Mutex::new(FileState::Current),
+            is_closed: Mutex::new(false),
         }
     }
 
     /// Returns whether the file is known to match the positions in memory.
     pub(super) fn are_stored(&self) -> bool {
-        *lock(&self.file) == FileState::Current || self.home.as_ref().is_some_and(Home::is_joined)
+        !*lock(&self.is_closed) && !self.file.as_ref().is_some_and(MetadataFile::is_in_doubt)
     }
 
     pub(crate) fn all(&self) -> Result<Arc<Positions>> {
-        if let Some(home) = self.home.as_ref().filter(|it| it.is_joined()) {
-            return Ok(Arc::new(home.read_json(FILE)?.unwrap_or_default()));
-        }
-        let positions = &mut *lock(&self.positions);
-        if let (None, Some(home)) = (&positions, &self.home) {
-            *positions = Some(Arc::new(home.read_json(FILE)?.unwrap_or_default()));
-        }
-        Ok(positions.clone().unwrap_or_default())
+        (self.file.as_ref()).map_or_else(|| Ok(Arc::default()), MetadataFile::read)
     }
 
     pub(crate) fn get(&self, reader: &str) -> Result<Option<Position>> {
@@ -166,26 +158,29 @@ impl Readers {
         content: &impl Serialize,
         version: u64,
     ) -> Result<()> {
-        let state = lock(&self.file);
-        match self.home.as_ref().filter(|_| *state != FileState::Closed) {
-            Some(home) => home.write_json_if(file, content, version).map(drop),
+        let is_closed = lock(&self.is_closed);
+        match self.file.as_ref().filter(|_| !*is_closed) {
+            Some(own) => own.home().write_json_if(file, content, version).map(drop),
             None => Err(proglog::Error::Closed.into()),
         }
     }
 
     /// Refuses all later writes, because a new stream may reuse the same storage location.
     pub(super) fn close(&self) {
-        *lock(&self.file) = FileState::Closed;
+        *lock(&self.is_closed) = true;
     }
 
     /// Changes the positions durably, and returns the outcome of `apply`. Readers see the change only once it is stored.
     fn edit(&self, apply: Apply) -> Result<Outcome<()>> {
         let result = Arc::new(OnceLock::new());
         lock(&self.edits).push((apply, Arc::clone(&result)));
-        let file = &mut *lock(&self.file);
+        let is_closed = lock(&self.is_closed);
         if result.get().is_none() {
             let edits = mem::take(&mut *lock(&self.edits));
-            let applied = until_won(|| self.write(file, &edits));
+            let applied = match *is_closed {
+                true => Err(proglog::Error::Closed.into()),
+                false => self.write(&edits),
+            };
             for (at, (_, result)) in edits.iter().enumerate() {
                 result.get_or_init(|| Ok(applied.as_ref().map_err(Error::clone)?[at].clone()));
             }
@@ -194,23 +189,16 @@ impl Readers {
         result.unwrap_or(Err(proglog::Error::Closed.into()))
     }
 
-    fn write(&self, file: &mut FileState, edits: &[Edit]) -> Result<Vec<Outcome<()>>> {
-        if *file == FileState::Closed {
-            return Err(proglog::Error::Closed.into());
+    fn write(&self, edits: &[Edit]) -> Result<Vec<Outcome<()>>> {
+        let mut outcomes = vec![Ok(()); edits.len()];
+        if let Some(file) = &self.file {
+            file.update(|positions| {
+                let (before, now) = (positions.clone(), Instant::now());
+                outcomes = Vec::from_iter(edits.iter().map(|(apply, _)| apply(positions, now)));
+                Ok(*positions != before)
+            })?;
         }
-        let version = self.home.as_ref().map_or(Ok(0), Home::version)?;
-        let before = self.all()?;
-        let (mut positions, now) = (Positions::clone(&before), Instant::now());
-        let changed = Vec::from_iter(edits.iter().map(|(apply, _)| apply(&mut positions, now)));
-        if let Some(home) = &self.home
-            && (positions != *before || *file == FileState::Unknown)
-        {
-            *file = FileState::Unknown;
-            home.write_json_if(FILE, &positions, version)?;
-            *file = FileState::Current;
-            *lock(&self.positions) = (!home.is_joined()).then(|| Arc::new(positions));
-        }
-        Ok(changed)
+        Ok(outcomes)
     }
 }
 

@@ -118,7 +118,7 @@ impl Streams {
         let (_pin, need) = (self.pin(name), Need::metadata());
         if let Some(cached) = self.cached(name).filter(|_| self.is_joined()) {
             // Ignore errors: the confirmation meets them too.
-            let _ = cached.file.follow_settings();
+            let _ = cached.file.refresh();
         }
         // On a single server, this reference prevents an eviction.
         let _loaded = self

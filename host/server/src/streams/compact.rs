@@ -21,7 +21,7 @@ const MEMORY_BYTES: u64 = 32 << 20;
 impl Stream {
     /// Compacts the stream. If it has automatic compaction, the active segment is included.
     pub(crate) fn compact(&self, compaction: &Compaction) -> Outcome<Option<Compacted>> {
-        let (log, home) = (self.log(), &self.file.home);
+        let (log, home) = (self.log(), self.file.home());
         let alone = log.pause_maintenance();
         until_won(|| {
             log.confirm_now(true)?;

@@ -17,24 +17,23 @@ use super::{
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
-    home::disk::{Disk, FileSystem, failed},
+    home::{
+        CONFIG_FILE, Content, MetadataFile,
+        disk::{Disk, FileSystem, failed},
+    },
     lock,
     metrics::METRICS,
 };
 
 /// The `stream.json` of a stream that is being served.
 pub(super) struct ConfigFile {
-    pub(super) home: Home,
+    file: MetadataFile<Config>,
     /// The stream's entry in its owner's account.
     pub(super) usage: Option<Arc<Usage>>,
-    /// Never held during I/O, because each request reads it.
-    stored: Mutex<Arc<Config>>,
-    /// Held while `stored` is changed, or the file is written.
-    changing: Mutex<()>,
-    /// Whether `stored` may be only in the journal, with the file outdated or missing. Changed under `changing`.
+    /// Whether the configuration may be only in the journal, with the file outdated or missing.
     is_behind: AtomicBool,
-    /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
-    is_in_doubt: AtomicBool,
+    /// Held while `is_behind` and the file change together.
+    changing: Mutex<()>,
     /// The inode of the log's directory. 0 while the log is closed, because some file systems may then change it.
     open_inode: AtomicU64,
     /// Whether a missing log may be created, because the journal has its newest records.
@@ -70,16 +69,13 @@ impl ConfigFile {
         is_behind: bool,
         usage: Option<Arc<Usage>>,
     ) -> Self {
-        let stored = Mutex::new(config);
         Self {
-            home,
+            file: MetadataFile::new(home, config),
             usage,
-            stored,
             changing: Mutex::default(),
             may_lack_log: AtomicBool::new(is_behind),
             is_log_lost: AtomicBool::new(false),
             is_behind: AtomicBool::new(is_behind),
-            is_in_doubt: AtomicBool::new(false),
             open_inode: AtomicU64::new(0),
             was_opened: AtomicBool::new(false),
             catalog: OnceLock::new(),
@@ -87,18 +83,22 @@ impl ConfigFile {
         }
     }
 
+    pub(super) fn home(&self) -> &Home {
+        self.file.home()
+    }
+
     pub(super) fn get(&self) -> Arc<Config> {
-        lock(&self.stored).clone()
+        self.file.get()
     }
 
     /// Like [`ConfigFile::get`], but cheaper. `look` must not block.
     pub(super) fn with<T>(&self, look: impl FnOnce(&Config) -> T) -> T {
-        look(&lock(&self.stored))
+        self.file.with(look)
     }
 
     /// Reports the stream's size, as charged to its owner, to the catalog of joined servers.
     pub(super) fn note_size(&self) {
-        if let Some(home) = self.home.joined()
+        if let Some(home) = self.home().joined()
             && let Some(usage) = &self.usage
             && let bytes @ ..UNMEASURED = usage.bytes.load(SeqCst)
         {
@@ -108,7 +108,7 @@ impl ConfigFile {
 
     /// Replaces the in-memory configuration with one that is already in the file.
     pub(super) fn set(&self, config: Config) {
-        *lock(&self.stored) = Arc::new(config);
+        self.file.set(config);
         self.report(Unreported::CONFIG);
     }
 
@@ -137,31 +137,39 @@ impl ConfigFile {
 
     /// Returns whether the file may differ from the configuration in memory.
     pub(super) fn may_differ(&self) -> bool {
-        self.is_behind.load(SeqCst) || self.is_in_doubt.load(SeqCst)
+        self.is_behind.load(SeqCst) || self.file.is_in_doubt()
     }
 
-    /// Changes the in-memory configuration by what `read` finds in the file. Runs one at a time, so that a slow read
-    /// cannot undo a later one.
-    pub(super) fn take_from<T>(
-        &self,
-        read: impl FnOnce() -> Result<T>,
-        change: impl FnOnce(&mut Config, T),
-    ) -> Result<()> {
-        let _alone = lock(&self.changing);
-        let found = read()?;
-        change(Arc::make_mut(&mut lock(&self.stored)), found);
-        Ok(())
+    /// Returns the file's content. Fails if it is missing, or belongs to a newer stream with the same name.
+    pub(super) fn read(&self) -> Result<Config> {
+        self.file.read().map(Arc::unwrap_or_clone)
+    }
+
+    /// Reads the settings again, if another server can change them.
+    pub(super) fn refresh(&self) -> Result<()> {
+        self.file.refresh()
     }
 
     /// Changes the file durably. After an error, the file may have the old or the new content.
-    pub(super) fn update(&self, change: impl FnOnce(&mut Config)) -> Result<()> {
+    pub(super) fn update(&self, change: impl Fn(&mut Config)) -> Result<()> {
+        self.update_if(|_| true, change)
+    }
+
+    /// Like [`ConfigFile::update`], if the current configuration meets a condition.
+    pub(super) fn update_if(
+        &self,
+        mut condition: impl FnMut(&Config) -> bool,
+        change: impl Fn(&mut Config),
+    ) -> Result<()> {
         let _alone = lock(&self.changing);
-        let mut config = self.with(Config::clone);
-        change(&mut config);
-        let written = config.write(&self.home);
-        self.is_in_doubt.store(written.is_err(), SeqCst);
-        written?;
-        self.set(config);
+        self.file.update(|config| {
+            let is_met = condition(config);
+            if is_met {
+                change(config);
+            }
+            Ok(is_met || self.is_behind.load(SeqCst))
+        })?;
+        self.report(Unreported::CONFIG);
         self.is_behind.store(false, SeqCst);
         Ok(())
     }
@@ -171,7 +179,7 @@ impl ConfigFile {
         let _alone = lock(&self.changing);
         let mut config = self.with(Config::clone);
         change(&mut config);
-        let content = config.content(&self.home)?;
+        let content = config.content(self.home())?;
         self.set(config);
         self.is_behind.store(true, SeqCst);
         Ok(content)
@@ -202,7 +210,7 @@ impl ConfigFile {
 
     /// Rolls back a failed update, which could otherwise take effect after a restart.
     pub(super) fn undo_failed_update(&self) -> Result<()> {
-        match self.is_in_doubt.load(SeqCst) {
+        match self.file.is_in_doubt() {
             true => self.update(|_| ()),
             false => Ok(()),
         }
@@ -211,7 +219,7 @@ impl ConfigFile {
     /// Fails unless the home still has this stream. Without this check, opening a missing log would create an empty
     /// log.
     pub(super) fn check_in_place(&self) -> Result<()> {
-        let home = &self.home;
+        let home = self.home();
         if home.backend.path().is_none() {
             return Ok(());
         }
@@ -234,14 +242,14 @@ impl ConfigFile {
     /// Fails if the stream has lost all its stores, because opening its log would begin a new one. Reports the loss
     /// of the last store, whose index the opening removes.
     pub(super) fn check_stores(&self, disk: Option<&dyn Disk>) -> Result<()> {
-        let Some((disk, path)) = disk.zip(self.home.backend.path()) else {
+        let Some((disk, path)) = disk.zip(self.home().backend.path()) else {
             return Ok(());
         };
         let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
         let is_lost = last_base(&names, STORE).is_none() && !self.may_lack_log.load(SeqCst);
         let was_lost = self.is_log_lost.swap(is_lost, SeqCst);
         let is_cut = self.with(|it| it.cutting.is_some());
-        match lost_store(disk, &self.home, &names) {
+        match lost_store(disk, self.home(), &names) {
             Some(error) if is_lost && was_lost => Err(error),
             Some(error) if is_lost => {
                 METRICS.report_damage("stream", &error);
@@ -265,7 +273,7 @@ impl ConfigFile {
     pub(super) fn check_same_directory(&self) -> Result<()> {
         let is_missing = || {
             matches!(
-                self.home.backend.path().map(Path::try_exists),
+                self.home().backend.path().map(Path::try_exists),
                 Some(Ok(false))
             )
         };
@@ -279,14 +287,32 @@ impl ConfigFile {
 
     fn inode(&self) -> Option<u64> {
         let disk = FileSystem(EngineKind::Native);
-        Some(disk.identity(self.home.backend.path()?)?.1)
+        Some(disk.identity(self.home().backend.path()?)?.1)
     }
 
     fn replaced(&self) -> Error {
-        let home = &self.home;
+        let home = self.home();
         let message = format!(
             "{home} was moved, removed or replaced while the server ran; restart the server"
         );
         Error::new(ErrorKind::Io, message)
+    }
+}
+
+impl Content for Config {
+    fn load(home: &Home, known: &Self) -> Result<Self> {
+        let own = Self::read(home)?.filter(|it| it.id == known.id);
+        own.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{home} was deleted")))
+    }
+
+    fn store(&self, home: &Home, version: u64) -> Result<()> {
+        home.write_json_if(CONFIG_FILE, self, version).map(drop)
+    }
+
+    /// Leaves out the lives and the deletion, which must change in step with the log that this server has seen.
+    fn adopt(&mut self, stored: Self) {
+        (self.expiry, self.retention) = (stored.expiry, stored.retention);
+        self.created_retention = stored.created_retention;
+        self.is_erased |= self.is_deleted && stored.is_erased;
     }
 }

@@ -130,10 +130,7 @@ impl Streams {
         // Mark a use first, or a new time to live could end an idle stream at once.
         let mark = |mark| until_won(|| self.is_joined().then(|| log.mark(mark, None)).transpose());
         mark(Mark::Use)?;
-        let store = |_: &dyn Engine| match self.is_joined() {
-            true => stream.file.update_joined(|it| change.apply(it)),
-            false => stream.file.update(|it| change.apply(it)),
-        };
+        let store = |_: &dyn Engine| stream.file.update(|it| change.apply(it));
         self.with_space(|| until_won(|| log.mutate(Change::Configure, store)))?;
         mark(Mark::Reload)?;
         let retention = &stream.current().retention;

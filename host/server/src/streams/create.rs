@@ -173,7 +173,7 @@ impl Streams {
         if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
             return Ok(None);
         }
-        let description = stream.config.content(&stream.file.home)?;
+        let description = stream.config.content(stream.file.home())?;
         {
             let mut named = self.named();
             // A request may have loaded a stream that the catalog did not have.
@@ -481,7 +481,7 @@ impl Streams {
             source.log().flush()?;
         }
         if lowest < end {
-            let from = &source.file.home.backend;
+            let from = &source.file.home().backend;
             from.snapshot_to(&*home.backend).transpose()?;
         }
         let copy = self.settings.open(home, config, lowest.min(end))?;

@@ -75,7 +75,7 @@ impl Streams {
             if is_fresh && missed >= MISSING_AFTER {
                 let message = format!(
                     "the log of {} is missing; restore it, or delete the stream",
-                    stream.file.home
+                    stream.file.home()
                 );
                 return Err(Error::new(ErrorKind::Corrupt, message).into());
             }
@@ -94,7 +94,7 @@ impl Streams {
         if !tip.has_ended {
             let has_time = || !stream.time_left(Some(&tip)).is_zero();
             // Read the settings again before an expiry: another server may have just changed them.
-            let has_changed = || stream.file.follow_settings().map(|()| has_time());
+            let has_changed = || stream.file.refresh().map(|()| has_time());
             if has_time() || has_changed().map_err(|it| log.unless_erased(it.into()))? {
                 if need.is_use {
                     log.touch();
@@ -125,7 +125,7 @@ impl Streams {
                 }
                 found => found?,
             };
-            let era = self.home().joined().map(|it| it.era());
+            let era = self.home().era();
             match stream.log().end_at(ends) {
                 Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                 marked => marked?,
@@ -151,20 +151,20 @@ impl Streams {
         recount: bool,
         ended_in: Option<u64>,
     ) -> Outcome<()> {
-        let home = &stream.file.home;
+        let home = stream.file.home();
         stream.log().mark_deleted();
         let mut is_released = false;
         let is_kept: Result<bool> = until_won(|| {
             // Read the version first: a concurrent fork changes it, and so makes `erase_if` fail.
             let version = home.version()?;
-            if home.backend.can_rewrite() && ended_in != home.joined().map(|it| it.era()) {
+            if home.backend.can_rewrite() && ended_in != home.era() {
                 stream.check_still_deleted()?;
             }
             if !forks::has_fork(self.home(), home, |_| true)? {
                 home.joined().map_or(Ok(()), |it| it.erase_if(version))?;
                 return Ok(false);
             }
-            let mut config = stream.file.read_own()?;
+            let mut config = stream.file.read()?;
             // An owner cannot remove other tenants' forks, so a stream kept only for them does not count toward its
             // quota.
             let is_own = |fork: &Config| fork.owner == config.owner;
@@ -245,7 +245,7 @@ impl Stream {
     fn check_still_deleted(&self) -> Result<()> {
         let is_deleted =
             match (!self.is_deleted()).then(|| self.log().confirm(Instant::now(), false)) {
-                None => self.file.read_own()?.is_deleted,
+                None => self.file.read()?.is_deleted,
                 Some(Ok(tip)) => tip.has_ended,
                 Some(Err(ServerError::Log(error))) => return Err(error),
                 Some(Err(_)) => false,
@@ -253,7 +253,7 @@ impl Stream {
         let restored = || {
             Error::new(
                 ErrorKind::NotFound,
-                format!("{} was restored", self.file.home),
+                format!("{} was restored", self.file.home()),
             )
         };
         is_deleted.then_some(()).ok_or_else(restored)
@@ -297,12 +297,12 @@ impl ConfigFile {
         let edition = log.rewritable().map(|it| it.edition());
         let binding = match edition {
             Some(edition) => NonZero::new(edition.binding(log.identity())),
-            None => binding(&self.home, log.identity()),
+            None => binding(self.home(), log.identity()),
         };
         if self.get().binding == binding {
             return Ok(());
         }
-        let (version, mut config) = (self.home.version()?, self.read_own()?);
+        let (version, mut config) = (self.home().version()?, self.read()?);
         if config.binding != binding {
             // The log's end is stable here: no server appends until the binding is stored.
             if let Some(edition) = edition {
@@ -319,36 +319,9 @@ impl ConfigFile {
             }
             config.begin_life(clock, log.published());
             config.binding = binding;
-            self.home.write_json_if(CONFIG_FILE, &config, version)?;
+            self.home().write_json_if(CONFIG_FILE, &config, version)?;
         }
         self.set(config);
         Ok(())
-    }
-
-    /// Reads the retention and the expiry again, which any server can change.
-    pub(super) fn follow_settings(&self) -> Result<()> {
-        self.take_from(
-            || self.read_own(),
-            |own, stored| {
-                (own.expiry, own.retention) = (stored.expiry, stored.retention);
-                own.created_retention = stored.created_retention;
-            },
-        )
-    }
-
-    /// Applies `change` to the file, although other servers may change it too.
-    pub(super) fn update_joined(&self, change: impl Fn(&mut Config)) -> Result<()> {
-        until_won(|| {
-            let (version, mut config) = (self.home.version()?, self.read_own()?);
-            change(&mut config);
-            self.home.write_json_if(CONFIG_FILE, &config, version)
-        })?;
-        self.take_from(|| Ok(()), |own, ()| change(own))
-    }
-
-    /// Reads the file. Fails if it is missing, or belongs to a newer stream with the same name.
-    pub(super) fn read_own(&self) -> Result<Config> {
-        let own = Config::read(&self.home)?.filter(|it| it.id == self.get().id);
-        own.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{} was deleted", self.home)))
     }
 }

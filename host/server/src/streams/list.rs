@@ -150,7 +150,7 @@ impl Streams {
         let bounds = match stream.known_bounds() {
             Some(bounds) => bounds,
             None if stream.awake_log().is_none() && !self.is_joined() => {
-                return Ok(stored_bytes(self.home(), &stream.file.home)?);
+                return Ok(stored_bytes(self.home(), stream.file.home())?);
             }
             None => stream.log().current_bounds()?,
         };

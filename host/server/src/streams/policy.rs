@@ -155,7 +155,7 @@ impl StreamPolicy {
     /// Returns the retention by which records may be removed. Another server may have just changed it.
     fn current_retention(&mut self) -> Outcome<Retention> {
         if self.following.is_some() && self.config.retention.of_log() != Retention::new() {
-            self.file.follow_settings()?;
+            self.file.refresh()?;
             self.config = self.file.get();
         }
         Ok(self.config.retention.of_log())
@@ -222,14 +222,14 @@ impl StreamPolicy {
             // A joined server keeps the file, because another server may have stored a newer summary in it.
             if self.following.is_none() {
                 // Ignore errors: the lowest offset never decreases, so a leftover summary stays invalid.
-                let _ = self.file.home.backend.remove(summary::FILE);
+                let _ = self.file.home().backend.remove(summary::FILE);
             }
         }
         self.checkpoint.next = engine.next_offset()?;
         if self.config.cutting.is_some() && self.summary_offset() > Some(self.checkpoint.next) {
             // After an error, `begin_life` tries again before the offsets are reused.
             self.summary
-                .take_if(|_| self.file.home.backend.remove(summary::FILE).is_ok());
+                .take_if(|_| self.file.home().backend.remove(summary::FILE).is_ok());
         }
         self.removed_bytes = self.checkpoint.removed_bytes();
         let sizes = segments.iter().map(|it| it.store_bytes);
@@ -247,10 +247,10 @@ impl StreamPolicy {
 
     fn read_summary(&mut self) -> Result<()> {
         if self.is_summary_in_doubt {
-            summary::settle(&self.file.home)?;
+            summary::settle(self.file.home())?;
             self.is_summary_in_doubt = false;
         }
-        self.summary = summary::describe(&self.file.home)?.map(Arc::new);
+        self.summary = summary::describe(self.file.home())?.map(Arc::new);
         Ok(())
     }
 
@@ -274,7 +274,7 @@ impl StreamPolicy {
     }
 
     fn store_checkpoint(&mut self, engine: &dyn Engine) -> Result<()> {
-        self.checkpoint.store(engine, &self.file.home)?;
+        self.checkpoint.store(engine, self.file.home())?;
         self.refund_dropped_effects();
         Ok(())
     }
@@ -297,7 +297,7 @@ impl StreamPolicy {
             bytes: copied.map_or(0, |it| it.store_bytes),
             inodes: INODES_PER_STREAM,
         };
-        if !self.file.home.backend.space().free.covers(needed) {
+        if !self.file.home().backend.space().free.covers(needed) {
             return Err(ServerError::DiskFull);
         }
         self.store_checkpoint(engine)?;
@@ -307,7 +307,7 @@ impl StreamPolicy {
         };
         Ok(self
             .file
-            .update(|config| config.cutting = Some(Box::new(intent)))?)
+            .update(|config| config.cutting = Some(Box::new(intent.clone())))?)
     }
 }
 
@@ -319,7 +319,7 @@ impl Policy for StreamPolicy {
         };
         // Another server forces a recovery when it changes the settings.
         if self.following.is_some() {
-            self.file.follow_settings()?;
+            self.file.refresh()?;
         }
         self.refresh_config();
         match self.unfinished_cut(engine)? {
@@ -330,7 +330,7 @@ impl Policy for StreamPolicy {
             Some(end) => engine.truncate_after(Offset(end.0.saturating_sub(1)))?,
             None => {}
         }
-        let (home, lowest) = (&self.file.home, engine.lowest_offset()?);
+        let (home, lowest) = (self.file.home(), engine.lowest_offset()?);
         self.checkpoint = match (self.needs_senders, self.config.own_start()) {
             (true, own) => Checkpoint::load(engine, home, own, &[])?,
             (false, own) => Checkpoint::load_to_read(engine, home, own)?,
@@ -356,14 +356,14 @@ impl Policy for StreamPolicy {
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
         if self.summary_offset() > Some(end) {
             if self.config.cutting.is_none() {
-                summary::set_aside(&self.file.home)?;
+                summary::set_aside(self.file.home())?;
             }
-            self.file.home.backend.remove(summary::FILE)?;
+            self.file.home().backend.remove(summary::FILE)?;
             self.summary = None;
             self.changed(engine)?;
         }
         if self.config.cutting.is_some() {
-            positions::note_cut(&self.file.home, end)?;
+            positions::note_cut(self.file.home(), end)?;
         }
         if self.checkpoint.is_stale {
             self.store_checkpoint(engine)?;
@@ -375,7 +375,7 @@ impl Policy for StreamPolicy {
     }
 
     fn follow(&mut self, engine: &dyn Engine) -> Outcome<bool> {
-        let Some(bytes) = self.checkpoint.follow(engine, &self.file.home)? else {
+        let Some(bytes) = self.checkpoint.follow(engine, self.file.home())? else {
             return Ok(false);
         };
         self.count(bytes);
@@ -598,7 +598,7 @@ impl StreamFiles for StreamPolicy {
         self.file.check_in_place()?;
         self.file.catch_up()?;
         self.check_stores()?;
-        let engine = (self.settings).open(&self.file.home, &self.config, Offset(0))?;
+        let engine = (self.settings).open(self.file.home(), &self.config, Offset(0))?;
         self.file.set_open(true);
         self.file.was_opened.store(true, Relaxed);
         self.file.may_lack_log.store(false, Relaxed);
@@ -649,7 +649,7 @@ impl StreamFiles for StreamPolicy {
         }
         let bytes = self
             .checkpoint
-            .extend(engine, &self.file.home, tail.records());
+            .extend(engine, self.file.home(), tail.records());
         self.count(bytes);
         Ok(!self.checkpoint.is_stale)
     }
@@ -700,7 +700,7 @@ impl StreamFiles for StreamPolicy {
         let is_due = end != next && !is_cheap_to_replay || self.checkpoint.is_stale;
         let stored = is_due.then(|| {
             if self.require_senders() {
-                let (home, own) = (&self.file.home, self.config.own_start());
+                let (home, own) = (self.file.home(), self.config.own_start());
                 self.checkpoint = Checkpoint::load(engine, home, own, &[])?;
             }
             self.store_checkpoint(engine)

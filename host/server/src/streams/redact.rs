@@ -200,7 +200,7 @@ impl Streams {
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
         (self.removed_files).sort_leftovers(&self.claims, self.wall_ms(), || true);
         self.store_trace();
-        let own = family[0].file.home.backend.path();
+        let own = family[0].file.home().backend.path();
         let selects = |it: &Home| {
             it.backend.path() != own && lacks_record(self.home(), it, offset, record) != Some(true)
         };
@@ -343,7 +343,7 @@ impl Streams {
 fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
     let read = if stream.is_erased() {
         return Ok(None);
-    } else if stream.file.home.is_joined() {
+    } else if stream.file.home().is_joined() {
         read_sound
     } else {
         read_if_present
@@ -392,7 +392,7 @@ fn lacks_record(
 
 /// Returns whether a record may remain in a damaged store or summary that a repair has kept.
 fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {
-    let Some(Ok(files)) = stream.file.home.backend.path().map(fs::read_dir) else {
+    let Some(Ok(files)) = stream.file.home().backend.path().map(fs::read_dir) else {
         return false;
     };
     let has_it = |store: &PathBuf| {
@@ -420,8 +420,8 @@ fn redact_in(
     // Pause maintenance, so that no summary is stored between the withdrawal and the redaction.
     let (log, home, is_joined) = (
         stream.log(),
-        &stream.file.home,
-        stream.file.home.is_joined(),
+        stream.file.home(),
+        stream.file.home().is_joined(),
     );
     let alone = log.pause_maintenance();
     // Compare the record again: a cut may have reused its offset since it was read. Even if it is gone, the change

@@ -161,7 +161,8 @@ impl Usage {
             let _ = log.current_bounds();
         }
         if self.is_unmeasured() {
-            let home = stream.map_or_else(|| home_of(server, name), |it| Ok(it.file.home.clone()));
+            let home =
+                stream.map_or_else(|| home_of(server, name), |it| Ok(it.file.home().clone()));
             let bytes = home.and_then(|it| stored_bytes(server, &it));
             self.set_if(bytes.unwrap_or(0), |old| old == UNMEASURED);
         }
@@ -220,9 +221,9 @@ impl Streams {
                 usage.measure(self.home(), &name, Some(&stream));
                 let bytes = usage.bytes.load(SeqCst);
                 let checkpoint =
-                    crate::streams::metadata::checkpoint::Checkpoint::read(&stream.file.home);
+                    crate::streams::metadata::checkpoint::Checkpoint::read(stream.file.home());
                 let removed = checkpoint.unwrap_or_default().removed_bytes();
-                let summary = summary::describe(&stream.file.home).ok().flatten();
+                let summary = summary::describe(stream.file.home()).ok().flatten();
                 let removed = removed + summary.map_or(0, |it| it.bytes);
                 // Allow a factor of two, because appends only estimate the size of their frames.
                 if let Ok(stored) = stream.log().inspect(|log, _| Ok(store_bytes(log)?))

@@ -127,7 +127,7 @@ impl Stream {
                 let step = move || file.with(|it| it.expiry.ttl_seconds).map(use_step);
                 Peers::new(Some(groups.seat()), step)
             });
-            let (label, home) = (format!("stream {name:?}"), Some(self.file.home.clone()));
+            let (label, home) = (format!("stream {name:?}"), Some(self.file.home().clone()));
             ServedLog::new(label, policy, None, home, member, self.resting, peers)
         }))
     }
@@ -138,7 +138,7 @@ impl Stream {
             path.file_name().and_then(|it| it.to_str())
                 == directory_name(&self.config.name).as_deref()
         };
-        self.file.home.backend.path().is_none_or(is_named)
+        self.file.home().backend.path().is_none_or(is_named)
     }
 
     /// Returns the configuration as it is now.
@@ -179,7 +179,7 @@ impl Stream {
 
     /// Returns the stream's bounds, and its gaps in that revision.
     pub(crate) fn gaps(&self) -> Outcome<(Bounds, Arc<Gaps>)> {
-        let (log, home) = (self.log(), &self.file.home);
+        let (log, home) = (self.log(), self.file.home());
         // The lock also makes concurrent requests wait for this result, instead of each reading the log.
         let _unchanged = log.pause_maintenance();
         let mut bounds = log.current_bounds()?;

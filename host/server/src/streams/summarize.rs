@@ -31,7 +31,7 @@ pub(crate) struct Summarize {
 impl Stream {
     /// Returns the summary's offset. Fails if its file is damaged.
     pub(crate) fn summary_offset(&self, summary: &Summary) -> Result<Offset> {
-        let damaged = || self.file.home.damaged(FILE, &"its first line is damaged");
+        let damaged = || self.file.home().damaged(FILE, &"its first line is damaged");
         summary.offset.ok_or_else(damaged)
     }
 
@@ -42,7 +42,7 @@ impl Stream {
             let Some(described) = bounds.summary.clone() else {
                 return Ok(Some(None));
             };
-            let found = read(&self.file.home)?.filter(|(it, _)| *it == *described);
+            let found = read(self.file.home())?.filter(|(it, _)| *it == *described);
             Ok(found.map(|(_, bytes)| Some((bounds, bytes))))
         };
         if let Some(found) = read_in(log.current_bounds()?)? {
@@ -50,7 +50,11 @@ impl Stream {
         }
         // Retry under the lock: the summary is being replaced, or another program has changed the closed log.
         let _unchanged = log.pause_maintenance();
-        let gone = || self.file.home.damaged(FILE, &"another program changed it");
+        let gone = || {
+            self.file
+                .home()
+                .damaged(FILE, &"another program changed it")
+        };
         until_won(|| {
             self.confirm_summary(&log)?;
             let found = read_in(log.inspect_anyway(|_, bounds| Ok(bounds))?)?;
@@ -60,7 +64,7 @@ impl Stream {
 
     /// Loads any summary that another server has stored. Returns the metadata version read before loading.
     fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
-        let version = self.file.home.version()?;
+        let version = self.file.home().version()?;
         log.confirm_now(true)?;
         Ok(version)
     }
@@ -72,7 +76,7 @@ impl Stream {
         bytes: &[u8],
     ) -> Outcome<(Summary, Cursor)> {
         let (log, offset) = (self.log(), request.end.offset);
-        let (summary, content) = encode(&self.file.home, offset, bytes)?;
+        let (summary, content) = encode(self.file.home(), offset, bytes)?;
         let alone = log.pause_maintenance();
         // Sync first, so that a crash cannot lose records that the summary covers.
         log.flush()?;
@@ -84,7 +88,7 @@ impl Stream {
                 self.check_room_for_summary(engine, request, summary.bytes, &bounds)?;
                 Ok(bounds.lives.cursor(offset))
             })?;
-            let write = |_: &dyn Engine| self.file.home.write_if(FILE, &content, version);
+            let write = |_: &dyn Engine| self.file.home().write_if(FILE, &content, version);
             log.mutate_alone(&alone, Change::StoreSummary, write)?;
             Ok(cursor)
         })?;
@@ -146,7 +150,7 @@ impl Stream {
         log: &ServedLog,
         alone: &MutexGuard<'_, ()>,
     ) -> Outcome<()> {
-        let remove = |_: &dyn Engine| self.file.home.backend.remove(FILE);
+        let remove = |_: &dyn Engine| self.file.home().backend.remove(FILE);
         (log.mutate_alone(alone, Change::WithdrawSummary, remove)).map(drop)
     }
 
@@ -165,10 +169,10 @@ impl Stream {
             offset if offset <= end && fork.is_joined() => {
                 // Another server may have replaced the summary.
                 let is_same = |it: &Vec<u8>| parse(fork, it).is_ok_and(|it| it.0.id == summary.id);
-                let content = self.file.home.backend.read(FILE)?.filter(is_same);
+                let content = self.file.home().backend.read(FILE)?.filter(is_same);
                 Ok(fork.backend.write(FILE, &content.ok_or_else(lost_race)?)?)
             }
-            offset if offset <= end => Ok(self.file.home.copy_file(FILE, fork)?),
+            offset if offset <= end => Ok(self.file.home().copy_file(FILE, fork)?),
             _ if bounds.lowest == Offset(0) => Ok(()),
             _ => Err(ServerError::protocol(
                 410,

@@ -160,7 +160,7 @@ fn own_start(stream: Option<&Stream>) -> Offset {
 impl Stream {
     /// Fails unless the stream and its owner have room for more effects and refusals.
     fn check_room_for_state(&self, engine: &dyn Engine, new: &CopiedState) -> Outcome<()> {
-        let stored = Checkpoint::read(&self.file.home)?;
+        let stored = Checkpoint::read(self.file.home())?;
         let refusals = new.refusals.iter().chain(&stored.refusals.0);
         let effects = new.effects.iter().map(Effect::bytes);
         let more = effects.chain(refusals.map(Refusal::bytes)).sum();

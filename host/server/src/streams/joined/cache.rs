@@ -125,7 +125,7 @@ impl Streams {
             || stream.awake_log().is_some_and(|it| it.is_stored())
             || !file.was_opened.load(SeqCst) && stream.is_settled_at_rest().is_some();
         (has_changed && is_whole && !file.may_differ() && !file.is_log_lost.load(SeqCst))
-            .then(|| self.stamp_of(&file.home))?
+            .then(|| self.stamp_of(file.home()))?
     }
 }
 

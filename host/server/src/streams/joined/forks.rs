@@ -6,15 +6,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ErrorKind, Home, Outcome, Result, Streams,
-    home::until_won,
+    home::{Content, MetadataFile, until_won},
     served::Need,
     streams::{Config, home_of},
 };
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct ForkList {
     /// The name and the id of each fork.
     forks: Vec<(String, u64)>,
+}
+
+impl Content for ForkList {
+    fn load(home: &Home, _: &Self) -> Result<Self> {
+        Ok(home.read_json(FILE)?.unwrap_or_default())
+    }
+
+    fn store(&self, home: &Home, version: u64) -> Result<()> {
+        home.write_json_if(FILE, self, version).map(drop)
+    }
 }
 
 /// Adds a fork to its source's list. Fails with [`ErrorKind::NotFound`] if the source is erased. Does nothing for other
@@ -28,17 +38,15 @@ fn set_listed(server: &Home, config: &Config, is_listed: bool) -> Result<()> {
         return Ok(());
     };
     let source = home_of(server, &fork.from)?.pinned(fork.id);
-    until_won(|| {
-        let version = source.version()?;
+    MetadataFile::unread(source).update(|listed: &mut ForkList| {
         // Lost commits may have restored the fork. If they do so after this check, the version no longer matches.
         let is_own = |it: Config| it.id == config.id;
         if !is_listed && Config::read(&home_of(server, &config.name)?)?.is_some_and(is_own) {
-            return Ok(());
+            return Ok(false);
         }
-        let mut listed: ForkList = source.read_json(FILE)?.unwrap_or_default();
         listed.forks.retain(|it| it.1 != config.id);
         (listed.forks).extend(is_listed.then(|| (config.name.clone(), config.id)));
-        source.write_json_if(FILE, &listed, version).map(drop)
+        Ok(true)
     })
 }
 

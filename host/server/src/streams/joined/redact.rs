@@ -30,7 +30,7 @@ impl Streams {
     ) -> Outcome<Copies> {
         let (copies, done) = until_won(|| -> Outcome<_> {
             // Finish any other pending intent first, because a stream stores only one. A retry resumes its own intent.
-            if let Some(pending) = stream.file.read_own()?.redacting
+            if let Some(pending) = stream.file.read()?.redacting
                 && *pending != current_intent(stream, offset)?
             {
                 self.finish_intent(stream, &pending, HashSet::new(), None)
@@ -44,7 +44,7 @@ impl Streams {
         })?;
         if let Some(own) = stream
             .file
-            .read_own()?
+            .read()?
             .redacting
             .filter(|it| it.offset == offset)
         {
@@ -65,7 +65,7 @@ impl Streams {
         let inherits = |it: &Stream| offset < it.config.sub_offsets().end;
         let mut at = 0;
         while let Some(member) = family.get(at) {
-            let mut links = finished_forks(self.home(), &member.file.home)?;
+            let mut links = finished_forks(self.home(), member.file.home())?;
             let source = member.config.fork.clone().filter(|_| inherits(member));
             links.extend(source.iter().map(|it| (it.from.clone(), it.id)));
             for (name, id) in links.into_iter().filter(|it| ids.insert(it.1)) {
@@ -120,7 +120,7 @@ pub(in crate::streams) fn redact_unless_summarized(
     };
     let check = |had_record| {
         let (summary, lowest) = (
-            summary::describe(&stream.file.home)?,
+            summary::describe(stream.file.home())?,
             engine.lowest_offset()?,
         );
         let summary = summary.filter(|it| it.offset.is_none_or(|end| end >= lowest));

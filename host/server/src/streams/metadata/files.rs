@@ -17,7 +17,7 @@ use crate::{
     streams::{Config, clock},
 };
 
-pub(crate) struct MetadataFile {
+pub(crate) struct CopiedFile {
     pub(crate) name: &'static str,
     /// Whether the file is server-wide. Such a file exists only beside the log at `/`.
     pub(crate) is_of_server: bool,
@@ -28,45 +28,45 @@ pub(crate) struct MetadataFile {
 }
 
 /// All metadata files, starting with `stream.json`.
-pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
-    MetadataFile {
+pub(crate) const METADATA_FILES: [CopiedFile; 7] = [
+    CopiedFile {
         name: CONFIG_FILE,
         is_of_server: false,
         check: |home, _| Config::of_log(home).map(drop),
         loses: "nothing if only one byte is wrong; otherwise the stream's expiry and retention, perhaps its content \
                 type, and the offsets that clients hold",
     },
-    MetadataFile {
+    CopiedFile {
         name: checkpoint::FILE,
         is_of_server: false,
         check: parses::<checkpoint::Checkpoint>,
         loses: "the state of producers whose last records were removed; their retries will be appended as duplicates",
     },
-    MetadataFile {
+    CopiedFile {
         name: summary::FILE,
         is_of_server: false,
         check: |home, _| summary::read(home).map(drop),
         loses: "the stream's summary, and with it the state of the records that it has replaced",
     },
-    MetadataFile {
+    CopiedFile {
         name: READERS_FILE,
         is_of_server: false,
         check: parses::<BTreeMap<String, Position>>,
         loses: "the positions of named readers; they begin again at the lowest offset",
     },
-    MetadataFile {
+    CopiedFile {
         name: positions::FILE,
         is_of_server: false,
         check: parses::<positions::Positions>,
         loses: "the positions of followed files whose records were removed; those files are appended again",
     },
-    MetadataFile {
+    CopiedFile {
         name: clock::FILE,
         is_of_server: true,
         check: parses::<clock::ClockFile>,
         loses: "the names of the latest removed streams, and the last trusted time; at its next start, the server recovers it from the streams' last records",
     },
-    MetadataFile {
+    CopiedFile {
         name: seal::FILE,
         is_of_server: true,
         check: parses::<seal::Seal>,

@@ -27,7 +27,7 @@ pub(super) struct Following {
 impl StreamPolicy {
     /// Reads the summary and the revision again, if their files have changed.
     pub(super) fn follow_files(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        let home = &self.file.home;
+        let home = self.file.home();
         let Some((following, joined)) = self.following.as_mut().zip(home.joined()) else {
             return Ok(());
         };
@@ -53,9 +53,9 @@ impl StreamPolicy {
             Change::CutAfter(offset) if offset.next() >= self.end().offset => return Ok(false),
             Change::CutAfter(_) | Change::Redact(_) | Change::Compact => {
                 if rewritable(engine).is_some() {
-                    let prepared = self
-                        .checkpoint
-                        .prepare_rewrite(engine, &self.file.home, change);
+                    let prepared =
+                        self.checkpoint
+                            .prepare_rewrite(engine, self.file.home(), change);
                     prepared.map_err(|it| as_race(it.into()))?;
                 }
             }
@@ -66,7 +66,7 @@ impl StreamPolicy {
                 }
             }
             Change::Skip | Change::WithdrawSummary => {
-                self.checkpoint.revise_stored(&self.file.home)?
+                self.checkpoint.revise_stored(self.file.home())?
             }
             Change::ReplaceState | Change::StoreSummary | Change::Configure => {}
         }
@@ -76,14 +76,14 @@ impl StreamPolicy {
     /// Does the work of [`Policy::finish`](crate::served::Policy::finish).
     pub(super) fn finish_joined(&mut self, engine: &dyn Engine, change: Change) -> Outcome<()> {
         match change {
-            Change::Skip => self.checkpoint.revise_stored(&self.file.home)?,
+            Change::Skip => self.checkpoint.revise_stored(self.file.home())?,
             Change::Redact(offset) => {
                 self.checkpoint.note_redaction(engine, offset)?;
                 self.store_checkpoint(engine)?;
             }
             Change::Compact if rewritable(engine).is_some() => {
                 let summary_bytes = self.summary.as_ref().map_or(0, |it| it.bytes);
-                Checkpoint::note_compacted(engine, &self.file.home, summary_bytes)?;
+                Checkpoint::note_compacted(engine, self.file.home(), summary_bytes)?;
             }
             _ => {}
         }

@@ -43,7 +43,7 @@ impl StreamPolicy {
             (_, objection, _) => return objection.cloned().map_or(Ok(()), Err),
         };
         let engine = engine.ok_or(ServerError::Busy)?;
-        self.checkpoint.refuse(&refusal, engine, &self.file.home)?;
+        self.checkpoint.refuse(&refusal, engine, self.file.home())?;
         self.refund_dropped_effects();
         Err(refusal.into_error())
     }

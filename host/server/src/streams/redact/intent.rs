@@ -11,12 +11,12 @@ use proglog_engine::joined::lost_race;
 use super::{may_have_value, record_at, redact_in};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, ServerError,
-    home::{CONFIG_FILE, Racing, until_won},
+    home::{Racing, until_won},
     served::Bounds,
     sha256,
     sound::fingerprint,
     streams::{
-        Stream, Streams,
+        Config, Stream, Streams,
         metadata::{config::Intent, summary},
         sole::catalog::Stage,
     },
@@ -29,7 +29,7 @@ impl Streams {
     /// Finishes a redaction that has reached only some of the streams. Does nothing while a request has claimed one of them.
     pub(in crate::streams) fn try_to_finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
         if self.is_joined() {
-            let stored = (self.home().backend.can_rewrite()).then(|| stream.file.read_own());
+            let stored = (self.home().backend.can_rewrite()).then(|| stream.file.read());
             let intent = stored.transpose()?.and_then(|it| it.redacting);
             return intent.map_or(Ok(()), |it| {
                 self.finish_intent(stream, &it, HashSet::new(), None)
@@ -166,20 +166,22 @@ pub(super) fn replace_intent(
     old: Option<&Intent>,
     new: Option<&Intent>,
 ) -> Outcome<bool> {
-    let (home, new_intent) = (&stream.file.home, || new.cloned().map(Box::new));
+    let (home, new_intent) = (stream.file.home(), || new.cloned().map(Box::new));
     if !home.is_joined() {
         // The caller's claim keeps other redactions out.
         stream.file.update(|it| it.redacting = new_intent())?;
         return Ok(true);
     }
-    until_won(|| {
-        let (version, mut config) = (home.version()?, stream.file.read_own()?);
-        if config.redacting.as_deref() == old {
-            config.redacting = new_intent();
-            home.write_json_if(CONFIG_FILE, &config, version)?;
-        }
-        Ok(config.redacting.as_deref() == new)
-    })
+    let mut is_new = false;
+    let is_old = |config: &Config| {
+        let stored = config.redacting.as_deref();
+        is_new = stored == old || stored == new;
+        stored == old
+    };
+    stream
+        .file
+        .update_if(is_old, |it| it.redacting = new_intent())?;
+    Ok(is_new)
 }
 
 /// Builds the intent to redact the record at an offset or, if the record is gone, the summary.

@@ -230,7 +230,7 @@ impl Streams {
             let (file, first) = (&stream.file, self.lineage(stream).last());
             let first = first.as_ref().map(|it| &*it.config);
             let add = || {
-                (self.removed_files).add_descendant(&file.home, Some(&file.get()), first, now_ms)
+                (self.removed_files).add_descendant(file.home(), Some(&file.get()), first, now_ms)
             };
             let added = shared.clone().and_then(|()| add());
             // After an outage, fail the remaining streams at once, so that they do not each wait for it.

@@ -43,7 +43,7 @@ impl Streams {
 
     /// Erases a deleted stream of a single server. The caller must have claimed its name. Safe to retry.
     pub(super) fn erase(&self, stream: &Stream) -> Outcome<()> {
-        let (log, home) = (stream.log(), &stream.file.home);
+        let (log, home) = (stream.log(), stream.file.home());
         let _alone = log.pause_maintenance();
         // Store the flag first: a stream with only some of its files must not be brought back.
         if !stream.is_erased() {
@@ -66,17 +66,17 @@ impl Stream {
             log.follow_deleted()?;
             log.inspect(|engine, _| Ok(self.empty_if_deleted(engine)?))
         })?;
-        Ok(self.file.update_joined(|it| it.is_erased = it.is_deleted)?)
+        Ok(self.file.update(|it| it.is_erased = it.is_deleted)?)
     }
 
     /// Empties the log, unless the storage has lost the deletion. Fails as a lost race if it loses commits meanwhile.
     fn empty_if_deleted(&self, engine: &dyn Engine) -> Result<()> {
-        let home = &self.file.home;
+        let home = self.file.home();
         let Some(log) = rewritable(engine) else {
             return empty_log(home, engine, |file| home.backend.remove(file));
         };
         let edition = log.edition();
-        if !self.file.read_own()?.is_deleted {
+        if !self.file.read()?.is_deleted {
             let message = format!("{home} was restored");
             return Err(Error::new(ErrorKind::NotFound, message));
         }

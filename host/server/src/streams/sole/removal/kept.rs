@@ -67,7 +67,7 @@ impl Streams {
             });
         let in_place = self.all().into_iter().filter_map(|it| {
             let removed_ms = kept_since(&it).filter(|_| is_wanted(&it.config.name))?;
-            Some((it.config.name.clone(), removed_ms, it.file.home.clone()))
+            Some((it.config.name.clone(), removed_ms, it.file.home().clone()))
         });
         found.extend(in_place);
         found.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
@@ -151,7 +151,7 @@ impl Streams {
     }
 
     fn undelete_in_place(&self, old: &Stream) -> Outcome<Arc<Stream>> {
-        let (mut config, home) = (Config::clone(&old.current()), old.file.home.clone());
+        let (mut config, home) = (Config::clone(&old.current()), old.file.home().clone());
         let is_charged = old.file.usage.as_ref().is_some_and(|it| !it.is_released());
         let mut usage = match is_charged {
             true => None,
@@ -259,7 +259,7 @@ impl Streams {
     /// Fails if the stream was removed or brought back since it was found.
     pub(in crate::streams) fn hold_apart(&self, stream: &Stream) -> Outcome<Apart<'_>> {
         let held =
-            RemovedStream::in_home(&stream.file.home).and_then(|it| self.removed_files.hold(it));
+            RemovedStream::in_home(stream.file.home()).and_then(|it| self.removed_files.hold(it));
         Ok(Apart {
             log: stream.log(),
             _held: held.ok_or(ServerError::Busy)?,
@@ -294,7 +294,7 @@ impl Streams {
 
 /// Returns when a stream was removed, if it is kept in its place.
 fn kept_since(stream: &Stream) -> Option<u64> {
-    let is_kept = stream.is_deleted() && stream.file.home.backend.path().is_some();
+    let is_kept = stream.is_deleted() && stream.file.home().backend.path().is_some();
     is_kept.then(|| {
         stream
             .file
