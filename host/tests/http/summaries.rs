@@ -532,6 +532,41 @@ fn followers_are_woken_by_summaries_and_by_the_lowest_offset() {
 }
 
 #[test]
+fn following_once_gives_each_stream_whole_and_ends() {
+    let logs = with_stream("native", 2);
+    logs.summarize("a", &format!("{}&history=keep", logs.end("a")), "state");
+    logs.append("a", 1);
+    for name in ["gap", "large", "known"] {
+        logs.ask("PUT", &format!("/v1/stream/{name}"), &[JSON], "[1,2]");
+    }
+    logs.json("DELETE", "/v1/records/gap?offset=0", "");
+    logs.summarize("large", &logs.end("large"), &"x".repeat(2000));
+    let item = |name: &str, offset: &str| json!({ "stream": name, "offset": offset });
+    let mut list = Vec::from(["a", "gap", "large", "none"].map(|it| item(it, "-1")));
+    list.push(item("known", &logs.end("known")));
+    let body = json!({ "list": list, "once": true, "bytesMax": 1000 }).to_string();
+    let (_, answer) = logs.ask("POST", "/v1/follow", &[], &body);
+    let events = answer.lines().filter_map(|it| it.strip_prefix("data:"));
+    let events = Vec::from_iter(events.map(|it| serde_json::from_str::<Value>(it).unwrap()));
+    assert_eq!(events.len(), 5, "{answer}");
+    for (name, key, wanted) in [
+        ("a", "type", json!("application/json")),
+        ("a", "removals", logs.removals("a")),
+        ("a", "summary", json!("c3RhdGU=")),
+        ("a", "messages", json!(["message"])),
+        ("gap", "removals", logs.removals("gap")),
+        ("gap", "messages", json!([2])),
+        ("large", "isLarge", json!(true)),
+        ("none", "status", json!(404)),
+        ("known", "upToDate", json!(true)),
+        ("known", "removals", Value::Null),
+    ] {
+        let event = events.iter().find(|it| it["stream"] == name).unwrap();
+        assert_eq!(event[key], wanted, "{event}");
+    }
+}
+
+#[test]
 fn a_damaged_summary_is_never_served_or_taken_for_none() {
     for (damaged, status_of_removals) in [("state", 200), ("offset", 500)] {
         let mut logs = with_stream("native", 1);

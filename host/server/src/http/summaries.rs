@@ -7,6 +7,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::Offset;
 use serde::Serialize;
 
@@ -21,7 +22,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     budget::{BUDGET, Charged},
-    served::{Bounds, Cursor, Messages, Redacted, Summary},
+    served::{Bounds, Cursor, Messages, Redacted, Start, Summary},
     streams::{Gap, Stream, Summarize},
 };
 
@@ -57,35 +58,34 @@ fn summary_in(bounds: &Bounds, stream: &Stream) -> Outcome<Option<(Summary, Curs
     Ok(Some((summary, bounds.lives.cursor(offset))))
 }
 
-pub(super) async fn removals(call: Call) -> Outcome<Response> {
-    #[derive(Serialize)]
-    #[serde(rename_all = "camelCase")]
-    struct RemovalsJson {
-        revision: String,
-        lowest_offset: Offset,
-        next_offset: Offset,
-        summary: Option<SummaryJson>,
-        gaps: Vec<Gap>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        redacted: Option<Redacted>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        more: Option<u64>,
-    }
-    let (stream, mut query) = (call.stream()?, call.query()?);
-    let from = Offset(query.number("from")?.unwrap_or(0));
-    query.end()?;
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct RemovalsJson {
+    revision: String,
+    lowest_offset: Offset,
+    next_offset: Offset,
+    summary: Option<SummaryJson>,
+    gaps: Vec<Gap>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redacted: Option<Redacted>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    more: Option<u64>,
+}
+
+/// Returns a stream's removals with the gaps from `from` on, and the bounds that they describe.
+async fn removals_of(stream: &Arc<Stream>, from: Offset) -> Outcome<(RemovalsJson, Bounds)> {
     let log = stream.log();
     let (_in_use, bounds) = (log.in_use(), log.bounds().await?);
     let (bounds, gaps) = match stream.known_gaps(&bounds) {
         Some(gaps) => (bounds, gaps),
         None => {
-            let stream = Arc::clone(&stream);
+            let stream = Arc::clone(stream);
             log.call_alone(move |_| stream.gaps()).await?
         }
     };
     let mut gaps = gaps.within(from.max(bounds.lowest)..bounds.next);
-    let summary = summary_in(&bounds, &stream)?;
-    let body = super::json_line(&RemovalsJson {
+    let summary = summary_in(&bounds, stream)?;
+    let removals = RemovalsJson {
         revision: format!("{:x}", bounds.revision),
         lowest_offset: bounds.lowest,
         next_offset: bounds.next,
@@ -93,7 +93,40 @@ pub(super) async fn removals(call: Call) -> Outcome<Response> {
         gaps: gaps.by_ref().take(GAPS_MAX).collect(),
         redacted: (from <= bounds.lowest).then(|| bounds.redacted.below(bounds.lowest)),
         more: gaps.next().map(|it| it.0),
-    })?;
+    };
+    Ok((removals, bounds))
+}
+
+/// Returns the JSON members that a new replica needs besides records, and where its records begin. Returns `None` if
+/// the summary exceeds `bytes_max`.
+pub(super) async fn describe(
+    stream: Arc<Stream>,
+    bytes_max: usize,
+) -> Outcome<Option<(String, Start)>> {
+    let (removals, bounds) = removals_of(&stream, Offset(0)).await?;
+    let removals = serde_json::to_string(&removals).map_err(|_| ServerError::Bug)?;
+    let content_type = serde_json::Value::from(&*stream.config.content_type);
+    let members = format!(r#""type":{content_type},"removals":{removals}"#);
+    let Some((summary, next)) = summary_in(&bounds, &stream)? else {
+        return Ok(Some((members, Start::Beginning)));
+    };
+    if usize::try_from(summary.bytes).unwrap_or(usize::MAX) > bytes_max {
+        return Ok(None);
+    }
+    let log = stream.log();
+    let found = log.call(move |_| stream.read_summary()).await?;
+    let unchanged = found.filter(|it| it.0.revision == bounds.revision);
+    let summary = BASE64_STANDARD.encode(unchanged.ok_or(ServerError::Busy)?.1);
+    let members = format!(r#"{members},"summary":"{summary}""#);
+    Ok(Some((members, Start::At(next))))
+}
+
+pub(super) async fn removals(call: Call) -> Outcome<Response> {
+    let (stream, mut query) = (call.stream()?, call.query()?);
+    let from = Offset(query.number("from")?.unwrap_or(0));
+    query.end()?;
+    let (removals, _) = removals_of(&stream, from).await?;
+    let body = super::json_line(&removals)?;
     let memory = BUDGET.responses(body.len()).take(body.len()).await?;
     let mut headers = HeaderMap::new();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));

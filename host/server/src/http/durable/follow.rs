@@ -4,7 +4,8 @@
 //! stream waits for new records, and shares that read with the log's other readers. Large chunks are read one at a
 //! time, and only when the connection is ready to send, so a stalled client holds little memory.
 //!
-//! The streams in a POST body's `list` are independent: each may have its own token, and hits limits separately.
+//! The streams in a POST body's `list` are independent: each may have its own token, and hits limits separately. With
+//! `once`, each has a single turn, so that a device can download many small streams in one request.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -36,7 +37,7 @@ use super::{
     broadcast::KEEP_ALIVE,
     events::{COMMENT, event_response, last_event_id, no_more_events, unknown_event_id},
     formats::{Events, error_event},
-    notice::{Notice, Payload},
+    notice::{CHUNK_BYTES, Notice, Payload},
     request::parse_start,
 };
 use crate::{
@@ -44,7 +45,7 @@ use crate::{
     access::{Caller, LogName, Right, while_valid},
     blocking,
     budget::memory_bytes,
-    http::{Server, call::Call, joined, socket::Lender},
+    http::{Server, call::Call, joined, socket::Lender, summaries},
     served::{Chunk, Cursor, InUse, Need, ServedLog, Start},
     streams, tenant,
 };
@@ -88,7 +89,22 @@ enum Form {
     /// In the body's `list`. A stream is dropped from the response once one of its notices exceeds `bytes_max`.
     List {
         bytes_max: Option<usize>,
+        is_once: bool,
     },
+}
+
+impl Form {
+    fn bytes_max(self) -> usize {
+        match self {
+            Self::List { bytes_max, .. } => bytes_max.unwrap_or(usize::MAX),
+            Self::Query | Self::Map => usize::MAX,
+        }
+    }
+
+    /// Returns whether each stream ends after its first event. Such streams never wait, so they are no live readers.
+    fn is_once(self) -> bool {
+        matches!(self, Self::List { is_once: true, .. })
+    }
 }
 
 /// Answers `GET /v1/follow?stream=a&offset=now&stream=b`, which is for `EventSource`: the events have ids.
@@ -136,6 +152,8 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         list: Vec<Item>,
         bytes_max: Option<usize>,
         #[serde(default)]
+        once: bool,
+        #[serde(default)]
         format: Wanted,
     }
     #[derive(Deserialize)]
@@ -159,9 +177,9 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
     };
     let (listed, _memory) = call.parse(body, true, parse).await?;
     let (bytes_max, has_map) = (listed.bytes_max, !listed.streams.is_empty());
-    if has_map && (bytes_max.is_some() || !listed.list.is_empty()) {
-        let message =
-            "`streams` goes with neither `list` nor `bytesMax`; put all streams into `list`";
+    let is_once = listed.once;
+    if has_map && (bytes_max.is_some() || is_once || !listed.list.is_empty()) {
+        let message = "`streams` goes with none of `list`, `bytesMax` and `once`; put all streams into `list`";
         return Err(ServerError::invalid(message));
     }
     check_count(listed.streams.len() + listed.list.len(), BODY_STREAMS_MAX)?;
@@ -182,7 +200,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
     let form = if has_map {
         Form::Map
     } else {
-        Form::List { bytes_max }
+        Form::List { bytes_max, is_once }
     };
     answer(call, streams, listed.format, form).await
 }
@@ -297,7 +315,7 @@ fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered
     let turns = unfinished
         .filter(|it| it.1.start.is_some())
         .map(|(index, followed)| {
-            followed.is_counted = !is_list || tenant::follow(1).is_ok();
+            followed.is_counted = !is_list || form.is_once() || tenant::follow(1).is_ok();
             // Wait before reporting the reader limit: the client's previous request may still count towards it.
             let wait = if followed.is_counted {
                 Wait::No
@@ -550,8 +568,15 @@ impl Turns {
         };
         let index = next.index;
         let caller = self.streams[index].caller.clone();
-        let wait = match while_valid(caller.as_deref(), self.read(next)).await {
-            Ok((chunk, notice)) => self.advance(index, chunk, notice),
+        let wait = match while_valid(caller.as_deref(), self.read_event(next)).await {
+            Ok(Some((chunk, notice))) if notice.len() <= self.form.bytes_max() => {
+                self.advance(index, chunk, notice)
+            }
+            Ok(_) => {
+                self.streams[index].start = None;
+                self.add_event(index, Bytes::from_static(br#""isLarge":true"#));
+                None
+            }
             Err(error @ (ServerError::NoSuchStream | ServerError::Deleted)) => {
                 match absence(&self.server, self.streams[index].name.clone()).await {
                     Ok(absence) => self.fail(index, &error, absence),
@@ -560,11 +585,32 @@ impl Turns {
             }
             Err(error) => self.fail(index, &error, None),
         };
-        match wait {
+        match wait.filter(|_| !self.form.is_once()) {
             Some(wait) => self.turns.push(turn(index, wait, caller)),
             None => self.streams[index].source = None,
         }
         Ok(())
+    }
+
+    /// Reads a turn's chunk, and the members of its event. Returns `None` if the stream's summary is too large.
+    async fn read_event(&mut self, turn: ReadyStream) -> Outcome<Option<(Chunk, Bytes)>> {
+        let (index, bytes_max) = (turn.index, self.form.bytes_max().min(CHUNK_BYTES));
+        let (followed, mut description) = (&mut self.streams[index], None);
+        if self.form.is_once() && followed.start == Some(Start::Beginning) {
+            // Checks the caller's right.
+            followed.source(&self.server, self.caller.as_deref(), self.wanted)?;
+            let stream = self.server.streams()?.get(&followed.name)?;
+            let described = Box::pin(summaries::describe(stream, bytes_max));
+            let Some((members, start)) = described.await? else {
+                return Ok(None);
+            };
+            (description, followed.start) = (Some(members), Some(start));
+        }
+        let (chunk, mut notice) = self.read(turn).await?;
+        if let Some(members) = description {
+            notice = Bytes::from([members.as_bytes(), &b","[..], &notice[..]].concat());
+        }
+        Ok(Some((chunk, notice)))
     }
 
     async fn read(&mut self, turn: ReadyStream) -> Outcome<(Chunk, Bytes)> {
@@ -593,11 +639,6 @@ impl Turns {
     /// Queues a chunk's event. Returns what the stream waits for next, or `None` at its end.
     fn advance(&mut self, index: usize, chunk: Chunk, notice: Bytes) -> Option<Wait> {
         let followed = &mut self.streams[index];
-        if matches!(self.form, Form::List { bytes_max: Some(max) } if notice.len() > max) {
-            followed.start = None;
-            self.add_event(index, Bytes::from_static(br#""isLarge":true"#));
-            return None;
-        }
         let (log, payload, _) = followed.source.as_ref()?;
         followed.is_retrying = false;
         followed.start = (!payload.is_last(&chunk)).then_some(Start::At(chunk.next));

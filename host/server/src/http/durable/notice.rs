@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The chunk size while catching up. After each chunk, the request's other streams get a turn.
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 /// The size limit for chunks that are prefetched before the connection is ready to send.
 const EARLY_CHUNK_BYTES: usize = 4 << 10;
 
