@@ -56,10 +56,6 @@ use axum::{
     http::{HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-#[doc(inline)]
-pub use proglog_engine::wire::{ConflictJson, RecordJson, kind_name, parse_since};
-#[doc(hidden)]
-pub use proglog_engine::wire::{parse_duration, parse_time, without_bom};
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
@@ -67,17 +63,24 @@ pub use self::{
     app::App,
     serve::{GRACE, serve},
 };
-#[cfg(feature = "tls")]
-pub use self::{
-    serve::serve_tls,
-    tls::{Tls, TlsFiles},
-};
 use crate::{
     Engine, Outcome, Quotas, ServerError, Streams, Tokens,
     access::Verifier,
     budget::{BUDGET, Charged},
     served::{NoPolicy, ServedLog},
+    streams::Ownership,
     tenant::Tenants,
+};
+
+#[doc(inline)]
+pub use proglog_engine::wire::{ConflictJson, RecordJson, kind_name, parse_since};
+#[doc(hidden)]
+pub use proglog_engine::wire::{parse_duration, parse_time, without_bom};
+
+#[cfg(feature = "tls")]
+pub use self::{
+    serve::serve_tls,
+    tls::{Tls, TlsFiles},
 };
 
 /// The content type for records or messages as newline-delimited JSON.
@@ -153,8 +156,6 @@ struct Server {
     /// The log at `/`.
     root: Arc<ServedLog>,
     streams: Option<Arc<Streams>>,
-    /// Whether other servers answer for the same logs.
-    is_joined: bool,
     options: HttpOptions,
     routes: routes::Routes,
     /// The web page's HTML. See [`App::with_engine_name`].
@@ -184,14 +185,11 @@ impl Server {
     ) -> Arc<Self> {
         let home = streams.as_ref().map(|it| it.home().clone());
         let tokens = guards.tokens.map(|it| Verifier::new(it, home));
-        let is_joined = streams.as_ref().is_some_and(|it| it.is_joined());
-        let calls_max = if is_joined {
-            JOINED_CALLS_MAX
-        } else {
-            CALLS_MAX
+        let calls_max = match streams.as_ref().map(|it| &it.ownership) {
+            Some(Ownership::Joined(_)) => JOINED_CALLS_MAX,
+            _ => CALLS_MAX,
         };
         Arc::new(Self {
-            is_joined,
             root: match &streams {
                 Some(streams) => streams.serve_root(engine),
                 None => ServedLog::shared(engine, Box::new(NoPolicy), None),

@@ -28,10 +28,13 @@ pub use crate::streams::copies::backlog::{
     WAIT_MAX, check_server, report_waits_to, wait_for_stream,
 };
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Result, Streams,
+    EngineKind, Error, ErrorKind, Home, Result,
     metrics::METRICS,
     served::Unreadable,
-    streams::copies::backlog::{Backlog, has_index},
+    streams::{
+        Sole,
+        copies::backlog::{Backlog, has_index},
+    },
 };
 
 /// The result of [`checkpoint`].
@@ -86,7 +89,7 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
         Ok(_lock) => {
             let found = METRICS.damage.get();
             done.streams =
-                Streams::empty_journal(Home::directory(kind, server), options, Unreadable::Refuse)?;
+                Sole::empty_journal(Home::directory(kind, server), options, Unreadable::Refuse)?;
             done.damage_found = METRICS.damage.get() - found;
         }
         Err(locked @ proglog::Error::Locked { .. }) => {
@@ -105,5 +108,5 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
 pub(crate) fn repair(server: &Path) -> Result<()> {
     let _lock = DirectoryLock::acquire(server)?;
     let home = Home::directory(EngineKind::Native, server);
-    Streams::empty_journal(home, Options::new(), Unreadable::GiveUp).map(drop)
+    Sole::empty_journal(home, Options::new(), Unreadable::GiveUp).map(drop)
 }

@@ -24,7 +24,7 @@ use crate::{
     metadata::{self, is_metadata_name},
     served::Unreadable,
     streams::{
-        Config, DirectoryCopy, Streams, clock,
+        Config, DirectoryCopy, Sole, clock,
         copies::{
             backlog::check_server,
             snapshot::{can_link, space_freed_by, space_of},
@@ -165,7 +165,7 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
         Some(found) if found != mark.as_bytes() => to.check_finished()?,
         Some(_) => {}
         // Empty the journal, so that none of its records is replayed onto the restored stream.
-        None => drop(Streams::empty_journal(
+        None => drop(Sole::empty_journal(
             to.clone(),
             Options::new(),
             Unreadable::Refuse,

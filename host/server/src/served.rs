@@ -1,6 +1,7 @@
 //! Wraps a log with the state that a server needs: a queue of appends that share syncs, the end offset visible to
 //! readers, and the readers waiting for records. The log at `/` and each stream are served through a [`ServedLog`].
-//! This layer knows nothing about protocols or streams.
+//! This layer knows no protocol, and imports nothing from `streams`. It carries a stream's lives, closure and summary
+//! in its [`Bounds`], and leaves every decision about them to its [`Policy`].
 //!
 //! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `audience` and `view`.
 
@@ -85,10 +86,7 @@ pub(crate) struct ServedLog {
     home: Option<Home>,
     /// Whether the embedding program owns the engine, and may change the log without notifying the server.
     is_shared: bool,
-    /// `None` for the log at `/`, and on NATS.
-    member: Option<Membership>,
-    /// Set if the log is *joined*: other servers append to it too.
-    joined: Option<Box<Peers>>,
+    sharing: Sharing,
     queue: Queue<commit::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
     writer: Mutex<Writer>,
@@ -115,6 +113,14 @@ pub(crate) struct ServedLog {
     users: AtomicUsize,
     /// The memory that the policy's senders add to the total of all logs. Changed under `writer`.
     sender_bytes: AtomicU64,
+}
+
+/// Who else appends to a log, and with which other logs it commits.
+pub(crate) enum Sharing {
+    /// No other server appends. A stream in a directory is a member of the journal.
+    Sole(Option<Membership>),
+    /// Other servers append too.
+    Joined(Box<Peers>),
 }
 
 /// The state of the log that readers see. Each commit publishes a new view, so readers never wait for a sync.
@@ -189,16 +195,18 @@ impl ServedLog {
         home: Option<Home>,
     ) -> Arc<Self> {
         let (label, resting) = ("the log at /".to_owned(), Resting::new(false));
-        let is_joined = home.as_ref().is_some_and(Home::is_joined);
-        let peers = is_joined.then(|| Peers::new(None, || None));
-        Self::new(label, policy, Some(engine), home, None, resting, peers)
+        let sharing = match home.as_ref().is_some_and(Home::is_joined) {
+            true => Sharing::Joined(Peers::new(None, || None)),
+            false => Sharing::Sole(None),
+        };
+        Self::new(label, policy, Some(engine), home, resting, sharing)
     }
 
     /// Returns a placeholder log that cannot be opened, so that checkpoints keep its records in the journal.
     pub(crate) fn held_back(home: Home, member: Membership) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
-        let resting = Resting::new(false);
-        let log = Self::new(label, policy, None, Some(home), Some(member), resting, None);
+        let (resting, sharing) = (Resting::new(false), Sharing::Sole(Some(member)));
+        let log = Self::new(label, policy, None, Some(home), resting, sharing);
         lock(&log.writer).fail(&Error::new(
             ErrorKind::Io,
             "it could not be read at the start",
@@ -212,9 +220,8 @@ impl ServedLog {
         policy: Box<dyn Policy>,
         shared: Option<Arc<Box<dyn Engine>>>,
         home: Option<Home>,
-        member: Option<Membership>,
         resting: Resting,
-        joined: Option<Box<Peers>>,
+        sharing: Sharing,
     ) -> Arc<Self> {
         let open = shared.map(|engine| OpenLog::new(engine, None));
         let writer = Writer {
@@ -240,8 +247,7 @@ impl ServedLog {
             this: this.clone(),
             label,
             is_shared,
-            member,
-            joined,
+            sharing,
             queue: Queue::default(),
             writer: Mutex::new(writer),
             maintenance: Mutex::default(),
@@ -259,6 +265,20 @@ impl ServedLog {
             users: AtomicUsize::new(0),
             sender_bytes: AtomicU64::new(0),
         })
+    }
+
+    fn member(&self) -> Option<&Membership> {
+        match &self.sharing {
+            Sharing::Sole(member) => member.as_ref(),
+            Sharing::Joined(_) => None,
+        }
+    }
+
+    fn peers(&self) -> Option<&Peers> {
+        match &self.sharing {
+            Sharing::Sole(_) => None,
+            Sharing::Joined(peers) => Some(peers),
+        }
     }
 
     /// Returns where the log's metadata is kept. `None` on a server without streams.
@@ -390,7 +410,10 @@ impl ServedLog {
 
     /// Returns whether the log can be closed without waiting for other work or storing its tail.
     pub(crate) fn is_at_rest(&self) -> bool {
-        let is_failing = || (self.member.as_ref()).is_some_and(|it| it.journal.failure().is_some());
+        let is_failing = || {
+            self.member()
+                .is_some_and(|it| it.journal.failure().is_some())
+        };
         let is_free = !matches!(self.maintenance.try_lock(), Err(TryLockError::WouldBlock));
         is_free && (!self.has_tail() || is_failing())
     }

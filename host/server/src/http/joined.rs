@@ -10,8 +10,9 @@ use super::{
     call::{Answer, Call},
 };
 use crate::{
-    ErrorKind, Outcome, Streams, blocking,
+    ErrorKind, Outcome, blocking,
     served::{Need, ServedLog},
+    streams::{Joined, Ownership},
 };
 
 /// The state of a route's log that must be *confirmed*, that is, refreshed from the shared storage.
@@ -58,8 +59,8 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
 }
 
 /// Caches and opens a stream without confirming it.
-pub(super) async fn load(server: &Server, name: &str) -> Outcome<()> {
-    let (streams, name) = (Arc::clone(server.streams()?), name.to_owned());
+pub(super) async fn load(server: &Server, streams: Arc<Joined>, name: &str) -> Outcome<()> {
+    let name = name.to_owned();
     let load = move || {
         let stream = streams.read_stream(&name)?;
         match stream.map(|it| it.log().inspect(|_, _| Ok(()))) {
@@ -73,8 +74,10 @@ pub(super) async fn load(server: &Server, name: &str) -> Outcome<()> {
 
 /// Returns whether a log needs no confirmation. A single server only has to have the stream in memory.
 fn is_current(server: &Server, name: &str, is_use: bool) -> bool {
-    let must_load = |it: &Arc<Streams>| !name.is_empty() && it.must_load(name, is_use);
-    !server.is_joined && !server.streams.as_ref().is_some_and(must_load)
+    (server.streams.as_ref()).is_none_or(|it| match &it.ownership {
+        Ownership::Sole(sole) => name.is_empty() || !sole.must_load(name, is_use),
+        Ownership::Joined(_) => false,
+    })
 }
 
 /// Confirms a stream, or the log at `/` if `name` is empty.
@@ -95,10 +98,16 @@ pub(super) fn confirm(
                 .share_confirmation(need, confirm)
                 .await;
         }
-        let streams = Arc::clone(server.streams()?);
+        let streams = match &server.streams()?.ownership {
+            Ownership::Sole(sole) => {
+                let sole = Arc::clone(sole);
+                return blocking::run(&server.calls, move || sole.load(&name, need.is_use)).await;
+            }
+            Ownership::Joined(joined) => Arc::clone(joined),
+        };
         // Use the stream's own thread, so that waiting for one stream's NATS leader cannot exhaust the shared pool.
-        match server.is_joined.then(|| streams.get(&name)) {
-            Some(Ok(stream)) => {
+        match streams.get(&name) {
+            Ok(stream) => {
                 let confirm = move |_: &_, need| streams.confirm(&name, need);
                 stream.log().share_confirmation(need, confirm).await
             }

@@ -1,6 +1,6 @@
 //! Reads, appends and removes whole records of any log.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
@@ -20,7 +20,7 @@ use super::{
     record_formats::Records,
 };
 use crate::{
-    Copies, Engine, Outcome, ServerError,
+    Copies, Engine, Outcome, ServerError, Streams,
     access::{Owner, Right},
     blocking,
     home::until_won,
@@ -242,18 +242,14 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
     let asked = (call.log(), parse(&call));
     let ((log, stream), offsets) = match asked {
         (Err(error @ (NoSuchStream | Deleted | Leaving(_))), Ok((None, None, Some(offset)))) => {
-            let (name, threads) = (call.name().to_owned(), Arc::clone(&call.server.calls));
-            return json(
-                &streams
-                    .redact_kept((name, offset), visible, &threads, error)
-                    .await?,
-            );
+            let kept = call.with_claim(Streams::last_kept).await?.ok_or(error)?;
+            return json(&streams.redact(kept, offset, visible).await?);
         }
         (found, offsets) => (found?, offsets?),
     };
     let redacted = match (offsets, stream) {
         ((None, None, Some(offset)), Some(stream)) => {
-            Some(streams.clone().redact(stream, offset, visible).await?)
+            Some(streams.redact(stream, offset, visible).await?)
         }
         _ => None,
     };

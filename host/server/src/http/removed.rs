@@ -13,7 +13,7 @@ use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
     blocking,
-    streams::{Changeable, Kept},
+    streams::{Changeable, KeptStream},
     tenant::Work,
 };
 
@@ -22,7 +22,7 @@ const PAGE_MAX: u64 = 1000;
 
 #[derive(Serialize)]
 struct Page<'a> {
-    streams: &'a [Kept],
+    streams: &'a [KeptStream],
     /// The `after` of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'a str>,

@@ -243,8 +243,10 @@ impl Route {
         async move {
             let mut response = match (answer.await, streams) {
                 (Err(error), Some(streams)) => {
-                    streams.note_failure(&error);
-                    Box::pin(streams.after_removal(error)).await.into_response()
+                    streams.registry.note_failure(&error);
+                    Box::pin(streams.registry.after_removal(error))
+                        .await
+                        .into_response()
                 }
                 (answer, _) => answer.into_response(),
             };

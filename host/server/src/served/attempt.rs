@@ -129,7 +129,7 @@ impl Worker for ServedLog {
     /// them through the engine, and retries those that lose a race.
     fn carry_out(&self, mut jobs: Vec<Job>) {
         if jobs.iter().all(|job| job.way != Way::Direct)
-            && let (Some(member), Some(this)) = (&self.member, self.this.upgrade())
+            && let (Some(member), Some(this)) = (self.member(), self.this.upgrade())
             && self.prepare_to_stage()
         {
             let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);

@@ -323,7 +323,7 @@ impl ServedLog {
             arrived: Instant::now(),
             _memory: memory,
         };
-        if let Some(member) = self.member.as_ref().filter(|_| way != Way::Direct) {
+        if let Some(member) = self.member().filter(|_| way != Way::Direct) {
             submit(&member.journal, (Arc::clone(self), job), may_block);
         } else if self.is_joined() {
             self.submit_joined(job);

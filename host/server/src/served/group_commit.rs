@@ -102,7 +102,7 @@ impl ServedLog {
     }
 
     fn seat(&self) -> Option<&Seat> {
-        self.joined.as_ref()?.seat.as_ref()
+        self.peers()?.seat.as_ref()
     }
 }
 

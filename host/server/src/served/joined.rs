@@ -136,7 +136,7 @@ impl OpenLog {
 
 impl ServedLog {
     pub(crate) fn is_joined(&self) -> bool {
-        self.joined.is_some()
+        self.peers().is_some()
     }
 
     /// Runs `confirm` on another thread, or reuses the outcome of a call that satisfies `need`. A log thus uses one
@@ -146,7 +146,7 @@ impl ServedLog {
         mut need: Need,
         confirm: impl FnOnce(&Self, Need) -> Outcome<()> + Send + 'static,
     ) -> Outcome<()> {
-        let joined = self.joined.as_ref().ok_or(ServerError::Bug)?;
+        let joined = self.peers().ok_or(ServerError::Bug)?;
         let turn = blocking::turn(Work::Thread).await?;
         let mut last = Arc::clone(&joined.confirmed).lock_owned().await;
         if let Some((_, outcome)) = last.as_ref().filter(|it| it.0.covers(need)) {
@@ -169,7 +169,7 @@ impl ServedLog {
     /// Publishes to readers everything that any server acknowledged before `since`. If `with_metadata` is set, also
     /// refreshes the summary and the revision. Fails with `NoSuchStream` if the log was erased.
     pub(crate) fn confirm(&self, mut since: Instant, with_metadata: bool) -> Outcome<Tip> {
-        let joined = self.joined.as_ref().ok_or(ServerError::Bug)?;
+        let joined = self.peers().ok_or(ServerError::Bug)?;
         let mut confirm = || {
             let open = self.view.borrow().open.clone().filter(|_| !with_metadata);
             let open = match open {
@@ -314,7 +314,7 @@ impl ServedLog {
         seen: Edition,
         since: Instant,
     ) -> Outcome<()> {
-        if let Some(joined) = &self.joined
+        if let Some(joined) = self.peers()
             && joined.look(open.joined()?, since)?.edition.history() != seen.history()
         {
             return Err(lost_race().into());
@@ -368,12 +368,12 @@ impl ServedLog {
     }
 
     fn use_step(&self) -> Option<Duration> {
-        (self.joined.as_ref()?.use_step)()
+        (self.peers()?.use_step)()
     }
 
     /// Starts the task that wakes this log's readers and reports its use to other servers, unless it is running.
     pub(super) fn keep(&self) {
-        let Some(joined) = &self.joined else { return };
+        let Some(joined) = self.peers() else { return };
         if !joined.has_keeper.load(SeqCst)
             && let Ok(runtime) = Handle::try_current()
             && !joined.has_keeper.swap(true, SeqCst)
@@ -397,7 +397,7 @@ impl ServedLog {
     /// Returns the last known tip, with its times advanced to now.
     pub(crate) fn aged_tip(&self) -> Option<Tip> {
         let open = self.view.borrow().open.clone();
-        let mut looked = self.joined.as_ref()?.looked.try_lock().ok()?;
+        let mut looked = self.peers()?.looked.try_lock().ok()?;
         (open.as_ref().and_then(|it| it.engine().joined()))
             .inspect(|it| adopt_first_look(&mut looked, *it));
         let (began, tip) = looked.clone()?;
@@ -414,7 +414,7 @@ impl ServedLog {
 
     /// Returns the time since this server last used the log, if the last-use time known to other servers is too old.
     fn unshared_use(&self) -> Option<Duration> {
-        let joined = self.joined.as_ref()?;
+        let joined = self.peers()?;
         let ago = self.unused_for().unwrap_or_default();
         let shared = match &*joined.looked.try_lock().ok()? {
             Some((began, Ok(tip))) => tip.idle + began.elapsed(),

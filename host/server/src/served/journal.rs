@@ -511,13 +511,13 @@ impl Parts {
     /// Returns the logs that were deleted in the journal, and may still have their directories.
     fn deleting(&mut self) -> Vec<&Membership> {
         self.deleting.retain(|log| !log.is_deleted());
-        (self.deleting.iter().filter_map(|it| it.member.as_ref())).collect()
+        (self.deleting.iter().filter_map(|it| it.member())).collect()
     }
 
     /// Adds a log to the next checkpoint.
     fn list(&mut self, log: &Arc<ServedLog>) {
         let is_new = |it: &Membership| it.listed_in.swap(self.round + 1, SeqCst) != self.round + 1;
-        if log.member.as_ref().is_some_and(is_new) {
+        if log.member().is_some_and(is_new) {
             self.dirty.push(Arc::clone(log));
         }
     }

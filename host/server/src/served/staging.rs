@@ -35,7 +35,7 @@ impl ServedLog {
     /// Returns the log's membership, home and directory, if it can use the journal.
     pub(super) fn journaled(&self) -> Option<(&Membership, &Home, &Path)> {
         let home = self.home()?;
-        Some((self.member.as_ref()?, home, home.backend.path()?))
+        Some((self.member()?, home, home.backend.path()?))
     }
 
     /// Changes the tail without waking readers.
@@ -59,7 +59,7 @@ impl ServedLog {
         append: &Append<'_>,
         entries: &mut Entries,
     ) -> Outcome<Range<Offset>> {
-        let both = self.member.as_ref().zip(writer.staging.as_mut());
+        let both = self.member().zip(writer.staging.as_mut());
         let (member, staging) = both.ok_or(ServerError::Busy)?;
         let (sequencer, next) = (&member.journal.sequencer, staging.next);
         let encoded = sequencer.encode(append.records, append.options, next, staging.latest_ms);

@@ -147,7 +147,7 @@ impl ServedLog {
             self.settle(&mut writer, engine)?;
         }
         // Void the journal's entries, so that no replay restores the cut records. `ready` has stored the tail.
-        if is_cut && let Some(member) = &self.member {
+        if is_cut && let Some(member) = self.member() {
             member.journal.void(&[member.name()])?;
         }
         let prepared = writer.policy.prepare(engine, change);

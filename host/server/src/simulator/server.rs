@@ -23,7 +23,7 @@ use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams, WriteRules,
     http::{App, Guards, HttpOptions},
     served::{Journal, JournalLimits, Unreadable},
-    streams::sole::catalog::Stage,
+    streams::{Ownership, Sole, sole::catalog::Stage},
     tenant::{self, tests::admitted},
 };
 
@@ -107,7 +107,7 @@ impl Server {
             .segment_bytes_max(plan.segment_bytes)
             .index_bytes_max(plan.index_bytes)
             .clock(Clock::custom(wall_ms));
-        Streams::empty_journal(home(disk, DIRECTORY), options, Unreadable::GiveUp).map(drop)
+        Sole::empty_journal(home(disk, DIRECTORY), options, Unreadable::GiveUp).map(drop)
     }
 
     /// Closes all logs.
@@ -125,11 +125,11 @@ impl Server {
     pub(super) fn load_catalog(&self) {
         let _entered = self.runtime.enter();
         // Ignore errors: the disk may be failing.
-        let _ = self.streams.load_catalog(Stage::Compared);
+        let _ = self.sole().load_catalog(Stage::Compared);
     }
 
     pub(super) fn has_in_memory(&self, name: &str) -> bool {
-        self.streams.cached(name).is_some()
+        self.streams.registry.cached(name).is_some()
     }
 
     pub(super) fn sweep(&self) {
@@ -138,14 +138,21 @@ impl Server {
 
     pub(super) fn close_logs(&self) {
         let _entered = self.runtime.enter();
-        let mut streams = self.streams.all();
-        streams.retain(|it| !it.is_ending());
+        let mut streams = self.streams.registry.all();
+        streams.retain(|it| !self.sole().is_ending(it));
         streams.sort_by(|a, b| a.config.name.cmp(&b.config.name));
         (streams.iter().filter_map(|it| it.awake_log())).for_each(|log| log.close_if_unused());
     }
 
     pub(super) fn journal(&self) -> Arc<Journal> {
-        self.streams.journal().unwrap()
+        self.sole().journal.clone().unwrap()
+    }
+
+    fn sole(&self) -> &Sole {
+        match &self.streams.ownership {
+            Ownership::Sole(sole) => sole,
+            Ownership::Joined(_) => unreachable!("the home is a directory"),
+        }
     }
 
     /// Starts a request. It makes progress whenever the server runs.
@@ -161,7 +168,7 @@ impl Server {
 
     /// Checks the tenants' storage accounts against their streams. If `with_logs` is set, also checks log sizes.
     pub(super) fn check_accounts(&self, with_logs: bool) -> Checked {
-        let checked = (self.runtime).block_on(async { self.streams.check_accounts(with_logs) });
+        let checked = (self.runtime).block_on(async { self.sole().check_accounts(with_logs) });
         checked.or_else(|detail| violation("an account is wrong", detail))
     }
 

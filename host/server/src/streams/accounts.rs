@@ -46,7 +46,7 @@ pub(super) struct Wanted {
 pub(super) struct Accounts {
     pub(super) by_owner: Mutex<HashMap<Arc<str>, Arc<Account>>>,
     pub(super) quotas: OnceLock<Quotas>,
-    is_joined: bool,
+    are_copies: bool,
 }
 
 #[derive(Default)]
@@ -83,9 +83,10 @@ pub(super) struct Usage {
 }
 
 impl Accounts {
-    pub(super) fn new(is_joined: bool) -> Self {
+    /// Returns accounts that copy their totals from the storage. The default ones are exact.
+    pub(super) fn copied() -> Self {
         Self {
-            is_joined,
+            are_copies: true,
             ..Self::default()
         }
     }
@@ -107,6 +108,11 @@ impl Accounts {
             usage.release();
         }
         usage
+    }
+
+    /// Charges a stored stream of unknown size to its owner, if it has one.
+    pub(super) fn count_stored(&self, config: &mut Config) -> Option<Arc<Usage>> {
+        Some(self.count(config.owner.as_mut()?, config.fork.is_some(), UNMEASURED))
     }
 
     /// Charges a new stream of size `bytes` to its owner. Fails if that would exceed a limit.
@@ -138,7 +144,7 @@ impl Accounts {
         let new = || {
             Arc::new(Account {
                 owner: Arc::clone(&owner.0),
-                copy: self.is_joined.then(Box::default),
+                copy: self.are_copies.then(Box::default),
                 ..Account::default()
             })
         };

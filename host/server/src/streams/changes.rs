@@ -1,19 +1,14 @@
 //! Finds one page of the streams that have changed since a cursor.
 
-use std::{ops::Range, time::Duration};
+use std::ops::Range;
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
-use tokio::time::Instant;
 
-use super::{
-    Streams, followers::Follower, joined::changes::with_end, sole::catalog::Stage, stream::end_of,
-};
-use crate::{ErrorKind, Outcome, ServerError, blocking, served::Need, sha256};
+use super::{Ownership, Streams, followers::Follower, joined::changes::with_end, stream::end_of};
+use crate::{ErrorKind, Outcome, ServerError, blocking, sha256};
 
 /// How many logs are read in parallel, if the catalog lacks their ends.
 const READ_AT_ONCE: usize = 8;
-/// How long a page waits for the comparison after a start. It is not up to date until that has ended.
-const COMPARING_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct ChangePage {
     pub(crate) streams: Vec<(String, Changed)>,
@@ -37,8 +32,9 @@ impl Streams {
         since: Option<&str>,
         count: usize,
     ) -> Outcome<ChangePage> {
-        self.check_not_replaced()?;
-        self.journal_error.clone().map_or(Ok(()), Err)?;
+        if let Ownership::Sole(sole) = &self.ownership {
+            sole.load_for_changes()?;
+        }
         // Bind the cursor to its names. With other names, it would skip streams that its caller has never seen.
         let scope = format!("{}.", &sha256(format!("{names:?}").as_bytes())[..8]);
         let since = match since {
@@ -46,17 +42,12 @@ impl Streams {
             Some(text) => (text.strip_prefix(&scope)).map_or(Since::Beginning, Since::Cursor),
             None => Since::Beginning,
         };
-        let began = Instant::now();
-        self.load_catalog(Stage::Read)?;
-        self.load_catalog_while(Stage::Compared, || {
-            began.elapsed() < COMPARING_MAX && !self.is_stopping()
-        })?;
         let Changes {
             streams,
             cursor,
             is_reset,
             is_up_to_date,
-        } = self.catalog().changes(names, since, count)?;
+        } = self.checker().catalog().changes(names, since, count)?;
         let streams = Vec::from_iter(streams.into_iter().map(with_end));
         let lacks_end = |it: &Change| matches!(it, Change::Present(Entry { end: None, .. }));
         let threads = streams.iter().filter(|it| lacks_end(it)).count();
@@ -75,7 +66,7 @@ impl Streams {
     }
 
     fn describe(&self, entry: &Entry) -> Outcome<Changed> {
-        let Some(config) = self.config_in(entry) else {
+        let Some(config) = self.checker().config_in(entry) else {
             return Ok(Changed::Unreadable);
         };
         if config.is_deleted || entry.log.is_some_and(|it| it.has_ended) {
@@ -84,26 +75,15 @@ impl Streams {
         } else if let Some(end) = entry.end {
             return Ok(Changed::Present(end));
         }
-        let (name, was_cached) = (&entry.name, self.cached(&entry.name).is_some());
-        let _pin = self.pin(name);
-        let found = self.confirm(name, Need::metadata()).and_then(|()| {
-            let stream = self.try_to_find(name)?.filter(|it| !it.is_deleted());
-            let stream = stream.ok_or(ServerError::NoSuchStream)?;
-            let bounds = stream.log().current_bounds()?;
-            if !was_cached {
-                self.evict(&stream);
-            }
-            Ok(bounds)
-        });
+        let found = match &self.ownership {
+            Ownership::Sole(sole) => sole.changed_bounds(&entry.name),
+            Ownership::Joined(joined) => joined.changed_bounds(&entry.name).map(Some),
+        };
         match found {
-            Ok(bounds) => Ok(Changed::Present(end_of(&bounds))),
+            Ok(Some(bounds)) => Ok(Changed::Present(end_of(&bounds))),
+            Ok(None) => Ok(Changed::Unreadable),
             Err(ServerError::NoSuchStream | ServerError::Deleted) => Ok(Changed::Removed(None)),
             Err(ServerError::Log(error)) if error.kind() == ErrorKind::Corrupt => {
-                Ok(Changed::Unreadable)
-            }
-            // One stream must not hold up the others.
-            Err(ServerError::Log(_)) if let Some(own) = self.own_catalog() => {
-                own.read_again(name);
                 Ok(Changed::Unreadable)
             }
             Err(error) => Err(error),
@@ -113,7 +93,9 @@ impl Streams {
     /// Starts to note the changes in `names`. Call this before [`Streams::changes`], so that none falls between the two.
     pub(crate) fn follow_changes(&self, names: &[Range<Vec<u8>>]) -> Follower {
         let follower = self.settings.followers.add(names);
-        self.poll_for_followers();
+        if let Ownership::Joined(joined) = &self.ownership {
+            joined.poll_for_followers();
+        }
         follower
     }
 }

@@ -7,7 +7,7 @@ use proglog_engine::joined::lost_race;
 
 use super::{Stream, metadata::summary, policy::FOR_EVER_MS};
 use crate::{
-    Engine, Outcome, Result,
+    Engine, Outcome, Result, ServerError,
     home::until_won,
     served::{Change, rewritable},
     sound::past_gaps,
@@ -52,7 +52,13 @@ impl Stream {
     }
 
     /// Runs automatic compaction if the stream has grown enough. Skips a stream whose log is not in memory.
-    pub(super) fn compact_if_due(&self) -> Outcome<()> {
+    pub(super) fn compact_if_due(&self) {
+        if let Err(ServerError::Log(error)) = self.try_to_compact() {
+            tracing::warn!("stream {:?}: {error}", self.config.name);
+        }
+    }
+
+    fn try_to_compact(&self) -> Outcome<()> {
         let Some(seconds) = self.config.retention.compact_tombstone_seconds else {
             return Ok(());
         };

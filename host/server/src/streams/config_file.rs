@@ -4,16 +4,15 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc, Mutex, OnceLock, Weak,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::SeqCst},
     },
 };
 
 use super::{
-    Config, Stream,
+    Config,
     accounts::{UNMEASURED, Usage},
     metadata::lost::{STORE, last_base, lost_store},
-    sole::catalog::Updates,
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
@@ -42,8 +41,8 @@ pub(super) struct ConfigFile {
     pub(super) is_log_lost: AtomicBool,
     /// Whether the log has been opened for writing, which may have changed its files.
     pub(super) was_opened: AtomicBool,
-    /// Where a single server's stream reports its changes.
-    catalog: OnceLock<(Arc<Updates>, Weak<Stream>)>,
+    /// Queues the stream for a catalog that follows its changes.
+    enqueue: OnceLock<Box<dyn Fn() + Send + Sync>>,
     unreported: AtomicU8,
 }
 
@@ -78,7 +77,7 @@ impl ConfigFile {
             is_behind: AtomicBool::new(is_behind),
             open_inode: AtomicU64::new(0),
             was_opened: AtomicBool::new(false),
-            catalog: OnceLock::new(),
+            enqueue: OnceLock::new(),
             unreported: AtomicU8::new(0),
         }
     }
@@ -112,17 +111,17 @@ impl ConfigFile {
         self.report(Unreported::CONFIG);
     }
 
-    pub(super) fn report_to(&self, updates: &Arc<Updates>, stream: &Arc<Stream>) {
-        (self.catalog).get_or_init(|| (Arc::clone(updates), Arc::downgrade(stream)));
+    pub(super) fn report_to(&self, enqueue: impl Fn() + Send + Sync + 'static) {
+        self.enqueue.get_or_init(|| Box::new(enqueue));
     }
 
     /// Queues the stream for the catalog, unless it is queued.
     pub(super) fn report(&self, kind: Unreported) {
-        if let Some((updates, stream)) = self.catalog.get()
+        if let Some(enqueue) = self.enqueue.get()
             && !Unreported(self.unreported.load(SeqCst)).has(kind)
             && self.unreported.fetch_or(kind.0, SeqCst) == 0
         {
-            updates.push(stream, &self.get().name);
+            enqueue();
         }
     }
 

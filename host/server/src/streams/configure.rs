@@ -6,7 +6,7 @@ use proglog_engine::{joined::Mark, wire::time_of};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{Config, Expiry, Stream, StreamRetention, Streams};
+use super::{Config, Expiry, Ownership, Stream, StreamRetention, Streams};
 use crate::{
     Engine, Outcome, ServerError,
     home::until_won,
@@ -127,19 +127,29 @@ impl Streams {
                 "expires_at has passed; give a time in the future, or delete the stream",
             ));
         }
-        // Mark a use first, or a new time to live could end an idle stream at once.
-        let mark = |mark| until_won(|| self.is_joined().then(|| log.mark(mark, None)).transpose());
-        mark(Mark::Use)?;
-        let store = |_: &dyn Engine| stream.file.update(|it| change.apply(it));
-        self.with_space(|| until_won(|| log.mutate(Change::Configure, store)))?;
-        mark(Mark::Reload)?;
-        let retention = &stream.current().retention;
-        if *retention != before.retention {
-            // The size of the segments depends on the size limit.
-            if retention.retain_bytes != before.retention.retain_bytes && !self.is_joined() {
-                log.close_soon();
+        let update = |_: &dyn Engine| stream.file.update(|it| change.apply(it));
+        let store =
+            || until_won(|| log.mutate(Change::Configure, update)).map(|_| stream.current());
+        match &self.ownership {
+            Ownership::Sole(sole) => {
+                let retention = &sole.with_space(store)?.retention;
+                // The size of the segments depends on the size limit.
+                if retention.retain_bytes != before.retention.retain_bytes {
+                    log.close_soon();
+                }
+                if *retention != before.retention {
+                    sole.maintain(&log);
+                }
             }
-            self.maintain(&log);
+            Ownership::Joined(_) => {
+                // Mark a use first, or a new time to live could end an idle stream at once.
+                until_won(|| log.mark(Mark::Use, None))?;
+                let retention = &store()?.retention;
+                until_won(|| log.mark(Mark::Reload, None))?;
+                if *retention != before.retention {
+                    log.maintain(true);
+                }
+            }
         }
         Ok(stream)
     }

@@ -1,47 +1,37 @@
-//! Creates streams and forks.
+//! The steps of creating a stream or a fork that are the same in both modes.
 
 use std::{
     iter,
-    sync::{Arc, atomic::Ordering::SeqCst},
+    sync::{Arc, MutexGuard},
     time::Duration,
 };
 
 use proglog::{
-    AppendOptions, Clock, Durability, Frame, Frames, Header, LogEnd, NewRecord, Offset, Options,
-    Record, Sequencer,
+    AppendOptions, Clock, Durability, Frame, Frames, Header, NewRecord, Offset, Options, Record,
+    Sequencer,
 };
 use proglog_engine::{
-    catalog::LIFE_MAX,
-    joined::{Edition, lost_race},
+    joined::Edition,
     wire::{USER_HEADER, user_of},
 };
-use tokio::sync::Semaphore;
 
 use super::{
-    Config, Expiry, OwnerKey, Stream, StreamRetention, Streams,
-    joined::{add_fork, binding},
+    Config, Expiry, OwnerKey, Settings, Stream, StreamRetention,
+    accounts::Usage,
     metadata::{
         checkpoint::Checkpoint,
-        config::{Fork, home_of, media_type},
+        config::{Fork, media_type},
     },
-    policy::as_race,
-    sole::catalog::Stage,
-    stream::Origin,
 };
 use crate::{
-    Engine, ErrorKind, Home, Outcome, Result, ServerError, WriteRules, blocking,
-    budget::Share,
+    Engine, Home, Outcome, Result, ServerError,
     copy::copy_portion,
-    home::until_won,
     metrics::METRICS,
-    served::{Bounds, Cursor, Messages, Need, Read, Scope, Start, Stored, check_edition},
-    state::Effect,
-    tenant::{self, Work},
+    served::{Bounds, Cursor, Messages, Read, Scope, Start, Stored, check_edition},
+    state::{Effect, HEADERS},
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
-/// A creation with more message bytes than this bypasses the journal, to avoid copying them.
-const COPIED_BYTES_MAX: u64 = 64 << 10;
 /// Up to this many inherited records, a fork always scans them for producers on first use. Beyond that, it skips the
 /// scan if its source has no record producers.
 const SEARCHED_RECORDS_MAX: u64 = 1000;
@@ -53,6 +43,8 @@ pub(crate) struct Create {
     pub(crate) content_type: Option<String>,
     pub(crate) expiry: Expiry,
     pub(crate) retention: StreamRetention,
+    /// The server's limits in bytes and in seconds, for those that `retention` leaves out.
+    pub(crate) default_retention: (Option<u64>, Option<u64>),
     pub(crate) fork: Option<ForkFrom>,
     pub(crate) messages: Messages,
     pub(crate) is_closed: bool,
@@ -63,11 +55,11 @@ pub(crate) struct Create {
 
 impl Create {
     /// Returns the requested configuration. The caller adds the first life and any settings that a fork inherits.
-    fn config(&self, name: &str, rules: &WriteRules) -> Config {
+    pub(super) fn config(&self, name: &str) -> Config {
         let mut config = Config::new(name, self.content_type.as_deref().unwrap_or(ANY_BYTES));
         config.expiry = self.expiry.clone();
         config.retention = self.retention.clone();
-        let (bytes, seconds) = rules.default_retention(name);
+        let (bytes, seconds) = self.default_retention;
         config.set_retention(StreamRetention {
             retain_bytes: self.retention.retain_bytes.or(bytes),
             retain_seconds: self.retention.retain_seconds.or(seconds),
@@ -75,6 +67,21 @@ impl Create {
         });
         config.owner = self.owner.clone();
         config
+    }
+
+    /// Returns a fork's source, which `get` looks up. First fails if the backend has objected.
+    pub(super) fn source(
+        &self,
+        get: impl FnOnce(&str) -> Outcome<Arc<Stream>>,
+    ) -> Outcome<Option<Arc<Stream>>> {
+        self.objection.clone().map_or(Ok(()), Err)?;
+        match self.fork.as_ref().map(|it| get(&it.name)) {
+            Some(Err(ServerError::Deleted)) => {
+                let message = "the source was deleted; fork one of its forks instead";
+                Err(ServerError::protocol(409, "deleted", message))
+            }
+            source => source.transpose(),
+        }
     }
 }
 
@@ -87,248 +94,36 @@ pub(crate) struct ForkFrom {
 }
 
 /// A stream, its bounds, and whether it is new.
-type Created = (Arc<Stream>, Bounds, bool);
+pub(super) type Created = (Arc<Stream>, Bounds, bool);
 
-impl Streams {
-    /// Creates a stream, or finds an existing stream with the same name and settings. Returns the stream, its bounds,
-    /// and whether it is new. Blocking work takes one of `threads`.
-    pub(crate) async fn create(
-        self: Arc<Self>,
-        name: String,
-        mut create: Create,
-        memory: Share,
-        threads: Arc<Semaphore>,
-    ) -> Outcome<Created> {
-        // Wait for the tenant's turn before claiming names, so that no name stays locked during the wait.
-        let turn = blocking::turn(Work::Creation).await?;
-        let mut reviewed = None;
-        if let Some(owner) = &mut create.owner {
-            let wanted = (create.messages.bytes(), create.fork.is_some());
-            reviewed = Some(self.review_for_creation(owner, wanted, &threads).await?);
-        }
-        // Spawn a task that survives a disconnect: a stream that reaches the journal must also be registered.
-        let created = tokio::spawn(tenant::scope(tenant::admission(), async move {
-            let _held = (memory, turn, reviewed);
-            // On a single server, also claim a fork's source, so that it is not removed or redacted meanwhile.
-            let source = create.fork.as_ref().filter(|_| !self.is_joined());
-            let names = Vec::from_iter(iter::once(&name).chain(source.map(|it| &it.name)));
-            let _claim = self.claims.claim(&names).await?;
-            let this = Arc::clone(&self);
-            match self.create_in_journal(&name, &create).await {
-                Ok(Some(created)) => Ok(created),
-                Ok(None) => {
-                    blocking::run(&threads, move || this.create_with_files(&name, create)).await
-                }
-                Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
-                    // Void the creation, which may be in the journal. Until then the stream counts as being deleted.
-                    let void = move || {
-                        this.void_entries(&[&name])?;
-                        Ok(this.named().remove(&name))
-                    };
-                    // Ignore errors: the background work finishes the deletion.
-                    let _ = blocking::run(&threads, void).await;
-                    Err(error.into())
-                }
-                Err(error) => Err(error),
-            }
-        }));
-        created.await.unwrap_or(Err(ServerError::Bug))
-    }
+/// A stream that is about to be stored. Its methods are the steps, in their order.
+pub(super) struct Draft<'a> {
+    settings: &'a Settings,
+    pub(super) config: Config,
+    /// A fork's source, and the edition that the fork copies.
+    source: Option<(&'a Stream, Edition)>,
+    _no_cut: Option<MutexGuard<'a, ()>>,
+    /// The messages that a fork's sub-offset selects.
+    inherited_part: Messages,
+    /// The request's messages. A closed stream without any has a record that marks its end.
+    pub(super) messages: Messages,
+    /// The offset after the last message.
+    end: Offset,
+    is_closed: bool,
+}
 
-    /// Creates a stream in the journal only. Returns `None` if the caller must use `create_with_files` instead.
-    async fn create_in_journal(&self, name: &str, create: &Create) -> Outcome<Option<Created>> {
-        if create.fork.is_some()
-            || create.objection.is_some()
-            || create.messages.bytes() > COPIED_BYTES_MAX
-            || self.settings.journal.is_none()
-            // A request for an existing stream must not hide it, as that for a new one does.
-            || self.own_catalog().is_some_and(|it| it.stage() < Stage::Listed)
-            || self.cached(name).is_some()
-            || self.named().building(name).is_some()
-            || self.own_catalog().and_then(|it| it.with_row(name, |_| ())).is_some()
-            // The directory of a damaged stream may be in the middle of its removal.
-            || self.damaged_count() > 0 && self.damage_of(name).is_some()
-            || self.removed_files.is_in_doubt()
-        {
-            return Ok(None);
-        }
-        let home = self.home_for(name)?;
-        let mut config = create.config(name, &self.write_rules);
-        config
-            .lives
-            .begin(self.settings.clock.next_life(0), Offset(0));
-        let request = first_request(create.messages.clone(), create.is_closed);
-        // If over quota, fall back to `create_with_files`: the stream may already exist without being registered.
-        let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
-            return Ok(None);
-        };
-        let stream = Stream::new(
-            config,
-            home,
-            &self.settings,
-            Origin::NewInJournal,
-            (usage, None),
-        );
-        let log = stream.log();
-        if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
-            return Ok(None);
-        }
-        let description = stream.config.content(stream.file.home())?;
-        {
-            let mut named = self.named();
-            // A request may have loaded a stream that the catalog did not have.
-            if named.contains_key(name) {
-                return Ok(None);
-            }
-            named.set_building(name, Some(stream.config.id));
-        }
-        let created = log.create(description, request).await;
-        if let Err(error) = &created {
-            if !error
-                .log_kind()
-                .is_some_and(ErrorKind::leaves_outcome_unknown)
-            {
-                self.named().set_building(name, None);
-            }
-            // Release the quota now, not on drop: the journal's thread may briefly keep a reference.
-            stream.file.release_usage();
-        }
-        match created {
-            Err(ServerError::Busy) => return Ok(None),
-            Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
-                stream.is_leaving.store(true, SeqCst);
-                self.named().insert(&stream);
-                return Err(error.into());
-            }
-            created => created?,
-        };
-        log.touch();
-        let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
-        self.register(&stream);
-        Ok(Some((stream, bounds, true)))
-    }
-
-    pub(super) fn create_with_files(&self, name: &str, create: Create) -> Outcome<Created> {
-        let home = self.home_for(name)?;
-        if self.is_joined() {
-            return self.create_joined(name, &home, &create);
-        }
-        let (stream, is_new) = match self.existing(name, &home)? {
-            Some(stream) => bounds_if_like(&stream, &create).map(|_| (stream, false))?,
-            None => {
-                let stream = self.build(name, home, create)?;
-                self.register(&stream);
-                // A deletion of the source trusts the catalog's forks, also after a kill.
-                if stream.config.fork.is_some() {
-                    self.store_catalog();
-                }
-                (stream, true)
-            }
-        };
-        // Mark a new stream as in use, so that it cannot expire while its log is being opened.
-        let _in_use = is_new.then(|| stream.log().in_use());
-        let known = stream.known_bounds().filter(|_| is_new);
-        let bounds = known.map_or_else(|| stream.log().current_bounds(), Ok)?;
-        Ok((stream, bounds, is_new))
-    }
-
-    /// Creates a stream on a joined server. The lease on the name resolves conflicts, so no prior check is needed.
-    fn create_joined(&self, name: &str, home: &Home, create: &Create) -> Outcome<Created> {
-        let _pins = (
-            self.pin(name),
-            create.fork.as_ref().map(|it| self.pin(&it.name)),
-        );
-        let mut may_exist = self.named().contains_key(name);
-        until_won(|| {
-            let is_confirmed = std::mem::replace(&mut may_exist, true);
-            if is_confirmed {
-                self.confirm(name, Need::end())?;
-                match self.get(name) {
-                    Ok(stream) => {
-                        // Sync first: this request may be a retry whose first attempt is not durable yet.
-                        match stream.log().confirm_durable() {
-                            Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
-                            confirmed => confirmed?,
-                        }
-                        return bounds_if_like(&stream, create).map(|it| (stream, it, false));
-                    }
-                    Err(ServerError::Deleted) => return Err(ServerError::NameInUse),
-                    Err(ServerError::NoSuchStream) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            if let Some(source) = &create.fork {
-                self.confirm(&source.name, Need::metadata())?;
-            }
-            let stream = self.build(name, home.clone(), create.clone());
-            let stream = stream.map_err(|error| match error.log_kind() {
-                // The source was erased meanwhile.
-                Some(ErrorKind::NotFound) => lost_race().into(),
-                // Retry after checking whether the stream exists, in which case the refusal does not apply.
-                None if !is_confirmed => lost_race().into(),
-                _ => as_race(error),
-            })?;
-            let bounds = first_bounds(&stream.config, create.messages.count(), create.is_closed);
-            stream.file.note_size();
-            self.cache(Arc::clone(&stream));
-            Ok((stream, bounds, true))
-        })
-    }
-
-    /// Returns the home of a new stream, or the reason why no stream of this name can be created.
-    pub(super) fn home_for(&self, name: &str) -> Outcome<Home> {
-        self.check_not_replaced()?;
-        let error = self.journal_error.as_ref().or(self.held_back.get(name));
-        error.cloned().map_or(Ok(()), Err)?;
-        home_of(self.home(), name).map_err(|error| ServerError::invalid(error.to_string()))
-    }
-
-    /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
-    /// Fails if such a stream still has forks.
-    fn existing(&self, name: &str, home: &Home) -> Outcome<Option<Arc<Stream>>> {
-        let failed = self.named().building(name);
-        if let Some(id) = failed {
-            // Finish an earlier creation, which has failed before the stream's name became durable.
-            if Config::read(home)?.is_some() {
-                home.backend.finish(id)?;
-            }
-            self.named().set_building(name, None);
-        }
-        let Some(stream) = self.load_stream(name)? else {
-            return Ok(None);
-        };
-        if !stream.is_ending() {
-            return Ok(Some(stream));
-        }
-        self.remove(&stream)?;
-        match self.named().contains_key(name) {
-            true => Err(ServerError::NameInUse),
-            false => Ok(None),
-        }
-    }
-
-    /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
-    fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
-        create.objection.clone().map_or(Ok(()), Err)?;
-        let load =
-            |from: &ForkFrom| (self.load(&from.name, false)).and_then(|()| self.get(&from.name));
-        let source = match create.fork.as_ref().map(load) {
-            Some(Err(ServerError::Deleted)) => {
-                let message = "the source was deleted; fork one of its forks instead";
-                return Err(ServerError::protocol(409, "deleted", message));
-            }
-            source => source.transpose()?,
-        };
-        let source_log = source.as_ref().map(|it| it.log());
-        let _no_cut = source_log.as_ref().map(|it| it.pause_maintenance());
-        let edition = source_log
-            .as_ref()
-            .map(|it| it.inspect(|_, bounds| Ok(bounds.edition)));
-        let edition = edition.transpose()?;
-        let mut config = create.config(name, &self.write_rules);
-        config.binding = binding(&home, config.id);
-        let mut inherited_part = Messages::default();
-        if let Some((source, from)) = source.as_ref().zip(create.fork) {
+impl<'a> Draft<'a> {
+    pub(super) fn new(
+        settings: &'a Settings,
+        name: &str,
+        create: Create,
+        source: Option<&'a Stream>,
+    ) -> Outcome<Self> {
+        let no_cut = source.map(|it| it.borrow_log().pause_maintenance());
+        let edition = source.map(|it| it.log().inspect(|_, bounds| Ok(bounds.edition)));
+        let source = source.zip(edition.transpose()?);
+        let (mut config, mut inherited_part) = (create.config(name), Messages::default());
+        if let Some(((source, _), from)) = source.zip(create.fork) {
             let inherited = &source.config.content_type;
             config.content_type = create.content_type.unwrap_or_else(|| inherited.clone());
             if media_type(&config.content_type) != media_type(inherited) {
@@ -336,140 +131,56 @@ impl Streams {
             }
             inherited_part = inherit(&mut config, source, from)?;
         }
-        let first_count = create.messages.count();
-        let requests = [
+        Ok(Self {
+            end: (config.sub_offsets().end).plus(create.messages.count() as u64),
+            messages: first_request(create.messages, create.is_closed),
+            is_closed: create.is_closed,
+            _no_cut: no_cut,
+            settings,
+            config,
+            source,
             inherited_part,
-            first_request(create.messages, create.is_closed),
-        ];
-        self.make_room_to_create()?;
-        self.settings.check_size(requests[1].bytes())?;
-        let inherited = source
-            .as_ref()
-            .map_or(Ok(0), |it| bytes_below(it, config.own_start()))?;
-        let bytes = inherited + requests.iter().map(Messages::bytes).sum::<u64>();
-        let usage = self.settings.accounts.reserve(&mut config, bytes)?;
-        // Void any journal entries left by an earlier, failed creation.
-        self.void_entries(&[name])?;
-        let unfinished = Home::of(home.backend.begin(config.id)?);
-        let set_building = |id| {
-            self.own_catalog()
-                .map(|_| self.named().set_building(name, id))
-        };
-        set_building(Some(config.id));
-        let filled = self.begin_first_life(&mut config).and_then(|()| {
-            let source = source.as_deref().zip(edition);
-            self.fill(&unfinished, &config, source, &requests)
-        });
-        let built = filled
-            .inspect_err(|_| _ = set_building(None))
-            .and_then(|end| {
-                self.store_precautions();
-                home.backend
-                    .finish(config.id)
-                    .map(|()| end)
-                    .map_err(|error| {
-                        // The rename may have happened despite the error, so discard the stream. If that fails too, the next
-                        // request to create the stream finds it.
-                        if home.backend.path().is_some()
-                            && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
-                        {
-                            let discarded =
-                                self.removed_files.add(&home, Some(&config), self.wall_ms());
-                            let _ = discarded.and_then(|()| self.removed_files.sync());
-                        }
-                        error.into()
-                    })
-            });
-        if built.is_err() && unfinished.backend.delete().is_err() {
-            // Remember the leftover files, so that a redaction can delete the records copied into them.
-            self.removed_files.adopt(&unfinished);
-        }
-        let end = built?;
-        let mut bounds = first_bounds(&config, first_count, create.is_closed);
-        let stream = Stream::new(config, home, &self.settings, Origin::New, (usage, None));
-        if let Some(end) = end {
-            (bounds.next, bounds.bytes, bounds.revision) =
-                (end.next_offset(), end.store_bytes(), stream.config.id);
-            stream.file.usage.iter().for_each(|it| it.set(bounds.bytes));
-            stream.log().assume(bounds);
-        }
-        Ok(stream)
+        })
     }
 
-    /// Begins a new stream's own first life. The caller must hold the name, so that all its earlier streams are removed.
-    fn begin_first_life(&self, config: &mut Config) -> Outcome<()> {
-        let (clock, mut after) = (&self.settings.clock, config.lives.latest());
-        // Another server may have had a stream of this name, which is now removed or lost.
-        if let Some(joined) = self.home().joined() {
-            let removed = joined.catalog().removed_life(&config.name)?;
-            // A higher number comes from damage, and would spoil the offsets of all later streams.
-            if removed <= LIFE_MAX {
-                after = after.max(removed);
-            }
-            clock.note_era(joined.era());
-        }
-        let life = clock.next_life(after);
+    /// Charges the stream to its owner. Fails if it would exceed a limit.
+    pub(super) fn reserve(&mut self) -> Outcome<Option<Arc<Usage>>> {
+        self.settings.check_size(self.messages.bytes())?;
+        let inherited =
+            (self.source).map_or(Ok(0), |it| bytes_below(it.0, self.config.own_start()))?;
+        let bytes = inherited + self.inherited_part.bytes() + self.messages.bytes();
+        self.settings.accounts.reserve(&mut self.config, bytes)
+    }
+
+    pub(super) fn begin_life(&mut self, life: u64) {
+        let config = &mut self.config;
         if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
             fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
         }
         config.lives.begin(life, config.own_start());
-        Ok(())
     }
 
-    /// Writes a new stream's files. Returns the end of its log, unless an engine has written that.
-    fn fill(
-        &self,
-        home: &Home,
-        config: &Config,
-        source: Option<(&Stream, Edition)>,
-        requests: &[Messages],
-    ) -> Outcome<Option<LogEnd>> {
-        if let Some((source, edition)) = source {
-            add_fork(self.home(), config)?;
-            let (log, own) = (source.log(), config.own_start());
-            let is_plain = own.0 > SEARCHED_RECORDS_MAX
-                && log.with_state(|it| it.record_producers().next().is_none())?;
-            log.inspect(|engine, bounds| {
-                self.copy(source, engine, home, config)?;
-                // Fail if the source was rewritten during the copy. Later redactions find this fork in the fork list.
-                check_edition(engine, edition)?;
-                Checkpoint::bequeath(bounds.redacted.below(own), is_plain.then_some(own), home)?;
-                source.bequeath_summary(&bounds, own, home)
-            })?;
-            // Another server may have deleted the source, and erased its records during the copy.
-            if home.is_joined()
-                && log.inspect(|engine, _| Ok(engine.lowest_offset()?))? > Offset(0)
-                && log.confirm_now(false)?.is_some_and(|it| it.has_ended)
-            {
-                return Err(lost_race().into());
-            }
-        }
-        if let (None, [_, messages]) = (source, requests)
-            && messages.bytes() <= COPIED_BYTES_MAX
-            && let Some(end) = self.write_first_segment(home, config, messages)?
-        {
-            return Ok(config.write(home).map(|()| Some(end))?);
-        }
-        let engine = self.settings.open(home, config, Offset(0))?;
-        for request in requests.iter().filter(|it| it.count() > 0) {
-            let records = Vec::from_iter(request.records());
-            engine.append_batch_with(&records, Durability::Synced.into())?;
-            METRICS.appended(&records);
-        }
-        engine.close()?;
-        Ok(config.write(home).map(|()| None)?)
+    /// Copies the records, the redactions and the summary that a fork inherits.
+    pub(super) fn write_inherited(&self, home: &Home) -> Outcome<()> {
+        let Some((source, edition)) = self.source else {
+            return Ok(());
+        };
+        let (log, own) = (source.log(), self.config.own_start());
+        let is_plain = own.0 > SEARCHED_RECORDS_MAX
+            && log.with_state(|it| it.record_producers().next().is_none())?;
+        log.inspect(|engine, bounds| {
+            self.copy(source, engine, home)?;
+            // Fail if the source was rewritten during the copy. Later redactions find this fork in the fork list.
+            check_edition(engine, edition)?;
+            Checkpoint::bequeath(bounds.redacted.below(own), is_plain.then_some(own), home)?;
+            source.bequeath_summary(&bounds, own, home)
+        })
     }
 
     /// Copies the source's records below the fork offset into the fork's home. On a file system, both logs share the
     /// store files of sealed segments.
-    fn copy(
-        &self,
-        source: &Stream,
-        engine: &dyn Engine,
-        home: &Home,
-        config: &Config,
-    ) -> Outcome<()> {
-        let (lowest, end) = (engine.lowest_offset()?, config.own_start());
+    fn copy(&self, source: &Stream, engine: &dyn Engine, home: &Home) -> Outcome<()> {
+        let (lowest, end) = (engine.lowest_offset()?, self.config.own_start());
         // A fork must begin at a readable offset. Retention may have removed it since the request arrived.
         let source_end = source.log().known_bounds().map_or(lowest, |it| it.end());
         if end < lowest.min(source_end) {
@@ -484,7 +195,7 @@ impl Streams {
             let from = &source.file.home().backend;
             from.snapshot_to(&*home.backend).transpose()?;
         }
-        let copy = self.settings.open(home, config, lowest.min(end))?;
+        let copy = self.settings.open(home, &self.config, lowest.min(end))?;
         if copy.next_offset()? > end {
             copy.truncate_after(Offset(end.0 - 1))?;
         }
@@ -493,6 +204,27 @@ impl Streams {
             home.joined().map_or(Ok(()), |it| it.renew())?;
         }
         Ok(copy.close()?)
+    }
+
+    /// Appends the stream's own messages, and writes its configuration.
+    pub(super) fn write_own(&self, home: &Home) -> Outcome<()> {
+        let engine = self.settings.open(home, &self.config, Offset(0))?;
+        let requests = [&self.inherited_part, &self.messages];
+        for request in requests.iter().filter(|it| it.count() > 0) {
+            let records = Vec::from_iter(request.records());
+            engine.append_batch_with(&records, Durability::Synced.into())?;
+            METRICS.appended(&records);
+        }
+        engine.close()?;
+        Ok(self.config.write(home)?)
+    }
+
+    pub(super) fn bounds(&self) -> Bounds {
+        let mut bounds = Bounds::default();
+        bounds.next = self.end;
+        bounds.closed_at = self.is_closed.then_some(self.end);
+        bounds.lives = Arc::new(self.config.lives.clone());
+        bounds
     }
 }
 
@@ -510,17 +242,8 @@ fn bytes_below(stream: &Stream, end: Offset) -> Outcome<u64> {
     Ok(u64::try_from(bytes.sum::<u128>() + u128::from(summary)).unwrap_or(u64::MAX))
 }
 
-/// Returns the end of a new stream with this many messages.
-fn first_bounds(config: &Config, messages: usize, is_closed: bool) -> Bounds {
-    let mut bounds = Bounds::default();
-    bounds.next = config.sub_offsets().end.plus(messages as u64);
-    bounds.closed_at = is_closed.then_some(bounds.next);
-    bounds.lives = Arc::new(config.lives.clone());
-    bounds
-}
-
 /// Returns the request that appends a new stream's messages.
-fn first_request(messages: Messages, closes: bool) -> Messages {
+pub(super) fn first_request(messages: Messages, closes: bool) -> Messages {
     messages.with_effect(Effect {
         closes,
         ..Effect::default()
@@ -528,7 +251,7 @@ fn first_request(messages: Messages, closes: bool) -> Messages {
 }
 
 /// Returns the bounds of an existing stream. Fails unless it is the stream that `create` asks for.
-fn bounds_if_like(stream: &Stream, create: &Create) -> Outcome<Bounds> {
+pub(super) fn bounds_if_like(stream: &Stream, create: &Create) -> Outcome<Bounds> {
     let bounds = is_like(&stream.current(), create).then(|| stream.log().current_bounds());
     let bounds = bounds.transpose()?;
     (bounds.filter(|it| it.closed_at.is_some() == create.is_closed)).ok_or(ServerError::Exists)
@@ -635,11 +358,11 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Mess
 /// Returns an inherited record with its state headers removed, or `None` if it has no state headers. Those headers
 /// describe the fork's source, so a copy of the fork must not include them.
 pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
-    if !record.headers().any(|it| Streams::is_state_header(it.0)) {
+    if !record.headers().any(|it| HEADERS.contains(&it.0)) {
         return Ok(None);
     }
     let mut headers = Vec::from_iter(record.headers().map(Header::from));
-    headers.retain(|it| !Streams::is_state_header(&it.name));
+    headers.retain(|it| !HEADERS.contains(&&*it.name));
     let mut plain = NewRecord::new(record.value())
         .key(record.key().unwrap_or_default())
         .headers(&headers);

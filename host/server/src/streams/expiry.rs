@@ -5,11 +5,22 @@
 
 use std::time::Duration;
 
-use crate::streams::{Expiry, Settings, policy::use_step};
+use proglog_engine::catalog::Catalog;
+
+use super::clock::ServerClock;
+use crate::streams::{Expiry, policy::use_step};
 
 pub(super) const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-impl Settings {
+pub(super) struct ExpiryRule<'a> {
+    pub(super) clock: &'a ServerClock,
+    /// Knows the outages.
+    pub(super) catalog: &'a dyn Catalog,
+    /// By how many [`use_step`] intervals a use may become known late.
+    pub(super) late_steps: u32,
+}
+
+impl ExpiryRule<'_> {
     /// Returns the time until a stream expires, or [`Duration::MAX`]. `idle` and `now_ms` come from the storage's clock.
     pub(super) fn time_left(&self, expiry: &Expiry, idle: Duration, now_ms: u64) -> Duration {
         let (by_ttl, by_time) = self.times_left(expiry, idle, now_ms);
@@ -26,9 +37,7 @@ impl Settings {
         idle: Duration,
         now_ms: u64,
     ) -> (Duration, Duration) {
-        // Other servers may learn of a use up to two `use_step` intervals late.
-        let steps = if self.catalog.is_some() { 0 } else { 2 };
-        let lasts = |ttl| Duration::from_secs(ttl).saturating_add(steps * use_step(ttl));
+        let lasts = |ttl| Duration::from_secs(ttl).saturating_add(self.late_steps * use_step(ttl));
         let until = |at_ms: u64| {
             Duration::from_millis(at_ms.saturating_sub(self.clock.now_ms().min(now_ms)))
         };
@@ -41,7 +50,7 @@ impl Settings {
     fn grace(&self, ttl: Duration, idle: Duration) -> Duration {
         let (grace_max, overdue) = (ttl.min(GRACE_MAX), idle.saturating_sub(ttl));
         // If the storage does not answer, assume that it has just recovered, so that the stream does not expire.
-        self.catalog().recoveries().map_or(grace_max, |all| {
+        self.catalog.recoveries().map_or(grace_max, |all| {
             let counted = all
                 .iter()
                 .take(all.partition_point(|it| it.age > overdue) + 1);

@@ -6,7 +6,8 @@ use proglog::Offset;
 use proglog_engine::catalog::{End, Entry};
 
 use super::{
-    Config, Expiry, Stream, Streams, accounts::stored_bytes, sole::catalog::Stage, stream::Details,
+    Config, Expiry, Ownership, Stream, Streams, accounts::stored_bytes, checks::Checker,
+    sole::catalog::Stage, stream::Details,
 };
 use crate::{
     Outcome, ServerError,
@@ -43,8 +44,10 @@ impl Streams {
     /// Returns the first selected streams that clients can use, and whether there are more.
     pub(crate) fn list(&self, selection: &Selection) -> Outcome<(Page, bool)> {
         let (mut page, limit, mut opened) = (Page::new(), selection.limit, 0);
-        self.load_catalog(Stage::Listed)?;
-        self.catalog().refresh()?;
+        match &self.ownership {
+            Ownership::Sole(sole) => sole.load_catalog(Stage::Listed)?,
+            Ownership::Joined(joined) => joined.catalog().refresh()?,
+        }
         let mut from = selection.past(&selection.after);
         if selection.after.is_empty() {
             // Include the empty name, under which a catalog lists damaged streams.
@@ -87,11 +90,13 @@ impl Streams {
     ) -> Outcome<Vec<Candidate>> {
         let candidate = |entry: Entry| {
             let config = self
+                .checker()
                 .config_in(&entry)
                 .filter(|it| !self.has_ended(&entry, it, opened));
             (entry.name, config.map(|it| Arc::new((it, entry.end))))
         };
         Ok(self
+            .checker()
             .catalog()
             .list(names, count)?
             .into_iter()
@@ -103,7 +108,9 @@ impl Streams {
     fn has_ended(&self, entry: &Entry, config: &Config, opened: &mut usize) -> bool {
         match entry.log {
             _ if config.is_deleted => true,
-            Some(log) => log.has_ended || self.known_time_left(config, log) == Some(Duration::ZERO),
+            Some(log) => {
+                log.has_ended || self.checker().known_time_left(config, log) == Some(Duration::ZERO)
+            }
             None if entry.is_due && config.expiry != Expiry::default() && *opened < OPENED_MAX => {
                 *opened += 1;
                 let found = self.get_confirmed(&config.name, Need::end());
@@ -149,7 +156,7 @@ impl Streams {
         let stream = self.get_confirmed(name, Need::end())?;
         let bounds = match stream.known_bounds() {
             Some(bounds) => bounds,
-            None if stream.awake_log().is_none() && !self.is_joined() => {
+            None if stream.awake_log().is_none() => {
                 return Ok(stored_bytes(self.home(), stream.file.home())?);
             }
             None => stream.log().current_bounds()?,

@@ -1,5 +1,6 @@
 //! The [`Policy`] of a stream: tracks its state, and enforces its limits and retention.
 
+pub(super) mod binding;
 mod joined;
 mod verdict;
 

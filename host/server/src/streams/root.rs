@@ -15,7 +15,7 @@ use proglog_engine::joined::lost_race;
 use tokio::time::Instant;
 
 use super::{
-    Settings, Streams,
+    Ownership, Settings, Streams,
     metadata::checkpoint::{self, Checkpoint},
     policy::retain,
 };
@@ -76,7 +76,7 @@ impl Streams {
         let Some(root) = root.filter(|_| self.root_retention != Retention::new()) else {
             return;
         };
-        if self.catalog().is_resting() {
+        if self.checker().catalog().is_resting() {
             // Let the storage sleep. Records may then stay an eighth of their age longer.
             let pause =
                 (self.root_retention.age_max).map_or(Duration::MAX, |it| (it / 8).min(PAUSE_MAX));
@@ -85,7 +85,10 @@ impl Streams {
             }
             *lock(&self.root_retained) = Instant::now();
         }
-        self.maintain(&root);
+        match &self.ownership {
+            Ownership::Sole(sole) => sole.maintain(&root),
+            Ownership::Joined(_) => root.maintain(true),
+        }
     }
 }
 

@@ -4,22 +4,17 @@ use std::{
     num::NonZero,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
 
 use proglog::{Offset, Options};
-use proglog_engine::catalog::Catalog;
 
 use super::{
     accounts::Accounts, clock::ServerClock, followers::Followers, metadata::config::Config,
-    sole::catalog::OwnCatalog,
 };
 use crate::{
-    Engine, Home, Mode, Outcome, Result, ServerError,
-    budget::RECORDS_MAX,
-    reserve::Reserve,
-    served::{CommitGroups, Journal},
+    Engine, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, reserve::Reserve,
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
@@ -45,27 +40,36 @@ pub(super) struct Settings {
     pub(super) limits: StreamLimits,
     pub(super) reserve: Arc<Reserve>,
     pub(super) accounts: Arc<Accounts>,
-    /// `None` on a joined server, whose storage has the catalog.
-    pub(super) catalog: Option<OwnCatalog>,
     pub(super) followers: Arc<Followers>,
     pub(super) clock: Arc<ServerClock>,
-    /// `None` on NATS.
-    pub(super) journal: Option<Arc<Journal>>,
-    /// Set on a joined server.
-    pub(super) groups: Option<CommitGroups>,
     pub(super) is_closed: AtomicBool,
     /// An estimate of the largest `state.json` that a removal may have to write.
     pub(super) state_bytes_max: AtomicU64,
 }
 
 impl Settings {
-    pub(super) fn catalog(&self) -> &dyn Catalog {
-        match (&self.catalog, self.home.joined()) {
-            (Some(own), _) => own,
-            (None, joined) => joined
-                .expect("only a joined server has no catalog of its own")
-                .catalog(),
-        }
+    pub(super) fn new(
+        home: Home,
+        options: Options,
+        limits: StreamLimits,
+        accounts: Accounts,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            clock: Arc::new(ServerClock::load(&home, options.clock)),
+            reserve: Arc::new(Reserve::new(home.clone(), limits.disk_reserve_bytes)),
+            accounts: Arc::new(accounts),
+            followers: Arc::default(),
+            is_closed: AtomicBool::new(false),
+            state_bytes_max: AtomicU64::new(0),
+            home,
+            options,
+            limits,
+        })
+    }
+
+    /// Returns whether `clock.json` must be kept current without any stream. The next start would suspect a jump otherwise.
+    pub(super) fn needs_clock_file(&self) -> bool {
+        self.state_bytes_max.load(SeqCst) > 0 || self.clock.is_stored()
     }
 
     /// Opens a stream's log. A missing log is created, starting at `initial_offset`.

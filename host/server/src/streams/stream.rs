@@ -1,6 +1,7 @@
 //! One stream: a served log with a name, a type and an expiry.
 
 use std::{
+    iter,
     ops::Range,
     path::Path,
     sync::{
@@ -11,24 +12,24 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::{catalog::End, joined::Tip};
+use proglog_engine::catalog::End;
 
 use super::{
     Settings,
     accounts::Usage,
     config_file::ConfigFile,
     metadata::{
-        config::{Config, Expiry},
+        config::Config,
         gaps::{self, Gaps},
     },
     policy::{StreamPolicy, use_step},
     settings::ENTRY_BYTES,
 };
 use crate::{
-    Engine, Home, Outcome,
+    Engine, Home, Outcome, ServerError,
     home::directory_name,
     lock,
-    served::{Bounds, Peers, Resting, ServedLog},
+    served::{Bounds, CommitGroups, Journal, Peers, Resting, ServedLog, Sharing},
 };
 
 /// Stream details that can be read only by opening the log.
@@ -48,6 +49,7 @@ pub(crate) struct Stream {
     /// Whether this run has created the stream.
     pub(super) is_new: bool,
     log: OnceLock<Arc<ServedLog>>,
+    commits: Commits,
     /// The state in which `log` begins.
     resting: Resting,
     /// How much earlier the last use was than `resting` says, if that was learnt only after the stream was loaded.
@@ -68,6 +70,13 @@ pub(crate) struct Stream {
     pub(super) details: Mutex<Option<Box<Details>>>,
 }
 
+/// Where a stream's small appends are committed together with those of other streams.
+pub(super) enum Commits {
+    /// A single server has a journal if it has a disk.
+    Sole(Option<Arc<Journal>>),
+    Joined(Arc<CommitGroups>),
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     /// An earlier server has stored it.
@@ -85,6 +94,7 @@ impl Stream {
         config: Config,
         home: Home,
         settings: &Arc<Settings>,
+        commits: Commits,
         origin: Origin,
         (usage, resting): (Option<Arc<Usage>>, Option<Resting>),
     ) -> Arc<Self> {
@@ -96,6 +106,7 @@ impl Stream {
             is_json: config.is_json(),
             is_new,
             log: OnceLock::new(),
+            commits,
             resting: resting.unwrap_or_else(|| Resting::new(is_new)),
             earlier_ms: AtomicU64::new(0),
             is_replayed: AtomicBool::new(false),
@@ -116,20 +127,28 @@ impl Stream {
 
     /// Returns the stream's served log, and constructs it at the first call. Touches no files.
     pub(crate) fn log(&self) -> Arc<ServedLog> {
-        Arc::clone(self.log.get_or_init(|| {
+        Arc::clone(self.borrow_log())
+    }
+
+    pub(super) fn borrow_log(&self) -> &Arc<ServedLog> {
+        self.log.get_or_init(|| {
             let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
             let policy = Box::new(StreamPolicy::new(settings, &self.file));
-            // Use the journal only if the directory is named after the stream: a replay looks nowhere else.
-            let journal = settings.journal.as_ref().filter(|_| self.is_in_place());
-            let member = journal.map(|it| it.member(*id, name));
-            let peers = settings.groups.as_ref().map(|groups| {
-                let file = Arc::clone(&self.file);
-                let step = move || file.with(|it| it.expiry.ttl_seconds).map(use_step);
-                Peers::new(Some(groups.seat()), step)
-            });
+            let sharing = match &self.commits {
+                Commits::Sole(journal) => {
+                    // Use the journal only if the directory is named after the stream: a replay looks nowhere else.
+                    let journal = journal.as_ref().filter(|_| self.is_in_place());
+                    Sharing::Sole(journal.map(|it| it.member(*id, name)))
+                }
+                Commits::Joined(groups) => {
+                    let file = Arc::clone(&self.file);
+                    let step = move || file.with(|it| it.expiry.ttl_seconds).map(use_step);
+                    Sharing::Joined(Peers::new(Some(groups.seat()), step))
+                }
+            };
             let (label, home) = (format!("stream {name:?}"), Some(self.file.home().clone()));
-            ServedLog::new(label, policy, None, home, member, self.resting, peers)
-        }))
+            ServedLog::new(label, policy, None, home, self.resting, sharing)
+        })
     }
 
     /// Returns whether the stream's name leads to its files.
@@ -211,6 +230,35 @@ impl Stream {
         }
     }
 
+    /// Returns whether the stream has been unused for so long that it should leave memory.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unused_for() > Some(Duration::from_secs(30))
+    }
+
+    /// Returns whether only the registry and the caller refer to the stream and its log.
+    pub(super) fn is_unreferenced(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) == 2
+            && (self.awake_log()).is_none_or(|it| Arc::strong_count(it) == 1)
+    }
+
+    /// Returns the error for a request that meets the stream's running deletion.
+    pub(super) fn leaving(&self) -> ServerError {
+        ServerError::Leaving(Arc::<ServedLog>::downgrade(self.borrow_log()))
+    }
+
+    /// Returns this stream, its source, its source's source, and so on. `find` looks a name up.
+    pub(super) fn lineage<F>(self: &Arc<Self>, find: F) -> impl Iterator<Item = Arc<Self>> + use<F>
+    where
+        F: Fn(&str) -> Option<Arc<Self>>,
+    {
+        iter::successors(Some(Arc::clone(self)), move |it| it.source(&find))
+    }
+
+    pub(super) fn source(&self, find: impl Fn(&str) -> Option<Arc<Self>>) -> Option<Arc<Self>> {
+        let fork = self.config.fork.as_ref()?;
+        find(&fork.from).filter(|it| it.config.id == fork.id)
+    }
+
     /// Returns whether a request has used the stream since it was loaded. A look at its metadata is no use.
     pub(super) fn was_used(&self) -> bool {
         self.log.get().is_some_and(|it| it.was_used())
@@ -236,11 +284,6 @@ impl Stream {
         self.is_leaving.load(SeqCst)
     }
 
-    /// Returns whether the stream has expired, or its deletion has begun.
-    pub(crate) fn is_ending(&self) -> bool {
-        self.is_leaving() || self.is_expired()
-    }
-
     /// Returns whether the stream was deleted, and exists only for its forks.
     pub(super) fn is_deleted(&self) -> bool {
         self.is_leaving() && self.file.get().is_deleted
@@ -261,30 +304,6 @@ impl Stream {
 
     pub(super) fn id_and_life(&self) -> (u64, u64) {
         (self.config.id, self.file.get().lives.latest())
-    }
-
-    /// Always `false` on a joined server, where `Streams::confirm` detects expiry and removes the stream.
-    pub(super) fn is_expired(&self) -> bool {
-        let has_expiry = self.file.with(|it| it.expiry != Expiry::NEVER);
-        self.is_marked_expired()
-            || has_expiry && self.settings.catalog.is_some() && self.time_left(None).is_zero()
-    }
-
-    /// Returns the time until the stream expires. A joined server passes the `tip` that it has confirmed.
-    pub(super) fn time_left(&self, tip: Option<&Tip>) -> Duration {
-        let own = || (self.unused_for().unwrap_or_default(), u64::MAX);
-        let (idle, now_ms) = tip.map_or_else(own, |it| (it.idle, it.now_ms));
-        let left = self
-            .settings
-            .time_left(&self.current().expiry, idle, now_ms);
-        // A time to live of 0 ends with the last request.
-        match tip.is_none()
-            && self.unused_for().is_none()
-            && self.file.with(|it| it.expiry.ttl_seconds.is_some())
-        {
-            true => left.max(Duration::from_millis(1)),
-            false => left,
-        }
     }
 }
 

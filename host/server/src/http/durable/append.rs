@@ -30,7 +30,7 @@ use crate::{
     },
     served::{Messages, Need},
     state::{Effect, ProducerSeq},
-    streams::{Stream, media_type},
+    streams::{Joined, Ownership, Stream, media_type},
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
@@ -41,13 +41,16 @@ const SEQ_MAX: u64 = (1 << 53) - 1;
 pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
-    if call.server.is_joined {
-        return Box::pin(append_joined(call, body)).await;
-    }
     let streams = call.server.streams()?;
+    let sole = match &streams.ownership {
+        Ownership::Sole(sole) => sole,
+        Ownership::Joined(joined) => {
+            return Box::pin(append_joined(Arc::clone(joined), call, body)).await;
+        }
+    };
     // In a directory, the catalog need not store this use: after a kill, the stream's files show it.
     let is_use = streams.home().disk.is_none();
-    let stream = match streams.get_loaded(call.name(), is_use) {
+    let stream = match sole.get_loaded(call.name(), is_use) {
         Some(stream) => stream,
         None => {
             let need = Need {
@@ -63,17 +66,21 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
 
 /// Appends on a joined server, optimistically using the cached stream. The storage itself rejects an append to a
 /// deleted stream. If a refusal may be due to a stale cache, refreshes the cache and tries again.
-async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
+async fn append_joined(streams: Arc<Joined>, mut call: Call, body: Charged) -> Outcome<Response> {
     use ServerError::{Closed, ContentType, Deleted, Invalid, NoSuchStream};
     let need = Need {
         is_use: true,
         ..Need::end()
     };
-    let _pin = call.server.streams()?.pin(call.name());
+    let _pin = streams.pin(call.name());
     if let Err(NoSuchStream) = call.stream() {
-        joined::load(&call.server, call.name()).await?;
+        joined::load(&call.server, Arc::clone(&streams), call.name()).await?;
     }
-    if let Some(stream) = call.stream().ok().filter(|it| it.is_far_from_expiry()) {
+    if let Some(stream) = call
+        .stream()
+        .ok()
+        .filter(|it| streams.is_far_from_expiry(it))
+    {
         match append_body(&mut call, stream, Charged(body.0.clone(), None)).await {
             Err(NoSuchStream | Deleted | Closed { .. } | ContentType(_) | Invalid(_)) => {}
             answer => return answer,

@@ -352,7 +352,9 @@ async fn confirm_all(
     let mut confirmed = stream::iter(waiting).buffer_unordered(CONFIRMED_AT_ONCE);
     while let Some(outcome) = confirmed.next().await {
         match outcome {
-            Err(error) if server.is_joined && error.log_kind() != Some(ErrorKind::Corrupt) => {
+            Err(error)
+                if server.root.is_joined() && error.log_kind() != Some(ErrorKind::Corrupt) =>
+            {
                 return Err(error);
             }
             _ => {}

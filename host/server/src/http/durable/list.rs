@@ -109,7 +109,7 @@ fn answer(
             describe(streams, it, with_details, with_sizes)
         }),
         groups: has_groups.then(|| groups.collect()),
-        damaged: NonZero::new(streams.damaged_count()),
+        damaged: NonZero::new(streams.registry.damaged_count()),
         next: page.keys().next_back().filter(|_| has_more),
     })
 }
@@ -129,6 +129,7 @@ fn describe<'a>(
     with_sizes: &AtomicBool,
 ) -> Listed<'a> {
     let stream = streams
+        .registry
         .cached(&config.name)
         .filter(|it| it.config.id == config.id);
     let read = || streams.get_confirmed(&config.name, Need::end())?.details();

@@ -148,6 +148,7 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         is_closed: is_true(headers, &CLOSED),
         owner: None,
         objection: None,
+        default_retention: (None, None),
     })
 }
 

@@ -306,7 +306,7 @@ impl Journal {
                 "the disk is too full to empty the journal; delete streams or other files";
             return Err(Error::new(ErrorKind::Io, message));
         }
-        for (log, member) in logs.iter().filter_map(|it| Some((it, it.member.as_ref()?))) {
+        for (log, member) in logs.iter().filter_map(|it| Some((it, it.member()?))) {
             // Read the tail under the `parts` lock, so that a stale copy cannot be appended after the log's void entry.
             let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
             entries.tail(member, &log.view.borrow().tail);
@@ -321,7 +321,7 @@ impl Journal {
     /// Replaces [`CARRIED_FILE`]. It need not be durable, because it is replaced again before any later part is removed.
     fn list_carried(&self, logs: &[Arc<ServedLog>]) -> Result<()> {
         let file = self.path.join(CARRIED_FILE);
-        let members = logs.iter().filter_map(|it| it.member.as_ref());
+        let members = logs.iter().filter_map(|it| it.member());
         let mut names = Vec::from_iter(members.map(|it| it.name().to_owned()));
         // List deleted streams too: copying their directories would bring them back.
         names.extend((lock(&self.parts).deleting().iter()).map(|it| it.name().to_owned()));

@@ -36,7 +36,7 @@ impl Membership {
 impl ServedLog {
     /// Counts the log as busy, and returns whether this request should go to the journal.
     pub(crate) fn wants_journal(&self, request: &dyn Request) -> bool {
-        self.member.as_ref().is_some_and(|member| {
+        self.member().is_some_and(|member| {
             let bytes_max = member.journal.limits.append_bytes_max;
             !member.is_apart.load(Relaxed)
                 && member.journal.crowd.join(member)
@@ -56,7 +56,7 @@ impl Worker for Journal {
     fn carry_out(&self, mut jobs: Vec<Self::Job>) {
         let has_room = self.wait_for_room() && self.has_disk_space(&jobs);
         // The sort is stable, so each log's requests stay in order.
-        jobs.sort_by_cached_key(|(log, _)| log.member.as_ref().map(|it| it.number));
+        jobs.sort_by_cached_key(|(log, _)| log.member().map(|it| it.number));
         let (answers, committed) = self.commit(&jobs, has_room);
         let now = Instant::now();
         for ((log, mut job), own) in jobs.into_iter().zip(answers) {

@@ -86,10 +86,7 @@ impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
                 return;
             };
             // Skip a log on which a thread of an earlier checkpoint still hangs.
-            let free = log
-                .member
-                .as_ref()
-                .filter(|it| !it.is_in_step.swap(true, SeqCst));
+            let free = log.member().filter(|it| !it.is_in_step.swap(true, SeqCst));
             let result = free.map(|member| {
                 let result = (self.step)(log);
                 member.is_in_step.store(false, SeqCst);

@@ -139,7 +139,7 @@ impl ServedLog {
     /// Returns whether readers should use the view and [`ServedLog::beside_tail`], instead of opening the log for
     /// writing. Builds the view if necessary.
     pub(in crate::served) fn load_to_read(&self) -> bool {
-        let (Some(member), view) = (&self.member, self.view.borrow()) else {
+        let (Some(member), view) = (self.member(), self.view.borrow()) else {
             return false;
         };
         if view.is_current && !view.tail.is_empty() {

@@ -30,7 +30,7 @@ impl ServedLog {
     ) -> Outcome<T> {
         let is_failing = |kind| matches!(kind, ErrorKind::Io | ErrorKind::Poisoned);
         let error = match self.opened() {
-            Err(error) if self.member.is_some() && error.log_kind().is_some_and(is_failing) => {
+            Err(error) if self.member().is_some() && error.log_kind().is_some_and(is_failing) => {
                 error
             }
             opened => return opened.and_then(|(open, bounds)| call(open.engine(), bounds)),

@@ -200,7 +200,7 @@ impl ServedLog {
     /// stored and `may_be_dropped` is set, records the deletion in the journal instead.
     pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
-        let Some(member) = self.member.as_ref().filter(|_| self.has_tail()) else {
+        let Some(member) = self.member().filter(|_| self.has_tail()) else {
             return Ok(());
         };
         if !may_be_dropped {

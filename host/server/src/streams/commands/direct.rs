@@ -1,7 +1,7 @@
 //! Lets the command line manage streams directly in the storage. It acts as one more joined server, or as the server of
 //! a directory that has none.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use proglog::Options;
@@ -14,8 +14,8 @@ use crate::{
     reserve::Reserve,
     served::Need,
     streams::{
-        Changeable, Create, Expiry, ForkFrom, Listed, Selection, SettingsChange, StreamRetention,
-        is_reserved,
+        Changeable, Create, Expiry, ForkFrom, Listed, Ownership, Selection, SettingsChange,
+        StreamRetention, is_reserved, joined::Joined,
     },
 };
 
@@ -32,7 +32,7 @@ impl DirectStreams {
     pub fn open(server: Home) -> Result<Self> {
         server.open(Mode::Read, Options::new())?.close()?;
         let Some((disk, path)) = server.disk.as_ref().zip(server.backend.path()) else {
-            let streams = join_servers(&server)?;
+            let streams = Streams::new(Ownership::Joined(join_servers(&server)?));
             return Ok(Self {
                 server,
                 streams,
@@ -54,10 +54,10 @@ impl DirectStreams {
             disk_reserve_bytes: Reserve::stored_bytes(&server),
         };
         let streams = Streams::open_in(server.clone(), Options::new(), limits)?;
-        streams
-            .own_catalog()
-            .inspect(|it| it.is_command.store(true, SeqCst));
-        streams.load_forks()?;
+        if let Ownership::Sole(sole) = &streams.ownership {
+            sole.catalog.is_command.store(true, SeqCst);
+            sole.load_forks()?;
+        }
         Ok(Self {
             server,
             streams,
@@ -67,10 +67,10 @@ impl DirectStreams {
 
     /// Makes the changes complete. In a directory, empties the journal.
     pub fn close(self) -> Result<()> {
-        match self.streams.is_joined() {
+        match self.streams.ownership {
             // Open and close a writer, to flush the notifications for live readers before the program exits.
-            true => self.server.open(Mode::Write, Options::new())?.close(),
-            false => self.streams.close(),
+            Ownership::Joined(_) => self.server.open(Mode::Write, Options::new())?.close(),
+            Ownership::Sole(_) => self.streams.close(),
         }
     }
 
@@ -133,7 +133,7 @@ impl DirectStreams {
                 .filter(|_| has_more)
                 .map(|it| it.name.clone()),
             streams,
-            damaged: self.streams.damaged_count() as u64,
+            damaged: self.streams.registry.damaged_count() as u64,
         })
     }
 
@@ -162,14 +162,22 @@ impl DirectStreams {
             messages: Default::default(),
             is_closed: settings.is_closed,
             owner: None,
+            default_retention: (None, None),
             objection: is_reserved(name).then(reserved),
         };
-        plain(self.streams.create_with_files(name, create)).map(|(.., is_new)| is_new)
+        let created = match &self.streams.ownership {
+            Ownership::Sole(sole) => sole.create_with_files(name, create),
+            Ownership::Joined(joined) => joined.create_alone(name, &create),
+        };
+        plain(created).map(|(.., is_new)| is_new)
     }
 
     /// Deletes a stream with its records.
     pub fn delete(&self, name: &str) -> Result<()> {
-        plain(self.streams.delete_alone(name))
+        plain(match &self.streams.ownership {
+            Ownership::Sole(sole) => sole.delete_alone(name),
+            Ownership::Joined(joined) => joined.delete(name, None),
+        })
     }
 
     /// Changes a stream's settings by a JSON merge patch, and returns them.
@@ -194,16 +202,10 @@ impl DirectStreams {
 }
 
 /// Joins the servers. Unlike a real server, does not take over the home, so a mirror can keep writing to it.
-pub(super) fn join_servers(server: &Home) -> Result<Streams> {
+pub(super) fn join_servers(server: &Home) -> Result<Arc<Joined>> {
     let server = server.to_joined()?;
     server.check_finished()?;
-    crate::streams::joined::join(&server)?;
-    Ok(Streams::unloaded(
-        server,
-        Options::new(),
-        Default::default(),
-        Default::default(),
-    ))
+    Joined::join(server, Options::new(), StreamLimits::default()).map(Arc::new)
 }
 
 /// Converts a [`ServerError`] to an [`Error`] for the command line.

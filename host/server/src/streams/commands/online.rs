@@ -10,12 +10,12 @@ use crate::{
     Copies, Engine, Home, Mode, Result, ServerError, Streams,
     home::until_won,
     served::{Change, Need, ServedLog},
-    streams::{Config, CopiedState, Stream, adopt_effects},
+    streams::{Config, CopiedState, Ownership, Stream, adopt_effects, joined::Joined},
 };
 
 /// A log shared by joined servers. Its methods work like those of [`Engine`], but also update the metadata and forks.
 pub struct Remover {
-    streams: Streams,
+    joined: Arc<Joined>,
     /// `None` for the log at `/`.
     stream: Option<Arc<Stream>>,
     log: Arc<ServedLog>,
@@ -25,7 +25,8 @@ pub struct Remover {
 impl Remover {
     /// Opens the stream with the encoded name `stream`, or the log at `/` for `None`. May update the stream's metadata.
     pub fn open(server: &Home, stream: Option<&str>) -> Result<Self> {
-        let streams = join_servers(server)?;
+        let joined = join_servers(server)?;
+        let streams = Streams::new(Ownership::Joined(Arc::clone(&joined)));
         let server = streams.home();
         let find = |encoded| {
             let config = Config::read(&super::offline::stream_home(server, encoded))?;
@@ -37,7 +38,7 @@ impl Remover {
             None => streams.serve_root(Arc::new(server.open(Mode::Write, Options::new())?)),
         };
         Ok(Self {
-            streams,
+            joined,
             stream,
             log,
         })
@@ -55,7 +56,7 @@ impl Remover {
 
     pub fn redact(&self, offset: Offset) -> Result<Copies> {
         match &self.stream {
-            Some(stream) => plain(self.streams.redact_joined(stream, offset, |_| true)),
+            Some(stream) => plain(self.joined.redact_alone(stream, offset, |_| true)),
             None => self.mutate(Change::Redact(offset), |it| it.redact_and_list(offset)),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The copy is marked as unfinished until it is durable, so its files can be written in any order and share one sync.
 
-mod log;
+pub(in crate::streams) mod log;
 mod room;
 mod times;
 

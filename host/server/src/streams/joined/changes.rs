@@ -2,8 +2,10 @@
 
 use proglog_engine::catalog::{Change, End, EndParts, Entry};
 
+use super::Joined;
 use crate::{
-    Home,
+    Home, Outcome, ServerError,
+    served::{Bounds, Need},
     streams::{
         Config,
         metadata::{checkpoint::Checkpoint, summary},
@@ -38,4 +40,17 @@ fn end_of(entry: &Entry, parts: &EndParts) -> Option<End> {
         revision: config.id ^ number ^ parts.edition.rewrite ^ summary.map_or(0, |it| it.id),
         is_closed: closed_at.is_some(),
     })
+}
+
+impl Joined {
+    /// Reads the bounds of a stream whose end cannot be derived.
+    pub(in crate::streams) fn changed_bounds(&self, name: &str) -> Outcome<Bounds> {
+        let _pin = self.pin(name);
+        self.confirm(name, Need::metadata())?;
+        let stream = self.registry.cached(name).filter(|it| !it.is_deleted());
+        stream
+            .ok_or(ServerError::NoSuchStream)?
+            .log()
+            .current_bounds()
+    }
 }

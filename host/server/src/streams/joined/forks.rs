@@ -4,8 +4,9 @@
 use proglog_engine::catalog::{Catalog, FORKS_FILE as FILE};
 use serde::{Deserialize, Serialize};
 
+use super::Joined;
 use crate::{
-    ErrorKind, Home, Outcome, Result, Streams,
+    ErrorKind, Home, Outcome, Result,
     home::{Content, MetadataFile, until_won},
     served::Need,
     streams::{Config, home_of},
@@ -28,13 +29,13 @@ impl Content for ForkList {
 }
 
 /// Adds a fork to its source's list. Fails with [`ErrorKind::NotFound`] if the source is erased. Does nothing for other
-/// streams, and on a single server.
+/// streams.
 pub(in crate::streams) fn add_fork(server: &Home, fork: &Config) -> Result<()> {
     set_listed(server, fork, true)
 }
 
 fn set_listed(server: &Home, config: &Config, is_listed: bool) -> Result<()> {
-    let Some(fork) = config.fork.as_ref().filter(|_| server.is_joined()) else {
+    let Some(fork) = config.fork.as_ref() else {
         return Ok(());
     };
     let source = home_of(server, &fork.from)?.pinned(fork.id);
@@ -99,7 +100,7 @@ pub(super) fn add_all(server: &Home, catalog: &dyn Catalog) -> Result<()> {
     Ok(())
 }
 
-impl Streams {
+impl Joined {
     /// Removes an erased fork from its source's list. Erases the source too, if it is deleted and has no other fork.
     pub(super) fn release_source(&self, config: &Config) -> Outcome<()> {
         set_listed(self.home(), config, false)?;

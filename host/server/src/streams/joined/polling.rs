@@ -8,15 +8,16 @@ use std::{
 
 use proglog_engine::catalog::Catalog;
 
-use crate::{ErrorKind, Streams, streams::followers::Followers};
+use super::Joined;
+use crate::{ErrorKind, streams::followers::Followers};
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-impl Streams {
-    /// Starts the thread, unless it runs or this is a single server. Call this after adding a follower.
+impl Joined {
+    /// Starts the thread, unless it runs. Call this after adding a follower.
     pub(in crate::streams) fn poll_for_followers(&self) {
-        if !self.is_joined() || self.settings.followers.is_polled.swap(true, SeqCst) {
+        if self.settings.followers.is_polled.swap(true, SeqCst) {
             return;
         }
         let (home, followers) = (self.home().clone(), Arc::clone(&self.settings.followers));

@@ -47,7 +47,7 @@ pub(crate) struct OwnCatalog {
     server: Home,
     accounts: Arc<Accounts>,
     pub(in crate::streams) updates: Arc<Updates>,
-    /// Take it after `Streams::named`.
+    /// Take it after `Registry::named`.
     state: Mutex<CatalogState>,
     /// Held while the files are written. Take it before `state`.
     stored: Mutex<Stored>,
@@ -221,7 +221,11 @@ impl OwnCatalog {
     /// Connects a stream in memory with its row, and adds the row if it is missing. Set `is_changed` unless the stream
     /// was only read from its files.
     pub(in crate::streams) fn add(&self, stream: &Arc<Stream>, is_changed: bool) {
-        stream.file.report_to(&self.updates, stream);
+        let (updates, config) = (Arc::clone(&self.updates), Arc::clone(&stream.config));
+        let queued = Arc::downgrade(stream);
+        stream
+            .file
+            .report_to(move || updates.push(&queued, &config.name));
         if lock(&self.state).expired.contains(&stream.id_and_life()) {
             stream.expire();
         }

@@ -2,28 +2,23 @@
 
 use proglog::{Durability, LogEnd, Offset};
 
+use super::Sole;
 use crate::{
-    Home, Result,
-    home::disk::failed,
-    metrics::METRICS,
-    served::Messages,
-    streams::{Config, Streams},
+    Home, Result, home::disk::failed, metrics::METRICS, served::Messages, streams::Config,
 };
 
-impl Streams {
+impl Sole {
     /// Creates the directory of `home` with a log of these messages. Its names are durable after the directory's next sync.
     /// Returns the log's end, or `None` if that takes an engine.
-    pub(in crate::streams) fn write_first_segment(
+    pub(super) fn write_first_segment(
         &self,
         home: &Home,
         config: &Config,
         messages: &Messages,
     ) -> Result<Option<LogEnd>> {
-        let (Some(journal), Some(disk), Some(path)) = (
-            &self.settings.journal,
-            &self.home().disk,
-            home.backend.path(),
-        ) else {
+        let (Some(journal), Some(disk), Some(path)) =
+            (&self.journal, &self.home().disk, home.backend.path())
+        else {
             return Ok(None);
         };
         let (options, records) = (

@@ -1,6 +1,6 @@
 //! Removes deleted and expired streams, in batches that share their syncs.
 //!
-//! First, [`Streams::begin_removal`] brings each stream's files up to date. Then one journal append voids the whole
+//! First, [`Sole::begin_removal`] brings each stream's files up to date. Then one journal append voids the whole
 //! batch's entries, the directories are renamed, and one sync makes the renames durable.
 
 pub(in crate::streams) mod erasure;
@@ -15,15 +15,14 @@ use std::{
 
 use tokio::sync::{Semaphore, oneshot};
 
-use super::catalog::Stage;
+use super::{Sole, catalog::Stage};
 use crate::{
     ErrorKind, Outcome, Result, ServerError, blocking, lock,
     served::{Cursor, Queue, Worker, submit},
     streams::{
-        Stream, Streams,
+        Stream,
         clock::trace::{Absence, Cause},
         home_of,
-        joined::inherited_trace,
         registry::claims::Claim,
     },
 };
@@ -42,20 +41,17 @@ pub(crate) struct Deletion {
     claim: Claim,
 }
 
-impl Streams {
-    /// Deletes a stream durably. If `ends` is given, the stream must end at one of those cursors. Blocking work takes a
-    /// permit from `threads`.
-    pub(crate) async fn delete(
+impl Sole {
+    pub(in crate::streams) async fn delete(
         self: Arc<Self>,
         name: String,
         ends: Option<Vec<Cursor>>,
         threads: &Arc<Semaphore>,
     ) -> Outcome<()> {
-        if self.is_joined() {
-            let delete = move || self.delete_joined(&name, ends.as_deref());
-            return blocking::run(threads, delete).await;
-        }
-        let (claim, this) = (self.claims.claim(&[&name]).await?, Arc::clone(&self));
+        let (claim, this) = (
+            self.registry.claims.claim(&[&name]).await?,
+            Arc::clone(&self),
+        );
         let begin = move || {
             let Some(stream) = this.begin_deletion(&name, ends.as_deref())? else {
                 return Ok(None);
@@ -84,18 +80,18 @@ impl Streams {
         Ok(())
     }
 
-    /// Like [`Streams::delete`], for a program that has no other requests.
+    /// Like [`Sole::delete`], for a program that has no other requests.
     pub(in crate::streams) fn delete_alone(&self, name: &str) -> Outcome<()> {
-        if self.is_joined() {
-            return self.delete_joined(name, None);
-        }
         (self.begin_deletion(name, None)?).map_or(Ok(()), |it| self.with_space(|| self.remove(&it)))
     }
 
     /// Starts deleting a stream. Returns it if its files must still be moved aside, or `None` if the deletion is done.
     fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
         // Ignore errors: damage is noted, and `get` meets any other error again.
-        let found = self.load(name, false).ok().and_then(|()| self.cached(name));
+        let found = self
+            .load(name, false)
+            .ok()
+            .and_then(|()| self.registry.cached(name));
         match (self.get(name), found) {
             (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
                 if ends.is_some() && !stream.is_leaving() {
@@ -115,33 +111,15 @@ impl Streams {
                     Ok(self.removed_files.sync()?)
                 })?;
                 self.unregister(name, Cause::Deleted);
-                lock(&self.damaged).remove(&home.to_string());
+                lock(&self.registry.damaged).remove(&home.to_string());
                 Ok(None)
             }
             (Err(error), _) => Err(error),
         }
     }
 
-    /// If the error was caused by a running removal, waits for the removal and returns the final error. Returns other
-    /// errors at once.
-    pub(crate) async fn after_removal(&self, error: ServerError) -> ServerError {
-        let ServerError::Leaving(log) = &error else {
-            return error;
-        };
-        let Some(log) = log.upgrade() else {
-            return ServerError::NoSuchStream;
-        };
-        if let Some(home) = log.home() {
-            self.claims.wait_for(home).await;
-        }
-        match log.is_deleted() {
-            true => ServerError::NoSuchStream,
-            false => error,
-        }
-    }
-
     /// Removes a stream whose name the caller has claimed.
-    pub(in crate::streams) fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
+    pub(super) fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
         self.load_forks_of(stream)?;
         if self.begin_removal(stream)? {
             (self.finish_removals(&[stream]).into_iter()).collect::<Result<()>>()?;
@@ -152,21 +130,28 @@ impl Streams {
 
     /// Removes the given streams if they have expired or are partly deleted, and then any deleted sources left without
     /// forks. Leaves busy streams for the next call.
-    pub(in crate::streams) fn remove_due(&self, mut streams: Vec<Arc<Stream>>) {
+    pub(super) fn remove_due(&self, mut streams: Vec<Arc<Stream>>) {
         streams.retain(|it| self.is_due(it));
         let count = (self.home().disk.as_ref()).map_or(BATCH_STREAMS_ON_NATS, |_| BATCH_STREAMS);
-        while !streams.is_empty() && !self.is_stopping() {
+        while !streams.is_empty() && !self.registry.is_stopping() {
             let batch = streams.split_off(streams.len().saturating_sub(count));
             let sources = batch.iter().filter_map(|it| self.source_of(it));
             let sources = BTreeMap::from_iter(sources.map(|it| (it.config.id, it)));
             let removed = self.with_space(|| self.remove_batch(batch));
-            removed.unwrap_or_else(|error| self.note_failure(&error));
+            removed.unwrap_or_else(|error| self.registry.note_failure(&error));
             streams.extend(sources.into_values().filter(|it| self.is_due(it)));
         }
     }
 
     fn is_due(&self, stream: &Arc<Stream>) -> bool {
-        stream.is_ending() && !(stream.is_deleted() && self.may_have_forks(stream))
+        self.is_ending(stream) && !(stream.is_deleted() && self.may_have_forks(stream))
+    }
+
+    fn cause_of(&self, stream: &Stream) -> Cause {
+        match self.is_expired(stream) && !stream.is_deleted() {
+            true => Cause::Expired,
+            false => Cause::Deleted,
+        }
     }
 
     fn may_have_forks(&self, stream: &Stream) -> bool {
@@ -177,12 +162,15 @@ impl Streams {
     fn remove_batch(&self, batch: Vec<Arc<Stream>>) -> Outcome<()> {
         let _no_stop = self.removing.read().unwrap_or_else(PoisonError::into_inner);
         let begun = blocking::map(batch, CLOSED_AT_ONCE, |stream| {
-            let claim = self.claims.try_claim(&[&stream.config.name])?;
+            let claim = self.registry.claims.try_claim(&[&stream.config.name])?;
             // Postpone a stream that has a tail: a checkpoint stores it much more cheaply than a removal does.
             let is_ready =
                 || stream.is_leaving() || stream.awake_log().is_none_or(|it| it.is_at_rest());
-            (!self.is_stopping() && self.is_named(&stream) && self.is_due(&stream) && is_ready())
-                .then(|| (self.begin_removal(&stream), stream, claim))
+            (!self.registry.is_stopping()
+                && self.registry.is_named(&stream)
+                && self.is_due(&stream)
+                && is_ready())
+            .then(|| (self.begin_removal(&stream), stream, claim))
         });
         let begun: Vec<_> = begun.into_iter().flatten().collect();
         let ready = begun.iter().filter(|it| matches!(it.0, Ok(true)));
@@ -196,7 +184,7 @@ impl Streams {
     fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
         // Record the removal before the name becomes free.
-        let (life, cause) = (stream.id_and_life().1, cause_of(stream));
+        let (life, cause) = (stream.id_and_life().1, self.cause_of(stream));
         lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion(None)?;
@@ -227,7 +215,7 @@ impl Streams {
         let (mut shared, now_ms) = (self.void_entries(&names), self.wall_ms());
         let mut results = Vec::new();
         for stream in streams {
-            let (file, first) = (&stream.file, self.lineage(stream).last());
+            let (file, first) = (&stream.file, stream.lineage(|name| self.find(name)).last());
             let first = first.as_ref().map(|it| &*it.config);
             let add = || {
                 (self.removed_files).add_descendant(file.home(), Some(&file.get()), first, now_ms)
@@ -247,7 +235,7 @@ impl Streams {
         let mut sources = BTreeMap::new();
         for (stream, _) in streams.iter().zip(&results).filter(|it| it.1.is_ok()) {
             stream.log().mark_deleted();
-            self.unregister(&stream.config.name, cause_of(stream));
+            self.unregister(&stream.config.name, self.cause_of(stream));
             stream.file.release_usage();
             if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
                 sources.insert(source.config.id, source);
@@ -260,22 +248,15 @@ impl Streams {
     }
 
     /// Returns the removal history of a name that has no stream. May block.
-    pub(crate) fn absence(&self, name: &str) -> Outcome<Option<Absence>> {
+    pub(crate) fn absence(&self, name: &str) -> Outcome<Absence> {
         // Until its trace is stored, only a removed stream's directory tells of the removal.
         self.load_catalog(Stage::Listed)?;
         Ok(match self.find(name) {
-            _ if self.is_joined() => match self.catalog().removed(name)? {
-                Some(removed) => Some(Absence {
-                    removed_life: removed.life.max(inherited_trace::last_life(self.home())?),
-                    removal: removed.was_deleted.then_some(Cause::Deleted),
-                }),
-                None => None,
-            },
-            Some(stream) => Some(Absence {
+            Some(stream) => Absence {
                 removed_life: stream.id_and_life().1,
-                removal: Some(cause_of(&stream)),
-            }),
-            None => Some(lock(&self.settings.clock.trace).absence(name)),
+                removal: Some(self.cause_of(&stream)),
+            },
+            None => lock(&self.settings.clock.trace).absence(name),
         })
     }
 
@@ -292,11 +273,11 @@ impl Streams {
 
     /// Marks the journal entries of the streams in `names` as obsolete, so that no replay restores them.
     pub(in crate::streams) fn void_entries(&self, names: &[&str]) -> Result<()> {
-        (self.settings.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
+        (self.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
     }
 }
 
-impl Worker for Streams {
+impl Worker for Sole {
     type Job = Deletion;
 
     fn queue(&self) -> &Queue<Deletion> {
@@ -315,12 +296,5 @@ impl Worker for Streams {
             // Ignore errors: the client has left.
             let _ = answer.send(result.map_err(Into::into));
         }
-    }
-}
-
-fn cause_of(stream: &Stream) -> Cause {
-    match stream.is_expired() && !stream.is_deleted() {
-        true => Cause::Expired,
-        false => Cause::Deleted,
     }
 }

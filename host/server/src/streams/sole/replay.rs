@@ -4,18 +4,19 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use proglog::Offset;
 
+use super::{READ_AT_ONCE, Sole};
 use crate::{
     Error, ErrorKind, Home, Result, blocking, lock,
     served::{Membership, ReplayedLog, ServedLog, Unreadable},
-    streams::{Config, READ_AT_ONCE, Stream, Streams, home_of, stream::Origin},
+    streams::{Config, Stream, home_of, stream::Origin},
 };
 
-impl Streams {
+impl Sole {
     /// Registers the streams that have entries in the journal, each with its tail. Their files are written by the next
     /// checkpoint. Returns their number.
-    pub(in crate::streams) fn replay(&mut self, unreadable: Unreadable) -> Result<usize> {
+    pub(super) fn replay(&mut self, unreadable: Unreadable) -> Result<usize> {
         let (mut count, mut tails) = (0, Vec::new());
-        let Some(journal) = self.settings.journal.clone() else {
+        let Some(journal) = self.journal.clone() else {
             return Ok(count);
         };
         let replay = journal.replay(unreadable)?;
@@ -59,7 +60,7 @@ impl Streams {
     fn hold_back(&mut self, home: &Home, member: Membership, why: String) -> Arc<ServedLog> {
         let error = Error::new(ErrorKind::Io, why);
         self.unreadable.push(error.to_string());
-        lock(&self.damaged).insert(home.to_string(), error.clone());
+        lock(&self.registry.damaged).insert(home.to_string(), error.clone());
         self.held_back.insert(member.name().to_owned(), error);
         ServedLog::held_back(home.clone(), member)
     }

@@ -33,7 +33,7 @@ use crate::{
 const ATTEMPTS: usize = 10;
 
 /// Holds the first disk-full error of the destination, after which other logs would fail too.
-pub(super) type Full = OnceLock<Error>;
+pub(in crate::streams) type Full = OnceLock<Error>;
 
 pub(super) struct LogCopy<'a> {
     pub(super) disk: &'a dyn Disk,

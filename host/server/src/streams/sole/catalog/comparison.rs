@@ -1,6 +1,6 @@
 //! Loads a single server's catalog, and compares it with the streams.
 //!
-//! A few streams are compared at the start. For many, [`Streams::sweep`] does the work in steps, and a request that needs a
+//! A few streams are compared at the start. For many, [`Sole::sweep`] does the work in steps, and a request that needs a
 //! [`Stage`] helps it. Requests by name need none.
 
 use std::{
@@ -10,14 +10,15 @@ use std::{
 
 use percent_encoding::percent_decode_str;
 
-use super::{OwnCatalog, Row, Stage, Update, index::text};
+use super::{Row, Stage, Update, index::text};
 use crate::{
-    Error, ErrorKind, Home, Result, Streams, blocking,
+    Error, ErrorKind, Home, Result, blocking,
     home::{CONFIG_FILE, directory_name},
     lock,
     streams::{
-        Config, READ_AT_ONCE, Stream, home_of,
+        Config, Stream, home_of,
         metadata::{checkpoint, lost, summary},
+        sole::{READ_AT_ONCE, Sole},
         stream::Origin,
     },
 };
@@ -27,66 +28,73 @@ const COMPARED_PER_STEP: usize = 1024;
 /// The names that remain to be compared. Held during a step.
 pub(in crate::streams) type Comparison = Mutex<Vec<Arc<[u8]>>>;
 
-impl Streams {
-    /// Loads the catalog up to a stage, while `go_on` returns `true`. Does nothing on a joined server. Fails only if the streams
+impl Sole {
+    /// Loads the catalog up to a stage, while `go_on` returns `true`. Fails only if the streams
     /// cannot be listed; the next call then tries again.
     pub(in crate::streams) fn load_catalog_while(
         &self,
         wanted: Stage,
         go_on: impl Fn() -> bool,
     ) -> Result<()> {
-        let Some(own) = self.own_catalog().filter(|_| self.journal_error.is_none()) else {
+        if self.journal_error.is_some() {
             return Ok(());
-        };
-        while own.stage() < wanted && go_on() {
+        }
+        while self.catalog.stage() < wanted && go_on() {
             let uncompared = &mut *lock(&self.comparison);
-            let before = own.stage();
+            let before = self.catalog.stage();
             match before {
                 stage if stage >= wanted => {}
-                Stage::Unread => own.read(),
-                Stage::Read => *uncompared = self.list_streams(own)?,
-                _ if uncompared.is_empty() => self.finish_comparison(own, uncompared),
+                Stage::Unread => self.catalog.read(),
+                Stage::Read => *uncompared = self.list_streams()?,
+                _ if uncompared.is_empty() => self.finish_comparison(uncompared),
                 _ => {
                     let names =
                         uncompared.split_off(uncompared.len().saturating_sub(COMPARED_PER_STEP));
                     self.for_each(names, |name| {
                         let name = text(&name);
                         let home = home_of(self.home(), &name).ok()?;
-                        Some((self.compare(own, &name, &home).err()?, home))
+                        Some((self.compare(&name, &home).err()?, home))
                     })?;
                 }
             }
             // Until now, a deleted stream has stayed in its place, in case it has forks.
-            if own.stage() > before && self.knows_forks() && lock(&self.found_unreadable).is_none()
+            if self.catalog.stage() > before
+                && self.knows_forks()
+                && lock(&self.found_unreadable).is_none()
             {
-                self.remove_due(self.all());
+                self.remove_due(self.registry.all());
             }
         }
         Ok(())
     }
 
-    pub(crate) fn load_catalog(&self, wanted: Stage) -> Result<()> {
+    pub(in crate::streams) fn load_catalog(&self, wanted: Stage) -> Result<()> {
         self.load_catalog_while(wanted, || !self.settings.is_closed.load(SeqCst))
     }
 
     /// Waits until the catalog has all forks, and all removed streams.
     pub(in crate::streams) fn load_forks(&self) -> Result<()> {
         self.load_catalog(Stage::Read)?;
-        (self.own_catalog()).map_or(Ok(()), |it| self.load_catalog(it.stage_of_forks()))
+        self.load_catalog(self.catalog.stage_of_forks())
     }
 
-    /// Like [`Streams::load_forks`], and removes the descendants of `source` if they are all deleted. An earlier run may have left
+    /// Like [`Sole::load_forks`], and removes the descendants of `source` if they are all deleted. An earlier run may have left
     /// them in their places, and their rows show that only after the comparison.
     pub(in crate::streams) fn load_forks_of(&self, source: &Stream) -> Result<()> {
         self.load_forks()?;
-        let Some(own) = self.own_catalog().filter(|_| !self.has_known_fork(source)) else {
+        if self.has_known_fork(source) {
             return Ok(());
-        };
+        }
         let (mut sources, mut ended) = (vec![source.config.id], BTreeMap::new());
         while let Some(id) = sources.pop() {
-            for fork in own.forks_of(id).iter().filter_map(|it| self.find(it)) {
+            for fork in self
+                .catalog
+                .forks_of(id)
+                .iter()
+                .filter_map(|it| self.find(it))
+            {
                 let id = fork.config.id;
-                if !fork.is_ending() {
+                if !self.is_ending(&fork) {
                     return Ok(());
                 } else if ended.insert(id, fork).is_none() {
                     sources.push(id);
@@ -101,23 +109,25 @@ impl Streams {
         Ok(())
     }
 
-    /// Returns whether the catalog is sure that a fork of `source` is not deleted. Always `true` on a joined server.
+    /// Returns whether the catalog is sure that a fork of `source` is not deleted.
     pub(in crate::streams) fn has_known_fork(&self, source: &Stream) -> bool {
-        self.own_catalog().is_none_or(|own| {
-            own.stage() == Stage::Compared
-                && own.has_fork(source.config.id, |it| !it.facts.is_deleted)
-        })
+        self.catalog.stage() == Stage::Compared
+            && self
+                .catalog
+                .has_fork(source.config.id, |it| !it.facts.is_deleted)
     }
 
     pub(in crate::streams) fn knows_forks(&self) -> bool {
-        (self.own_catalog()).is_none_or(|it| it.stage() >= it.stage_of_forks())
+        self.catalog.stage() >= self.catalog.stage_of_forks()
     }
 
     /// Adds the streams that the catalog lacks, and drops those that are gone. Returns the names of the others.
-    fn list_streams(&self, own: &OwnCatalog) -> Result<Vec<Arc<[u8]>>> {
+    fn list_streams(&self) -> Result<Vec<Arc<[u8]>>> {
         // Take the names before the listing, so that a new stream does not look as if it were gone.
-        let mut names = Vec::from_iter(lock(&own.state).index.rows().keys().cloned());
-        let homes = self.note_damage(self.home(), self.home().streams())?;
+        let mut names = Vec::from_iter(lock(&self.catalog.state).index.rows().keys().cloned());
+        let homes = self
+            .registry
+            .note_damage(self.home(), self.home().streams())?;
         let key = |it: &Home| {
             it.to_string()
                 .rsplit(['/', '\\'])
@@ -138,8 +148,8 @@ impl Streams {
         unknown.sort_unstable();
         let unknown = Vec::from_iter(unknown.into_iter().map(|it: usize| homes[it].clone()));
         drop(homes);
-        self.for_each(unknown, |home| Some((self.adopt(own, &home).err()?, home)))?;
-        let unfinished = own.select(|row, index| {
+        self.for_each(unknown, |home| Some((self.adopt(&home).err()?, home)))?;
+        let unfinished = self.catalog.select(|row, index| {
             row.facts.is_unfinished
                 || row.facts.is_deleted && index.forks_of(row.id).next().is_none()
         });
@@ -148,10 +158,10 @@ impl Streams {
         let loaded = loaded.chain(self.held_back.keys().cloned());
         self.for_each(loaded.collect(), |name| {
             let error = self.load_stream(&name).err()?;
-            own.note_damage(&name);
+            self.catalog.note_damage(&name);
             Some((error, home_of(self.home(), &name).ok()?))
         })?;
-        lock(&own.state).stage = Stage::Listed;
+        lock(&self.catalog.state).stage = Stage::Listed;
         Ok(names)
     }
 
@@ -174,28 +184,28 @@ impl Streams {
         });
         for (home, error) in BTreeMap::from_iter(failures.into_iter().flatten()) {
             self.report_unreadable(&error);
-            lock(&self.damaged).insert(home, error);
+            lock(&self.registry.damaged).insert(home, error);
         }
         outage.into_inner().map_or(Ok(()), Err)
     }
 
     /// Adds the stream in a home that the catalog does not know. If the stream was removed, schedules its files for deletion.
-    fn adopt(&self, own: &OwnCatalog, home: &Home) -> Result<()> {
+    fn adopt(&self, home: &Home) -> Result<()> {
         let place = home.to_string();
         let is_at = |name: &str| home_of(self.home(), name).is_ok_and(|it| it.to_string() == place);
         let name = percent_decode_str(place.rsplit(['/', '\\']).next().unwrap_or_default());
         let name = name.decode_utf8_lossy();
         if home.backend.is_discarded()? {
-            if !self.named().is_building(home) {
+            if !self.registry.named().is_building(home) {
                 let life = self.removed_files.adopt(home);
                 self.settings.clock.note_life(life);
                 lock(&self.settings.clock.trace).add_unnamed(life);
             }
             if is_at(&name) {
-                own.remove(&name, None);
+                self.catalog.remove(&name, None);
             }
             return Ok(());
-        } else if is_at(&name) && self.compare(own, &name, home)? {
+        } else if is_at(&name) && self.compare(&name, home)? {
             return Ok(());
         }
         // The directory's name has a hash, or is not that of its stream.
@@ -203,11 +213,11 @@ impl Streams {
             return Ok(());
         };
         if is_at(&config.name) {
-            return self.compare(own, &config.name, home).map(drop);
+            return self.compare(&config.name, home).map(drop);
         }
         // Serve a renamed directory too, unless another has the same stream. It stays in memory, as no name leads to it.
         let (name, in_place) = (config.name.clone(), self.load_stream(&config.name));
-        let mut named = self.named();
+        let mut named = self.registry.named();
         if matches!(in_place, Ok(Some(_)))
             || named.contains_key(&name)
             || named.building(&name).is_some()
@@ -223,22 +233,25 @@ impl Streams {
     }
 
     /// Brings a stream's row up to date if its files have changed. Returns whether the stream exists.
-    pub(super) fn compare(&self, own: &OwnCatalog, name: &str, home: &Home) -> Result<bool> {
-        let (stamp, known) = (self.stamp_of(home), own.with_row(name, |it| it.stamp));
+    pub(super) fn compare(&self, name: &str, home: &Home) -> Result<bool> {
+        let (stamp, known) = (
+            self.stamp_of(home),
+            self.catalog.with_row(name, |it| it.stamp),
+        );
         // Only a stream that is not in memory can get its stamp.
-        if own.stage() < Stage::Compared && stamp.is_some() && stamp != known {
-            (self.cached(name))
+        if self.catalog.stage() < Stage::Compared && stamp.is_some() && stamp != known {
+            (self.registry.cached(name))
                 .filter(|it| !it.was_used())
                 .inspect(|it| _ = self.evict(it));
         }
-        if stamp.is_some_and(|it| !own.compare(name, it)) {
+        if stamp.is_some_and(|it| !self.catalog.compare(name, it)) {
             return Ok(true);
         }
-        let was_cached = self.cached(name).is_some();
+        let was_cached = self.registry.cached(name).is_some();
         let loaded = self.load_stream(name).inspect_err(|error| {
-            own.note_damage(name);
+            self.catalog.note_damage(name);
             if error.kind() != ErrorKind::Corrupt {
-                own.read_again(name);
+                self.catalog.read_again(name);
             }
         });
         let Some(stream) = loaded? else {
@@ -252,7 +265,7 @@ impl Streams {
             stream.file.is_log_lost.store(true, SeqCst);
             self.report_unreadable(&lost::no_store(home));
         }
-        let mut state = lock(&own.state);
+        let mut state = lock(&self.catalog.state);
         // Without a stamp, the next start examines the stream again.
         let is_plain =
             !was_cached && !stream.file.is_log_lost.load(SeqCst) && stream.known_bounds().is_none();
@@ -271,9 +284,9 @@ impl Streams {
         Ok(true)
     }
 
-    fn finish_comparison(&self, own: &OwnCatalog, uncompared: &mut Vec<Arc<[u8]>>) {
+    fn finish_comparison(&self, uncompared: &mut Vec<Arc<[u8]>>) {
         uncompared.shrink_to_fit();
-        let mut state = own.current();
+        let mut state = self.catalog.current();
         let is_listed =
             |row: &Row| !row.facts.is_deleted && state.expired.contains(&(row.id, row.life));
         let rows = state.index.rows().iter().filter(|it| is_listed(it.1));
@@ -284,7 +297,7 @@ impl Streams {
         names.iter().for_each(|it| state.schedule(it, false));
         state.stage = Stage::Compared;
         drop(state);
-        self.count_lost_logs(&self.all());
+        self.count_lost_logs(&self.registry.all());
     }
 
     /// Returns a hash of the sizes and times of a stream's files, or 0 if they cannot be listed. `None` on NATS.

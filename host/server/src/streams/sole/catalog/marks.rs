@@ -6,9 +6,9 @@ use proglog_engine::home::STREAMS;
 
 use super::{FILE, Stage};
 use crate::{
-    EngineKind, Home, Streams,
+    EngineKind, Home,
     home::disk::{Disk, FileSystem},
-    streams::Config,
+    streams::{Config, sole::Sole},
 };
 
 const DIRECTORY: &str = "streams.changed";
@@ -36,12 +36,12 @@ pub fn mark_changed(directory: &Path) {
     }
 }
 
-impl Streams {
+impl Sole {
     /// Compares the marked streams with the catalog, unless their commands are still running.
     pub(in crate::streams) fn compare_marked(&self) -> Option<()> {
-        let own = self
-            .own_catalog()
-            .filter(|it| it.stage() == Stage::Compared)?;
+        if self.catalog.stage() < Stage::Compared {
+            return None;
+        }
         let (disk, marks) = (
             self.home().disk.as_ref()?,
             self.home().backend.path()?.join(DIRECTORY),
@@ -54,7 +54,7 @@ impl Streams {
                 .map(|it| it.name);
             let log = name
                 .as_ref()
-                .and_then(|it| self.cached(it)?.awake_log().cloned());
+                .and_then(|it| self.registry.cached(it)?.awake_log().cloned());
             // If this server has the log open, it has seen the change.
             let name = name.filter(|_| log.as_ref().is_none_or(|it| !it.is_open()));
             let guard = name.as_ref().map(|_| disk.lock_log(home.backend.path()?));
@@ -66,8 +66,8 @@ impl Streams {
             drop(guard);
             if let Some(name) = name {
                 log.inspect(|it| it.forget_if_closed());
-                let compared = self.compare(own, &name, &home);
-                self.note_damage(&home, compared).ok();
+                let compared = self.compare(&name, &home);
+                self.registry.note_damage(&home, compared).ok();
             }
         }
         Some(())

@@ -21,9 +21,10 @@ use crate::{
     home::{CONFIG_FILE, REMOVED, UNFINISHED, disk::failed},
     lock, random,
     streams::{
-        Config, READ_AT_ONCE,
+        Config,
         clock::{self, ClockFile},
         registry::claims::Claims,
+        sole::READ_AT_ONCE,
     },
 };
 

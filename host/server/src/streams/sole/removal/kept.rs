@@ -4,24 +4,23 @@
 
 use std::sync::{Arc, PoisonError, atomic::Ordering::SeqCst};
 
-use proglog::Offset;
 use serde::Serialize;
-use tokio::sync::Semaphore;
 
 use super::files::{Held, RemovedStream};
 use crate::{
-    Copies, Error, ErrorKind, Home, Outcome, ServerError, blocking,
+    Error, ErrorKind, Home, Outcome, ServerError,
     served::ServedLog,
     streams::{
-        Config, Stream, Streams,
-        accounts::{UNMEASURED, Usage, stored_bytes},
+        Config, Stream,
+        accounts::{Usage, stored_bytes},
+        sole::Sole,
         stream::Origin,
     },
 };
 
 /// A removed stream that can be brought back.
 #[derive(Serialize)]
-pub(crate) struct Kept {
+pub(crate) struct KeptStream {
     pub(crate) name: String,
     pub(crate) removed_ms: u64,
     /// `None` if its files cannot be read.
@@ -42,14 +41,14 @@ impl Drop for Apart<'_> {
     }
 }
 
-impl Streams {
+impl Sole {
     /// Returns the first kept streams after the name `after` that have the prefix and are `visible`, and whether there
     /// are more. Returns over `limit` only to keep the streams of one name together.
-    pub(crate) fn list_kept(
+    pub(in crate::streams) fn list_kept(
         &self,
         (prefix, after, limit): (&str, &str, usize),
         visible: impl Fn(&str) -> bool,
-    ) -> Outcome<(Vec<Kept>, bool)> {
+    ) -> Outcome<(Vec<KeptStream>, bool)> {
         self.load_forks()?;
         let is_wanted = |name: &str| name.starts_with(prefix) && name > after && visible(name);
         let mut found: Vec<(String, u64, Home)> = Vec::new();
@@ -65,7 +64,7 @@ impl Streams {
                 }
                 name.starts_with(prefix) && !is_full
             });
-        let in_place = self.all().into_iter().filter_map(|it| {
+        let in_place = self.registry.all().into_iter().filter_map(|it| {
             let removed_ms = kept_since(&it).filter(|_| is_wanted(&it.config.name))?;
             Some((it.config.name.clone(), removed_ms, it.file.home().clone()))
         });
@@ -74,7 +73,7 @@ impl Streams {
         let last = found.get(limit.saturating_sub(1)).map(|it| it.0.clone());
         let count = found.partition_point(|it| last.as_ref().is_none_or(|last| it.0 <= *last));
         let has_more = found.len() > limit;
-        let describe = |(name, removed_ms, home)| Kept {
+        let describe = |(name, removed_ms, home)| KeptStream {
             name,
             removed_ms,
             bytes: stored_bytes(self.home(), &home).ok(),
@@ -85,25 +84,13 @@ impl Streams {
         ))
     }
 
-    /// Claims a name, and then runs `work` with one of `threads`.
-    pub(crate) async fn with_claim<T: Send + 'static>(
-        self: Arc<Self>,
-        name: String,
-        threads: &Arc<Semaphore>,
-        work: impl FnOnce(&Self, &str) -> Outcome<T> + Send + 'static,
-    ) -> Outcome<T> {
-        let claim = self.claims.claim(&[&name]).await?;
-        blocking::run(threads, move || {
-            let _claim = claim;
-            work(&self, &name)
-        })
-        .await
-    }
-
     /// Brings back the stream of this name that was removed at `removed_ms`, or last. Drops an expiry time that has
     /// passed. The caller must have claimed the name.
-    pub(crate) fn undelete(&self, name: &str, removed_ms: Option<u64>) -> Outcome<Arc<Stream>> {
-        self.check_keeps()?;
+    pub(in crate::streams) fn undelete(
+        &self,
+        name: &str,
+        removed_ms: Option<u64>,
+    ) -> Outcome<Arc<Stream>> {
         let home = self.home_for(name)?;
         let is_wanted = |ms: u64| removed_ms.is_none_or(|it| it == ms);
         let present = self.without_ending(name)?;
@@ -140,10 +127,10 @@ impl Streams {
         }
         // Without this, a replay could repeat a deletion that is in the journal.
         self.void_entries(&[name])?;
-        self.named().set_building(name, Some(config.id));
+        self.registry.named().set_building(name, Some(config.id));
         let moved = held.move_to(&home);
         if moved.is_err() && Config::read(&home).ok().flatten().is_none() {
-            self.named().set_building(name, None);
+            self.registry.named().set_building(name, None);
             moved.clone()?;
         }
         let stream = self.register_again(config, home, usage);
@@ -163,11 +150,7 @@ impl Streams {
         let _ = old.log().close();
         if is_charged {
             old.file.release_usage();
-            let (accounts, is_fork) = (&self.settings.accounts, config.fork.is_some());
-            usage = config
-                .owner
-                .as_mut()
-                .map(|it| accounts.count(it, is_fork, UNMEASURED));
+            usage = self.settings.accounts.count_stored(&mut config);
         }
         Ok(self.register_again(config, home, usage))
     }
@@ -189,18 +172,16 @@ impl Streams {
 
     fn register_again(&self, config: Config, home: Home, usage: Option<Arc<Usage>>) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
-        let stream = Stream::new(config, home, &self.settings, Origin::Files, (usage, None));
+        let stream = self.new_stream(config, home, Origin::Files, (usage, None));
         self.register(&stream);
         self.store_catalog();
         stream
     }
 
     /// Erases the records of all removed streams of this name now. The caller must have claimed the name.
-    pub(crate) fn erase_kept(&self, name: &str) -> Outcome<()> {
+    pub(in crate::streams) fn erase_kept(&self, name: &str) -> Outcome<()> {
         self.check_not_replaced()?;
-        let deleted = self
-            .without_ending(name)?
-            .filter(|it| it.is_deleted() && !self.is_joined());
+        let deleted = self.without_ending(name)?.filter(|it| it.is_deleted());
         // A stream that was deleted with a damaged configuration may have had this name.
         let removed = [
             self.removed_files.named(name),
@@ -221,38 +202,19 @@ impl Streams {
             Ok(self.removed_files.sync()?)
         })?;
         // The journal may still have the streams' last records.
-        Ok(self
-            .settings
-            .journal
-            .iter()
-            .try_for_each(|it| it.checkpoint())?)
+        Ok(self.journal.iter().try_for_each(|it| it.checkpoint())?)
     }
 
-    /// Redacts a record in the stream of this name that was removed last. `error` is the answer if none is kept.
-    pub(crate) async fn redact_kept(
-        self: Arc<Self>,
-        (name, offset): (String, Offset),
-        visible: impl Fn(&str) -> bool + Send + Sync + 'static,
-        threads: &Arc<Semaphore>,
-        error: ServerError,
-    ) -> Outcome<Copies> {
-        let find = move |this: &Self, name: &str| {
-            if let Some(in_place) = this.without_ending(name)? {
-                return Ok(in_place);
-            }
-            let removed = this.removed_files.named(name).pop().ok_or(error.clone())?;
-            let home = this.removed_files.home_of(removed);
-            let config = Config::read(&home)?.ok_or(error)?;
-            Ok(Stream::new(
-                config,
-                home,
-                &this.settings,
-                Origin::Files,
-                (None, None),
-            ))
+    /// Returns the stream of this name that was removed last, for a redaction. The caller must have claimed the name.
+    pub(in crate::streams) fn last_kept(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
+        if let Some(in_place) = self.without_ending(name)? {
+            return Ok(Some(in_place));
+        }
+        let Some(removed) = self.removed_files.named(name).pop() else {
+            return Ok(None);
         };
-        let stream = Arc::clone(&self).with_claim(name, threads, find).await?;
-        self.redact(stream, offset, visible).await
+        let home = self.removed_files.home_of(removed);
+        Ok(Config::read(&home)?.map(|it| self.new_stream(it, home, Origin::Files, (None, None))))
     }
 
     /// Keeps the files of a stream that is not served in place until the result is dropped, and then closes its log.
@@ -270,9 +232,7 @@ impl Streams {
     /// forks stays.
     fn without_ending(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
         self.load_forks()?;
-        let ending = self
-            .try_to_find(name)?
-            .filter(|it| it.is_ending() && !self.is_joined());
+        let ending = self.try_to_find(name)?.filter(|it| self.is_ending(it));
         ending.map_or(Ok(()), |it| self.with_space(|| self.remove(&it)))?;
         Ok(self.find(name))
     }
@@ -283,12 +243,6 @@ impl Streams {
             .ok_or_else(not_kept)?;
         let config = Config::read(&held.home)?.ok_or_else(not_kept)?;
         Ok((held, config))
-    }
-
-    fn check_keeps(&self) -> Outcome<()> {
-        let message = "only a server with a directory keeps removed streams; restore the stream from a backup";
-        (self.home().disk.as_ref().map(drop))
-            .ok_or(Error::new(ErrorKind::Unsupported, message).into())
     }
 }
 
@@ -302,7 +256,7 @@ fn kept_since(stream: &Stream) -> Option<u64> {
     })?
 }
 
-fn not_kept() -> ServerError {
+pub(in crate::streams) fn not_kept() -> ServerError {
     let message = "no such removed stream is kept; `proglog list --removed` shows those that are";
     Error::new(ErrorKind::NotFound, message).into()
 }

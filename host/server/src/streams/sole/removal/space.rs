@@ -8,7 +8,7 @@ use crate::{
     home::SPARE_INODES,
     lock,
     reserve::{INODES_PER_STREAM, Space},
-    streams::{Streams, clock::HOUR_MS},
+    streams::{clock::HOUR_MS, sole::Sole},
 };
 
 /// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
@@ -39,21 +39,14 @@ pub(in crate::streams) struct Spare {
     is_reserve_stored: bool,
 }
 
-impl Streams {
-    /// Sets how long the files of a deleted or expired stream are kept, unless the disk runs low. The default is a day.
-    #[must_use]
-    pub fn with_removed_kept(mut self, kept: Duration) -> Self {
-        self.removed_kept = kept;
-        self
-    }
-
+impl Sole {
     /// Deletes the files of streams removed more than `removed_kept` ago, and newer ones while disk space is low. Stops
     /// when `go_on` returns `false`.
     pub(in crate::streams) fn delete_removed(&self, go_on: impl Fn() -> bool) -> Result<()> {
         let wall_ms = self.wall_ms();
         self.store_trace();
         self.removed_files
-            .sort_leftovers(&self.claims, wall_ms, &go_on);
+            .sort_leftovers(&self.registry.claims, wall_ms, &go_on);
         if self.removed_files.is_in_doubt() {
             self.removed_files.sync()?;
         }
@@ -67,16 +60,17 @@ impl Streams {
     /// Returns whether the time is over for which a stream that was removed at `removed_ms` is kept.
     pub(super) fn is_kept_enough(&self, removed_ms: u64) -> bool {
         let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
+        let kept = *lock(&self.removed_kept);
         // A removal time far in the future comes from a wrong clock. Measure such files' age from server startup.
         if removed_ms >= wall_ms + 24 * HOUR_MS {
-            return clock.uptime() >= self.removed_kept;
+            return clock.uptime() >= kept;
         }
         // The trusted clock takes an hour to accept a forward jump, so use the wall clock for shorter periods.
-        let now_ms = match self.removed_kept < Duration::from_millis(HOUR_MS) {
+        let now_ms = match kept < Duration::from_millis(HOUR_MS) {
             true => wall_ms,
             false => clock.now_ms(),
         };
-        Duration::from_millis(now_ms.saturating_sub(removed_ms)) >= self.removed_kept
+        Duration::from_millis(now_ms.saturating_sub(removed_ms)) >= kept
     }
 
     /// Returns whether the records of removed streams must go before their time.
@@ -109,8 +103,11 @@ impl Streams {
     }
 
     /// Runs a removal. On a full disk, first frees the spare space so that metadata can be written.
-    pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
-        (self.settings.journal.iter()).for_each(|it| it.wait_for_attempt());
+    pub(in crate::streams) fn with_space<T>(
+        &self,
+        remove: impl FnOnce() -> Outcome<T>,
+    ) -> Outcome<T> {
+        (self.journal.iter()).for_each(|it| it.wait_for_attempt());
         let mut spare = lock(&self.spare);
         spare.removals += 1;
         if !self.has_spare_space(1) {

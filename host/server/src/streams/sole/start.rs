@@ -1,0 +1,99 @@
+//! The start of a single server.
+
+use proglog::{Offset, Options};
+use proglog_engine::home::STREAMS;
+
+use super::{Sole, catalog::Stage};
+use crate::{
+    Error, ErrorKind, Home, Mode, Result, lock, served::Unreadable, streams::registry::named::Named,
+};
+
+/// Up to this many streams are compared with the catalog before the server answers. That takes a few milliseconds.
+const COMPARED_AT_START_MAX: usize = 256;
+
+impl Sole {
+    /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable or
+    /// the journal cannot be read.
+    pub(in crate::streams) fn start(&mut self) -> Result<()> {
+        self.catalog.begin_run();
+        let count = self.replay(Unreadable::Refuse).inspect_err(|error| {
+            *self.registry.named() = Named::new();
+            self.unreadable.push(error.to_string());
+            self.journal_error = Some(error.clone());
+            self.journal.iter().for_each(|it| it.abandon());
+        })?;
+        if count > 0 {
+            tracing::info!("replayed the journal for {count} of the streams");
+        }
+        let (clock, place) = (
+            &self.settings.clock,
+            self.home().disk.as_ref().zip(self.home().backend.path()),
+        );
+        // Without `clock.json`, only the streams can tell the last trusted time.
+        if clock.is_stored()
+            && place.is_some_and(|(disk, path)| {
+                disk.has_more_than(&path.join(STREAMS), COMPARED_AT_START_MAX)
+            })
+        {
+            return Ok(());
+        }
+        *lock(&self.found_unreadable) = Some(Vec::new());
+        match self.load_catalog(Stage::Compared) {
+            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+            loaded => loaded.unwrap_or_else(|error| self.report_unreadable(&error)),
+        }
+        if !clock.is_stored() {
+            if self.has_any() {
+                clock.forget_removals();
+            }
+            clock.resume_from(self.last_append_ms());
+        }
+        self.finish_operations(&self.registry.all());
+        let found = lock(&self.found_unreadable).take();
+        self.unreadable.extend(found.unwrap_or_default());
+        Ok(())
+    }
+
+    /// Writes the records in the journal to their streams, and touches no other stream. The caller must hold the lock
+    /// of the server's directory. Returns the number of streams written.
+    pub(crate) fn empty_journal(
+        server: Home,
+        options: Options,
+        unreadable: Unreadable,
+    ) -> Result<u64> {
+        server.backend.take_over()?;
+        let mut streams = Self::new(server, options, Default::default(), Default::default());
+        let replayed = streams.replay(unreadable)?;
+        streams.close_logs().map(|()| replayed as u64)
+    }
+
+    pub(super) fn report_unreadable(&self, error: &Error) {
+        match &mut *lock(&self.found_unreadable) {
+            Some(found) => found.push(error.to_string()),
+            None => tracing::warn!("{error}"),
+        }
+    }
+
+    /// Returns the latest append time in a sample of the streams that have retention by age or a fixed expiry time.
+    fn last_append_ms(&self) -> Option<u64> {
+        const STREAMS_READ_MAX: usize = 32;
+        let names = self
+            .catalog
+            .select(|row, _| row.facts.age.is_some() || row.facts.expires_ms.is_some());
+        let last_ms = |name: &String| {
+            let log = self
+                .find(name)?
+                .file
+                .home()
+                .open(Mode::Read, Options::new())
+                .ok()?;
+            let last = Offset(log.next_offset().ok()?.0.checked_sub(1)?);
+            log.read(last).ok()?.appended_ms()
+        };
+        names
+            .iter()
+            .take(STREAMS_READ_MAX)
+            .filter_map(last_ms)
+            .max()
+    }
+}
