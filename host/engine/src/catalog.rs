@@ -9,7 +9,13 @@ use std::{
 use proglog::{Frame, Offset};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
-use crate::{Error, ErrorKind, Result, home::HomeBackend, joined::Edition, wire::time_of};
+use crate::{
+    Error, ErrorKind, Result,
+    home::HomeBackend,
+    joined::Edition,
+    numbers::{Binding, Life, LogId, LogVersion, Revision},
+    wire::time_of,
+};
 
 /// The metadata file that lists the forks of a stream.
 pub const FORKS_FILE: &str = "forks.json";
@@ -21,9 +27,9 @@ pub const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
 pub const CHECK_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The highest life number that a server takes from its clock or from a removed stream. Well below 10¹², the limit that
 /// the text form of an offset imposes on life numbers.
-pub const LIFE_MAX: u64 = 900_000_000_000;
+pub const LIFE_MAX: Life = Life(900_000_000_000);
 /// Upper bound on the life number that a server assigns to a stream whose configuration lists no lives.
-const DERIVED_LIFE_MAX: u64 = 1_000_000_000;
+const DERIVED_LIFE_MAX: Life = Life(1_000_000_000);
 
 /// An index of a server's streams: by name, by owner, by their last change, and by the time of their next *check* for
 /// expiry and retention. Storage that servers share derives it from each stream's configuration file, whichever program
@@ -70,8 +76,8 @@ pub trait Catalog: Sync {
     }
     /// Returns an upper bound on the [`Keys::life`] of the removed streams called `name`, so that a joined server can
     /// give their successor a higher one.
-    fn removed_life(&self, name: &str) -> Result<u64> {
-        Ok(self.removed(name)?.map_or(0, |it| it.life))
+    fn removed_life(&self, name: &str) -> Result<Life> {
+        Ok(self.removed(name)?.map_or(Life(0), |it| it.life))
     }
     /// Erases the leftovers of abandoned creations and removals. May be slow.
     fn erase_abandoned(&self) -> Result<()>;
@@ -105,7 +111,7 @@ pub fn no_changes() -> Error {
 /// Distinguishes a removed stream from a stream whose creation the storage has lost.
 pub struct RemovedName {
     /// No removed stream of this name had a higher [`Keys::life`].
-    pub life: u64,
+    pub life: Life,
     /// Whether the last stream of this name is known to have been deleted on request.
     pub was_deleted: bool,
 }
@@ -132,8 +138,8 @@ pub struct End {
     /// The offset after the last message.
     pub next: Offset,
     /// The life of the record before `next`.
-    pub life: u64,
-    pub revision: u64,
+    pub life: Life,
+    pub revision: Revision,
     pub is_closed: bool,
 }
 
@@ -202,8 +208,8 @@ pub struct Recovery {
 /// A log's [identity](crate::joined::JoinedLog::identity), and a summary of its [`Tip`](crate::joined::Tip).
 #[derive(Clone, Copy)]
 pub struct LogState {
-    pub identity: u64,
-    pub version: u64,
+    pub identity: LogId,
+    pub version: LogVersion,
     pub idle: Duration,
     pub now_ms: u64,
     pub is_empty: bool,
@@ -225,10 +231,10 @@ pub struct Keys {
     pub owner: Option<String>,
     pub is_fork: bool,
     /// The number of the stream's latest life (generation of offsets), or an upper bound if no lives are listed.
-    pub life: u64,
+    pub life: Life,
     pub expires: bool,
     /// The latest life's [binding](crate::joined::Edition::binding). `None` until a joined server uses the stream.
-    pub binding: Option<u64>,
+    pub binding: Option<Binding>,
     /// The delay from writing the configuration to the first expiry or retention check. `None` if no check is needed.
     pub check_in: Option<Duration>,
 }
@@ -245,7 +251,7 @@ struct Indexed {
     retain_seconds: Option<u64>,
     is_deleted: bool,
     redacting: Option<IgnoredAny>,
-    binding: Option<u64>,
+    binding: Option<Binding>,
     lives: serde_json::Value,
 }
 
@@ -267,7 +273,7 @@ impl Keys {
             life: config.lives["begun"]
                 .as_array()
                 .and_then(|it| it.last()?["number"].as_u64())
-                .unwrap_or(DERIVED_LIFE_MAX),
+                .map_or(DERIVED_LIFE_MAX, Life),
             binding: config.binding,
             expires: config.ttl_seconds.is_some() || config.expires_at.is_some(),
             check_in: (checks.into_iter().flatten().min()).map(|it| it.min(CHECK_WITHIN)),

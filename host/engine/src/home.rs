@@ -4,7 +4,12 @@ use std::{fmt, path::Path, sync::Arc};
 
 use proglog::{Frame, Options};
 
-use crate::{Engine, Mode, Result, catalog::Catalog, outage::OutageReporter};
+use crate::{
+    Engine, Mode, Result,
+    catalog::Catalog,
+    numbers::{Era, FilesVersion, StreamId},
+    outage::OutageReporter,
+};
 
 /// The subdirectory, or name prefix, of a server's streams.
 pub const STREAMS: &str = "streams";
@@ -118,16 +123,16 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn is_discarded(&self) -> Result<bool>;
     /// Returns the location in which to build the stream with this id. Write the stream's [`CONFIG_FILE`] last, then
     /// call [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
-    fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>>;
+    fn begin(&self, id: StreamId) -> Result<Arc<dyn HomeBackend>>;
 
     /// Moves the new stream to its final location, if it was built elsewhere.
-    fn finish(&self, _id: u64) -> Result<()> {
+    fn finish(&self, _id: StreamId) -> Result<()> {
         Ok(())
     }
 
     /// Removes the stream with this id. If any of its files remain, returns their location, and the caller must
     /// [delete](HomeBackend::delete) them.
-    fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;
+    fn discard(&self, id: StreamId) -> Result<Option<Arc<dyn HomeBackend>>>;
     /// Deletes the files of a discarded stream.
     fn delete(&self) -> Result<()>;
     /// Calls `wake` when another program changes this log. If `with_streams` is set, also watches all streams of the
@@ -151,20 +156,20 @@ pub trait JoinedHome {
     fn join(&self, prepare: &dyn Fn() -> Result<()>) -> Result<()>;
     /// Returns a number that changes whenever joined servers take over from a single one, or the storage may have lost
     /// commits.
-    fn era(&self) -> u64;
+    fn era(&self) -> Era;
     /// Returns a view of this home that is pinned to one stream id. The view never creates a log, and never changes the
     /// files of a later stream of the same name.
-    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
+    fn pinned(&self, id: StreamId) -> Arc<dyn HomeBackend>;
     /// Returns the version of the files. Fails with [`NotFound`](crate::ErrorKind::NotFound) if the home is pinned to a
     /// stream that is gone.
-    fn version(&self) -> Result<u64>;
+    fn version(&self) -> Result<FilesVersion>;
     /// Returns the version of `file` if the file has changed since `version`. An unchanged file is not downloaded.
-    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
+    fn changed_after(&self, file: &str, version: FilesVersion) -> Result<Option<FilesVersion>>;
     /// Replaces `file` if the metadata files are still at `version`, and otherwise fails as a lost race. A successful
     /// write can also be reported as a lost race, if its response was lost and the file was overwritten since.
-    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
+    fn write_if(&self, file: &str, content: &[u8], version: FilesVersion) -> Result<()>;
     /// Erases the stream if its metadata files are still at `version`.
-    fn erase_if(&self, version: u64) -> Result<()>;
+    fn erase_if(&self, version: FilesVersion) -> Result<()>;
     /// Extends the lease that reserves a stream's name during creation. Call it on the home from
     /// [`HomeBackend::begin`], whose `id` is also the new log's [identity](crate::joined::JoinedLog::identity).
     fn renew(&self) -> Result<()>;

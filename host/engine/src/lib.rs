@@ -17,6 +17,8 @@ pub mod joined;
 #[doc(hidden)]
 pub mod native;
 #[doc(hidden)]
+pub mod numbers;
+#[doc(hidden)]
 pub mod outage;
 #[doc(hidden)]
 pub mod remote;

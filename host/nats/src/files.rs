@@ -209,7 +209,7 @@ impl Files {
         let last = self.ask(|stream| stream.last(&all_of(REMOVED_LIFE.0)))?;
         let life = |it: &Message| {
             let life = serde_json::from_slice(&it.payload).ok();
-            life.filter(|it| *it <= LIFE_MAX).unwrap_or(0)
+            life.filter(|it| *it <= LIFE_MAX.0).unwrap_or(0)
         };
         Ok(last.map_or((0, 0), |it| (life(&it), it.sequence)))
     }

@@ -23,6 +23,7 @@ use proglog_engine::{
     catalog::{Catalog, Keys, LIFE_MAX},
     home::{JoinedHome, Wake, Watching},
     joined::{is_lost_race, lost_race},
+    numbers::{Era, FilesVersion, Life, StreamId},
 };
 use serde::Deserialize;
 
@@ -143,7 +144,10 @@ impl Joined {
     fn clear(&self, lease: u64) -> Result<()> {
         if let Some(stream) = self.home.find()? {
             // Check the lease first, because a later lease holder may have created this stream.
-            if self.changed_after(CONFIG_FILE, lease)?.is_some() {
+            if self
+                .changed_after(CONFIG_FILE, FilesVersion(lease))?
+                .is_some()
+            {
                 return Err(lost_race());
             }
             stream.delete()?;
@@ -288,7 +292,7 @@ impl HomeBackend for Joined {
         self.home.is_discarded()
     }
 
-    fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
+    fn begin(&self, StreamId(id): StreamId) -> Result<Arc<dyn HomeBackend>> {
         let lease = Lease {
             version: self.lease_name()?,
             renewed: Instant::now(),
@@ -297,7 +301,7 @@ impl HomeBackend for Joined {
         Ok(self.with(self.home.name.clone(), Role::Leased(id, lease.into())))
     }
 
-    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+    fn discard(&self, _: StreamId) -> Result<Option<Arc<dyn HomeBackend>>> {
         self.erase_if(self.version()?).map(|()| None)
     }
 
@@ -306,7 +310,7 @@ impl HomeBackend for Joined {
         let Role::Leased(id, lease) = &self.role else {
             return Ok(());
         };
-        match self.erase_if(lock(lease).version) {
+        match self.erase_if(FilesVersion(lock(lease).version)) {
             Err(error) if is_lost_race(&error) => {}
             erased => return erased,
         }
@@ -344,41 +348,51 @@ impl JoinedHome for Joined {
         Ok(())
     }
 
-    fn era(&self) -> u64 {
-        self.server.era.get().copied().unwrap_or(0)
+    fn era(&self) -> Era {
+        Era(self.server.era.get().copied().unwrap_or(0))
     }
 
-    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend> {
+    fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {
         self.with(self.home.name.clone(), Role::Pinned(id))
     }
 
-    fn version(&self) -> Result<u64> {
+    fn version(&self) -> Result<FilesVersion> {
         let version = self.files().version(&self.home.name)?;
         match self.role {
             Role::Pinned(id) if !self.has_stream(id)? => Err(self.gone()),
-            _ => Ok(version),
+            _ => Ok(FilesVersion(version)),
         }
     }
 
-    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>> {
-        self.files().changed_after(&self.home.name, file, version)
+    fn changed_after(
+        &self,
+        file: &str,
+        FilesVersion(version): FilesVersion,
+    ) -> Result<Option<FilesVersion>> {
+        let changed = self.files().changed_after(&self.home.name, file, version)?;
+        Ok(changed.map(FilesVersion))
     }
 
-    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+    fn write_if(
+        &self,
+        file: &str,
+        content: &[u8],
+        FilesVersion(version): FilesVersion,
+    ) -> Result<()> {
         (self
             .files()
             .write_if(&self.home.name, file, content, version))
         .map(drop)
     }
 
-    fn erase_if(&self, version: u64) -> Result<()> {
+    fn erase_if(&self, FilesVersion(version): FilesVersion) -> Result<()> {
         let config = match self.read(CONFIG_FILE) {
             Err(error) if error.kind() == ErrorKind::Corrupt => None,
             config => config?,
         };
         let life = config.map(|it| Keys::of(&it).life);
-        let life = life.filter(|it| *it <= LIFE_MAX).unwrap_or(0);
-        self.server.removed_life.fetch_max(life, SeqCst);
+        let life = life.filter(|it| *it <= LIFE_MAX).unwrap_or(Life(0));
+        self.server.removed_life.fetch_max(life.0, SeqCst);
         let is_life_stored = self.store_removed_life()?;
         let lease = match self.take_lease(version) {
             // On a full cluster, delete without the lease: deletion frees space, and no creation can succeed meanwhile.

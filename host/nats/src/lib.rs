@@ -32,6 +32,7 @@ use proglog_engine::{
     Engine, Error, ErrorKind, Mode, RemoteAccess, Result, Subscription, copy, gap_error,
     home::{CONFIG_FILE, HomeBackend, STREAMS, Wake, Watching},
     lock,
+    numbers::StreamId,
     outage::{self, OutageReporter},
     random, remote, scan, wire,
 };
@@ -314,7 +315,7 @@ impl HomeBackend for NatsHome {
         Ok(self.files.read(&self.name, CONFIG_FILE)?.as_deref() == Some(DISCARDED))
     }
 
-    fn begin(&self, _: u64) -> Result<Arc<dyn HomeBackend>> {
+    fn begin(&self, _: StreamId) -> Result<Arc<dyn HomeBackend>> {
         self.delete()?;
         if self.find()?.is_some() {
             return Err(self.taken());
@@ -323,7 +324,7 @@ impl HomeBackend for NatsHome {
         Ok(Arc::new(self.clone()))
     }
 
-    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+    fn discard(&self, _: StreamId) -> Result<Option<Arc<dyn HomeBackend>>> {
         match self.write(CONFIG_FILE, DISCARDED) {
             Err(error) if error.kind() == ErrorKind::Full => return self.erase().map(|()| None),
             written => written?,

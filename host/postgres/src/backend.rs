@@ -9,6 +9,7 @@ use proglog_engine::{
     home::{CONFIG_FILE, HomeBackend, JoinedHome, Wake, Watching},
     joined::lost_race,
     lock,
+    numbers::{Era, FilesVersion, StreamId},
     outage::OutageReporter,
     random,
 };
@@ -149,7 +150,7 @@ impl HomeBackend for PostgresHome {
         Ok(found.is_some_and(|it| it.head.is_pending))
     }
 
-    fn begin(&self, stream_id: u64) -> Result<Arc<dyn HomeBackend>> {
+    fn begin(&self, StreamId(stream_id): StreamId) -> Result<Arc<dyn HomeBackend>> {
         // Outside a server, the new stream is a copy that shares the original's stream id, so pick a random log id.
         let id = if self.is_joined() {
             stream_id
@@ -177,7 +178,7 @@ impl HomeBackend for PostgresHome {
         )))
     }
 
-    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+    fn discard(&self, _: StreamId) -> Result<Option<Arc<dyn HomeBackend>>> {
         self.erase(Selection::of_role(self.role)).map(|_| None)
     }
 
@@ -215,11 +216,11 @@ impl JoinedHome for PostgresHome {
         Ok(())
     }
 
-    fn era(&self) -> u64 {
-        self.database.pool.epoch()
+    fn era(&self) -> Era {
+        Era(self.database.pool.epoch())
     }
 
-    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend> {
+    fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {
         let mut own = lock(&self.preload);
         let log = own.log.take().filter(|it| it.head.stream_id == Some(id));
         let files = own.files.take().filter(|_| log.is_some());
@@ -233,23 +234,34 @@ impl JoinedHome for PostgresHome {
         ))
     }
 
-    fn version(&self) -> Result<u64> {
+    fn version(&self) -> Result<FilesVersion> {
         match self.own_row() {
-            Err(error) if error.kind() == ErrorKind::NotFound && self.role == Role::Named => Ok(0),
-            found => Ok(files::version(&found?.head)),
+            Err(error) if error.kind() == ErrorKind::NotFound && self.role == Role::Named => {
+                Ok(FilesVersion(0))
+            }
+            found => Ok(FilesVersion(files::version(&found?.head))),
         }
     }
 
-    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>> {
+    fn changed_after(
+        &self,
+        file: &str,
+        FilesVersion(version): FilesVersion,
+    ) -> Result<Option<FilesVersion>> {
         let now = self.find_file(file, 0)?.pop().map_or(0, |it| it.version);
-        Ok(Some(now).filter(|it| *it != version))
+        Ok(Some(now).filter(|it| *it != version).map(FilesVersion))
     }
 
-    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+    fn write_if(
+        &self,
+        file: &str,
+        content: &[u8],
+        FilesVersion(version): FilesVersion,
+    ) -> Result<()> {
         self.replace(file, Some(content), Some(version))
     }
 
-    fn erase_if(&self, version: u64) -> Result<()> {
+    fn erase_if(&self, FilesVersion(version): FilesVersion) -> Result<()> {
         let is_erased = self.erase(Selection::of_version(version))?;
         is_erased.then_some(()).ok_or_else(lost_race)
     }

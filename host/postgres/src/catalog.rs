@@ -18,6 +18,7 @@ use proglog_engine::{
     },
     home::HomeBackend,
     lock,
+    numbers::{Life, LogId, LogVersion},
 };
 
 use crate::{
@@ -120,7 +121,7 @@ impl Catalog for PostgresHome {
         const SQL: &str = "SELECT * FROM proglog.erase_unchanged($1, $2, $3, $4, $5)";
         while !expired.is_empty() {
             let ids = array(&expired, id_of);
-            let versions = array(&expired, |it| it.log.map(|it| it.version));
+            let versions = array(&expired, |it| it.log.map(|it| it.version.0));
             let tickets = array(&expired, |it| it.ticket);
             let rows = self
                 .database
@@ -155,7 +156,7 @@ impl Catalog for PostgresHome {
             .query(SQL, &[&self.place.path(), &name.as_bytes()])?
             .pop();
         let Some(row) = row else { return Ok(None) };
-        let (life, was_deleted) = (row.get("life")?, row.get("was_deleted")?);
+        let (life, was_deleted) = (Life(row.get("life")?), row.get("was_deleted")?);
         Ok(Some(RemovedName { life, was_deleted }))
     }
 
@@ -234,8 +235,8 @@ impl PostgresHome {
             ticket: check_ms.unwrap_or(0),
             is_due: check_ms.is_some_and(|it| it <= now_ms),
             log: Some(LogState {
-                identity: row.get("id")?,
-                version: row.get("version")?,
+                identity: LogId(row.get("id")?),
+                version: LogVersion(row.get("version")?),
                 idle: Duration::from_millis(now_ms.saturating_sub(row.get("used_ms")?)),
                 now_ms,
                 is_empty: row.get("is_empty")?,
@@ -247,5 +248,5 @@ impl PostgresHome {
 }
 
 fn id_of(entry: &Entry) -> Option<u64> {
-    entry.log.map(|it| it.identity)
+    entry.log.map(|it| it.identity).map(|it| it.0)
 }

@@ -15,6 +15,7 @@ use proglog_engine::{
     Result,
     catalog::{Change, Changes, EndParts, Removal, Since},
     joined::Edition,
+    numbers::{Cut, Era, Rewrite},
 };
 
 use self::cursor::{Cursor, Progress, Snapshot, Witness};
@@ -229,9 +230,9 @@ impl PostgresHome {
             lowest: row.get("lowest")?,
             next,
             edition: Edition {
-                era: epoch,
-                cut: row.get("cuts")?,
-                rewrite: row.get("rewrites")?,
+                era: Era(epoch),
+                cut: Cut(row.get("cuts")?),
+                rewrite: Rewrite(row.get("rewrites")?),
             },
             last: block.and_then(|it| it.parse().ok()?.pop()),
             checkpoint: row.get("checkpoint")?,

@@ -48,7 +48,7 @@ pub(crate) fn write(
             &keys.map(|it| it.owner.as_deref().unwrap_or_default().as_bytes()),
             &keys.map(|it| it.is_fork),
             &keys.and_then(|it| it.check_in).map(milliseconds),
-            &keys.map(|it| it.life),
+            &keys.map(|it| it.life.0),
             &keys.map(|it| it.expires),
             &database.notices.slot(),
         ],

@@ -3,7 +3,12 @@
 use std::{sync::Arc, time::Instant};
 
 use proglog::Offset;
-use proglog_engine::{Result, home::STREAMS, joined::Edition};
+use proglog_engine::{
+    Result,
+    home::STREAMS,
+    joined::Edition,
+    numbers::{Cut, Era, Rewrite},
+};
 
 use crate::{
     block::Block,
@@ -81,9 +86,9 @@ impl Head {
 
     pub(crate) fn edition(&self) -> Edition {
         Edition {
-            era: self.epoch,
-            cut: self.cuts,
-            rewrite: self.rewrites,
+            era: Era(self.epoch),
+            cut: Cut(self.cuts),
+            rewrite: Rewrite(self.rewrites),
         }
     }
 

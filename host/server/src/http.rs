@@ -38,7 +38,6 @@ mod serve;
 mod settings;
 mod ship;
 mod socket;
-mod summaries;
 #[cfg(feature = "tls")]
 mod tls;
 mod tokens;

@@ -1,6 +1,7 @@
 //! Tracks a stream's *lives*: generation numbers that distinguish the old and the new record when an offset is reused.
 
 use proglog::Offset;
+use proglog_engine::numbers::Life;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of lives stored for a stream. Beyond that, cursors of the oldest life are refused.
@@ -9,14 +10,16 @@ const LIVES_MAX: usize = 1000;
 /// A reader's place in a stream: the next offset to read, and the life of the preceding record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Cursor {
-    /// 0 matches any life.
-    pub(crate) life: u64,
+    pub(crate) life: Life,
     pub(crate) offset: Offset,
 }
 
 impl From<Offset> for Cursor {
     fn from(offset: Offset) -> Self {
-        Self { life: 0, offset }
+        Self {
+            life: Life::ANY,
+            offset,
+        }
     }
 }
 
@@ -25,21 +28,21 @@ impl From<Offset> for Cursor {
 /// higher start offset than the previous life.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lives {
-    begun: Vec<Life>,
+    begun: Vec<Begun>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Life {
-    number: u64,
+struct Begun {
+    number: Life,
     /// The offset of the first record in this life.
     start: Offset,
 }
 
 impl Lives {
     /// Begins a life at `start`. `number` must exceed all earlier numbers. A stream's first life always starts at 0.
-    pub(crate) fn begin(&mut self, number: u64, start: Offset) {
+    pub(crate) fn begin(&mut self, number: Life, start: Offset) {
         self.begun.retain(|life| life.start < start);
-        self.begun.push(Life { number, start });
+        self.begun.push(Begun { number, start });
         if self.begun.len() > LIVES_MAX {
             self.begun.remove(0);
         }
@@ -47,8 +50,8 @@ impl Lives {
         self.begun.shrink_to_fit();
     }
 
-    pub(crate) fn latest(&self) -> u64 {
-        self.begun.last().map_or(0, |life| life.number)
+    pub(crate) fn latest(&self) -> Life {
+        self.begun.last().map_or(Life::ANY, |life| life.number)
     }
 
     /// Returns the cursor of a reader that has all records below this offset.
@@ -57,13 +60,15 @@ impl Lives {
         let life = self
             .begun
             .get(later.saturating_sub(1))
-            .map_or(0, |it| it.number);
+            .map_or(Life::ANY, |it| it.number);
         Cursor { life, offset }
     }
 
     /// Returns whether a cursor is still valid: no offset below it has been reused since its reader saw that offset.
     pub(crate) fn has(&self, cursor: Cursor) -> bool {
-        cursor.life == 0 || cursor.offset == Offset(0) || cursor == self.cursor(cursor.offset)
+        cursor.life == Life::ANY
+            || cursor.offset == Offset(0)
+            || cursor == self.cursor(cursor.offset)
     }
 }
 
@@ -74,21 +79,21 @@ mod tests {
     #[test]
     fn a_cut_refuses_the_cursors_above_it_only() {
         let mut lives = Lives::default();
-        lives.begin(7, Offset(0));
+        lives.begin(Life(7), Offset(0));
         let cursors = [2, 3, 4].map(|offset| lives.cursor(Offset(offset)));
-        lives.begin(9, Offset(3));
+        lives.begin(Life(9), Offset(3));
         assert_eq!(cursors.map(|it| lives.has(it)), [true, true, false]);
-        assert_eq!(lives.cursor(Offset(4)).life, 9);
+        assert_eq!(lives.cursor(Offset(4)).life, Life(9));
         assert!(lives.has(Offset(4).into()));
     }
 
     #[test]
     fn a_refused_cursor_stays_refused_when_old_lives_are_dropped() {
         let mut lives = Lives::default();
-        lives.begin(7, Offset(0));
+        lives.begin(Life(7), Offset(0));
         let (cut, mut cursors) = (lives.cursor(Offset(2)), Vec::new());
         for n in 1..=1500 {
-            lives.begin(100 + n, Offset(n));
+            lives.begin(Life(100 + n), Offset(n));
             cursors.push(lives.cursor(Offset(n + 1)));
             assert!(!lives.has(cut));
         }

@@ -14,11 +14,12 @@ use std::{
 };
 
 use proglog::{Frames, GapCause, Offset, Options};
+use proglog_engine::numbers::StreamId;
 use serde::Serialize;
 
 use self::{
     changes::{Changes, Due},
-    mark::Mark,
+    mark::UnfinishedMark,
 };
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
@@ -67,10 +68,10 @@ pub struct Mirror {
     to: Home,
     options: Options,
     /// The open logs, keyed by stream name and id. The key `None` is the top-level log, which is not a stream.
-    pairs: BTreeMap<Option<(String, u64)>, Pair>,
+    pairs: BTreeMap<Option<(String, StreamId)>, Pair>,
     /// The ids of mirrored streams that were removed from the source, keyed by name. If a new stream reuses one of
     /// these names, its copy replaces the old copy.
-    removed: BTreeMap<String, u64>,
+    removed: BTreeMap<String, StreamId>,
     progress: Mirrored,
     /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
     changes: Option<Changes>,
@@ -79,7 +80,7 @@ pub struct Mirror {
     /// Whether the mirror has caught up at least once.
     has_caught_up: bool,
     /// The erased streams by their ids, each with its configuration until its copy is erased too.
-    erased: BTreeMap<u64, Option<Config>>,
+    erased: BTreeMap<StreamId, Option<Config>>,
     /// The error of each stream whose files cannot be used, keyed by the display name of its home.
     skipped: BTreeMap<String, Error>,
     /// For the skipped streams with damaged records: when their directory was last modified, as by a repair.
@@ -109,7 +110,7 @@ struct Pair {
     /// The display name of `from`, which identifies it in change notifications.
     name: String,
     /// The id of the stream, or `None` for the top-level log.
-    id: Option<u64>,
+    id: Option<StreamId>,
     from: Home,
     to: Home,
     source: Box<dyn Engine>,
@@ -181,12 +182,12 @@ impl Mirror {
     /// Runs one round of copying. If the round completes, removes the copy's "unfinished" marker.
     fn with_mark(
         &mut self,
-        round: impl FnOnce(&mut Self, &mut Mark) -> Result<ControlFlow<()>>,
+        round: impl FnOnce(&mut Self, &mut UnfinishedMark) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         self.to.backend.check_may_mirror()?;
         let mut mark = match self.is_marked.take() {
-            Some(is_set) => Mark::known(&self.to, is_set),
-            None => (self.from.check_finished()).and_then(|()| Mark::read(&self.to))?,
+            Some(is_set) => UnfinishedMark::known(&self.to, is_set),
+            None => (self.from.check_finished()).and_then(|()| UnfinishedMark::read(&self.to))?,
         };
         let flow = round(self, &mut mark)?;
         if flow.is_continue() {
@@ -199,7 +200,7 @@ impl Mirror {
 
     fn copy_acknowledged(
         &mut self,
-        mark: &mut Mark,
+        mark: &mut UnfinishedMark,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         let Some(backlog) = self.backlog()? else {
@@ -262,7 +263,11 @@ impl Mirror {
     }
 
     /// Copies all logs, except for records that are still only in a server's journal.
-    fn copy_all(&mut self, mark: &mut Mark, go_on: &mut GoOn<'_>) -> Result<ControlFlow<()>> {
+    fn copy_all(
+        &mut self,
+        mark: &mut UnfinishedMark,
+        go_on: &mut GoOn<'_>,
+    ) -> Result<ControlFlow<()>> {
         self.find_logs(None, mark)?;
         if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
             mark.set()?;
@@ -280,7 +285,7 @@ impl Mirror {
     fn copy(
         &mut self,
         due: Option<&Due>,
-        mark: &mut Mark,
+        mark: &mut UnfinishedMark,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         for due in self.erased.values_mut() {
@@ -308,7 +313,7 @@ impl Mirror {
         }
         for (pair, files) in polled {
             let progress = &mut self.progress;
-            let fill = |pair: &mut Pair, mark: Option<&mut Mark>| {
+            let fill = |pair: &mut Pair, mark: Option<&mut UnfinishedMark>| {
                 pair.catch_up(files, mark, progress, go_on)
             };
             let copied = match (pair.id, &pair.target) {
@@ -345,7 +350,7 @@ impl Mirror {
     }
 
     /// Opens new logs and closes removed ones. Considers the logs in `due`, or all logs if that is `None`.
-    fn find_logs(&mut self, due: Option<&Due>, mark: &mut Mark) -> Result<()> {
+    fn find_logs(&mut self, due: Option<&Due>, mark: &mut UnfinishedMark) -> Result<()> {
         let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
         let mut homes = match due {
             Some(due) => changes::reconfigured_streams(due, &self.from),
@@ -421,12 +426,12 @@ fn modified(home: &Home) -> Option<SystemTime> {
 }
 
 /// Returns the id of the stream that is in a home now.
-fn stored_id(home: &Home) -> Result<Option<u64>> {
+fn stored_id(home: &Home) -> Result<Option<StreamId>> {
     Ok(Config::read(home)?.map(|it| it.id))
 }
 
 /// Turns an error into `None` if the stream with this id was removed meanwhile.
-fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<u64>) -> Result<Option<T>> {
+fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<StreamId>) -> Result<Option<T>> {
     let is_removed = || stored_id(home).is_ok_and(|it| it != id);
     match result {
         Err(error) if id.is_some() && error.kind() != ErrorKind::Unavailable && is_removed() => {
@@ -440,9 +445,9 @@ impl Pair {
     fn open(
         from: Home,
         to: Home,
-        id: Option<u64>,
+        id: Option<StreamId>,
         options: &Options,
-        mark: &mut Mark,
+        mark: &mut UnfinishedMark,
     ) -> Result<Self> {
         let source = from.open(Mode::Read, Options::new())?;
         let mut pair = Self {
@@ -518,7 +523,7 @@ impl Pair {
     fn catch_up(
         &mut self,
         files: ChangedFiles,
-        mark: Option<&mut Mark>,
+        mark: Option<&mut UnfinishedMark>,
         progress: &mut Mirrored,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
@@ -566,13 +571,13 @@ impl Pair {
     }
 
     /// If a summary has replaced records that were not copied yet, empties the copy and skips past them.
-    fn pass_summarized(&mut self, mark: Option<&mut Mark>) -> Result<()> {
+    fn pass_summarized(&mut self, mark: Option<&mut UnfinishedMark>) -> Result<()> {
         let lowest = self.source.lowest_offset()?;
         if let Some(target) = &self.target
             && target.next_offset()? < lowest
             && summary::describe(&self.from)?.is_some()
         {
-            mark.map_or(Ok(()), Mark::set)?;
+            mark.map_or(Ok(()), UnfinishedMark::set)?;
             self.to.backend.remove(summary::FILE)?;
             self.summary = None;
             target.skip_to_because(lowest, GapCause::Skipped)?;
@@ -612,7 +617,7 @@ impl Pair {
     /// Creates a stream's copy atomically: `fill` writes to a hidden home, which becomes visible when complete.
     fn create_whole(
         &mut self,
-        id: u64,
+        id: StreamId,
         fill: impl FnOnce(&mut Self) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         self.config_of(id)?;
@@ -648,7 +653,7 @@ impl Pair {
     }
 
     /// Returns the original's configuration. Fails unless it is still the stream with this id.
-    fn config_of(&self, id: u64) -> Result<Config> {
+    fn config_of(&self, id: StreamId) -> Result<Config> {
         Config::read(&self.from)?
             .filter(|it| it.id == id)
             .ok_or_else(|| {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Offset, Record};
+use proglog_engine::numbers::FilesVersion;
 use serde::{Deserialize, Serialize};
 
 pub use crate::state::MARK_HEADER;
@@ -251,7 +252,7 @@ pub(crate) fn note_cut(home: &Home, end: Offset) -> Result<()> {
 }
 
 /// Like [`note_cut`], but conditional on the metadata `version`. Returns whether `positions.json` was changed.
-pub(crate) fn note_cut_if(home: &Home, end: Offset, version: u64) -> Result<bool> {
+pub(crate) fn note_cut_if(home: &Home, end: Offset, version: FilesVersion) -> Result<bool> {
     const BEYOND: Offset = Offset(u64::MAX);
     let Some(mut stored) = read(home)? else {
         return Ok(false);

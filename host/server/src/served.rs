@@ -42,7 +42,7 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::joined::Edition;
+use proglog_engine::{joined::Edition, numbers::Revision};
 use tokio::{
     sync::{Semaphore, watch},
     time::Instant,
@@ -152,7 +152,7 @@ pub(crate) struct Bounds {
     pub(crate) lives: Arc<Lives>,
     /// Changes when the summary changes or records are removed, but not when `lowest` merely rises. A stream's revision
     /// survives restarts.
-    pub(crate) revision: u64,
+    pub(crate) revision: Revision,
     pub(crate) summary: Option<Arc<Summary>>,
     pub(crate) may_have_gaps: bool,
     pub(crate) redacted: Redacted,
@@ -235,7 +235,7 @@ impl ServedLog {
             reading: None,
         };
         let (mut view, is_shared) = (View::default(), writer.open.is_some());
-        view.bounds.revision = random();
+        view.bounds.revision = Revision(random());
         view.bounds.next = resting.settled_end.unwrap_or_default();
         view.open.clone_from(&writer.open);
         let calls_max = if is_shared {

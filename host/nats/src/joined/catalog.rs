@@ -11,6 +11,7 @@ use std::{
 use proglog_engine::{
     catalog::{ABANDONED_AFTER, Catalog, Entry, Keys, Totals},
     joined::is_lost_race,
+    numbers::{FilesVersion, Life},
 };
 
 use super::{Joined, Role};
@@ -159,8 +160,8 @@ impl Catalog for Joined {
         Ok(found.into_iter().map(|it| self.entry(it)).collect())
     }
 
-    fn removed_life(&self, _: &str) -> Result<u64> {
-        Ok(self.files().removed_life()?.0)
+    fn removed_life(&self, _: &str) -> Result<Life> {
+        Ok(Life(self.files().removed_life()?.0))
     }
 
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
@@ -233,8 +234,10 @@ impl Catalog for Joined {
 /// Erases a placeholder and its log, unless its lease was renewed.
 fn erase_abandoned(entry: &Entry) -> Result<()> {
     if let Some(home) = entry.home.joined()
-        && let version @ 1.. = home.version()?
-        && home.changed_after(CONFIG_FILE, entry.ticket)?.is_none()
+        && let version @ FilesVersion(1..) = home.version()?
+        && home
+            .changed_after(CONFIG_FILE, FilesVersion(entry.ticket))?
+            .is_none()
     {
         home.erase_if(version)?;
     }

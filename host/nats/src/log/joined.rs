@@ -6,7 +6,10 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::joined::{Edition, JoinedLog, Mark, Tip};
+use proglog_engine::{
+    joined::{Edition, JoinedLog, Mark, Tip},
+    numbers::{LogId, LogVersion, Reloads},
+};
 
 use super::NatsLog;
 use crate::{
@@ -75,8 +78,8 @@ impl NatsLog {
 }
 
 impl JoinedLog for NatsLog {
-    fn identity(&self) -> u64 {
-        self.reader.stream.number()
+    fn identity(&self) -> LogId {
+        LogId(self.reader.stream.number())
     }
 
     fn look(&self) -> Result<Tip> {
@@ -88,10 +91,10 @@ impl JoinedLog for NatsLog {
         Ok(Tip {
             lowest: bounds.first.first,
             next: bounds.last.next,
-            version: bounds.sequence,
+            version: LogVersion(bounds.sequence),
             idle: changed.map_or(Duration::ZERO, |it| now.saturating_sub(it)),
             now_ms: u64::try_from(now.as_millis()).unwrap_or(0),
-            reloads: bounds.last.reloads,
+            reloads: Reloads(bounds.last.reloads),
             has_ended: bounds.last.is_end,
             edition: Edition::default(),
         })
@@ -124,8 +127,8 @@ impl JoinedLog for NatsLog {
         }
     }
 
-    fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {
-        self.with_writer(|writer| writer.mark(mark, version))
+    fn mark(&self, mark: Mark, version: Option<LogVersion>) -> Result<()> {
+        self.with_writer(|writer| writer.mark(mark, version.map(|it| it.0)))
     }
 
     fn erase(&self) -> Result<()> {

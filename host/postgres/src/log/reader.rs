@@ -8,6 +8,7 @@ use proglog_engine::{
     blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, find_producers, frames_from, records},
     joined::{Tip, lost_race},
     lock,
+    numbers::{LogVersion, Reloads},
     scan::READ_BYTES,
 };
 
@@ -115,10 +116,10 @@ pub(super) fn tip(&Found { head, now_ms, .. }: &Found) -> Tip {
     Tip {
         lowest: head.lowest,
         next: head.next,
-        version: head.version,
+        version: LogVersion(head.version),
         idle: Duration::from_millis(now_ms.saturating_sub(head.used_ms)),
         now_ms,
-        reloads: (head.stamp() & 0xffff) as u16,
+        reloads: Reloads((head.stamp() & 0xffff) as u16),
         edition: head.edition(),
         has_ended: head.has_ended,
     }

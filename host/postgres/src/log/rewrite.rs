@@ -14,6 +14,7 @@ use proglog_engine::{
     catalog::Keys,
     home::{CONFIG_FILE, HomeBackend, JoinedHome, SUMMARY_FILE},
     joined::{Edition, Precondition, Rewritable, lost_race},
+    numbers::{FilesVersion, LogId},
     random,
     scan::READ_BYTES,
 };
@@ -69,7 +70,7 @@ impl PostgresLog {
             .home
             .read(CONFIG_FILE)?
             .and_then(|it| Keys::of(&it).binding);
-        if binding.is_some_and(|it| it != head.edition().binding(self.id)) {
+        if binding.is_some() && binding != head.edition().binding(LogId(self.id)) {
             let message = format!(
                 "{} was cut, or its database was restarted or restored; run the command again, or read the stream through a server first",
                 self.home
@@ -166,11 +167,14 @@ impl PostgresLog {
         const SQL: &str = "SELECT version FROM proglog.files WHERE log = $1 AND name = $2";
         let (began, mut removed) = (Instant::now(), None);
         while removed.is_none() && began.elapsed() < self.home.database.pool.options.timeout {
-            let summary = self.home.changed_after(SUMMARY_FILE, 0)?;
+            let summary = self.home.changed_after(SUMMARY_FILE, FilesVersion(0))?;
             precondition()?;
             self.rewrite(known, |transaction, head| {
                 let row = transaction.query(SQL, &[&head.id, &SUMMARY_FILE])?.pop();
-                let is_unchanged = row.map(|it| it.get("version")).transpose()? == summary;
+                let is_unchanged = row
+                    .map(|it| it.get("version").map(FilesVersion))
+                    .transpose()?
+                    == summary;
                 let remove = || block_rows::remove(transaction, head.id, offsets.clone(), &cause);
                 removed = is_unchanged.then(remove).transpose()?;
                 let Removed {
@@ -286,7 +290,7 @@ impl Rewritable for PostgresLog {
         Ok(compacted.in_one_segment(known.lowest, known.bytes, is_damaged.get()))
     }
 
-    fn remove_file_if(&self, file: &str, version: u64) -> Result<()> {
+    fn remove_file_if(&self, file: &str, FilesVersion(version): FilesVersion) -> Result<()> {
         self.home.replace(file, None, Some(version))
     }
 }

@@ -8,7 +8,9 @@ use proglog_engine::{
     blocks::{may_repeat, records},
     home::closed_stream,
     joined::{JoinedLog, Mark, Rewritable, Tip, is_lost_race, lost_race},
-    lock, random,
+    lock,
+    numbers::{History, LogId, LogVersion},
+    random,
     wire::CLOSED_HEADER,
 };
 
@@ -54,7 +56,7 @@ pub(super) struct Writer {
     /// Whether the last mark named a version.
     is_mark_conditional: bool,
     /// The last `Edition::history` for which [`PostgresLog::check_life`] passed. Only used outside a server.
-    checked_history: Option<u64>,
+    checked_history: Option<History>,
     /// The log's end when it was opened.
     opened_at: Offset,
 }
@@ -287,8 +289,8 @@ impl PostgresLog {
 }
 
 impl JoinedLog for PostgresLog {
-    fn identity(&self) -> u64 {
-        self.id
+    fn identity(&self) -> LogId {
+        LogId(self.id)
     }
 
     fn look(&self) -> Result<Tip> {
@@ -351,11 +353,11 @@ impl JoinedLog for PostgresLog {
     /// Does nothing, because storing a change already releases the writer's reservation.
     fn end_turn(&self) {}
 
-    fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {
+    fn mark(&self, mark: Mark, version: Option<LogVersion>) -> Result<()> {
         self.with_writer(|writer| {
             writer.flush(self)?;
             writer.is_mark_conditional = version.is_some();
-            match version.is_none_or(|it| it == writer.base.version) {
+            match version.is_none_or(|it| it == LogVersion(writer.base.version)) {
                 true => writer.store(self, Some(mark)),
                 false => Err(lost_race()),
             }

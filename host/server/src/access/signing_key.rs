@@ -1,6 +1,9 @@
 //! The server's secret key, which signs short-lived tokens. The key is created when the first token is issued.
 
-use proglog_engine::joined::lost_race;
+use proglog_engine::{
+    joined::lost_race,
+    numbers::{Era, FilesVersion},
+};
 use ring::{
     hmac,
     rand::{SecureRandom, SystemRandom},
@@ -21,7 +24,7 @@ pub(super) struct SigningKey(Option<MetadataFile<KnownKey>>);
 #[derive(Clone, Default)]
 struct KnownKey {
     /// The storage's era when the file was read. In a new era, the file may be lost.
-    era: Option<u64>,
+    era: Option<Era>,
     /// `None` if the file is missing or damaged.
     file: Option<KeyFile>,
 }
@@ -84,7 +87,7 @@ impl Content for KnownKey {
         known.check_era(home).map(|()| known)
     }
 
-    fn store(&self, home: &Home, version: u64) -> Result<()> {
+    fn store(&self, home: &Home, version: FilesVersion) -> Result<()> {
         let content = home.seal(FILE, &self.file)?;
         match home.backend.path() {
             Some(_) => home.backend.write_secret(FILE, &content)?,

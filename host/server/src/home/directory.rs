@@ -12,6 +12,7 @@ use std::{
 use proglog::{JournalOwner, Options};
 use proglog_engine::{
     home::{DiskSpace, STREAMS},
+    numbers::StreamId,
     outage::OutageReporter,
 };
 
@@ -81,7 +82,7 @@ impl Directory {
         Arc::new(Self { disk, path, server })
     }
 
-    fn sibling(&self, prefix: &str, id: u64) -> PathBuf {
+    fn sibling(&self, prefix: &str, id: StreamId) -> PathBuf {
         self.path.with_file_name(format!("{prefix}{id:016x}"))
     }
 
@@ -296,7 +297,7 @@ impl HomeBackend for Directory {
         Ok(name.starts_with(UNFINISHED) || name.starts_with(REMOVED))
     }
 
-    fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
+    fn begin(&self, id: StreamId) -> Result<Arc<dyn HomeBackend>> {
         match self.server.has_streams.load(SeqCst) {
             true => self.check_in_charge()?,
             false => self.create_directory(&self.server.path.join(STREAMS))?,
@@ -305,12 +306,12 @@ impl HomeBackend for Directory {
         Ok(self.at(self.sibling(UNFINISHED, id)))
     }
 
-    fn finish(&self, id: u64) -> Result<()> {
+    fn finish(&self, id: StreamId) -> Result<()> {
         let renamed = self.rename_once(&self.sibling(UNFINISHED, id), &self.path);
         renamed.map_err(|error| failed("create", &self.path, &error))
     }
 
-    fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+    fn discard(&self, id: StreamId) -> Result<Option<Arc<dyn HomeBackend>>> {
         let removed = self.sibling(REMOVED, id);
         self.check_in_charge()?;
         let renamed = self.rename_once(&self.path, &removed);
@@ -351,13 +352,13 @@ mod tests {
             let server = Home::directory(kind, &path);
             let stream = Home::of(server.backend.stream("a"));
             server.open(Mode::Write, Options::new()).unwrap();
-            let unfinished = stream.backend.begin(1).unwrap();
+            let unfinished = stream.backend.begin(StreamId(1)).unwrap();
             stream.open(Mode::Write, Options::new()).unwrap();
             std::fs::rename(&path, root.path().join("moved")).unwrap();
 
             let (disk, part) = (FileSystem(kind), path.join("streams/.journal/1"));
             let report = Box::new(|_: &str| ());
-            assert!(stream.backend.begin(2).is_err());
+            assert!(stream.backend.begin(StreamId(2)).is_err());
             assert!(stream.open(Mode::Write, Options::new()).is_err());
             assert!(stream.backend.snapshot_to(&*unfinished).unwrap().is_err());
             assert!(server.backend.set_aside(1).is_err());
@@ -374,9 +375,9 @@ mod tests {
         let server = Home::directory(EngineKind::Native, &path);
         server.backend.take_over().unwrap();
         assert!(!path.exists());
-        server.backend.stream("a").begin(1).unwrap();
+        server.backend.stream("a").begin(StreamId(1)).unwrap();
         std::fs::rename(&path, root.path().join("moved")).unwrap();
-        assert!(server.backend.stream("b").begin(2).is_err());
+        assert!(server.backend.stream("b").begin(StreamId(2)).is_err());
         assert!(!path.exists());
     }
 }

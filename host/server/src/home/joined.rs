@@ -5,7 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog_engine::{home::JoinedHome, joined::is_lost_race};
+use proglog_engine::{
+    home::JoinedHome,
+    joined::is_lost_race,
+    numbers::{Era, FilesVersion, StreamId},
+};
 use serde::Serialize;
 
 use super::Home;
@@ -36,23 +40,24 @@ impl Home {
     }
 
     /// Returns the storage's [era](JoinedHome::era). A single server has none.
-    pub(crate) fn era(&self) -> Option<u64> {
+    pub(crate) fn era(&self) -> Option<Era> {
         self.joined().map(JoinedHome::era)
     }
 
     /// Binds this home to the stream `id`, as opposed to a later stream of the same name: see [`JoinedHome::pinned`].
-    pub(crate) fn pinned(self, id: u64) -> Self {
+    pub(crate) fn pinned(self, id: StreamId) -> Self {
         let pinned = self.joined().map(|it| Self::of(it.pinned(id)));
         pinned.unwrap_or(self)
     }
 
     /// Returns the version of the metadata files. Call this before reading the data for a conditional write.
-    pub(crate) fn version(&self) -> Result<u64> {
-        self.joined().map_or(Ok(0), JoinedHome::version)
+    pub(crate) fn version(&self) -> Result<FilesVersion> {
+        self.joined()
+            .map_or(Ok(FilesVersion(0)), JoinedHome::version)
     }
 
     /// Replaces a metadata file durably. Returns a lost-race error if [`Home::version`] is no longer `version`.
-    pub(crate) fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+    pub(crate) fn write_if(&self, file: &str, content: &[u8], version: FilesVersion) -> Result<()> {
         match self.joined() {
             Some(joined) => joined.write_if(file, content, version),
             None => self.backend.write(file, content),
@@ -64,7 +69,7 @@ impl Home {
         &self,
         file: &str,
         content: &impl Serialize,
-        version: u64,
+        version: FilesVersion,
     ) -> Result<u64> {
         let sealed = self.seal(file, content)?;
         self.write_if(file, &sealed, version)?;

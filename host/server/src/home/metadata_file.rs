@@ -8,6 +8,8 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::SeqCst},
 };
 
+use proglog_engine::numbers::FilesVersion;
+
 use super::{Home, until_won};
 use crate::{Result, lock};
 
@@ -16,7 +18,7 @@ pub(crate) trait Content: Clone {
     /// Reads the file. `known` is the copy in memory.
     fn load(home: &Home, known: &Self) -> Result<Self>;
     /// Writes the file like [`Home::write_if`].
-    fn store(&self, home: &Home, version: u64) -> Result<()>;
+    fn store(&self, home: &Home, version: FilesVersion) -> Result<()>;
     /// Copies the parts of the file that a joined server keeps in memory. By default it keeps none.
     fn adopt(&mut self, _stored: Self) {}
 }

@@ -13,6 +13,7 @@ mod list;
 mod notice;
 mod read;
 mod request;
+pub(super) mod summaries;
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Exchanges the positions of followed files with `proglog append --follow`.
 
 use axum::response::Response;
-use proglog_engine::wire::without_bom;
+use proglog_engine::{numbers::FilesVersion, wire::without_bom};
 
 use super::{call::Call, json};
 use crate::{Home, Outcome, ServerError, home::until_won, positions, served::ServedLog};
@@ -30,7 +30,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Block cuts and other position exchanges, but not appends.
         let _alone = log.pause_maintenance();
-        let version = log.home().map_or(Ok(0), Home::version)?;
+        let version = log.home().map_or(Ok(FilesVersion(0)), Home::version)?;
         // Refresh the log after reading the version, so that its end is at least as new as `positions.json`.
         log.confirm_now(false)?;
         let (response, changed) = log.inspect(|engine, _| {

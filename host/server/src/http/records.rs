@@ -99,7 +99,7 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
 async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response> {
     let waits = !read.wait.is_zero();
     let (log, stream) = call.log()?;
-    let id = stream.map(|it| (LOG_ID, HeaderValue::from(it.config.id)));
+    let id = stream.map(|it| (LOG_ID, HeaderValue::from(it.config.id.0)));
     if waits {
         tenant::follow(1)?;
         call.forget_headers();

@@ -10,17 +10,18 @@ use axum::{
 };
 use percent_encoding::percent_decode_str;
 
-#[cfg(feature = "grpc")]
-use super::grpc;
 use super::{
     access, admission, book,
     call::{Answer, Call, Params},
-    durable, health,
+    durable::{self, summaries},
+    health,
     joined::{self, Fresh},
-    json_response, openapi, page, positions, readers, records, removed, settings, ship, summaries,
-    tokens,
+    json_response, openapi, page, positions, readers, records, removed, settings, ship, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
+
+#[cfg(feature = "grpc")]
+use super::grpc;
 
 pub(super) struct Route {
     method: Method,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use proglog::{Backend, Log, MemoryBackend, Options};
-use proglog_engine::home::STREAMS;
+use proglog_engine::{home::STREAMS, numbers::StreamId};
 
 use super::{ChangedFiles, GoOn, Mirrored, Pair, unless_removed};
 use crate::{
@@ -31,7 +31,7 @@ const CREATED_PER_REPORT: usize = 16;
 const CREATED_BYTES_MAX: u64 = 1 << 20;
 
 /// A stream that the copy lacks: its id, its pair, and the metadata files that are still to be written.
-pub(super) type NewStream<'a> = (u64, &'a mut Pair, &'a mut ChangedFiles);
+pub(super) type NewStream<'a> = (StreamId, &'a mut Pair, &'a mut ChangedFiles);
 
 /// Copies the small streams in bulk, if the destination supports that. The caller must copy the remaining streams,
 /// including any whose hidden directory could not be written.
@@ -93,7 +93,7 @@ pub(super) fn create_small(
                 break;
             }
             // These files may not be durable, so use a name that `Pair::create_whole` will never resume from.
-            let hidden = all.join(format!("{UNFINISHED}{:016x}", !stream.0));
+            let hidden = all.join(format!("{UNFINISHED}{:016x}", !stream.0.0));
             match write(disk, &hidden, stream) {
                 Ok(Some(records)) => written.push((stream, hidden, records)),
                 _ => drop(disk.remove_directory(&hidden)),

@@ -7,13 +7,13 @@ use crate::{Home, Result};
 /// The content of the marker file.
 const WRITER: &str = "mirror\n";
 
-pub(super) struct Mark {
+pub(super) struct UnfinishedMark {
     copy: Home,
     is_set: bool,
     _admission: Option<CopyOwner>,
 }
 
-impl Mark {
+impl UnfinishedMark {
     /// Reads the marker file. Fails if it exists and was not written by a mirror.
     pub(super) fn read(copy: &Home) -> Result<Self> {
         let mark = copy.mark()?;
@@ -23,7 +23,7 @@ impl Mark {
         Ok(Self::known(copy, mark.is_some()))
     }
 
-    /// Creates a `Mark` from a cached `is_set`, without reading the marker file.
+    /// Creates a `UnfinishedMark` from a cached `is_set`, without reading the marker file.
     pub(super) fn known(copy: &Home, is_set: bool) -> Self {
         Self {
             copy: copy.clone(),

@@ -15,6 +15,7 @@ use std::{
 use proglog_engine::{
     home::Watching,
     joined::{Edition, JoinedLog, Mark, Tip, lost_race},
+    numbers::LogVersion,
 };
 use tokio::{
     runtime::Handle,
@@ -204,12 +205,12 @@ impl ServedLog {
                 self.mark_deleted();
             } else if is_deleted {
                 return Err(ServerError::NoSuchStream);
-            } else if with_metadata || !is_current || joined.reloads.load(SeqCst) != tip.reloads {
+            } else if with_metadata || !is_current || joined.reloads.load(SeqCst) != tip.reloads.0 {
                 let writer = &mut *lock(&self.writer);
                 self.follow(writer)?;
                 // Another value makes the next request follow again.
                 let mismatch = u16::from(writer.policy.is_provisional());
-                joined.reloads.store(tip.reloads ^ mismatch, SeqCst);
+                joined.reloads.store(tip.reloads.0 ^ mismatch, SeqCst);
                 // The state was read again. If the stream was deleted meanwhile, its files may have been missing.
                 if is_rewritten && open.joined()?.look()?.has_ended {
                     return Err(ServerError::NoSuchStream);
@@ -323,7 +324,7 @@ impl ServedLog {
     }
 
     /// Stores a mark in the log. Fails as a lost race if `version` is given and is no longer current.
-    pub(crate) fn mark(&self, mark: Mark, version: Option<u64>) -> Outcome<()> {
+    pub(crate) fn mark(&self, mark: Mark, version: Option<LogVersion>) -> Outcome<()> {
         self.change_at(None, |log| log.mark(mark, version))
     }
 

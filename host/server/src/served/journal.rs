@@ -33,7 +33,7 @@ use std::{
 };
 
 use proglog::{Clock, Durability, JournalOwner, Offset, Options, Sequencer};
-use proglog_engine::home::STREAMS;
+use proglog_engine::{home::STREAMS, numbers::StreamId};
 use tokio::time::Instant;
 
 pub(super) use self::entry::Entries;
@@ -222,7 +222,7 @@ impl Journal {
         }))
     }
 
-    pub(crate) fn member(self: &Arc<Self>, id: u64, name: &str) -> Membership {
+    pub(crate) fn member(self: &Arc<Self>, id: StreamId, name: &str) -> Membership {
         Membership {
             journal: Arc::clone(self),
             number: self.members.fetch_add(1, SeqCst),

@@ -8,6 +8,7 @@ use std::{
 };
 
 use proglog::Offset;
+use proglog_engine::numbers::FilesVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{Cursor, ServedLog, rewritable};
@@ -45,7 +46,7 @@ impl Content for Positions {
         Ok(home.read_json(FILE)?.unwrap_or_default())
     }
 
-    fn store(&self, home: &Home, version: u64) -> Result<()> {
+    fn store(&self, home: &Home, version: FilesVersion) -> Result<()> {
         home.write_json_if(FILE, self, version).map(drop)
     }
 }
@@ -126,7 +127,7 @@ impl Readers {
     }
 
     /// Like [`Readers::move_back_to`], conditional on the metadata `version`. Returns whether any position changed.
-    pub(crate) fn move_back_if(home: &Home, end: Offset, version: u64) -> Result<bool> {
+    pub(crate) fn move_back_if(home: &Home, end: Offset, version: FilesVersion) -> Result<bool> {
         let mut positions = match home.read_json(FILE) {
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(false),
             read => read?.unwrap_or_default(),
@@ -156,7 +157,7 @@ impl Readers {
         &self,
         file: &str,
         content: &impl Serialize,
-        version: u64,
+        version: FilesVersion,
     ) -> Result<()> {
         let is_closed = lock(&self.is_closed);
         match self.file.as_ref().filter(|_| !*is_closed) {

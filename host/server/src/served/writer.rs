@@ -6,6 +6,7 @@ use std::{
 };
 
 use proglog::{Durability, Extension, LogEnd, Offset, ProducerLast};
+use proglog_engine::numbers::Revision;
 
 use super::{
     Change, Policy, ServedLog, edition_of,
@@ -195,7 +196,7 @@ impl ServedLog {
         });
         // The log at `/` stores no revision, so pick one. On failure, invalidate a stream's possibly stale view.
         if self.is_shared {
-            (self.view).send_modify(|view| view.bounds.revision = crate::random());
+            (self.view).send_modify(|view| view.bounds.revision = Revision(crate::random()));
         } else if followed.is_err() {
             self.unpublish(&mut writer);
         }
@@ -357,7 +358,7 @@ impl ServedLog {
             let has_changed = (lowest, next) != before || !view.is_current || is_cut;
             view.bounds.cuts += u64::from(is_cut);
             // For a stream, `describe` below overwrites this revision.
-            view.bounds.revision ^= view.bounds.edition.rewrite ^ edition.rewrite;
+            view.bounds.revision.0 ^= view.bounds.edition.rewrite.0 ^ edition.rewrite.0;
             view.bounds.edition = edition;
             (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
             writer.policy.describe(&mut view.bounds);

@@ -5,7 +5,10 @@ pub(super) mod trace;
 use std::{mem, sync::Mutex, time::Duration};
 
 use proglog::{AgeClock, Offset, Retention};
-use proglog_engine::catalog::LIFE_MAX;
+use proglog_engine::{
+    catalog::LIFE_MAX,
+    numbers::{Era, Life},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -35,12 +38,12 @@ pub(super) struct ServerClock {
 struct Readings {
     guard: AgeClock,
     stored: Option<Times>,
-    last_life: u64,
+    last_life: Life,
     /// Added to this run's first life number if the clock is behind the stored life numbers. Otherwise a server
     /// restored from a snapshot would reuse the numbers that were issued after the snapshot. See also [`KEPT_LEAP_MAX`].
     leap: u64,
     /// The storage era in which `leap` was chosen. Used only by joined servers.
-    era: u64,
+    era: Era,
 }
 
 /// The content of `clock.json`.
@@ -84,7 +87,7 @@ impl ServerClock {
             stored,
             last_life: trace.last_life(),
             leap: wall_ms % LEAP_MAX,
-            era: 0,
+            era: Era(0),
         });
         Self {
             wall,
@@ -158,7 +161,7 @@ impl ServerClock {
     }
 
     /// Returns a new life number that is higher than both `after` and every number returned so far.
-    pub(super) fn next_life(&self, after: u64) -> u64 {
+    pub(super) fn next_life(&self, after: Life) -> Life {
         let by_time = life_at(self.wall_ms());
         let readings = &mut *lock(&self.readings);
         let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
@@ -168,13 +171,13 @@ impl ServerClock {
             }
             by_time
         } else {
-            after + 1 + leap
+            Life(after.0 + 1 + leap)
         };
         readings.last_life
     }
 
     /// Handles a new storage era like a restart: the storage may have lost other servers' latest life numbers.
-    pub(super) fn note_era(&self, era: u64) {
+    pub(super) fn note_era(&self, era: Era) {
         let readings = &mut *lock(&self.readings);
         if mem::replace(&mut readings.era, era) != era {
             readings.leap = crate::random() % LEAP_MAX;
@@ -182,14 +185,14 @@ impl ServerClock {
     }
 
     /// Notes a life number from an earlier run of the server, so that new numbers are higher.
-    pub(super) fn note_life(&self, life: u64) {
+    pub(super) fn note_life(&self, life: Life) {
         let last = &mut lock(&self.readings).last_life;
         *last = life.max(*last);
     }
 }
 
-fn life_at(wall_ms: u64) -> u64 {
-    (wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_MAX)
+fn life_at(wall_ms: u64) -> Life {
+    Life(wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_MAX)
 }
 
 fn guard_from(trusted_ms: u64) -> AgeClock {
@@ -212,8 +215,8 @@ mod tests {
         for (is_joined, expected) in [(true, [0, 501, 502]), (false, [0, 201, 202])] {
             let mut clock = ServerClock::load(&home, proglog::Clock::custom(|| NOW_MS));
             (clock.is_joined, clock.readings.get_mut().unwrap().leap) = (is_joined, 5300);
-            let lives = [0, life_at(NOW_MS) + 200, 0].map(|after| clock.next_life(after));
-            assert_eq!(lives.map(|it| it - life_at(NOW_MS)), expected);
+            let lives = [0, life_at(NOW_MS).0 + 200, 0].map(|after| clock.next_life(Life(after)));
+            assert_eq!(lives.map(|it| it.0 - life_at(NOW_MS).0), expected);
         }
     }
 }

@@ -9,6 +9,8 @@ use std::{
     },
 };
 
+use proglog_engine::numbers::FilesVersion;
+
 use super::{
     Config,
     accounts::{UNMEASURED, Usage},
@@ -304,7 +306,7 @@ impl Content for Config {
         own.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{home} was deleted")))
     }
 
-    fn store(&self, home: &Home, version: u64) -> Result<()> {
+    fn store(&self, home: &Home, version: FilesVersion) -> Result<()> {
         home.write_json_if(CONFIG_FILE, self, version).map(drop)
     }
 

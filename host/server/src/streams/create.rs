@@ -12,6 +12,7 @@ use proglog::{
 };
 use proglog_engine::{
     joined::Edition,
+    numbers::Life,
     wire::{USER_HEADER, user_of},
 };
 
@@ -152,7 +153,7 @@ impl<'a> Draft<'a> {
         self.settings.accounts.reserve(&mut self.config, bytes)
     }
 
-    pub(super) fn begin_life(&mut self, life: u64) {
+    pub(super) fn begin_life(&mut self, life: Life) {
         let config = &mut self.config;
         if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
             fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));

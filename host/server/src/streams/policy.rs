@@ -12,6 +12,7 @@ use std::{
 };
 
 use proglog::{GapCause, NewRecord, Offset, Options, Retention};
+use proglog_engine::numbers::{Revision, Rewrite};
 
 use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
@@ -576,10 +577,10 @@ impl Policy for StreamPolicy {
         bounds.bytes = self.record_bytes();
         bounds.inherited_below = self.config.own_start();
         bounds.summary = self.summary.clone().filter(|it| it.offset <= Some(*next));
-        let number = self.checkpoint.revision.number ^ bounds.edition.rewrite;
-        let summary = bounds.summary.as_ref();
-        bounds.revision = self.config.id ^ number ^ summary.map_or(0, |it| it.id);
-        bounds.may_have_gaps = number != 0 || self.config.fork.is_some();
+        let (gaps, rewrite) = (self.checkpoint.revision.number, bounds.edition.rewrite);
+        let summary = bounds.summary.as_ref().map(|it| it.id);
+        bounds.revision = Revision::of(self.config.id, gaps, rewrite, summary);
+        bounds.may_have_gaps = gaps != 0 || rewrite != Rewrite(0) || self.config.fork.is_some();
         bounds.redacted.clone_from(&self.checkpoint.redacted);
         if !Arc::ptr_eq(&bounds.lives, &self.lives) {
             bounds.lives = Arc::clone(&self.lives);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use proglog::{AgeClock, Offset, Retention};
-use proglog_engine::joined::lost_race;
+use proglog_engine::{joined::lost_race, numbers::Cut};
 use tokio::time::Instant;
 
 use super::{
@@ -147,7 +147,7 @@ impl Policy for RootPolicy {
         // Keep an existing file current, so that later loads replay little. Skip an unreadable file: appends without a
         // producer do not need it, and other appends report the error.
         let has_file = matches!(home.backend.read_start(checkpoint::FILE, 0), Ok(Some(_)));
-        if self.is_needed || has_file || edition_of(engine).cut != 0 {
+        if self.is_needed || has_file || edition_of(engine).cut != Cut(0) {
             let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, &[])?;
             (self.settings.state_bytes_max).fetch_max(checkpoint.state_bytes(), Relaxed);
             self.seen = seen_at(engine, checkpoint.next)?;

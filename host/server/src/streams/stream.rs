@@ -12,7 +12,10 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::catalog::End;
+use proglog_engine::{
+    catalog::End,
+    numbers::{Life, Revision, StreamId},
+};
 
 use super::{
     Settings,
@@ -38,7 +41,7 @@ pub(crate) struct Details {
     pub(crate) bytes: u64,
     pub(crate) appended_ms: Option<u64>,
     /// The log's offset range and revision when these details were read.
-    pub(super) as_of: (Range<Offset>, u64),
+    pub(super) as_of: (Range<Offset>, Revision),
 }
 
 pub(crate) struct Stream {
@@ -302,7 +305,7 @@ impl Stream {
         self.is_marked_expired.load(SeqCst)
     }
 
-    pub(super) fn id_and_life(&self) -> (u64, u64) {
+    pub(super) fn id_and_life(&self) -> (StreamId, Life) {
         (self.config.id, self.file.get().lives.latest())
     }
 }

@@ -3,7 +3,10 @@
 use std::sync::{Arc, MutexGuard};
 
 use proglog::Offset;
-use proglog_engine::joined::lost_race;
+use proglog_engine::{
+    joined::lost_race,
+    numbers::{FilesVersion, Revision},
+};
 
 use super::{
     Stream,
@@ -22,7 +25,7 @@ pub(crate) struct Summarize {
     /// The summary is made of the records below this cursor.
     pub(crate) end: Cursor,
     /// The revision in which these records were read.
-    pub(crate) revision: Option<u64>,
+    pub(crate) revision: Option<Revision>,
     pub(crate) keeps_history: bool,
     /// Set if the backend's check did not accept the request. Returned if the request is otherwise valid.
     pub(crate) objection: Option<ServerError>,
@@ -63,7 +66,7 @@ impl Stream {
     }
 
     /// Loads any summary that another server has stored. Returns the metadata version read before loading.
-    fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
+    fn confirm_summary(&self, log: &ServedLog) -> Outcome<FilesVersion> {
         let version = self.file.home().version()?;
         log.confirm_now(true)?;
         Ok(version)

@@ -15,6 +15,7 @@ use std::{
 
 use axum::body::Bytes;
 use proglog::Offset;
+use proglog_engine::numbers::Life;
 use tokio::{sync::oneshot, time::sleep};
 
 use super::formats::{Events, for_cursor};
@@ -39,7 +40,7 @@ const SOCKETS_MAX: usize = 256;
 pub(in crate::http) struct Groups(Mutex<HashMap<GroupKey, Vec<IdleReader>>>);
 
 /// The log's memory address, `Cursor::life` and `Cursor::offset`. The group's task keeps the log allocated.
-type GroupKey = (usize, u64, Offset);
+type GroupKey = (usize, Life, Offset);
 
 /// The log and cursor at which a group of readers waits.
 #[derive(Clone)]

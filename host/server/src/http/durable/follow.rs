@@ -20,11 +20,10 @@ use axum::{body::Bytes, response::Response};
 use futures_util::{
     StreamExt,
     future::{OptionFuture, join_all},
-    stream,
-    stream::FuturesUnordered,
+    stream::{self, FuturesUnordered},
 };
 use proglog::Offset;
-use proglog_engine::wire::without_bom;
+use proglog_engine::{numbers::Life, wire::without_bom};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::{
@@ -39,13 +38,14 @@ use super::{
     formats::{Events, error_event},
     notice::{CHUNK_BYTES, Notice, Payload},
     request::parse_start,
+    summaries,
 };
 use crate::{
     ErrorKind, Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
     blocking,
     budget::memory_bytes,
-    http::{Server, call::Call, joined, socket::Lender, summaries},
+    http::{Server, call::Call, joined, socket::Lender},
     served::{Chunk, Cursor, InUse, Need, ServedLog, Start},
     streams, tenant,
 };
@@ -452,7 +452,7 @@ fn resume(streams: &mut [Followed], id: &str) -> Option<()> {
             part => {
                 let (life, offset) = part.split_once('-')?;
                 let [life, offset] = [life, offset].map(|it| u64::from_str_radix(it, 16).ok());
-                let (life, offset) = (life?, Offset(offset?));
+                let (life, offset) = (Life(life?), Offset(offset?));
                 stream.start = Some(Start::At(Cursor { life, offset }));
             }
         }

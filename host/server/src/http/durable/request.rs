@@ -3,7 +3,7 @@
 use axum::http::{HeaderMap, HeaderName, header};
 use percent_encoding::percent_decode_str;
 use proglog::Offset;
-use proglog_engine::wire::time_of;
+use proglog_engine::{numbers::Life, wire::time_of};
 
 use super::{
     CLOSED, COMPACT, EXPIRES_AT, FORK_OFFSET, FORK_SUB_OFFSET, FORKED_FROM, RETAIN_BYTES,
@@ -11,8 +11,7 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    http::headers::rare,
-    http::{call::STREAM_PATH, forwarded, query::whole_number},
+    http::{call::STREAM_PATH, forwarded, headers::rare, query::whole_number},
     served::{Cursor, Messages, Start},
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
@@ -32,6 +31,7 @@ pub(in crate::http) fn cursor_text(cursor: Cursor) -> String {
 /// Formats a cursor. Avoids `format!`, which is several times slower, because every response has a cursor.
 pub(super) fn cursor_bytes(Cursor { life, offset }: Cursor) -> [u8; 2 * DIGITS + 1] {
     let high = life
+        .0
         .saturating_mul(LIFE_FACTOR)
         .saturating_add(offset.0 / GROUP);
     let mut text = [b'0'; 2 * DIGITS + 1];
@@ -61,7 +61,7 @@ pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
         let (high, low) = (number(high)?, number(low)?);
         let offset = Offset((high % LIFE_FACTOR).checked_mul(GROUP)?.checked_add(low)?);
         Some(Cursor {
-            life: high / LIFE_FACTOR,
+            life: Life(high / LIFE_FACTOR),
             offset,
         })
     });
@@ -204,7 +204,7 @@ mod tests {
             assert_eq!(parse_cursor(text).ok(), Some(Offset(offset).into()));
         }
         let latest = Cursor {
-            life: 999_999_999_999,
+            life: super::Life(999_999_999_999),
             offset: Offset(u64::MAX),
         };
         assert_eq!(parse_cursor(&cursor_text(latest)).ok(), Some(latest));

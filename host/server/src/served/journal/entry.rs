@@ -9,6 +9,7 @@ use std::{
 };
 
 use proglog::{Header, NewRecord, Offset, Record};
+use proglog_engine::numbers::StreamId;
 
 use super::Membership;
 use crate::served::{Tail, tail::Piece};
@@ -29,7 +30,7 @@ pub(super) const RECORD_BYTES_MIN: usize = 32;
 /// Marks an entry that has a copy in the part's twin.
 static COPIED: LazyLock<[Header; 1]> = LazyLock::new(|| [Header::new("copied", "")]);
 
-pub(super) fn key(id: u64, name: &str) -> Box<str> {
+pub(super) fn key(id: StreamId, name: &str) -> Box<str> {
     format!("{id:016x}{name}").into()
 }
 
@@ -67,7 +68,7 @@ impl Entries {
     }
 
     pub(super) fn void(&mut self, name: &str) {
-        self.push(VOID, &key(0, name), &[], true);
+        self.push(VOID, &key(StreamId(0), name), &[], true);
     }
 
     pub(super) fn deletion(&mut self, log: &Membership) {
@@ -117,7 +118,7 @@ impl Entries {
 
 pub(super) struct Entry<'a> {
     kind: u8,
-    id: u64,
+    id: StreamId,
     name: Cow<'a, str>,
     value: Cow<'a, [u8]>,
     /// The entry's offset in its part. For a copy, that of the original.
@@ -131,7 +132,7 @@ pub(super) struct Entry<'a> {
 /// One log's entries in the journal, after a replay.
 #[derive(Default)]
 pub(crate) struct ReplayedLog {
-    pub(crate) id: u64,
+    pub(crate) id: StreamId,
     pub(crate) tail: Tail,
 }
 
@@ -147,7 +148,7 @@ impl<'a> Entry<'a> {
         let (id, name) = key.get(1..)?.split_at_checked(ID_DIGITS)?;
         Some(Self {
             kind: key.as_bytes()[0],
-            id: u64::from_str_radix(id, 16).ok()?,
+            id: StreamId(u64::from_str_radix(id, 16).ok()?),
             name: name.into(),
             value: record.value().into(),
             offset,
@@ -166,8 +167,8 @@ impl<'a> Entry<'a> {
     }
 
     /// Updates the ids of pending deletions, keyed by log name. Any later entry for a name ends its pending deletion.
-    pub(super) fn update_deleted(&self, deleted: &mut BTreeMap<String, u64>) {
-        if self.is_certain && (self.kind != VOID || self.id == 0) {
+    pub(super) fn update_deleted(&self, deleted: &mut BTreeMap<String, StreamId>) {
+        if self.is_certain && (self.kind != VOID || self.id == StreamId(0)) {
             deleted.remove(&*self.name);
         } else if self.is_certain {
             deleted.insert(self.name.to_string(), self.id);
@@ -181,7 +182,7 @@ impl<'a> Entry<'a> {
 
     /// Updates `names`, the set of logs whose directories a replay may have to write or remove.
     pub(super) fn update_names(&self, names: &mut BTreeSet<String>) {
-        if self.kind == VOID && self.id == 0 {
+        if self.kind == VOID && self.id == StreamId(0) {
             names.remove(&*self.name);
         } else if !names.contains(&*self.name) {
             names.insert(self.name.to_string());

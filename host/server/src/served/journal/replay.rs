@@ -7,6 +7,8 @@ use std::{
     sync::atomic::Ordering::SeqCst,
 };
 
+use proglog_engine::numbers::StreamId;
+
 use super::{
     Journal, REMOVED, ReplayedLog,
     entry::Entry,
@@ -33,7 +35,7 @@ pub(crate) struct ReplayedJournal {
     /// The tail of each log, by name. Pass each served log with such a tail to [`Journal::resume`].
     pub(crate) logs: HashMap<String, ReplayedLog>,
     /// The names and ids of the logs that [`Journal::delete`] has deleted. Remove their directories before resuming.
-    pub(crate) deleted: BTreeMap<String, u64>,
+    pub(crate) deleted: BTreeMap<String, StreamId>,
 }
 
 impl Journal {

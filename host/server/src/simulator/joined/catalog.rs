@@ -5,6 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use proglog_engine::{
     catalog::{ABANDONED_AFTER, Catalog, Changes, Entry, LogState, Recovery, Since, Totals},
     home::{CONFIG_FILE, HomeBackend},
+    numbers::{Life, LogId, LogVersion},
 };
 
 use super::{database::Database, home::MemoryHome};
@@ -20,8 +21,8 @@ impl MemoryHome {
                 ticket: row.check_ms.unwrap_or(0),
                 is_due: row.check_ms.is_some_and(|it| it <= database.now_ms),
                 log: Some(LogState {
-                    identity: row.id,
-                    version: row.version,
+                    identity: LogId(row.id),
+                    version: LogVersion(row.version),
                     idle: database.since(row.used_ms),
                     now_ms: database.now_ms,
                     is_empty: row.frames.is_empty(),
@@ -36,7 +37,7 @@ impl MemoryHome {
 /// Moves a stream's next check, unless its ticket has changed. Returns the new ticket.
 fn schedule(database: &mut Database, entry: &Entry, delay: Option<Duration>) -> Option<u64> {
     let now_ms = database.now_ms;
-    let row = database.log(entry.log?.identity).ok()?;
+    let row = database.log(entry.log?.identity.0).ok()?;
     if row.check_ms == Some(entry.ticket) {
         row.check_ms = delay.map(|it| now_ms + u64::try_from(it.as_millis()).unwrap());
     }
@@ -79,11 +80,13 @@ impl Catalog for MemoryHome {
         })
     }
 
-    fn removed_life(&self, name: &str) -> Result<u64> {
-        self.connection.query("life", |database| {
-            let root = database.rows.get("");
-            Ok(*root.and_then(|it| it.removed_lives.get(name)).unwrap_or(&0))
-        })
+    fn removed_life(&self, name: &str) -> Result<Life> {
+        self.connection
+            .query("life", |database| {
+                let root = database.rows.get("");
+                Ok(*root.and_then(|it| it.removed_lives.get(name)).unwrap_or(&0))
+            })
+            .map(Life)
     }
 
     fn erase_abandoned(&self) -> Result<()> {

@@ -29,7 +29,7 @@ impl Database {
                 row.id,
                 row.lowest.0,
                 if hides_appends { 0 } else { row.next().0 },
-                row.edition.rewrite,
+                row.edition.rewrite.0,
                 row.has_ended.into(),
                 version(CONFIG_FILE),
                 version(checkpoint::FILE),

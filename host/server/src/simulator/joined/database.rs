@@ -10,7 +10,7 @@ use std::{
 };
 
 use proglog::{Frame, Offset};
-use proglog_engine::{catalog::Keys, joined::Edition};
+use proglog_engine::{catalog::Keys, joined::Edition, numbers::Era};
 
 use crate::{Error, ErrorKind, Result, lock};
 
@@ -88,7 +88,7 @@ impl Row {
 
     /// Returns the condition for writing a file. It matches no other log and no other era.
     pub(super) fn files_condition(&self) -> u64 {
-        self.files_version ^ self.edition.era ^ self.id
+        self.files_version ^ self.edition.era.0 ^ self.id
     }
 }
 
@@ -111,7 +111,7 @@ impl Database {
             self.era = fastrand::u64(1..);
         }
         (self.rows, self.recovered_ms) = (rows, self.now_ms);
-        (self.rows.values_mut()).for_each(|it| it.edition.era = self.era);
+        (self.rows.values_mut()).for_each(|it| it.edition.era = Era(self.era));
     }
 
     /// Inserts an empty log, unless the name is taken. Returns whether it was inserted.
@@ -122,7 +122,7 @@ impl Database {
             is_pending: !name.is_empty(),
             ..Row::default()
         };
-        row.edition.era = self.era;
+        row.edition.era = Era(self.era);
         self.rows.entry(name.to_owned()).or_insert(row).id == id
     }
 
@@ -131,7 +131,7 @@ impl Database {
         if let Some((keys, root)) = keys.zip(self.rows.get_mut(""))
             && self.bug != Some(Bug::ForgetsLives)
         {
-            Arc::make_mut(&mut root.removed_lives).insert(keys.name.clone(), keys.life);
+            Arc::make_mut(&mut root.removed_lives).insert(keys.name.clone(), keys.life.0);
         }
     }
 

@@ -10,6 +10,7 @@ use proglog_engine::{
     catalog::{Catalog, Keys},
     home::{CONFIG_FILE, HomeBackend, JoinedHome},
     joined::lost_race,
+    numbers::{Era, FilesVersion, StreamId},
     outage::OutageReporter,
 };
 
@@ -114,7 +115,7 @@ impl MemoryHome {
                 Role::Leased { id, era } => {
                     let is_careless = lock(&self.connection.database).bug == Some(Bug::KeepsLease);
                     let is_leased =
-                        |it: &Row| it.id == id && (it.edition.era == era || is_careless);
+                        |it: &Row| it.id == id && (it.edition.era == Era(era) || is_careless);
                     self.replace_where(file, content, is_leased)
                 }
                 _ => {
@@ -213,18 +214,18 @@ impl HomeBackend for MemoryHome {
     }
 
     /// Erases another server's pending row at once: that server is dead, or stands still until this request ends.
-    fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
+    fn begin(&self, StreamId(id): StreamId) -> Result<Arc<dyn HomeBackend>> {
         let insert = || (self.connection).commit("insert", |it| Ok(it.insert(&self.name, id)));
         match insert()? || self.erase_where(|it| it.is_pending)? && insert()? {
             true => Ok(self.with(Role::Leased {
                 id,
-                era: self.era(),
+                era: self.era().0,
             })),
             false => Err(lost_race()),
         }
     }
 
-    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+    fn discard(&self, _: StreamId) -> Result<Option<Arc<dyn HomeBackend>>> {
         self.erase_where(|it| self.owns(it)).map(|_| None)
     }
 
@@ -243,29 +244,42 @@ impl JoinedHome for MemoryHome {
         Ok(())
     }
 
-    fn era(&self) -> u64 {
-        self.connection.era.load(SeqCst)
+    fn era(&self) -> Era {
+        Era(self.connection.era.load(SeqCst))
     }
 
-    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend> {
+    fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {
         self.with(Role::Pinned(id))
     }
 
-    fn version(&self) -> Result<u64> {
+    fn version(&self) -> Result<FilesVersion> {
         let version = self.find("version", Row::files_condition)?;
-        (version.or((self.role == Role::Named).then_some(0))).ok_or_else(missing)
+        (version.or((self.role == Role::Named).then_some(0)))
+            .ok_or_else(missing)
+            .map(FilesVersion)
     }
 
-    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>> {
+    fn changed_after(
+        &self,
+        file: &str,
+        FilesVersion(version): FilesVersion,
+    ) -> Result<Option<FilesVersion>> {
         let now = self.find("changed", |row| row.files.get(file).map(|it| it.version))?;
-        Ok(Some(now.flatten().unwrap_or(0)).filter(|it| *it != version))
+        Ok(Some(now.flatten().unwrap_or(0))
+            .filter(|it| *it != version)
+            .map(FilesVersion))
     }
 
-    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+    fn write_if(
+        &self,
+        file: &str,
+        content: &[u8],
+        FilesVersion(version): FilesVersion,
+    ) -> Result<()> {
         self.replace_if(file, Some(content), version)
     }
 
-    fn erase_if(&self, version: u64) -> Result<()> {
+    fn erase_if(&self, FilesVersion(version): FilesVersion) -> Result<()> {
         let is_erased = self.erase_where(|it| it.files_condition() == version)?;
         is_erased.then_some(()).ok_or_else(lost_race)
     }

@@ -20,6 +20,7 @@ use proglog_engine::{
     copy::joined,
     gap_error,
     joined::{Edition, JoinedLog, Mark, Precondition, Rewritable, Tip, lost_race},
+    numbers::{Cut, FilesVersion, LogId, LogVersion, Reloads, Rewrite},
 };
 
 use super::{database::Row, home::MemoryHome, writer::Writer};
@@ -135,7 +136,7 @@ impl Engine for MemoryLog {
             check_range(offset.next(), row.lowest..row.next())?;
             let count = row.index(offset.next());
             Arc::make_mut(&mut row.frames).truncate(count);
-            row.edition.cut = fastrand::u64(1..);
+            row.edition.cut = Cut(fastrand::u64(1..));
             begin_edition(row);
             Ok(())
         })
@@ -223,8 +224,8 @@ impl Engine for MemoryLog {
 }
 
 impl JoinedLog for MemoryLog {
-    fn identity(&self) -> u64 {
-        self.writer().head.id
+    fn identity(&self) -> LogId {
+        LogId(self.writer().head.id)
     }
 
     fn look(&self) -> Result<Tip> {
@@ -233,10 +234,10 @@ impl JoinedLog for MemoryLog {
         Ok(Tip {
             lowest: row.lowest,
             next: row.next(),
-            version: row.version,
+            version: LogVersion(row.version),
             idle: Duration::from_millis(now_ms - row.used_ms),
             now_ms,
-            reloads: row.reloads ^ (row.edition.era & 0xffff) as u16,
+            reloads: Reloads(row.reloads ^ (row.edition.era.0 & 0xffff) as u16),
             has_ended: row.has_ended,
             edition: row.edition,
         })
@@ -282,10 +283,10 @@ impl JoinedLog for MemoryLog {
     /// Does nothing, because no writer reserves a log here.
     fn end_turn(&self) {}
 
-    fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {
+    fn mark(&self, mark: Mark, version: Option<LogVersion>) -> Result<()> {
         let writer = &mut *self.writer();
         writer.flush()?;
-        match version.is_none_or(|it| it == writer.head.version) {
+        match version.is_none_or(|it| it == LogVersion(writer.head.version)) {
             true => writer.store(Some(mark)),
             false => Err(lost_race()),
         }
@@ -326,13 +327,13 @@ impl Rewritable for MemoryLog {
         unsupported()
     }
 
-    fn remove_file_if(&self, file: &str, version: u64) -> Result<()> {
+    fn remove_file_if(&self, file: &str, FilesVersion(version): FilesVersion) -> Result<()> {
         self.home.replace_if(file, None, version)
     }
 }
 
 fn begin_edition(row: &mut Row) {
-    row.edition.rewrite = fastrand::u64(1..);
+    row.edition.rewrite = Rewrite(fastrand::u64(1..));
     row.version += 1;
     row.reloads += 1;
     row.files_version += 1;

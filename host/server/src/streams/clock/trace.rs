@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 pub(in crate::streams) use proglog_engine::catalog::Removal as Cause;
+use proglog_engine::numbers::Life;
 use serde::{Deserialize, Serialize};
 
 /// How many removals are remembered by name.
@@ -14,9 +15,9 @@ const REMOVALS_MAX: usize = 1000;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(in crate::streams) struct Trace {
     /// An upper bound on the life numbers of removed streams that are not in `removals`.
-    forgotten_life: u64,
+    forgotten_life: Life,
     /// The recent removals as `(name hash, last life, cause)`, oldest first.
-    removals: VecDeque<(u64, u64, Cause)>,
+    removals: VecDeque<(u64, Life, Cause)>,
     #[serde(skip)]
     pub(in crate::streams) is_unstored: bool,
 }
@@ -26,21 +27,21 @@ pub(in crate::streams) struct Trace {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Absence {
     /// If the client knows a higher life number for this name, its stream was lost rather than removed.
-    pub(in crate::streams) removed_life: u64,
+    pub(in crate::streams) removed_life: Life,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::streams) removal: Option<Cause>,
 }
 
 impl Trace {
     /// Returns a trace in which any stream with a life number up to `forgotten_life` may have been removed.
-    pub(in crate::streams) fn after(forgotten_life: u64) -> Self {
+    pub(in crate::streams) fn after(forgotten_life: Life) -> Self {
         Self {
             forgotten_life,
             ..Self::default()
         }
     }
 
-    pub(in crate::streams) fn add(&mut self, name: &str, life: u64, cause: Cause) {
+    pub(in crate::streams) fn add(&mut self, name: &str, life: Life, cause: Cause) {
         self.removals.push_back((hash(name), life, cause));
         self.is_unstored = true;
         if self.removals.len() > REMOVALS_MAX
@@ -51,14 +52,14 @@ impl Trace {
     }
 
     /// Records the removal of a stream whose name is unknown. `life` is its last life number.
-    pub(in crate::streams) fn add_unnamed(&mut self, life: u64) {
+    pub(in crate::streams) fn add_unnamed(&mut self, life: Life) {
         if life > self.forgotten_life && !self.removals.iter().any(|it| it.1 == life) {
             self.forgotten_life = life;
             self.is_unstored = true;
         }
     }
 
-    pub(in crate::streams) fn last_life(&self) -> u64 {
+    pub(in crate::streams) fn last_life(&self) -> Life {
         (self.removals.iter()).fold(self.forgotten_life, |last, it| last.max(it.1))
     }
 
@@ -66,7 +67,7 @@ impl Trace {
         let name = hash(name);
         let found = self.removals.iter().rfind(|it| it.0 == name);
         Absence {
-            removed_life: self.forgotten_life.max(found.map_or(0, |it| it.1)),
+            removed_life: self.forgotten_life.max(found.map_or(Life(0), |it| it.1)),
             removal: found.map(|it| it.2),
         }
     }
@@ -84,22 +85,22 @@ mod tests {
     #[test]
     fn a_removal_that_is_forgotten_still_bounds_the_lives() {
         let mut trace = Trace::default();
-        trace.add("a", 70, Cause::Deleted);
-        trace.add_unnamed(70);
+        trace.add("a", Life(70), Cause::Deleted);
+        trace.add_unnamed(Life(70));
         let told = |trace: &Trace, name| serde_json::to_string(&trace.absence(name)).unwrap();
         assert_eq!(
             told(&trace, "a"),
             r#"{"removedLife":70,"removal":"deleted"}"#
         );
         assert_eq!(told(&trace, "b"), r#"{"removedLife":0}"#);
-        (0..REMOVALS_MAX).for_each(|it| trace.add(&it.to_string(), 5, Cause::Expired));
+        (0..REMOVALS_MAX).for_each(|it| trace.add(&it.to_string(), Life(5), Cause::Expired));
         assert_eq!(told(&trace, "a"), r#"{"removedLife":70}"#);
-        trace.add_unnamed(80);
+        trace.add_unnamed(Life(80));
         assert_eq!(
             told(&trace, "7"),
             r#"{"removedLife":80,"removal":"expired"}"#
         );
-        trace.add("7", 90, Cause::Deleted);
+        trace.add("7", Life(90), Cause::Deleted);
         assert_eq!(
             told(&trace, "7"),
             r#"{"removedLife":90,"removal":"deleted"}"#

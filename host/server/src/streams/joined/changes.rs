@@ -1,6 +1,9 @@
 //! Derives a changed stream's end from what the shared storage returns, without opening its log.
 
-use proglog_engine::catalog::{Change, End, EndParts, Entry};
+use proglog_engine::{
+    catalog::{Change, End, EndParts, Entry},
+    numbers::Revision,
+};
 
 use super::Joined;
 use crate::{
@@ -37,7 +40,12 @@ fn end_of(entry: &Entry, parts: &EndParts) -> Option<End> {
         next,
         // A life that the next opening begins would start at the log's end, so it affects only an empty log.
         life: config.lives.cursor(next).life,
-        revision: config.id ^ number ^ parts.edition.rewrite ^ summary.map_or(0, |it| it.id),
+        revision: Revision::of(
+            config.id,
+            number,
+            parts.edition.rewrite,
+            summary.map(|it| it.id),
+        ),
         is_closed: closed_at.is_some(),
     })
 }

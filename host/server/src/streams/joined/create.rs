@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use proglog::Offset;
-use proglog_engine::{catalog::LIFE_MAX, joined::lost_race};
+use proglog_engine::{
+    catalog::LIFE_MAX,
+    joined::lost_race,
+    numbers::{Life, LogId},
+};
 use tokio::sync::Semaphore;
 
 use super::{Joined, forks::add_fork};
@@ -80,7 +84,7 @@ impl Joined {
         let source = create.source(|it| self.get(it))?;
         let mut draft = Draft::new(&self.settings, name, create, source.as_deref())?;
         let id = draft.config.id;
-        draft.config.binding = binding(&home, id);
+        draft.config.binding = binding(&home, LogId(id.0));
         let usage = draft.reserve()?;
         let unfinished = Home::of(home.backend.begin(id)?);
         let built = self.first_life(&draft.config).and_then(|life| {
@@ -101,7 +105,7 @@ impl Joined {
     }
 
     /// Returns a new stream's own first life. The caller must hold the lease, so that all earlier streams of the name are removed.
-    fn first_life(&self, config: &Config) -> Outcome<u64> {
+    fn first_life(&self, config: &Config) -> Outcome<Life> {
         let (clock, mut after) = (&self.settings.clock, config.lives.latest());
         // Another server may have had a stream of this name, which is now removed or lost.
         let removed = self.storage().catalog().removed_life(&config.name)?;

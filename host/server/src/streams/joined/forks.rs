@@ -1,7 +1,10 @@
 //! `forks.json` lists a stream's forks, because a joined server does not know all streams. A fork is listed before its
 //! creation finishes, so an entry may name a fork that does not exist.
 
-use proglog_engine::catalog::{Catalog, FORKS_FILE as FILE};
+use proglog_engine::{
+    catalog::{Catalog, FORKS_FILE as FILE},
+    numbers::{FilesVersion, StreamId},
+};
 use serde::{Deserialize, Serialize};
 
 use super::Joined;
@@ -15,7 +18,7 @@ use crate::{
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct ForkList {
     /// The name and the id of each fork.
-    forks: Vec<(String, u64)>,
+    forks: Vec<(String, StreamId)>,
 }
 
 impl Content for ForkList {
@@ -23,7 +26,7 @@ impl Content for ForkList {
         Ok(home.read_json(FILE)?.unwrap_or_default())
     }
 
-    fn store(&self, home: &Home, version: u64) -> Result<()> {
+    fn store(&self, home: &Home, version: FilesVersion) -> Result<()> {
         home.write_json_if(FILE, self, version).map(drop)
     }
 }
@@ -75,12 +78,12 @@ pub(super) fn has_fork(
 pub(in crate::streams) fn finished_forks(
     server: &Home,
     source: &Home,
-) -> Result<Vec<(String, u64)>> {
+) -> Result<Vec<(String, StreamId)>> {
     let listed: ForkList = source.read_json(FILE)?.unwrap_or_default();
     for (name, _) in &listed.forks {
         let fork = home_of(server, name)?.backend;
         until_won(|| match fork.is_discarded()? {
-            true => fork.begin(crate::random())?.delete(),
+            true => fork.begin(StreamId(crate::random()))?.delete(),
             false => Ok(()),
         })?;
     }

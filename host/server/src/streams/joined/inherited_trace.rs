@@ -2,7 +2,7 @@
 //! later removals.
 
 use proglog::Clock;
-use proglog_engine::catalog::Catalog;
+use proglog_engine::{catalog::Catalog, numbers::Life};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -14,12 +14,14 @@ const FILE: &str = "removed.json";
 
 #[derive(Serialize, Deserialize)]
 struct Inherited {
-    life: u64,
+    life: Life,
 }
 
 /// Returns an upper bound on the life numbers of the streams removed before the copy.
-pub(in crate::streams) fn last_life(server: &Home) -> Result<u64> {
-    Ok(server.read_json::<Inherited>(FILE)?.map_or(0, |it| it.life))
+pub(in crate::streams) fn last_life(server: &Home) -> Result<Life> {
+    Ok(server
+        .read_json::<Inherited>(FILE)?
+        .map_or(Life(0), |it| it.life))
 }
 
 /// Imports a single server's record of removals. Does nothing in a new home, or if the catalog tracks no removals.

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog_engine::joined::lost_race;
+use proglog_engine::{joined::lost_race, numbers::StreamId};
 
 use super::Joined;
 use crate::{
@@ -44,7 +44,7 @@ impl Joined {
 
     /// Refreshes the cached stream and its bounds from the shared storage. Removes the stream if it has expired.
     pub(crate) fn confirm(&self, name: &str, mut need: Need) -> Outcome<()> {
-        let mut without_log: Option<(u64, Instant)> = None;
+        let mut without_log: Option<(StreamId, Instant)> = None;
         until_won(|| {
             let cached = self.registry.cached(name);
             let is_fresh = cached.is_none();

@@ -6,7 +6,7 @@
 use std::{collections::HashSet, sync::Arc};
 
 use proglog::{Offset, Record};
-use proglog_engine::joined::lost_race;
+use proglog_engine::{joined::lost_race, numbers::StreamId};
 
 use super::{Joined, forks::finished_forks};
 use crate::{
@@ -101,7 +101,7 @@ impl Joined {
         &self,
         stream: &Arc<Stream>,
         intent: &Intent,
-        mut done: HashSet<u64>,
+        mut done: HashSet<StreamId>,
     ) -> Outcome<()> {
         let mut search = || {
             let members = self.load_family(stream, intent.offset)?;

@@ -8,7 +8,11 @@ use std::{
     time::Instant,
 };
 
-use proglog_engine::{catalog::Removal, joined::lost_race};
+use proglog_engine::{
+    catalog::Removal,
+    joined::lost_race,
+    numbers::{Era, StreamId},
+};
 
 use super::{Joined, forks, inherited_trace};
 use crate::{
@@ -25,7 +29,7 @@ impl Joined {
             let stream = match self.get_confirmed(name, Need::end()) {
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {
                     let home = home_of(self.home(), name)?;
-                    home.backend.discard(0)?;
+                    home.backend.discard(StreamId(0))?;
                     lock(&self.registry.damaged).remove(&home.to_string());
                     self.registry.cached(name).inspect(|it| self.forget(it));
                     return Ok(());
@@ -56,7 +60,7 @@ impl Joined {
         &self,
         stream: &Arc<Stream>,
         recount: bool,
-        ended_in: Option<u64>,
+        ended_in: Option<Era>,
     ) -> Outcome<()> {
         let home = stream.file.home();
         stream.log().mark_deleted();

@@ -16,7 +16,7 @@ use proglog_engine::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{gaps::find_redacted, revision::Revision, summary::is_redacted};
+use super::{gaps::find_redacted, revision::StoredRevision, summary::is_redacted};
 use crate::{
     Engine, Home, Result,
     metrics::METRICS,
@@ -48,7 +48,7 @@ pub(crate) struct Checkpoint {
     #[serde(default, skip_serializing_if = "Redacted::is_empty")]
     pub(in crate::streams) redacted: Redacted,
     #[serde(default)]
-    pub(in crate::streams) revision: Revision,
+    pub(in crate::streams) revision: StoredRevision,
     /// The size of the stores after the last compaction.
     #[serde(default)]
     pub(in crate::streams) compacted_bytes: u64,
@@ -155,7 +155,7 @@ impl Checkpoint {
             let (lowest, next) = (engine.lowest_offset()?, log.published());
             let loaded = load();
             if let (Ok(loaded), Some(rewritable)) = (&loaded, rewritable(engine))
-                && loaded.cut != NonZero::new(rewritable.edition().cut)
+                && loaded.cut != NonZero::new(rewritable.edition().cut.0)
             {
                 Self::finish_cut(engine, rewritable, home, own)?;
                 continue;

@@ -1,9 +1,12 @@
 //! `stream.json`: a stream's settings, its lives (generations of offsets), and its unfinished operations.
 
-use std::{num::NonZero, ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use proglog::{Offset, Options, Retention};
-use proglog_engine::wire::{milliseconds, time_of};
+use proglog_engine::{
+    numbers::{Binding, Life, StreamId},
+    wire::{milliseconds, time_of},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -22,7 +25,7 @@ pub(crate) struct Config {
     version: u32,
     pub(crate) name: String,
     /// A random number. It distinguishes the stream from others that had the same name before.
-    pub(crate) id: u64,
+    pub(crate) id: StreamId,
     pub(crate) content_type: String,
     /// The tenant that created the stream. `None` if the server had no tokens then.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,7 +63,7 @@ pub(crate) struct Config {
     pub(in crate::streams) redacting: Option<Box<Intent>>,
     /// On joined servers, identifies the log and storage era of the latest life. A mismatch starts a new life.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::streams) binding: Option<NonZero<u64>>,
+    pub(in crate::streams) binding: Option<Binding>,
     #[serde(default)]
     pub(in crate::streams) lives: Lives,
 }
@@ -129,7 +132,7 @@ impl StreamRetention {
 pub(crate) struct Fork {
     /// The name and the id of the source.
     pub(crate) from: String,
-    pub(crate) id: u64,
+    pub(crate) id: StreamId,
     /// The fork inherits the source's records below this offset.
     pub(crate) offset: Offset,
     /// How much the fork inherits beyond `offset`: a number of bytes of the next message or, for a JSON stream, a
@@ -137,7 +140,7 @@ pub(crate) struct Fork {
     pub(crate) sub_offset: u64,
     /// The life numbers of the messages inherited through `sub_offset`, as `(in the fork, in the source)`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) sub_offset_lives: Option<(u64, u64)>,
+    pub(crate) sub_offset_lives: Option<(Life, Life)>,
 }
 
 impl Config {
@@ -145,7 +148,7 @@ impl Config {
         Self {
             version: VERSION,
             name: name.to_owned(),
-            id: random(),
+            id: StreamId(random()),
             content_type: content_type.to_owned(),
             ..Self::default()
         }
@@ -175,10 +178,12 @@ impl Config {
                 );
                 Err(Error::new(ErrorKind::Io, message))
             }
-            Some(mut config) if config.lives.latest() == 0 => {
+            Some(mut config) if config.lives.latest() == Life(0) => {
                 // A file from an older version or from a repair has no lives. Derive a life number from the id, lower
                 // than any number from the clock.
-                config.lives.begin(1 + config.id % 1_000_000_000, Offset(0));
+                config
+                    .lives
+                    .begin(Life(1 + config.id.0 % 1_000_000_000), Offset(0));
                 Ok(Some(config))
             }
             config => Ok(config),
@@ -228,7 +233,7 @@ impl Config {
     pub(in crate::streams) fn template(&self) -> String {
         let template = Self {
             name: String::new(),
-            id: 0,
+            id: StreamId(0),
             created_retention: None,
             own_start: None,
             cutting: None,
@@ -240,7 +245,7 @@ impl Config {
     }
 
     /// Returns the content of a configuration with the settings of a [template](Config::template).
-    pub(in crate::streams) fn from_template(template: &str, name: &str, id: u64) -> Vec<u8> {
+    pub(in crate::streams) fn from_template(template: &str, name: &str, id: StreamId) -> Vec<u8> {
         let own = format!(r#""name":{},"id":{id},"#, serde_json::Value::from(name));
         template.replacen(r#""name":"","id":0,"#, &own, 1).into()
     }

@@ -4,7 +4,10 @@
 use std::{collections::HashMap, ops::Range};
 
 use proglog::{Frame, Frames, GapCause, Offset};
-use proglog_engine::scan::READ_BYTES;
+use proglog_engine::{
+    numbers::{Life, Revision},
+    scan::READ_BYTES,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -21,7 +24,7 @@ pub(crate) type Gap = (u64, u64, u32);
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Gaps {
     segments: Vec<(SegmentVersion, Vec<Gap>)>,
-    pub(in crate::streams) revision: u64,
+    pub(in crate::streams) revision: Revision,
 }
 
 /// Identifies a segment's content by its offsets, the life of its last offset, and its size. A removal reduces the
@@ -30,7 +33,7 @@ pub(crate) struct Gaps {
 struct SegmentVersion {
     start: Offset,
     next: Offset,
-    life: u64,
+    life: Life,
     store_bytes: u64,
 }
 

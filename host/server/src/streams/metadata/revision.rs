@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use crate::{Engine, Result, random};
 
 #[derive(Default, Serialize, Deserialize)]
-pub(in crate::streams) struct Revision {
+pub(in crate::streams) struct StoredRevision {
     /// 0 while the log has had no gap.
     pub(in crate::streams) number: u64,
     /// The base offset of each segment, and the bytes of its frames below the checkpoint's end.
     sizes: Vec<(Offset, u64)>,
 }
 
-impl Revision {
+impl StoredRevision {
     pub(super) fn renew(&mut self) {
         self.number = random().max(1);
     }

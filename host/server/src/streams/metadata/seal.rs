@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use proglog_engine::numbers::{Life, StreamId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Home, Result, random};
@@ -15,7 +16,7 @@ pub(crate) const FILE: &str = "expired.json";
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Seal {
     /// Each stream's id and last life. An append by another program begins a new life, which invalidates the entry.
-    pub(in crate::streams) streams: BTreeSet<(u64, u64)>,
+    pub(in crate::streams) streams: BTreeSet<(StreamId, Life)>,
     /// A random number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seal: Option<u64>,
@@ -33,7 +34,7 @@ impl Imprint {
 
 impl Seal {
     /// Returns the expired streams and the seal. An unreadable file has neither, so every time to live begins again.
-    pub(in crate::streams) fn read(server: &Home) -> (BTreeSet<(u64, u64)>, Option<Imprint>) {
+    pub(in crate::streams) fn read(server: &Home) -> (BTreeSet<(StreamId, Life)>, Option<Imprint>) {
         let Self { streams, seal } = server.read_json(FILE).ok().flatten().unwrap_or_default();
         (streams, seal.map(|it| Imprint(it, birth(server))))
     }
@@ -41,7 +42,7 @@ impl Seal {
     /// Writes a new seal, and returns it.
     pub(in crate::streams) fn renew(
         server: &Home,
-        streams: BTreeSet<(u64, u64)>,
+        streams: BTreeSet<(StreamId, Life)>,
     ) -> Result<Imprint> {
         let seal = random();
         let content = Self {
@@ -60,7 +61,7 @@ fn birth(server: &Home) -> u64 {
 }
 
 /// Removes the stream with this id from the list of a stopped server.
-pub(crate) fn unlist_expired(server: &Home, id: u64) -> Result<()> {
+pub(crate) fn unlist_expired(server: &Home, id: StreamId) -> Result<()> {
     let (mut streams, _) = Seal::read(server);
     if streams.extract_if(.., |it| it.0 == id).count() > 0 {
         Seal::renew(server, streams)?;

@@ -1,8 +1,9 @@
 //! Ties a stream's latest life on joined servers to its log, its cuts and the storage's era.
 
-use std::num::NonZero;
-
-use proglog_engine::joined::Mark;
+use proglog_engine::{
+    joined::Mark,
+    numbers::{Binding, Cut, History, LogId},
+};
 
 use crate::{
     Engine, ErrorKind, Home, Result,
@@ -11,9 +12,9 @@ use crate::{
     streams::{clock::ServerClock, config_file::ConfigFile},
 };
 
-/// Returns the [`Config::binding`] to the log with this identity. `None` on a single server.
-pub(in crate::streams) fn binding(home: &Home, identity: u64) -> Option<NonZero<u64>> {
-    NonZero::new(home.joined()?.era() ^ identity)
+/// Returns the binding to a log that was never cut. `None` on a single server.
+pub(in crate::streams) fn binding(home: &Home, log: LogId) -> Option<Binding> {
+    Binding::of(log, History::of(home.era()?, Cut::default()))
 }
 
 impl ConfigFile {
@@ -25,7 +26,7 @@ impl ConfigFile {
         };
         let edition = log.rewritable().map(|it| it.edition());
         let binding = match edition {
-            Some(edition) => NonZero::new(edition.binding(log.identity())),
+            Some(edition) => edition.binding(log.identity()),
             None => binding(self.home(), log.identity()),
         };
         if self.get().binding == binding {

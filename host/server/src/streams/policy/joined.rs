@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proglog::Offset;
-use proglog_engine::joined::lost_race;
+use proglog_engine::{joined::lost_race, numbers::FilesVersion};
 
 use super::StreamPolicy;
 use crate::{
@@ -20,8 +20,8 @@ pub(super) struct Following {
     /// The lowest offset when the metadata was last read.
     pub(super) lowest: Offset,
     /// The versions of the summary and of the checkpoint that were last read.
-    pub(super) summary_version: u64,
-    pub(super) checkpoint_version: u64,
+    pub(super) summary_version: FilesVersion,
+    pub(super) checkpoint_version: FilesVersion,
 }
 
 impl StreamPolicy {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use proglog::{Offset, Record};
+use proglog_engine::numbers::Life;
 
 use super::{Redactor, may_have_value};
 use crate::{Error, ErrorKind, Outcome, ServerError, streams::Stream};
@@ -45,7 +46,7 @@ impl<'a> Family<'a> {
     }
 
     /// Returns the life in which a message was first appended. It is the same for all copies of the message.
-    pub(super) fn life_of(&self, stream: &Arc<Stream>, offset: Offset) -> u64 {
+    pub(super) fn life_of(&self, stream: &Arc<Stream>, offset: Offset) -> Life {
         let line = self.lineage(stream);
         let parts = line.filter(|it| it.config.sub_offsets().contains(&offset));
         let lives = parts.filter_map(|it| it.config.fork.as_ref()?.sub_offset_lives);

@@ -3,6 +3,7 @@
 use std::{collections::HashSet, sync::Arc};
 
 use proglog::{Offset, Record};
+use proglog_engine::numbers::StreamId;
 
 use super::{family::Family, may_have_value};
 use crate::{
@@ -25,7 +26,7 @@ impl Family<'_> {
     pub(in crate::streams) fn redact_copies(
         &self,
         intent: &Intent,
-        done: &mut HashSet<u64>,
+        done: &mut HashSet<StreamId>,
     ) -> Outcome<bool> {
         let (stream, offset, mut has_found) = (&self.members[0], intent.offset, false);
         // Match copies by life number only if no cut removed the record: a cut gives its offset a new life.

@@ -2,6 +2,8 @@
 
 use std::{collections::HashMap, hash::BuildHasher, ops::Deref, sync::Arc};
 
+use proglog_engine::numbers::StreamId;
+
 use crate::{Home, streams::Stream};
 
 #[cfg(not(test))]
@@ -15,7 +17,7 @@ const TICKETS: usize = 256;
 pub(in crate::streams) struct Named {
     streams: HashMap<String, Arc<Stream>, NameHasher>,
     /// The ids of the streams that are being created or brought back. Their files may exist, but are not durable yet.
-    building: HashMap<String, u64>,
+    building: HashMap<String, StreamId>,
     /// Counters of the changes to both maps, each for a share of the names.
     tickets: [u32; TICKETS],
 }
@@ -45,7 +47,7 @@ impl Named {
     }
 
     /// Hides a name's files from requests while it has an id, until its stream is inserted.
-    pub(in crate::streams) fn set_building(&mut self, name: &str, id: Option<u64>) {
+    pub(in crate::streams) fn set_building(&mut self, name: &str, id: Option<StreamId>) {
         let ticket = &mut self.tickets[share(self.streams.hasher(), name)];
         *ticket = ticket.wrapping_add(1);
         match id {
@@ -54,7 +56,7 @@ impl Named {
         };
     }
 
-    pub(in crate::streams) fn building(&self, name: &str) -> Option<u64> {
+    pub(in crate::streams) fn building(&self, name: &str) -> Option<StreamId> {
         self.building.get(name).copied()
     }
 

@@ -59,7 +59,7 @@ impl Usage {
 #[cfg(test)]
 impl Sole {
     /// Recomputes all accounts, and reports the first mismatch. With `with_logs`, also opens and measures each stream.
-    fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
+    pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
         use std::sync::atomic::Ordering::SeqCst;
 
         use crate::{lock, sound::store_bytes, streams::metadata::summary};

@@ -22,6 +22,7 @@ use std::{
 use proglog_engine::{
     catalog::{Catalog, Changes, Entry, LogState, RETAIN_EVERY, Recovery, Removal, Since, Totals},
     home::HomeBackend,
+    numbers::{Life, LogId, LogVersion, StreamId},
 };
 
 pub(crate) use self::file::FILE;
@@ -70,7 +71,7 @@ struct CatalogState {
     index: Index,
     time: Time,
     /// The id and the last life of each stream that had expired at the last stop.
-    expired: HashSet<(u64, u64)>,
+    expired: HashSet<(StreamId, Life)>,
     /// What has happened before the file was read.
     early: Vec<Event>,
 }
@@ -188,12 +189,16 @@ impl OwnCatalog {
         rows.map(|it| index::text(it.0)).collect()
     }
 
-    pub(in crate::streams) fn forks_of(&self, source: u64) -> Vec<String> {
+    pub(in crate::streams) fn forks_of(&self, source: StreamId) -> Vec<String> {
         let index = &self.current().index;
         index.forks_of(source).map(|it| index::text(it.0)).collect()
     }
 
-    pub(in crate::streams) fn has_fork(&self, source: u64, counts: impl Fn(&Row) -> bool) -> bool {
+    pub(in crate::streams) fn has_fork(
+        &self,
+        source: StreamId,
+        counts: impl Fn(&Row) -> bool,
+    ) -> bool {
         self.current().index.forks_of(source).any(|it| counts(it.1))
     }
 
@@ -361,8 +366,8 @@ impl OwnCatalog {
             ticket: 0,
             is_due: false,
             log: (!row.must_be_read).then(|| LogState {
-                identity: row.id,
-                version: row.position,
+                identity: LogId(row.id.0),
+                version: LogVersion(row.position),
                 idle: idle.unwrap_or_else(|| state.idle(row)),
                 now_ms: u64::MAX,
                 is_empty: row

@@ -6,6 +6,7 @@ use std::{
 };
 
 use proglog::{LogEnd, Offset};
+use proglog_engine::numbers::{Life, Revision, Rewrite};
 use tokio::sync::Semaphore;
 
 use super::{Sole, catalog::Stage};
@@ -71,7 +72,7 @@ impl Sole {
         let mut config = create.config(name);
         config
             .lives
-            .begin(self.settings.clock.next_life(0), Offset(0));
+            .begin(self.settings.clock.next_life(Life(0)), Offset(0));
         let request = first_request(create.messages.clone(), create.is_closed);
         // If over quota, fall back to `create_with_files`: the stream may already exist without being registered.
         let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
@@ -198,8 +199,8 @@ impl Sole {
         let (end, mut bounds) = (built?, draft.bounds());
         let stream = self.new_stream(draft.config, home, Origin::New, (usage, None));
         if let Some(end) = end {
-            (bounds.next, bounds.bytes, bounds.revision) =
-                (end.next_offset(), end.store_bytes(), stream.config.id);
+            (bounds.next, bounds.bytes) = (end.next_offset(), end.store_bytes());
+            bounds.revision = Revision::of(stream.config.id, 0, Rewrite(0), None);
             stream.file.usage.iter().for_each(|it| it.set(bounds.bytes));
             stream.log().assume(bounds);
         }

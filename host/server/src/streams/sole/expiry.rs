@@ -87,7 +87,7 @@ impl Sole {
     }
 
     /// Returns whether a stream has expired, or its deletion has begun.
-    pub(super) fn is_ending(&self, stream: &Stream) -> bool {
+    pub(crate) fn is_ending(&self, stream: &Stream) -> bool {
         stream.is_leaving() || self.is_expired(stream)
     }
 

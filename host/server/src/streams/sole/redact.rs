@@ -9,6 +9,7 @@ use std::{
 };
 
 use proglog::{Offset, Record};
+use proglog_engine::numbers::StreamId;
 use tokio::time::Instant;
 
 use super::{Sole, catalog::Stage};
@@ -102,7 +103,7 @@ impl Sole {
         let may_be_any = family.iter().any(|it| it.config.was_repaired)
             || family.last().is_some_and(|it| it.config.fork.is_some());
         let mut names = self.catalog.select(|row, index| {
-            let lacks = |(name, id): &(String, u64)| {
+            let lacks = |(name, id): &(String, StreamId)| {
                 index
                     .get(name)
                     .is_none_or(|it| it.id != *id || it.is_damaged)
@@ -110,7 +111,7 @@ impl Sole {
             may_be_any || row.facts.was_repaired || row.facts.source.as_ref().is_some_and(lacks)
         });
         let (mut ids, mut at) = (
-            HashSet::<u64>::from_iter(family.iter().map(|it| it.config.id)),
+            HashSet::<StreamId>::from_iter(family.iter().map(|it| it.config.id)),
             0,
         );
         while let Some(member) = family.get(at) {

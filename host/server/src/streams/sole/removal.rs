@@ -13,6 +13,7 @@ use std::{
     sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
 };
 
+use proglog_engine::numbers::Life;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{Sole, catalog::Stage};
@@ -103,7 +104,7 @@ impl Sole {
             (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                 let home = home_of(self.home(), name)?;
                 // A damaged stream's life numbers are unknown, so use a new one as an upper bound.
-                let life = self.settings.clock.next_life(0);
+                let life = self.settings.clock.next_life(Life(0));
                 lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
                 self.with_space(|| {
                     self.void_entries(&[name])?;

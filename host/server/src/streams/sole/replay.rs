@@ -3,6 +3,7 @@
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use proglog::Offset;
+use proglog_engine::numbers::StreamId;
 
 use super::{READ_AT_ONCE, Sole};
 use crate::{
@@ -66,7 +67,7 @@ impl Sole {
     }
 
     /// Removes the directory of a stream that was deleted in the journal.
-    fn finish_deletion(&self, home: &Home, id: u64) -> Result<()> {
+    fn finish_deletion(&self, home: &Home, id: StreamId) -> Result<()> {
         // Record the removal in the trace, because the stream may leave no directory behind as evidence.
         self.settings.clock.forget_removals();
         // A checkpoint that has failed may have left a directory without a whole configuration.

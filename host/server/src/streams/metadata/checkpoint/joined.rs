@@ -4,7 +4,7 @@
 use std::num::NonZero;
 
 use proglog::{Frame, Offset};
-use proglog_engine::catalog::EndParts;
+use proglog_engine::{catalog::EndParts, numbers::FilesVersion};
 
 use super::{Checkpoint, FILE, VERSION, fingerprint_before};
 use crate::{
@@ -41,7 +41,7 @@ impl Checkpoint {
     }
 
     /// Merges this checkpoint into the file, conditional on the metadata `version`.
-    fn merge(&mut self, home: &Home, lowest: Offset, version: u64) -> Result<()> {
+    fn merge(&mut self, home: &Home, lowest: Offset, version: FilesVersion) -> Result<()> {
         let (mut stored, end) = (Self::read(home)?, self.end);
         self.revision.number = stored.revision.number;
         self.compacted_bytes = stored.compacted_bytes;
@@ -89,7 +89,7 @@ impl Checkpoint {
         own: Offset,
     ) -> Option<(u64, Option<Offset>)> {
         let mut stored = Self::parse(home, parts.checkpoint.clone());
-        if stored.cut != NonZero::new(parts.edition.cut) || stored.end > parts.next {
+        if stored.cut != NonZero::new(parts.edition.cut.0) || stored.end > parts.next {
             return None;
         }
         if stored.end.max(own).max(parts.lowest) < parts.next {

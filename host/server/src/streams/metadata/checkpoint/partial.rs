@@ -8,7 +8,7 @@ use serde::{
     de::{SeqAccess, Visitor},
 };
 
-use super::{Checkpoint, FILE, Revision, VERSION};
+use super::{Checkpoint, FILE, StoredRevision, VERSION};
 use crate::{
     Home, Result,
     served::Redacted,
@@ -27,7 +27,7 @@ struct Partial {
     removed: EffectBytes,
     #[serde(default)]
     redacted: Redacted,
-    revision: Revision,
+    revision: StoredRevision,
     compacted_bytes: u64,
     cut: Option<NonZero<u64>>,
     memory: PartialState,

@@ -73,7 +73,7 @@ impl Checkpoint {
                 && !positions::note_cut_if(home, end, version)?
             {
                 let mut this = Self::read(home)?.replay_once(engine, home, own, &[])?;
-                (this.version, this.cut) = (VERSION, NonZero::new(edition.cut));
+                (this.version, this.cut) = (VERSION, NonZero::new(edition.cut.0));
                 (this.end, this.last) = (end, fingerprint_before(engine, end)?);
                 this.tidy(engine.lowest_offset()?);
                 return home.write_json_if(FILE, &this, version).map(drop);

@@ -68,7 +68,7 @@ impl Sole {
         Ok(())
     }
 
-    pub(in crate::streams) fn load_catalog(&self, wanted: Stage) -> Result<()> {
+    pub(crate) fn load_catalog(&self, wanted: Stage) -> Result<()> {
         self.load_catalog_while(wanted, || !self.settings.is_closed.load(SeqCst))
     }
 

@@ -12,7 +12,10 @@ use std::{
 };
 
 use proglog::{AppendOptions, Clock, Frame, Frames, NewRecord, Offset, Options, Sequencer};
-use proglog_engine::catalog::End;
+use proglog_engine::{
+    catalog::End,
+    numbers::{Life, Revision, StreamId},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
@@ -54,10 +57,10 @@ struct Batch<'a> {
 type StoredRow<'a> = (
     Cow<'a, str>,
     u64,
-    u64,
-    u64,
+    StreamId,
+    Life,
     usize,
-    Option<(Offset, Offset, u64, u64, bool)>,
+    Option<(Offset, Offset, Life, Revision, bool)>,
     Option<u64>,
     u64,
     Option<u64>,
@@ -124,7 +127,11 @@ impl OwnCatalog {
         }
     }
 
-    fn renew_seal(&self, stored: &mut Stored, expired: BTreeSet<(u64, u64)>) -> Result<Imprint> {
+    fn renew_seal(
+        &self,
+        stored: &mut Stored,
+        expired: BTreeSet<(StreamId, Life)>,
+    ) -> Result<Imprint> {
         let has_expired = !expired.is_empty();
         let seal = Seal::renew(&self.server, expired).inspect_err(|_| self.break_seal(stored))?;
         stored.seal = Some((seal, has_expired));

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use proglog_engine::catalog::Removal;
+use proglog_engine::{catalog::Removal, numbers::StreamId};
 use serde::{Deserialize, Serialize};
 
 use super::row::{Facts, Row, Update};
@@ -27,7 +27,7 @@ pub(in crate::streams) struct Index {
     pub(super) by_position: BTreeMap<u64, Name>,
     by_check: BTreeSet<(u64, Name)>,
     /// Each fork, with the id of its source.
-    by_source: BTreeSet<(u64, Name)>,
+    by_source: BTreeSet<(StreamId, Name)>,
     facts: HashMap<Arc<str>, Arc<Facts>>,
     /// The names whose rows or removals the file lacks.
     pub(super) unstored: BTreeSet<Name>,
@@ -58,7 +58,7 @@ impl Index {
         &self.rows
     }
 
-    pub(super) fn forks_of(&self, source: u64) -> impl Iterator<Item = (&Name, &Row)> {
+    pub(super) fn forks_of(&self, source: StreamId) -> impl Iterator<Item = (&Name, &Row)> {
         let from = self.by_source.range((source, Name::default())..);
         let names = from.take_while(move |it| it.0 == source);
         names.filter_map(|(_, name)| Some((name, &**self.rows.get(name)?)))
@@ -92,9 +92,8 @@ impl Index {
         let name = Name::from(name.as_bytes());
         self.position = self.position.max(row.position);
         self.by_position.insert(row.position, Arc::clone(&name));
-        let with_name = |key| (key, Arc::clone(&name));
-        self.by_check.extend(check_of(&row).map(with_name));
-        self.by_source.extend(source_of(&row).map(with_name));
+        set_key(&mut self.by_check, &name, None, check_of(&row));
+        set_key(&mut self.by_source, &name, None, source_of(&row));
         self.rows.insert(Arc::clone(&name), Box::new(row));
         name
     }
@@ -153,14 +152,8 @@ impl Index {
             return;
         };
         let update = edit(row);
-        let keys = [
-            (&mut self.by_check, check, check_of(row)),
-            (&mut self.by_source, source, source_of(row)),
-        ];
-        for (index, old, new) in keys.into_iter().filter(|it| it.1 != it.2) {
-            old.inspect(|&it| _ = index.remove(&(it, Arc::clone(&name))));
-            index.extend(new.map(|it| (it, Arc::clone(&name))));
-        }
+        set_key(&mut self.by_check, &name, check, check_of(row));
+        set_key(&mut self.by_source, &name, source, source_of(row));
         if update >= Update::Name {
             self.by_position
                 .remove(&mem::replace(&mut row.position, position));
@@ -212,11 +205,24 @@ impl Index {
     }
 }
 
+/// Moves a name within an order. A name without a key is not in it.
+fn set_key<K: Copy + Ord>(
+    order: &mut BTreeSet<(K, Name)>,
+    name: &Name,
+    old: Option<K>,
+    new: Option<K>,
+) {
+    if old != new {
+        old.inspect(|&it| _ = order.remove(&(it, Arc::clone(name))));
+        order.extend(new.map(|it| (it, Arc::clone(name))));
+    }
+}
+
 fn check_of(row: &Row) -> Option<u64> {
     Some(row.check_ms).filter(|&it| it < u64::MAX && !row.is_taken)
 }
 
-fn source_of(row: &Row) -> Option<u64> {
+fn source_of(row: &Row) -> Option<StreamId> {
     row.facts.source.as_ref().map(|it| it.1)
 }
 

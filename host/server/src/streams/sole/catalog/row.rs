@@ -7,7 +7,10 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::catalog::{CHECK_WITHIN, End, RETAIN_EVERY};
+use proglog_engine::{
+    catalog::{CHECK_WITHIN, End, RETAIN_EVERY},
+    numbers::{Life, StreamId},
+};
 
 use super::{CatalogState, Event, Stage};
 use crate::streams::{
@@ -18,8 +21,8 @@ use crate::streams::{
 pub(in crate::streams) struct Row {
     /// The place of the stream's last change in the order of all changes.
     pub(super) position: u64,
-    pub(in crate::streams) id: u64,
-    pub(super) life: u64,
+    pub(in crate::streams) id: StreamId,
+    pub(super) life: Life,
     pub(in crate::streams) facts: Arc<Facts>,
     pub(in crate::streams) end: Option<End>,
     pub(in crate::streams) usage: Option<Arc<Usage>>,
@@ -47,7 +50,7 @@ pub(in crate::streams) struct Facts {
     pub(super) template: Arc<str>,
     pub(in crate::streams) owner: Option<OwnerKey>,
     /// The name and the id of a fork's source.
-    pub(in crate::streams) source: Option<(String, u64)>,
+    pub(in crate::streams) source: Option<(String, StreamId)>,
     pub(super) ttl: Option<Duration>,
     pub(in crate::streams) expires_ms: Option<u64>,
     /// The age at which retention removes records.
@@ -86,11 +89,11 @@ impl Facts {
 }
 
 impl Row {
-    pub(super) fn new(id: u64, facts: Arc<Facts>) -> Self {
+    pub(super) fn new(id: StreamId, facts: Arc<Facts>) -> Self {
         Self {
             position: 0,
             id,
-            life: 0,
+            life: Life(0),
             facts,
             end: None,
             usage: None,

@@ -14,7 +14,10 @@ use std::{
     },
 };
 
-use proglog_engine::home::STREAMS;
+use proglog_engine::{
+    home::STREAMS,
+    numbers::{Life, StreamId},
+};
 
 use crate::{
     ErrorKind, Home, Result, blocking,
@@ -29,7 +32,7 @@ use crate::{
 };
 
 /// A value of [`RemovedStream::source`]: the stream may be related to any other.
-const UNKNOWN: u64 = u64::MAX;
+const UNKNOWN: StreamId = StreamId(u64::MAX);
 /// A round of deletions ends after this many have failed.
 const FAILURES_MAX: usize = 100;
 const DELETED_PER_SYNC: usize = 1024;
@@ -70,11 +73,11 @@ pub(super) struct Held<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RemovedStream {
     pub(super) removed_ms: u64,
-    id: u64,
+    id: StreamId,
     /// The stream's last life number. A new stream with the same name must not reuse it.
-    life: u64,
+    life: Life,
     /// For a fork, the id of a stream that it descends from, or [`UNKNOWN`]. 0 for other streams.
-    source: u64,
+    source: StreamId,
 }
 
 impl RemovedFiles {
@@ -96,14 +99,14 @@ impl RemovedFiles {
     }
 
     /// Registers a discarded home, and returns the last life of its stream.
-    pub(in crate::streams) fn adopt(&self, home: &Home) -> u64 {
+    pub(in crate::streams) fn adopt(&self, home: &Home) -> Life {
         if let Some(removed) = RemovedStream::in_home(home) {
             lock(&self.kept).entry(removed).or_default();
             return removed.life;
         }
         lock(&self.leftovers).insert(home.to_string(), home.clone());
         let config = Config::read(home).ok().flatten();
-        config.map_or(0, |it| it.lives.latest())
+        config.map_or(Life(0), |it| it.lives.latest())
     }
 
     /// Moves a stream's files aside. The move is durable after [`RemovedFiles::sync`]. Safe to retry.
@@ -121,7 +124,7 @@ impl RemovedFiles {
         now_ms: u64,
     ) -> Result<()> {
         let (Some(disk), Some(path)) = (&self.server.disk, home.backend.path()) else {
-            let left = home.backend.discard(0)?;
+            let left = home.backend.discard(StreamId(0))?;
             lock(&self.leftovers).extend(left.map(|it| (it.to_string(), Home::of(it))));
             return Ok(());
         };
@@ -347,7 +350,7 @@ impl RemovedFiles {
     /// Returns whether none are left. Call [`RemovedFiles::sort_leftovers`] first.
     pub(in crate::streams) fn delete_related(
         &self,
-        mut ids: HashSet<u64>,
+        mut ids: HashSet<StreamId>,
         selects: impl Fn(&Home) -> bool,
     ) -> bool {
         let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
@@ -357,7 +360,7 @@ impl RemovedFiles {
             };
             let found = Vec::from_iter(lock(&self.kept).keys().filter(is_related).copied());
             let (known, linked) = (ids.len(), found.iter().flat_map(|it| [it.id, it.source]));
-            ids.extend(linked.filter(|&it| it != 0));
+            ids.extend(linked.filter(|&it| it != StreamId(0)));
             if ids.len() == known {
                 break found;
             }
@@ -422,9 +425,11 @@ impl RemovedStream {
     fn of(config: Option<&Config>, removed_ms: u64) -> Self {
         Self {
             removed_ms: config.and_then(|it| it.removed_ms).unwrap_or(removed_ms),
-            id: config.map_or_else(random, |it| it.id),
-            life: config.map_or(0, |it| it.lives.latest()),
-            source: config.map_or(UNKNOWN, |it| it.fork.as_ref().map_or(0, |it| it.id)),
+            id: config.map_or_else(|| StreamId(random()), |it| it.id),
+            life: config.map_or(Life(0), |it| it.lives.latest()),
+            source: config.map_or(UNKNOWN, |it| {
+                it.fork.as_ref().map_or(StreamId(0), |it| it.id)
+            }),
         }
     }
 
@@ -443,10 +448,10 @@ impl RemovedStream {
         let mut parts = name.strip_prefix(REMOVED)?.split('-');
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
         let removed = Self {
-            id: number(16)?,
+            id: StreamId(number(16)?),
             removed_ms: number(10)?,
-            life: number(10)?,
-            source: number(16)?,
+            life: Life(number(10)?),
+            source: StreamId(number(16)?),
         };
         (removed.name() == name).then_some(removed)
     }

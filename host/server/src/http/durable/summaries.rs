@@ -9,19 +9,20 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::Offset;
+use proglog_engine::numbers::Revision;
 use serde::Serialize;
 
-use super::{
-    BYTES,
-    call::{Call, append_memory},
-    compress, conditions,
-    durable::{add_next, cursor_text, parse_cursor},
-    headers::set,
-    json,
-};
+use super::{add_next, cursor_text, parse_cursor};
 use crate::{
     Outcome, ServerError,
     budget::{BUDGET, Charged},
+    http::{
+        BYTES,
+        call::{Call, append_memory},
+        compress, conditions,
+        headers::set,
+        json,
+    },
     served::{Bounds, Cursor, Messages, Redacted, Start, Summary},
     streams::{Gap, Stream, Summarize},
 };
@@ -121,12 +122,12 @@ pub(super) async fn describe(
     Ok(Some((members, Start::At(next))))
 }
 
-pub(super) async fn removals(call: Call) -> Outcome<Response> {
+pub(in crate::http) async fn removals(call: Call) -> Outcome<Response> {
     let (stream, mut query) = (call.stream()?, call.query()?);
     let from = Offset(query.number("from")?.unwrap_or(0));
     query.end()?;
     let (removals, _) = removals_of(&stream, from).await?;
-    let body = super::json_line(&removals)?;
+    let body = crate::http::json_line(&removals)?;
     let memory = BUDGET.responses(body.len()).take(body.len()).await?;
     let mut headers = HeaderMap::new();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -135,7 +136,7 @@ pub(super) async fn removals(call: Call) -> Outcome<Response> {
     Ok(compress::answer(&call.head.headers, headers, body).await)
 }
 
-pub(super) async fn read(call: Call) -> Outcome<Response> {
+pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     let none = || {
         let message = "the stream has no summary; read it from the beginning";
         ServerError::protocol(404, "no_summary", message)
@@ -168,7 +169,7 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
     Ok(compress::answer(&call.head.headers, headers, body).await)
 }
 
-pub(super) async fn store(mut call: Call) -> Outcome<Response> {
+pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
     let mut query = call.query()?;
@@ -187,7 +188,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
     }
     let mut request = Summarize {
         end: parse_cursor(&offset)?,
-        revision: u64::from_str_radix(&revision, 16).ok(),
+        revision: u64::from_str_radix(&revision, 16).ok().map(Revision),
         keeps_history: history.is_some(),
         objection: None,
     };
@@ -209,7 +210,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
     json(&SummaryJson::new(&summary, next))
 }
 
-pub(super) async fn withdraw(mut call: Call) -> Outcome<Response> {
+pub(in crate::http) async fn withdraw(mut call: Call) -> Outcome<Response> {
     let (stream, streams) = (call.stream()?, Arc::clone(call.server.streams()?));
     call.query()?.end()?;
     let log = stream.log();
