@@ -162,6 +162,8 @@ fn all_that_root_makes_in_a_servers_directory_is_its_owners(engine: &str) {
         site.start();
         is_missing.then_some(())
     });
+    // The kill may have come between a spare file's creation and the change of its owner. A creation renews them.
+    site.create("last", &[], "1");
     site.end(Signal::TERM);
     check(&site, "serve and checkpoint");
 

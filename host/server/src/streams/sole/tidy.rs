@@ -13,7 +13,7 @@ use super::{
     catalog::{Occasion, Stage},
 };
 use crate::{
-    Outcome, Result, ServerError,
+    Outcome, Result, ServerError, lock,
     metrics::METRICS,
     served::ServedLog,
     streams::{Stream, checks::check_due},
@@ -126,6 +126,8 @@ impl Sole {
             .write()
             .unwrap_or_else(PoisonError::into_inner);
         let closed = self.close_logs();
+        // Wait for `store_precautions`, or the process could end before a new file has its owner.
+        drop(lock(&self.spare));
         if let Err(error) = self.catalog.store(Occasion::Stop) {
             tracing::warn!(
                 "the catalog is not stored ({error}), so every time to live begins again"

@@ -146,6 +146,9 @@ impl Sole {
     /// errors, because the server works without these.
     pub(in crate::streams) fn store_precautions(&self) {
         let spare = &mut *lock(&self.spare);
+        if self.settings.is_closed.load(SeqCst) {
+            return;
+        }
         self.has_precautions.store(true, SeqCst);
         let _ = self.settings.clock.store(self.home());
         spare.is_reserve_stored = spare.is_reserve_stored || self.settings.reserve.store().is_ok();
