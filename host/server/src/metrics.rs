@@ -22,7 +22,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use self::history::{History, Sample, SampleJson};
+use self::history::{Sample, SampleJson, Samples};
 use crate::{Error, lock};
 
 /// The metrics of all servers in this process.
@@ -36,7 +36,7 @@ type Amount = Gauge<u64, AtomicU64>;
 /// The state behind the console's plots.
 #[derive(Default)]
 struct Plotted {
-    history: Mutex<History>,
+    history: Mutex<Samples>,
     /// The count and the sum of the histogram `appends`, which has no methods to read them.
     appends: Counter,
     append_us: Counter,

@@ -1,7 +1,8 @@
 //! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 //!
 //! [`Streams`] passes each operation to its [`Ownership`]. What only a single server does is in [`sole`], and what only joined
-//! servers do is in [`joined`]. The other modules serve both.
+//! servers do is in [`joined`]. The other modules serve both, but for the files named `joined.rs` in the policy and
+//! the metadata of a single log.
 
 mod accounts;
 mod changes;
@@ -70,6 +71,8 @@ pub use self::{
     settings::StreamLimits,
 };
 use self::{registry::Registry, settings::Settings};
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::{
     EngineKind, Home, Result, WriteRules, lock,
     served::{JournalLimits, ServedLog},

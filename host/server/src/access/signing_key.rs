@@ -1,5 +1,7 @@
 //! The server's secret key, which signs short-lived tokens. The key is created when the first token is issued.
 
+use std::sync::Mutex;
+
 use proglog_engine::{
     joined::lost_race,
     numbers::{Era, FilesVersion},
@@ -13,13 +15,18 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Error, ErrorKind, Home, Result,
     home::{Content, MetadataFile},
+    lock,
 };
 
 /// Snapshots and mirrors leave this file out, so that a backup cannot sign tokens.
 pub(crate) const FILE: &str = "signing-key.json";
 
-/// Holds `None` for a server without streams, which makes no tokens.
-pub(super) struct SigningKey(Option<MetadataFile<KnownKey>>);
+pub(super) struct SigningKey {
+    /// `None` for a server without streams, which makes no tokens.
+    file: Option<MetadataFile<KnownKey>>,
+    /// Held during a load, so that the threads that wait for it need no read of their own.
+    loading: Mutex<()>,
+}
 
 #[derive(Clone, Default)]
 struct KnownKey {
@@ -36,19 +43,23 @@ struct KeyFile {
 
 impl SigningKey {
     pub(super) fn new(home: Option<Home>) -> Self {
-        Self(home.map(MetadataFile::unread))
+        Self {
+            file: home.map(MetadataFile::unread),
+            loading: Mutex::default(),
+        }
     }
 
     /// Returns the key if it is in memory.
     pub(super) fn get(&self) -> Option<hmac::Key> {
-        let file = self.0.as_ref()?;
+        let file = self.file.as_ref()?;
         let known = Some(file.get()).filter(|it| it.era == file.home().era())?;
         Some(hmac::Key::new(hmac::HMAC_SHA256, &known.file.as_ref()?.key))
     }
 
     /// Loads the key into memory. If `creates` is set, durably replaces a missing or damaged key. Blocks.
     pub(super) fn load(&self, creates: bool) -> Result<()> {
-        match self.0.as_ref().filter(|_| self.get().is_none()) {
+        let _alone = lock(&self.loading);
+        match self.file.as_ref().filter(|_| self.get().is_none()) {
             Some(file) if creates => file.update(KnownKey::create_if_missing),
             Some(file) => file.refresh(),
             None => Ok(()),

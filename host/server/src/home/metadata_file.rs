@@ -100,11 +100,12 @@ impl<T: Content> MetadataFile<T> {
     }
 
     /// Changes the file durably. `change` gets the current content, and returns whether to store it. It runs again if
-    /// another server writes first. After an error, the file may have the old or the new content.
+    /// another server writes first. After an error, the file may have the old or the new content. A joined
+    /// server's copy gets only the parts that it [adopts](Content::adopt).
     pub(crate) fn update(&self, mut change: impl FnMut(&mut T) -> Result<bool>) -> Result<()> {
         if self.home.is_joined() {
-            let _alone = lock(&self.changing);
             return until_won(|| {
+                let _alone = lock(&self.changing);
                 let (version, mut content) = (self.home.version()?, self.load()?);
                 if change(&mut content)? {
                     content.store(&self.home, version)?;

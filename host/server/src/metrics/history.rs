@@ -12,7 +12,7 @@ const AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Samples with their times, oldest first.
 #[derive(Default)]
-pub(super) struct History(VecDeque<(Instant, Sample)>);
+pub(super) struct Samples(VecDeque<(Instant, Sample)>);
 
 /// The metrics at one moment. Counts are totals since the process started. An unknown size is 0.
 #[derive(Clone, Copy, Default, Serialize)]
@@ -33,7 +33,7 @@ pub(crate) struct SampleJson {
     sample: Sample,
 }
 
-impl History {
+impl Samples {
     /// Takes a sample unless the last one is recent, and drops the samples that are too old.
     pub(super) fn update(&mut self, now: Instant, take: impl FnOnce() -> Sample) {
         if (self.0.back()).is_none_or(|&(time, _)| now - time >= SAMPLE_EVERY) {
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn an_hour_leaves_five_minutes_of_samples_two_seconds_apart() {
-        let (mut history, start) = (History::default(), Instant::now());
+        let (mut history, start) = (Samples::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         for second in 0..=3600 {
             history.update(at(second), Sample::default);

@@ -23,7 +23,7 @@ impl UnfinishedMark {
         Ok(Self::known(copy, mark.is_some()))
     }
 
-    /// Creates a `UnfinishedMark` from a cached `is_set`, without reading the marker file.
+    /// Creates an `UnfinishedMark` from a cached `is_set`, without reading the marker file.
     pub(super) fn known(copy: &Home, is_set: bool) -> Self {
         Self {
             copy: copy.clone(),

@@ -310,7 +310,7 @@ impl Content for Config {
         home.write_json_if(CONFIG_FILE, self, version).map(drop)
     }
 
-    /// Leaves out the lives and the deletion, which must change in step with the log that this server has seen.
+    /// Leaves out the lives and `is_deleted`, which must change in step with the log that this server has seen.
     fn adopt(&mut self, stored: Self) {
         (self.expiry, self.retention) = (stored.expiry, stored.retention);
         self.created_retention = stored.created_retention;

@@ -1,4 +1,5 @@
-//! The rule for when a stream expires, on all engines.
+//! The rule for when a stream expires, on all engines. `sole/expiry.rs` and `joined/expiry.rs` apply it, and
+//! `checks.rs` finds the streams that are due.
 //!
 //! A time to live also counts while no server runs. After such an outage, a stream has *grace*: it lasts as long again as
 //! the outage took, up to its time to live or a day. Of the outages that end after it was due, only the first counts.

@@ -34,6 +34,8 @@ pub(crate) struct Joined {
     pub(super) registry: Arc<Registry>,
     cache: Arc<Cache>,
     groups: Arc<CommitGroups>,
+    /// The homes of failed creations that could not be deleted at once.
+    leftovers: Mutex<Vec<Home>>,
     /// Held while `clock.json` is written.
     storing_clock: Mutex<()>,
 }
@@ -51,6 +53,7 @@ impl Joined {
             settings: Settings::new(home, options, limits, Accounts::copied()),
             cache: Arc::default(),
             groups: Arc::new(CommitGroups::new()),
+            leftovers: Mutex::default(),
             storing_clock: Mutex::default(),
         })
     }
@@ -75,6 +78,7 @@ impl Joined {
     }
 }
 
-fn storage_of(server: &Home) -> &dyn JoinedHome {
-    server.joined().expect("a joined server has a joined home")
+fn storage_of(home: &Home) -> &dyn JoinedHome {
+    home.joined()
+        .expect("a joined server has only joined homes")
 }

@@ -1,4 +1,4 @@
-//! Passes each operation on streams to the server's mode.
+//! Passes operations on streams to the server's mode. Those that are mostly the same in both have files of their own.
 
 use std::sync::Arc;
 

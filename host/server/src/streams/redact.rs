@@ -19,7 +19,7 @@ pub(super) trait Redactor {
     /// Returns a stream of the family by its name.
     fn relative(&self, name: &str) -> Option<Arc<Stream>>;
     fn read(&self, engine: &dyn Engine, offset: Offset) -> Result<Option<Record>>;
-    /// Redacts a record, or only the summary if the record is gone. No summary is stored meanwhile, and a withdrawn one is
+    /// Redacts a record, or only the summary if the record is gone. Pauses maintenance meanwhile. A withdrawn summary is
     /// noted in `copies`. Always begins a new revision, so that a replica that still has the record cannot store it in a
     /// summary. Returns whether the storage may have another copy.
     fn redact_in(

@@ -35,6 +35,9 @@ use crate::{
     served::{Bounds, CommitGroups, Journal, Peers, Resting, ServedLog, Sharing},
 };
 
+/// A stream leaves memory after this time without use.
+const IDLE: Duration = Duration::from_secs(30);
+
 /// Stream details that can be read only by opening the log.
 #[derive(Clone)]
 pub(crate) struct Details {
@@ -235,7 +238,7 @@ impl Stream {
 
     /// Returns whether the stream has been unused for so long that it should leave memory.
     pub(super) fn is_idle(&self) -> bool {
-        self.unused_for() > Some(Duration::from_secs(30))
+        self.unused_for() > Some(IDLE)
     }
 
     /// Returns whether only the registry and the caller refer to the stream and its log.

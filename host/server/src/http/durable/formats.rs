@@ -21,7 +21,7 @@ const FRAMING_BYTES: usize = 288;
 
 /// How the messages of an answer are joined.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Joined {
+pub(super) enum Concatenated {
     /// With nothing between them.
     Bytes,
     /// As a JSON array.
@@ -30,7 +30,7 @@ pub(super) enum Joined {
     Lines,
 }
 
-impl Format for Joined {
+impl Format for Concatenated {
     fn name(self) -> &'static str {
         match self {
             Self::Bytes => "messages",
@@ -87,10 +87,10 @@ impl Events {
         }
     }
 
-    pub(super) fn join(self) -> Joined {
+    pub(super) fn join(self) -> Concatenated {
         match self {
-            Self::Json => Joined::Array,
-            Self::Text | Self::Base64 => Joined::Bytes,
+            Self::Json => Concatenated::Array,
+            Self::Text | Self::Base64 => Concatenated::Bytes,
         }
     }
 }

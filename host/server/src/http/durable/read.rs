@@ -11,7 +11,7 @@ use super::{
     CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped,
     cache::{allow_reuse, cache_cursor, etag},
     events::events,
-    formats::Joined,
+    formats::Concatenated,
     request::parse_start,
     stream_of,
 };
@@ -71,9 +71,9 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
     let accept = call.head.headers.get(header::ACCEPT);
     let prefers_lines = accept.is_some_and(|it| it.as_bytes().starts_with(LINES.as_bytes()));
     let join = match stream.is_json {
-        true if prefers_lines => Joined::Lines,
-        true => Joined::Array,
-        false => Joined::Bytes,
+        true if prefers_lines => Concatenated::Lines,
+        true => Concatenated::Array,
+        false => Concatenated::Bytes,
     };
     if live.is_some() {
         call.forget_headers();
@@ -103,8 +103,8 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         Some(_) => None,
     };
     let (content_type, form) = match join {
-        Joined::Lines => (LINES, "-lines"),
-        Joined::Bytes | Joined::Array => (&*stream.config.content_type, ""),
+        Concatenated::Lines => (LINES, "-lines"),
+        Concatenated::Bytes | Concatenated::Array => (&*stream.config.content_type, ""),
     };
     if !is_now {
         // Never let caches reuse an empty response: the client polls the same URL again.

@@ -14,6 +14,7 @@ use super::{Joined, forks::add_fork};
 use crate::{
     ErrorKind, Home, Outcome, ServerError, blocking,
     home::until_won,
+    lock,
     served::{Bounds, Need},
     streams::{
         Config, Create, Stream,
@@ -93,9 +94,8 @@ impl Joined {
             self.store_clock();
             Ok(home.backend.finish(id)?)
         });
-        if built.is_err() {
-            // Ignore errors: the catalog erases abandoned creations.
-            let _ = unfinished.backend.delete();
+        if built.is_err() && unfinished.backend.delete().is_err() {
+            lock(&self.leftovers).push(unfinished);
         }
         let bounds = built.map(|()| draft.bounds())?;
         Ok((

@@ -2,7 +2,7 @@
 //!
 //! Each [confirmation](Joined::confirm) applies the [rule](ExpiryRule) to the storage's clock. It ends an expired log with a
 //! conditional mark, which a concurrent use defeats, and then [removes](super::removal) the stream. For streams that get no
-//! request, the storage's catalog asks some server for a check, or erases them in bulk.
+//! request, the storage's catalog asks some server for a check, in which [`Catalog::erase_unchanged`] erases most in bulk.
 
 use std::{sync::Arc, time::Duration};
 
@@ -102,6 +102,7 @@ impl Joined {
         ExpiryRule {
             clock: &self.settings.clock,
             catalog: self.catalog(),
+            // A server waits a step before it looks whether its use is a step old.
             late_steps: 2,
         }
     }

@@ -14,7 +14,7 @@ use proglog_engine::{
     numbers::{Era, StreamId},
 };
 
-use super::{Joined, forks, inherited_trace};
+use super::{Joined, forks, inherited_trace, storage_of};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     home::{CONFIG_FILE, until_won},
@@ -72,7 +72,7 @@ impl Joined {
                 stream.check_still_deleted()?;
             }
             if !forks::has_fork(self.home(), home, |_| true)? {
-                home.joined().map_or(Ok(()), |it| it.erase_if(version))?;
+                storage_of(home).erase_if(version)?;
                 return Ok(false);
             }
             let mut config = stream.file.read()?;

@@ -1,6 +1,6 @@
 //! The background work of a joined server, and its stop.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::{mem, sync::atomic::Ordering::SeqCst};
 
 use super::Joined;
 use crate::{
@@ -17,6 +17,7 @@ impl Joined {
         let had_streams = !self.registry.named().is_empty();
         self.tidy_catalog()
             .unwrap_or_else(|error| self.registry.note_failure(&error));
+        self.delete_leftovers();
         let has_streams = had_streams || !self.registry.named().is_empty();
         for stream in self.registry.one_by_one() {
             stream.compact_if_due();
@@ -69,6 +70,17 @@ impl Joined {
     pub(in crate::streams) fn sweep(&self) {
         let note = |error: &_| self.registry.note_failure(error);
         while let Ok(true) = check_due(self, &self.registry).inspect_err(note) {}
+        self.delete_leftovers();
+    }
+
+    fn delete_leftovers(&self) {
+        let mut left = mem::take(&mut *lock(&self.leftovers));
+        left.retain(|home| {
+            // Claim the name, because a new stream of that name would use the same storage.
+            let claim = self.registry.claims.try_claim_home(home);
+            claim.is_none() || self.registry.is_stopping() || home.backend.delete().is_err()
+        });
+        lock(&self.leftovers).append(&mut left);
     }
 
     /// Stores the trusted time for the next start. Ignores errors, because the server works without it.

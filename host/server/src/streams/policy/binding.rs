@@ -18,7 +18,7 @@ pub(in crate::streams) fn binding(home: &Home, log: LogId) -> Option<Binding> {
 }
 
 impl ConfigFile {
-    /// Updates [`Config::binding`] to match the log. The first server to open it after a cut or in a new era begins a
+    /// Updates the stream's [`Binding`] to match the log. The first server to open it after a cut or in a new era begins a
     /// life. Also restarts the time to live if the last use is unknown, as for a copy or a log from a single server.
     pub(super) fn bind(&self, engine: &dyn Engine, clock: &ServerClock) -> Result<()> {
         let Some(log) = engine.joined() else {
