@@ -10,12 +10,15 @@ use std::{
     },
 };
 
+use memmap2::{Advice, MmapMut};
 use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
 
 use crate::storage::unreadable::BLOCK_BYTES;
 
-/// How many bytes are compared at a time. Direct reads have no read-ahead, so small ones are slow.
-const COMPARED_BYTES_MAX: u64 = 2 << 20;
+/// The size of a direct read: one huge page. Direct reads have no read-ahead, so small ones are slow.
+const DIRECT_BYTES_MAX: usize = 2 << 20;
+/// The size of a read from the page cache: small enough to stay in the processor's cache until it is compared.
+const CACHED_BYTES_MAX: usize = 64 << 10;
 
 /// A buffer that is aligned for `O_DIRECT`.
 #[repr(C, align(4096))]
@@ -86,21 +89,32 @@ fn reports_direct_reads(file: &File) -> bool {
 fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
     let mut position = bytes.start - bytes.start % BLOCK_BYTES;
     let end = bytes.end.checked_next_multiple_of(BLOCK_BYTES)?;
-    let chunk_bytes = usize::try_from(end.checked_sub(position)?.min(COMPARED_BYTES_MAX)).ok()?;
+    let chunk_bytes =
+        usize::try_from(end.checked_sub(position)?.min(DIRECT_BYTES_MAX as u64)).ok()?;
     let end = end.min(cached.metadata().ok()?.len());
-    let mut of_cache = vec![0; chunk_bytes];
-    let mut unaligned = vec![0_u8; chunk_bytes + align_of::<Block>()];
-    let skipped = unaligned.as_ptr().align_offset(align_of::<Block>());
+    let mut of_cache = vec![0; chunk_bytes.min(CACHED_BYTES_MAX)];
+    let mut unaligned = MmapMut::map_anon(chunk_bytes + DIRECT_BYTES_MAX).ok()?;
+    if chunk_bytes == DIRECT_BYTES_MAX {
+        // A virtual disk can fill contiguous memory several times faster than scattered pages.
+        let _ = unaligned.advise(Advice::HugePage);
+    }
+    let skipped = unaligned.as_ptr().align_offset(DIRECT_BYTES_MAX);
     let of_disk = &mut unaligned[skipped..][..chunk_bytes];
     while position < end {
         let part = usize::try_from(end - position).map_or(chunk_bytes, |it| it.min(chunk_bytes));
         let blocks = part.next_multiple_of(size_of::<Block>());
         let read = direct.read_at(&mut of_disk[..blocks], position).ok()?;
-        cached.read_exact_at(&mut of_cache[..part], position).ok()?;
-        if of_disk[..read] != of_cache[..part] {
+        if read != part {
             return Some(false);
         }
-        position += part as u64;
+        for of_disk in of_disk[..read].chunks(CACHED_BYTES_MAX) {
+            let of_cache = &mut of_cache[..of_disk.len()];
+            cached.read_exact_at(of_cache, position).ok()?;
+            if of_disk != of_cache {
+                return Some(false);
+            }
+            position += of_disk.len() as u64;
+        }
     }
     Some(true)
 }
@@ -111,4 +125,34 @@ fn open_direct(file: &File) -> Option<File> {
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(libc::O_DIRECT);
     options.open(path).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_difference_is_found_in_any_chunk() {
+        let bytes: Vec<u8> = (0..251).cycle().take(DIRECT_BYTES_MAX + 70_000).collect();
+        let file_of = |bytes: &[u8]| {
+            let file = tempfile::tempfile().unwrap();
+            file.write_all_at(bytes, 0).unwrap();
+            file
+        };
+        let (cached, last) = (file_of(&bytes), bytes.len() - 1);
+        let agrees = |other: &[u8]| compare(&cached, &file_of(other), 1..bytes.len() as u64);
+        assert_eq!(agrees(&bytes), Some(true));
+        assert_eq!(agrees(&bytes[..last]), Some(false));
+        for at in [
+            0,
+            CACHED_BYTES_MAX,
+            DIRECT_BYTES_MAX - 1,
+            DIRECT_BYTES_MAX,
+            last,
+        ] {
+            let mut other = bytes.clone();
+            other[at] ^= 1;
+            assert_eq!(agrees(&other), Some(false), "{at}");
+        }
+    }
 }
