@@ -86,6 +86,8 @@ pub struct FsBackend {
     /// The directory's handle, kept open so that it can be synced even when file descriptors run out.
     #[cfg(unix)]
     opened: File,
+    #[cfg(unix)]
+    directory_syncs: sync::SharedSyncs,
     /// The directory's handle, if the backend is open for writing and the host lets it sync directories.
     #[cfg(target_os = "wasi")]
     opened: Option<File>,
@@ -166,6 +168,8 @@ impl FsBackend {
             defers_syncs: false,
             #[cfg(unix)]
             opened: File::open(directory)?,
+            #[cfg(unix)]
+            directory_syncs: sync::SharedSyncs::default(),
             #[cfg(target_os = "wasi")]
             opened: match lock {
                 Some(_) => wasi::open_and_sync(directory)?,
@@ -457,7 +461,7 @@ impl Backend for FsBackend {
     fn sync_directory(&self) -> io::Result<()> {
         #[cfg(unix)]
         if !self.defers_syncs {
-            sync::directory(&self.opened)?;
+            self.directory_syncs.run(|| sync::directory(&self.opened))?;
         }
         #[cfg(target_os = "wasi")]
         self.opened.as_ref().map_or(Ok(()), File::sync_all)?;

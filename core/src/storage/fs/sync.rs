@@ -1,6 +1,10 @@
 //! Syncs files and directories in the best way that the file system supports.
 
-use std::{fs::File, io};
+use std::{
+    fs::File,
+    io,
+    sync::{OnceLock, RwLock},
+};
 
 use rustix::{fs::fsync, io::Errno};
 
@@ -35,6 +39,29 @@ pub(super) fn directory(directory: &File) -> io::Result<()> {
     match all(directory) {
         Err(e) if is_unsupported(&e) => Ok(()),
         synced => synced,
+    }
+}
+
+/// The syncs of a descriptor that threads share. The kernel reports a failure to only one of them, so this repeats it to
+/// all that overlap with that one or follow it.
+#[derive(Debug, Default)]
+pub(super) struct SharedSyncs {
+    running: RwLock<()>,
+    failure: OnceLock<Errno>,
+}
+
+impl SharedSyncs {
+    pub(super) fn run(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let running = self.running.read();
+        sync().inspect_err(|e| {
+            let _ = self
+                .failure
+                .set(Errno::from_io_error(e).unwrap_or(Errno::IO));
+        })?;
+        drop(running);
+        // Wait for the overlapping syncs. With a mutex, the many syncs of a removal could starve an append.
+        drop(self.running.write());
+        self.failure.get().map_or(Ok(()), |&e| Err(e.into()))
     }
 }
 
@@ -75,4 +102,28 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
     ]
     .iter()
     .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Barrier, thread};
+
+    use super::*;
+
+    #[test]
+    fn a_failure_reaches_overlapping_and_later_syncs() {
+        let (syncs, both) = (SharedSyncs::default(), Barrier::new(2));
+        let overlapping = |result| {
+            syncs.run(|| {
+                both.wait();
+                result
+            })
+        };
+        syncs.run(|| Ok(())).unwrap();
+        thread::scope(|scope| {
+            scope.spawn(|| overlapping(Err(Errno::IO.into())).unwrap_err());
+            overlapping(Ok(())).unwrap_err();
+        });
+        syncs.run(|| Ok(())).unwrap_err();
+    }
 }
