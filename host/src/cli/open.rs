@@ -380,7 +380,7 @@ pub(crate) fn note_if_new(log: &dyn Engine, directory: &Path) {
 
 fn note_recovery(directory: &Path, report: &Report) {
     for tail in report.torn_tails() {
-        if tail.sealed || tail.bytes == 0 {
+        if tail.sealed || tail.zeros || tail.bytes == 0 {
             continue;
         }
         let records = match tail.records {

@@ -718,6 +718,12 @@ fn verify_judges_and_never_writes(engine: &str) {
     assert!(stderr(&mended).starts_with("proglog: removed 6 bytes that an unclean stop left"));
     assert_eq!(files(&log.dir), before);
 
+    // Prepared space is no loss.
+    let store = log.dir.join("0.store");
+    fs::write(&store, [fs::read(&store).unwrap(), vec![0; 4096]].concat()).unwrap();
+    fs::remove_file(log.dir.join("0.index")).unwrap();
+    assert_eq!(stderr(&run(log.verb("append", &[]), b"")), "");
+
     // A flipped bit before valid records is damage.
     let position = flip_a_bit(&store, b"one");
     let damaged = files(&log.dir);
