@@ -12,6 +12,8 @@ on_both_engines!(
     a_new_retention_removes_records_and_keeps_a_repeated_put_working,
     a_changed_expiry_counts_and_refuses_the_old_put,
     defaults_fill_in_what_a_client_leaves_out,
+    an_oversized_segment_stays_until_later_ones_fill_the_limit,
+    closing_a_stream_keeps_its_newest_message,
 );
 
 impl Site {
@@ -47,7 +49,7 @@ fn a_new_retention_removes_records_and_keeps_a_repeated_put_working(engine: &str
         said,
         (
             0,
-            "s: does not expire; keeps records up to 131072 bytes (128.00 KiB)\n".into()
+            "s: does not expire; keeps records up to 131072 bytes (128.00 KiB); removes 0 records now, and 20 when newer ones fill the limit\n".into()
         )
     );
     fill(&site);
@@ -60,6 +62,44 @@ fn a_new_retention_removes_records_and_keeps_a_repeated_put_working(engine: &str
     assert_eq!([site.put("s", &asked), site.put("s", &other)], [200, 409]);
     let head = site.send("HEAD /v1/stream/s", &[], "");
     assert_eq!(head.header("stream-retain-bytes"), "131072");
+}
+
+fn an_oversized_segment_stays_until_later_ones_fill_the_limit(engine: &str) {
+    let site = Site::new(engine, &[]);
+    site.create("s", &[], "");
+    let message = format!("\"{}\"", "x".repeat(40_000));
+    let fill = |count| (0..count).for_each(|_| assert_eq!(site.append("s", &message), 204));
+    // Each change enforces the retention before it is answered.
+    let lowest_with = |bytes: u64| {
+        site.ok(
+            "PATCH /v1/settings/s",
+            &json!({ "retain_bytes": bytes }).to_string(),
+        );
+        site.ok("GET /v1/info/s", "")["lowest_offset"].clone()
+    };
+    fill(12);
+    assert_eq!(lowest_with(400_000), 0);
+    fill(2);
+    assert_eq!(lowest_with(400_001), 0);
+    let (_, said) = site.run(
+        "configure",
+        &[&site.url("s"), &"--retain-bytes=1K", &"--dry-run"],
+    );
+    assert_eq!(site.retention("s")[0], 400_001);
+    let lowest = lowest_with(1024);
+    assert!(
+        lowest.as_u64() >= Some(12) && said.contains(&format!("removes {lowest} records now")),
+        "{said}"
+    );
+}
+
+fn closing_a_stream_keeps_its_newest_message(engine: &str) {
+    let site = Site::new(engine, &["--segment-bytes-max", "1K"]);
+    let message = format!("[\"{}\"]", "x".repeat(2000));
+    site.create("s", &[], &message);
+    site.close("s", "");
+    site.ok("PATCH /v1/settings/s", r#"{"retain_bytes":100}"#);
+    assert_eq!(site.read("s"), message);
 }
 
 fn a_changed_expiry_counts_and_refuses_the_old_put(engine: &str) {

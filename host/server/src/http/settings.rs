@@ -27,11 +27,11 @@ pub(super) async fn change(mut call: Call) -> Outcome<Response> {
         })?;
     let change = SettingsChange::parse(&patch)?;
     // A backend that checks the settings of a new stream must also see their changes.
-    if call.is_checked() {
+    if call.is_checked() && !change.is_dry_run {
         let about = serde_json::json!({ "action": "configure", "settings": patch });
         call.approve(about, Messages::default(), &mut append_memory(0, 0).await?)
             .await?;
     }
     let configure = move |streams: &Streams, name: &str| streams.configure(name, &change);
-    json(&Changeable::of(&*call.with_claim(configure).await?))
+    json(&call.with_claim(configure).await?)
 }

@@ -8,6 +8,7 @@ use super::{
     client::Call,
     faults::Outage,
     log::Log,
+    plan::pick,
     request::{Change, Name, ROOT, Request, path},
     simulation::{Checked, Simulation, violation},
 };
@@ -73,6 +74,29 @@ impl Simulation {
         self.note(format_args!("{call} -> {answer}"));
         self.update(name, |log| log.retain_seconds = Some(seconds));
         self.check_settings(name)
+    }
+
+    /// Sets a size limit, and takes it back. It must remove what its dry run has announced, and never the newest message.
+    pub(super) fn limit_size(&mut self, random: &mut Rng, name: Name) -> Checked {
+        let Some(log) = self.steady(name)? else {
+            return Ok(());
+        };
+        let bytes = pick(random, &["1", "200", "700"]);
+        let [announced, ..] =
+            [(bytes, true), (bytes, false), ("null", false)].map(|(bytes, is_dry)| {
+                let body = format!(r#"{{"retain_bytes":{bytes},"dry_run":{is_dry}}}"#);
+                let call = Call::new("PATCH", path("settings", name)).body(body);
+                let answer = self.ask(&call);
+                self.note(format_args!("{call} -> {answer}"));
+                answer.json()["removes"]["now"].as_u64().unwrap()
+            });
+        let lowest = log.lowest + usize::try_from(announced).unwrap();
+        let info = self.ask(&Call::new("GET", path("info", name)));
+        if info.json()["lowest_offset"] != lowest || announced > 0 && lowest >= log.end() {
+            return violation("a new size limit removes the wrong records", info);
+        }
+        self.update(name, |log| log.removable = lowest);
+        self.look_at(name, Depth::Records)
     }
 
     pub(super) fn check_settings(&mut self, name: Name) -> Checked {

@@ -87,6 +87,7 @@ impl Simulation {
             Action::Churn => self.churn()?,
             Action::StopAfterExpiry => self.stop_after_expiry(random)?,
             Action::Undelete => self.undelete(random, name)?,
+            Action::Configure if random.bool() => self.limit_size(random, name)?,
             Action::Configure => self.configure(name)?,
             Action::Outlast => self.pass(random, 14 * ROUND_TICKS, fault)?,
             Action::FollowChanges => {

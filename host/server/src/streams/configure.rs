@@ -1,12 +1,12 @@
 //! Changes the retention and the expiry of a stream that exists.
 
-use std::sync::Arc;
-
 use proglog_engine::{joined::Mark, wire::time_of};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{Config, Expiry, Ownership, Stream, StreamRetention, Streams};
+use super::{
+    Config, Expiry, Ownership, Stream, StreamRetention, Streams, policy::retention::Forecast,
+};
 use crate::{
     Engine, Outcome, ServerError,
     home::until_won,
@@ -20,6 +20,9 @@ pub(crate) struct Changeable {
     expires_at: Option<String>,
     retain_bytes: Option<u64>,
     retain_seconds: Option<u64>,
+    /// Set in the answer to a change of the retention.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removes: Option<Forecast>,
 }
 
 /// New values for some of the [`Changeable`] settings.
@@ -29,20 +32,26 @@ pub(crate) struct SettingsChange {
     expires_at: Option<Option<String>>,
     retain_bytes: Option<Option<u64>>,
     retain_seconds: Option<Option<u64>>,
+    /// Part of the patch, so that an older server refuses it instead of making the change.
+    pub(crate) is_dry_run: bool,
 }
 
 impl Changeable {
     pub(crate) fn of(stream: &Stream) -> Self {
-        stream.file.with(
-            |Config {
-                 expiry, retention, ..
-             }| Self {
-                ttl_seconds: expiry.ttl_seconds,
-                expires_at: expiry.expires_at.clone(),
-                retain_bytes: retention.retain_bytes,
-                retain_seconds: retention.retain_seconds,
-            },
-        )
+        Self::new(&stream.current(), None)
+    }
+
+    fn new(config: &Config, removes: Option<Forecast>) -> Self {
+        let Config {
+            expiry, retention, ..
+        } = config;
+        Self {
+            ttl_seconds: expiry.ttl_seconds,
+            expires_at: expiry.expires_at.clone(),
+            retain_bytes: retention.retain_bytes,
+            retain_seconds: retention.retain_seconds,
+            removes,
+        }
     }
 }
 
@@ -62,6 +71,7 @@ impl SettingsChange {
                     .ok_or_else(|| invalid("a whole number above 0")),
             };
             match (name.as_str(), value) {
+                ("dry_run", Value::Bool(is_set)) => change.is_dry_run = *is_set,
                 ("ttl_seconds", _) => change.ttl_seconds = Some(limit()?),
                 ("retain_bytes", _) => change.retain_bytes = Some(limit()?),
                 ("retain_seconds", _) => change.retain_seconds = Some(limit()?),
@@ -116,10 +126,10 @@ impl SettingsChange {
 impl Streams {
     /// Changes a stream's settings durably, and enforces its new retention. Counts as a use of the stream. The caller
     /// must have claimed the name.
-    pub(crate) fn configure(&self, name: &str, change: &SettingsChange) -> Outcome<Arc<Stream>> {
+    pub(crate) fn configure(&self, name: &str, change: &SettingsChange) -> Outcome<Changeable> {
         let stream = self.get_confirmed(name, Need::end())?;
         let (log, before) = (stream.log(), stream.current());
-        let _in_use = log.in_use();
+        let _in_use = (!change.is_dry_run).then(|| log.in_use());
         let mut given = Config::default();
         change.apply(&mut given);
         if given.expiry.at_ms().is_some_and(|it| it <= self.wall_ms()) {
@@ -127,6 +137,20 @@ impl Streams {
                 "expires_at has passed; give a time in the future, or delete the stream",
             ));
         }
+        let mut after = Config::clone(&before);
+        change.apply(&mut after);
+        let forecast = || {
+            log.inspect(|engine, bounds| {
+                Forecast::of(&self.settings, engine, &bounds, &after.retention.of_log())
+            })
+        };
+        if change.is_dry_run {
+            return Ok(Changeable::new(&after, Some(log.until_current(forecast)?)));
+        }
+        // Ignore errors: the change must also work on a full disk.
+        let removes = (after.retention != before.retention)
+            .then(forecast)
+            .and_then(Result::ok);
         let update = |_: &dyn Engine| stream.file.update(|it| change.apply(it));
         let store =
             || until_won(|| log.mutate(Change::Configure, update)).map(|_| stream.current());
@@ -151,6 +175,6 @@ impl Streams {
                 }
             }
         }
-        Ok(stream)
+        Ok(Changeable::new(&stream.current(), removes))
     }
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod binding;
 mod joined;
+pub(super) mod retention;
 mod verdict;
 
 use std::{
@@ -14,8 +15,11 @@ use std::{
 use proglog::{GapCause, NewRecord, Offset, Options, Retention};
 use proglog_engine::numbers::{Revision, Rewrite};
 
-use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
+use self::{
+    joined::Following,
+    retention::{first_spared, oversized, retain},
+};
 use super::{
     Settings,
     config_file::{ConfigFile, Unreported},
@@ -142,13 +146,19 @@ impl StreamPolicy {
             }
             self.retain(engine, &retention)?;
         }
-        let fits = |freed: u64| {
-            (self.store_bytes - freed).saturating_add(bytes) <= bytes_max
-                && self.check_owner(bytes.saturating_sub(freed)).is_ok()
+        let fits = |this: &Self, freed: u64| {
+            (this.store_bytes - freed).saturating_add(bytes) <= bytes_max
+                && this.check_owner(bytes.saturating_sub(freed)).is_ok()
         };
+        let needs_removal = |this: &Self| {
+            this.exceeds(&retention) && !fits(this, 0) && fits(this, this.record_bytes())
+        };
+        // Give up the spared records rather than refuse the append.
+        if needs_removal(self) {
+            self.retain_from(engine, &retention, Offset(u64::MAX))?;
+        }
         // As a last resort, remove the active segment too. Retention skips it, but one large append can fill the limit.
-        let is_spared = self.bytes_since_retention == 0 && self.exceeds(&retention);
-        if is_spared && !fits(0) && fits(self.record_bytes()) {
+        if needs_removal(self) {
             self.remove_all(engine)?;
         }
         self.check_size(bytes)
@@ -210,9 +220,23 @@ impl StreamPolicy {
     }
 
     fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
+        let oversized = oversized(&self.settings, engine, retention)?;
+        self.retain_from(
+            engine,
+            retention,
+            first_spared(self.end().offset, oversized.as_ref()),
+        )
+    }
+
+    fn retain_from(
+        &mut self,
+        engine: &dyn Engine,
+        retention: &Retention,
+        spared: Offset,
+    ) -> Outcome<()> {
         self.bytes_since_retention = 0;
         let (retention, now_ms) = self.settings.clock.guard(retention);
-        retain(self, engine, &retention, now_ms)?;
+        retain(self, engine, retention, now_ms, spared)?;
         self.changed(engine)
     }
 
@@ -715,28 +739,6 @@ impl StreamFiles for StreamPolicy {
 /// Returns the effect that the last of `records` has when stored at `offset`.
 fn last_effect(records: &[NewRecord<'_>], offset: Offset) -> Effect {
     (records.last()).map_or_else(Effect::default, |it| Effect::of_new(it, offset, Offset(0)))
-}
-
-/// Enforces `retention`. First lets `policy` save the effects of the records to be removed.
-pub(super) fn retain(
-    policy: &mut dyn Policy,
-    engine: &dyn Engine,
-    retention: &Retention,
-    now_ms: u64,
-) -> Outcome<()> {
-    if *retention == Retention::new() {
-        return Ok(());
-    }
-    let from = engine.retained_from(retention, Some(now_ms));
-    let Some(log) = engine.joined() else {
-        policy.prepare(engine, Change::RemoveBefore(from?))?;
-        // This also starts a new segment if the active one is old, so that a busy log's records can expire.
-        return Ok(engine.enforce_retention_with(retention, Some(now_ms))?);
-    };
-    // A joined server removes only records whose effects it knows.
-    let from = from.map_err(|it| as_race(it.into()))?.min(log.published());
-    policy.prepare(engine, Change::RemoveBefore(from))?;
-    Ok(engine.truncate_before(from)?)
 }
 
 /// Returns how much a stream must grow before its next automatic compaction. `bytes` is its size after the last one.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::{
     Ownership, Settings, Streams,
     metadata::checkpoint::{self, Checkpoint},
-    policy::retain,
+    policy::retention::{first_spared, retain},
 };
 use crate::{
     Engine, Outcome, lock, positions,
@@ -266,7 +266,8 @@ impl Policy for RootPolicy {
                 );
             }
         }
-        retain(self, engine, &retention, now_ms)?;
+        let spared = first_spared(engine.next_offset()?, None);
+        retain(self, engine, retention, now_ms, spared)?;
         match self.must_store() {
             true => self.store(engine),
             false => Ok(()),

@@ -99,11 +99,15 @@ impl Settings {
         let mut options = for_full_batches(&self.options).open_segments_max(NonZero::<u8>::MIN);
         let limits = [config.retention.retain_bytes, self.limits.bytes_max];
         for bytes in limits.into_iter().flatten() {
-            let segment_bytes = (bytes / 8).max(SEGMENT_BYTES_MIN);
-            options.segment_bytes_max = options.segment_bytes_max.min(segment_bytes);
+            options.segment_bytes_max = options.segment_bytes_max.min(segment_bytes_for(bytes));
         }
         options
     }
+}
+
+/// Returns the size of the segments that suit a size limit.
+pub(super) fn segment_bytes_for(limit_bytes: u64) -> u64 {
+    (limit_bytes / 8).max(SEGMENT_BYTES_MIN)
 }
 
 /// Enlarges the default index of a stream, so that the largest append fits: a batch never spans two segments.

@@ -8,13 +8,14 @@ use crate::cli::{
     failure::{Done, Failure},
     open::{engine::EngineArgs, streams::with_direct_help},
     output::print_result,
-    text::{bytes, visible_line},
+    text::{bytes, count, visible_line},
 };
 
 /// Change the retention or the expiry of streams
 ///
 /// Each option takes `none` to remove its limit. Without options, the command prints the settings. A new retention removes
-/// records at once. A time to live counts from the change. The token in PROGLOG_TOKEN needs the right `admin`.
+/// records at once, and the command says how many.
+/// A time to live counts from the change. The token in PROGLOG_TOKEN needs the right `admin`.
 #[derive(Debug, Args)]
 #[command(mut_args(with_direct_help))]
 #[command(after_help = "\
@@ -38,9 +39,13 @@ pub(crate) struct Configure {
     /// Remove records older than this, such as `36h` or `7d`
     #[arg(long, value_name = "DURATION", value_parser = or_none(parse_seconds))]
     retain_age: Option<Value>,
+    /// Print the new settings and what they would remove, without changing anything
+    #[arg(long)]
+    dry_run: bool,
     /// Print a line of JSON for each stream
     ///
     /// The format is {"name":"orders","ttl_seconds":null,"expires_at":null,"retain_bytes":null,"retain_seconds":60}.
+    /// A new retention adds "removes":{"now":0,"later":0,"summary":false}.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -54,6 +59,7 @@ impl Configure {
             ("expires_at", &self.expires_at),
             ("retain_bytes", &self.retain_bytes),
             ("retain_seconds", &self.retain_age),
+            ("dry_run", &self.dry_run.then_some(Value::Bool(true))),
         ];
         if [&self.ttl, &self.expires_at]
             .iter()
@@ -72,7 +78,8 @@ impl Configure {
                 |it| it.configure(&patch),
                 |it, name| it.configure(name, &patch),
             )?;
-            print_settings("", &stream.name(), settings, self.json)
+            let done = if self.dry_run { "dry run for " } else { "" };
+            print_settings(done, &stream.name(), settings, self.json)
         })
     }
 }
@@ -109,12 +116,31 @@ pub(super) fn print_settings(
         limits if limits.is_empty() => "keeps all records".to_owned(),
         limits => format!("keeps records up to {limits}"),
     };
+    let removal = removal(&settings["removes"]).unwrap_or_default();
     (settings.as_object_mut()).map(|it| it.insert("name".to_owned(), json!(name)));
     print_result(
         as_json,
         &settings,
-        &format!("{done}{}: {expiry}; {retention}", visible_line(name)),
+        &format!(
+            "{done}{}: {expiry}; {retention}{removal}",
+            visible_line(name)
+        ),
     )
+}
+
+/// Describes what a new retention removes.
+fn removal(removes: &Value) -> Option<String> {
+    let mut text = format!(
+        "; removes {} now",
+        count(removes["now"].as_u64()?, "record")
+    );
+    if removes["summary"] == true {
+        text += ", with the summary";
+    }
+    if let later @ 1.. = removes["later"].as_u64()? {
+        text += &format!(", and {later} when newer ones fill the limit");
+    }
+    Some(text)
 }
 
 /// Formats a duration in the largest unit that divides it, as the options take it.

@@ -110,6 +110,13 @@ fn all_servers_follow_changed_settings(store: &dyn Store) {
     wait_until("old records are removed", || {
         a.json("GET /v1/info/s", "")["lowest_offset"].as_u64() > Some(10)
     });
+    assert_eq!(
+        a.ask("POST /v1/stream/s", &[("stream-closed", "true")], "")
+            .0,
+        204
+    );
+    a.ok("PATCH /v1/settings/s", r#"{"retain_bytes":100}"#);
+    assert!(a.json("GET /v1/info/s", "")["lowest_offset"].as_u64() < Some(20));
     a.ok("PATCH /v1/settings/s", r#"{"ttl_seconds":null}"#);
     assert_eq!(b.ask("PUT /v1/stream/s", &ttl, "").0, 409);
     b.ok("PATCH /v1/settings/s", r#"{"ttl_seconds":1}"#);

@@ -182,11 +182,14 @@ impl DirectStreams {
 
     /// Changes a stream's settings by a JSON merge patch, and returns them.
     pub fn configure(&self, name: &str, patch: &Map<String, Value>) -> Result<Value> {
-        let stream = plain(match patch.is_empty() {
-            true => self.streams.get_confirmed(name, Need::end()),
+        let settings = plain(match patch.is_empty() {
+            true => self
+                .streams
+                .get_confirmed(name, Need::end())
+                .map(|it| Changeable::of(&it)),
             false => SettingsChange::parse(patch).and_then(|it| self.streams.configure(name, &it)),
         })?;
-        Ok(json!(Changeable::of(&stream)))
+        Ok(json!(settings))
     }
 
     /// Brings back the stream of this name that was removed at `removed_ms`, or last. Returns its settings.

@@ -1,0 +1,130 @@
+//! Decides which records a retention removes.
+//!
+//! An engine removes whole segments until its log is within the size limit. That can be far too much, so a server spares the
+//! newest message, and an *oversized* segment: one that is larger than the limit's own segments.
+
+use proglog::{Offset, Retention, SegmentSummary};
+use serde::Serialize;
+
+use super::joined::as_race;
+use crate::{
+    Engine, Outcome, Result,
+    served::{Bounds, Change, Policy},
+    streams::{Settings, settings::segment_bytes_for},
+};
+
+/// What a new retention removes.
+#[derive(Serialize)]
+pub(crate) struct Forecast {
+    /// The number of offsets that go at once.
+    now: u64,
+    /// The number of offsets in an oversized segment, which go when later records fill the limit.
+    later: u64,
+    /// Whether the summary goes at once, because records after it do.
+    summary: bool,
+}
+
+impl Forecast {
+    pub(in crate::streams) fn of(
+        settings: &Settings,
+        engine: &dyn Engine,
+        bounds: &Bounds,
+        retention: &Retention,
+    ) -> Outcome<Self> {
+        let (mut retention, now_ms) = settings.clock.guard(retention);
+        let oversized = oversized(settings, engine, &retention)?;
+        let spared = first_spared(bounds.end(), oversized.as_ref());
+        let by_size = first_by_size(engine, retention.bytes_max.take(), spared)?;
+        let first = by_size.max(engine.retained_from(&retention, Some(now_ms))?);
+        let summary_end = bounds.summary.as_ref().and_then(|it| it.offset);
+        Ok(Self {
+            now: first.min(bounds.end()).0.saturating_sub(bounds.lowest.0),
+            later: oversized.map_or(0, |it| it.next.0.saturating_sub(first.0)),
+            summary: summary_end.is_some_and(|it| it < first),
+        })
+    }
+}
+
+/// Returns the segment in which the size limit ends, if it is oversized.
+pub(super) fn oversized(
+    settings: &Settings,
+    engine: &dyn Engine,
+    retention: &Retention,
+) -> Result<Option<SegmentSummary>> {
+    // A cluster lists one segment, but removes it block by block.
+    let Some(bytes_max) = retention.bytes_max.filter(|_| settings.home.disk.is_some()) else {
+        return Ok(None);
+    };
+    let mut bytes = 0;
+    let last = engine.segments()?.into_iter().rfind(|it| {
+        bytes += it.store_bytes;
+        bytes >= bytes_max
+    });
+    // Any segment may exceed its size by its last record.
+    let filled = |it: &SegmentSummary| {
+        engine
+            .locate(Offset(it.next.0.saturating_sub(1)))
+            .map_or(it.store_bytes, |it| it.position)
+    };
+    Ok(last.filter(|it| filled(it) >= segment_bytes_for(bytes_max)))
+}
+
+/// Returns the first offset that a size limit must keep, in a log whose messages end at `end`.
+pub(in crate::streams) fn first_spared(end: Offset, oversized: Option<&SegmentSummary>) -> Offset {
+    let newest = Offset(end.0.saturating_sub(1));
+    oversized.map_or(newest, |it| it.base.min(newest))
+}
+
+fn first_by_size(engine: &dyn Engine, bytes_max: Option<u64>, spared: Offset) -> Result<Offset> {
+    let Some(bytes_max) = bytes_max else {
+        return Ok(Offset(0));
+    };
+    let first = engine.retained_from(&Retention::new().bytes_max(bytes_max), None)?;
+    Ok(match first > spared {
+        true => engine
+            .locate(spared)
+            .map_or(spared, |it| it.segment.min(spared)),
+        false => first,
+    })
+}
+
+/// Enforces `retention`, whose size limit keeps the records from `spared` on. First lets `policy` save the effects of the
+/// records to be removed.
+pub(in crate::streams) fn retain(
+    policy: &mut dyn Policy,
+    engine: &dyn Engine,
+    mut retention: Retention,
+    now_ms: u64,
+    spared: Offset,
+) -> Outcome<()> {
+    if let bytes_max @ Some(_) = retention.bytes_max.take() {
+        remove_before(policy, engine, first_by_size(engine, bytes_max, spared))?;
+    }
+    if retention == Retention::new() {
+        return Ok(());
+    }
+    let first = engine.retained_from(&retention, Some(now_ms));
+    if engine.joined().is_some() {
+        return remove_before(policy, engine, first);
+    }
+    policy.prepare(engine, Change::RemoveBefore(first?))?;
+    // This also starts a new segment if the active one is old, so that a busy log's records can expire.
+    Ok(engine.enforce_retention_with(&retention, Some(now_ms))?)
+}
+
+fn remove_before(
+    policy: &mut dyn Policy,
+    engine: &dyn Engine,
+    first: Result<Offset>,
+) -> Outcome<()> {
+    let first = match engine.joined() {
+        // A joined server removes only records whose effects it knows.
+        Some(log) => first.map_err(|it| as_race(it.into()))?.min(log.published()),
+        None => first?,
+    };
+    if first <= engine.lowest_offset()? {
+        return Ok(());
+    }
+    policy.prepare(engine, Change::RemoveBefore(first))?;
+    Ok(engine.truncate_before(first)?)
+}
