@@ -94,6 +94,7 @@ fn everything_is_put_back_and_the_journal_is_discarded(engine: &str) {
 
 fn one_stream_is_put_back_and_the_replaced_one_is_kept(engine: &str) {
     let (mut site, snapshot) = with_snapshot(engine);
+    site.fork("fork", "shop/b");
     site.end(Signal::KILL);
     let said = site.run(
         "restore",

@@ -113,6 +113,12 @@ impl Sole {
             .rfind(|it| is_wanted(it.removed_ms));
         let (held, mut config) = self.hold(removed)?;
         match present {
+            // A restore has replaced the stream by an earlier state. The forks belong to both.
+            Some(present) if present.is_deleted() && present.config.id == config.id => {
+                // Ignore errors: the next opening recovers the log.
+                let _ = present.log().close();
+                self.finish_removals(&[&present]).pop().transpose()?;
+            }
             Some(present) if present.is_leaving() => return Err(ServerError::NameInUse),
             None if self.damage_of(name).is_none() => {}
             _ => {
