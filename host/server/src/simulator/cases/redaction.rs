@@ -100,3 +100,21 @@ fn the_model_tells_a_damaged_copy_that_a_redaction_leaves_from_the_damage_after_
     assert_eq!(answer.json()["copies_left"], true);
     assert_eq!(simulation.audit(B).slots[1].condition, Condition::Damaged);
 }
+
+#[test]
+fn a_redaction_in_a_fork_without_its_source_opens_only_relatives() {
+    let mut simulation = with_fork();
+    simulation.fork(B, C);
+    for (method, path) in [
+        ("PUT", "/v1/stream/other".to_owned()),
+        ("DELETE", path("stream", C)),
+        ("DELETE", path("stream", B)),
+        ("POST", path("removed", C)),
+    ] {
+        assert!(simulation.ask(&Call::new(method, path)).is_success());
+    }
+    simulation.restart_without_unsynced();
+    let answer = simulation.ask(&Call::new("DELETE", path("records", C) + "?offset=1"));
+    assert_eq!(answer.json()["copies_in"][0], "a");
+    assert!(!simulation.server().has_in_memory("other"));
+}

@@ -39,6 +39,9 @@ pub(crate) struct Config {
     pub(crate) created_retention: Option<Box<StreamRetention>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fork: Option<Box<Fork>>,
+    /// The first stream in the line of sources, if this fork was brought back without its source.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ancestor: Option<StreamId>,
     /// Whether the stream was deleted while it had forks. Its name can be reused once the forks are deleted too.
     #[serde(default)]
     pub(crate) is_deleted: bool,

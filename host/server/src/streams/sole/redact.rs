@@ -99,16 +99,20 @@ impl Sole {
     fn family(&self, stream: &Arc<Stream>) -> Outcome<Vec<Arc<Stream>>> {
         let mut family = Vec::from_iter(stream.lineage(|name| self.find(name)));
         // A repair may have lost the link between a fork and its source. Treat a repaired stream, or a fork whose
-        // source is missing, as related to every stream.
+        // source is missing and whose ancestor is unknown, as related to every stream.
+        let ancestor = family.last().and_then(|it| it.config.ancestor);
         let may_be_any = family.iter().any(|it| it.config.was_repaired)
-            || family.last().is_some_and(|it| it.config.fork.is_some());
+            || ancestor.is_none() && family.last().is_some_and(|it| it.config.fork.is_some());
         let mut names = self.catalog.select(|row, index| {
             let lacks = |(name, id): &(String, StreamId)| {
                 index
                     .get(name)
                     .is_none_or(|it| it.id != *id || it.is_damaged)
             };
-            may_be_any || row.facts.was_repaired || row.facts.source.as_ref().is_some_and(lacks)
+            may_be_any
+                || Some(row.id) == ancestor
+                || row.facts.was_repaired
+                || row.facts.source.as_ref().is_some_and(lacks)
         });
         let (mut ids, mut at) = (
             HashSet::<StreamId>::from_iter(family.iter().map(|it| it.config.id)),

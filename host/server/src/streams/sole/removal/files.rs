@@ -373,6 +373,11 @@ impl RemovedFiles {
 }
 
 impl Held<'_> {
+    /// Returns the earliest known stream from which this one descends.
+    pub(super) fn ancestor(&self) -> Option<StreamId> {
+        Some(self.removed.source).filter(|it| ![UNKNOWN, StreamId(0)].contains(it))
+    }
+
     /// Durably renames the stream's directory to that of `home`. After an error, the stream may be in either place.
     pub(super) fn move_to(&self, home: &Home) -> Result<()> {
         let (removed_files, paths) = (

@@ -128,7 +128,10 @@ impl Sole {
             }
         }
         let usage = self.reserve_again(&mut config, &held.home)?;
-        if self.revive(&mut config) {
+        let is_orphan = (config.fork.as_ref())
+            .is_some_and(|fork| self.catalog.with_row(&fork.from, |it| it.id) != Some(fork.id));
+        config.ancestor = config.ancestor.or(held.ancestor().filter(|_| is_orphan));
+        if self.revive(&mut config) || is_orphan {
             config.write(&held.home)?;
         }
         // Without this, a replay could repeat a deletion that is in the journal.
