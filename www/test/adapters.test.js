@@ -83,6 +83,33 @@ test("Yjs: earlier content is stored, and a record that is no update is skipped"
   assert.match(`${bob.errors[0]}`, /no Yjs update/);
 });
 
+test("Yjs: no summary covers a record or a summary that was skipped", async () => {
+  const other = new Y.Doc();
+  other.getText().insert(0, "other encoding");
+  const { provider, replica, errors } = await openDoc("unread", "ann");
+  for (const [offset, record] of [{ value: Buffer.from('"title"') }, { value: Y.encodeStateAsUpdateV2(other) }, { key: "deleted" }].entries()) {
+    errors.length = 0;
+    await replica.appendBatch([record]);
+    await assert.rejects(provider.summarize(), { kind: "Corrupt", message: new RegExp(`record ${offset} `) });
+    assert.match(`${errors[0]}`, /no Yjs update/);
+    await request("DELETE", `records/unread?offset=${offset}`);
+    await becomes(() => provider.summarize().catch(() => false), true);
+  }
+  await replica.append(Y.encodeStateAsUpdate(other));
+  await replica.settled();
+  await becomes(() => replica.summarize(() => "a list"), true);
+  await becomes(() => provider.summarize().catch((error) => /summary is no Yjs/.test(error.message)), true);
+});
+
+test("Yjs: a refused record that is no update stays set aside", async () => {
+  const list = await Replica.open(`${server.url}v1/stream/list`, { token: admin, directory: join(scratch.path, "ann"), create: true });
+  await list.append("x".repeat(300_000));
+  await list.settled();
+  await list.close();
+  const { replica, errors } = await openDoc("list", "ann");
+  assert.deepEqual([(await replica.refused()).length, errors.length], [1, 1]);
+});
+
 test("Yjs: a provider that is destroyed before it has loaded appends nothing twice, and a deleted document can stay deleted", async () => {
   const ann = await openDoc("strict", "ann");
   ann.text.insert(0, "once");

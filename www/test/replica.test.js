@@ -1,7 +1,7 @@
 // Tests the replica in Node.js, with a real server: its API, and the states that the seeded search does not reach.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { cpSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
@@ -239,6 +239,8 @@ test("a record with invalid JSON is reported until it is redacted, also after re
   const first = await open("invalid", "invalid");
   await until(() => first.shown.length === 2);
   assert.deepEqual([first.shown, first.status.error?.kind], [[1, 2], "Corrupt"]);
+  await first.settled();
+  await assert.rejects(first.summarize(() => "3"), { kind: "Corrupt", message: /record 1 / });
   await first.close();
 
   const replica = await open("invalid", "invalid", { online: false });
@@ -818,6 +820,28 @@ test("a record that is damaged on the server is skipped and reported", async () 
   const replica = await open("rotten", "rotten");
   await replica.settled();
   assert.deepEqual([replica.shown, replica.status.error?.kind], [["one", "three"], "Corrupt"]);
+  await assert.rejects(replica.summarize(() => "two"), { kind: "Corrupt", message: /record 1 / });
+  await server.stop();
+  spawnSync(PROGRAM, ["repair", "--engine", "native", join(scratch.path, "server/streams/rotten")]);
+  await start(new URL(server.url).host);
+  replica.connect();
+  await until(() => replica.summarize(() => "two").catch(() => false));
+});
+
+test("a rebase neither drops nor garbles a pending record that it cannot decode", async () => {
+  /** @type {Options} */
+  const options = { type: "application/octet-stream", rebase: (pending) => pending };
+  const [first, late] = [await open("undecoded", "undecoded-1", options), await open("undecoded", "undecoded-2", { ...options, online: false })];
+  await Promise.all([first.append(Uint8Array.of(49)), late.append(Uint8Array.of(255))]);
+  await Promise.all([first.settled(), late.close()]);
+  for (const type of ["application/json", "text/plain"]) {
+    const wrong = await open("undecoded", "undecoded-2", { ...options, type, create: false });
+    await until(() => `${wrong.status.error}`.includes(`a pending record is not ${type === "text/plain" ? "a string" : "JSON"}`));
+    await disconnect(wrong);
+    await wrong.close();
+  }
+  await open("undecoded", "undecoded-2", options);
+  await until(() => `${first.shown.map((it) => it[0])}` === "49,255");
 });
 
 test("a part of a batch that is sent again does not join the next batch", async () => {

@@ -3,6 +3,8 @@
 
 import * as Y from "yjs";
 
+import { ProglogError } from "../error.js";
+
 /** A merged update stays below this size unless one of its parts is larger. */
 const MERGED_BYTES_MAX = 256 << 10;
 /** Maximum updates per call of `Y.mergeUpdates`, whose running time is quadratic in their number. */
@@ -39,25 +41,27 @@ export const HAS_EDITS = Symbol();
  *
  * @param {Y.Doc} doc
  * @param {{ bytes: Uint8Array } | undefined} summary
- * @param {{ value?: any }[]} entries
+ * @param {{ value?: any, key?: string | undefined }[]} entries
  * @param {unknown} [origin]
- * @returns {unknown[]} an error for each skipped update
+ * @returns {Map<object, unknown>} the error for each skipped entry, and for a skipped summary
  */
 export function apply(doc, summary, entries, origin) {
-  /** @type {unknown[]} */
-  const errors = [];
-  const attempt = (/** @type {typeof Y.applyUpdate} */ read, /** @type {Uint8Array | undefined} */ update) => {
+  const errors = new Map();
+  const attempt = (/** @type {typeof Y.readUpdate} */ read, /** @type {object} */ entry, /** @type {Uint8Array} */ update = new Uint8Array()) => {
     try {
-      if (update) read(doc, update, origin);
+      const decoder = { arr: update, pos: 0 };
+      read(decoder, doc, origin);
+      // Yjs takes any bytes that begin with two zeros for an empty update, even an update in its other encoding.
+      if (decoder.pos !== update.length) throw new Error("the update ends before its record");
     } catch (error) {
-      errors.push(error);
+      errors.set(entry, error);
     }
   };
   const applyAll = (/** @type {Y.Transaction} */ { changed, meta }) => {
     // Any changes so far are the app's own edits, made by a `beforeTransaction` listener.
     if (changed.size > 0) meta.set(HAS_EDITS, true);
-    attempt(Y.applyUpdateV2, summary?.bytes);
-    for (const { value } of entries) attempt(Y.applyUpdate, value);
+    if (summary) attempt(Y.readUpdateV2, summary, summary.bytes);
+    for (const entry of entries) if (entry.value || entry.key) attempt(Y.readUpdate, entry, entry.value);
   };
   if (summary || entries.length > 0) Y.transact(doc, applyAll, origin, false);
   return errors;
@@ -67,12 +71,16 @@ export function apply(doc, summary, entries, origin) {
  * Merges a summary and the records after it into a new summary.
  *
  * @param {{ bytes: Uint8Array } | undefined} summary
- * @param {{ value?: any }[]} entries
+ * @param {{ value?: any, offset?: bigint | undefined }[]} entries
  * @param {boolean} gc whether to leave out deleted content
+ * @throws {ProglogError} "Corrupt" if the summary or a record is no update
  */
 export function summarize(summary, entries, gc) {
   const doc = new Y.Doc({ gc });
-  apply(doc, summary, entries);
+  const skipped = apply(doc, summary, entries);
+  if (summary && skipped.has(summary)) throw new ProglogError("Corrupt", "the stream's summary is no Yjs update, and a new one would erase it; check the stream's URL");
+  const entry = entries.find((it) => skipped.has(it));
+  if (entry) throw new ProglogError("Corrupt", `record ${entry.offset} is no Yjs update, and a summary would erase it; check the stream's URL, or redact the record`);
   return Y.encodeStateAsUpdateV2(doc);
 }
 

@@ -165,7 +165,7 @@ export class ProglogProvider extends Connector {
    * Replaces the stream's history by a summary now, so that deleted content leaves the server and the devices.
    *
    * @returns {Promise<boolean>} false if another device or a removal came first
-   * @throws as `settled` does
+   * @throws as `settled` does, and "Corrupt" if a record was skipped
    */
   async summarize() {
     await this.settled();
@@ -194,7 +194,9 @@ export class ProglogProvider extends Connector {
       });
     });
     // Retry refused updates, because later updates depend on them.
-    const refused = this.#destroyed ? [] : await replica.refused();
+    const aside = this.#destroyed ? [] : await replica.refused();
+    const skipped = this.#report(apply(new Y.Doc(), undefined, aside));
+    const refused = aside.filter((it) => !skipped.has(it));
     this.#notify(() => apply(this.doc, undefined, refused, this));
     this.#replica = replica;
     if (this.#hasOtherContent || refused.length > 0) this.#queueMissing();
@@ -319,9 +321,14 @@ export class ProglogProvider extends Connector {
       if (this.#bytes < this.#dueBytes) isAuthor = entry.isMine && this.#hasWritten;
       this.#bytes += RECORD_BYTES + (entry.value?.length ?? 0);
     }
-    const errors = apply(this.doc, isNew ? summary : undefined, [...erasures, ...confirmed, ...(reset ? pending : added)], this);
-    for (const cause of errors) this.#fail(new Error(`skipped a record of ${this.#url} that is no Yjs update`, { cause }));
+    this.#report(apply(this.doc, isNew ? summary : undefined, [...erasures, ...confirmed, ...(reset ? pending : added)], this));
     this.#maintain(isAuthor);
+  }
+
+  /** @param {ReturnType<typeof apply>} skipped */
+  #report(skipped) {
+    for (const cause of skipped.values()) this.#fail(new Error(`skipped a record of ${this.#url} that is no Yjs update`, { cause }));
+    return skipped;
   }
 
   /**
@@ -376,7 +383,7 @@ export class ProglogProvider extends Connector {
       if (!this.synced) return;
       // Back off, in case the token lacks permission to summarize. A stored summary resets the threshold.
       this.#dueBytes = 2 * this.#bytes;
-      this.#summarize().catch(() => {});
+      this.#summarize().catch((error) => error.kind === "Corrupt" && this.#fail(error));
     };
     this.#summaryTimer = setTimeout(attempt, isAuthor ? 0 : SUMMARY_WAIT_MS * (1 + 9 * Math.random()));
   }

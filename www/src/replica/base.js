@@ -272,7 +272,7 @@ export class ReplicaBase {
    * @param {(contents: { summary: Summary | undefined, confirmed: Entry<T>[] }) => Uint8Array | string | Promise<Uint8Array | string>} make
    * @param {{ history?: "keep" | undefined }} [options]
    * @returns {Promise<boolean>}
-   * @throws {ProglogError} "Unavailable" without a network, "Refused" if the token lacks permission
+   * @throws {ProglogError} "Unavailable" without a network, "Refused" if the token lacks permission, "Corrupt" if a record cannot be read
    */
   async summarize(make, options = {}) {
     this.#check(make);
@@ -280,6 +280,7 @@ export class ReplicaBase {
     const { history } = options;
     if (history !== undefined && history !== "keep") throw invalid('history must be "keep", or left out');
     const contents = await this.#call("contents");
+    for (const frames of contents.frames) this.#codec.check(frames);
     const bytes = await make(this.#contents(contents));
     if (!isBytes(bytes) && typeof bytes !== "string") throw invalid("a summary must be a Uint8Array or a string");
     this.#check();

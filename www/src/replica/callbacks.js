@@ -26,6 +26,7 @@ export async function callBack({ name, args, sources }, { token, rebase, resend 
   if (name === "resend") return asList(typeof resend === "function" ? await resend(entries) : entries).map(({ id }) => id);
   // Skip `rebase` if records were removed and it has no `missed` parameter: it would overlook conflicts with them.
   if (args[2] && Number(rebase?.length) < 3) return {};
+  codec.check(args[0], true);
   const unused = new Map(entries.map((entry) => [entry.id, entry]));
   const missed = args[2] && { summary: summaryOf(args[2].summary) };
   const drafts = asList(await rebase?.(entries, codec.entries(args[1], sources), missed)).map((record) => {

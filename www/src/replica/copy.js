@@ -367,6 +367,7 @@ export class Copy {
     let isChanged = summary?.id !== state.summary?.id;
     // The first offset at which the server has a record that this device has removed or skipped.
     let missing = state.lowest > start ? 0 : undefined;
+    state.skipped = state.skipped?.filter((offset) => offset >= lowestOffset && !coverOf([...gaps])(offset, offset));
     const covers = coverOf([...gaps, ...(state.skipped ?? []).map((offset) => [offset, offset])]);
     let next = Math.max(state.lowest, lowestOffset);
     const checkHole = (/** @type {number} */ end) => {

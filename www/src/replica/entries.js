@@ -94,6 +94,24 @@ export class Codec {
     }
     return entries;
   }
+
+  /**
+   * Throws if `entries` would skip or garble a record. Call it before the records are replaced.
+   *
+   * @param {import("./records.js").Bytes} frames
+   * @param {boolean} [isPending]
+   */
+  check(frames, isPending) {
+    const [kind, decoder] = [this.#kind, new TextDecoder("utf-8", { fatal: true, ignoreBOM: true })];
+    for (const { value, offset } of kind === "a Uint8Array" ? [] : recordsIn(frames)) {
+      try {
+        const text = decoder.decode(value);
+        if (text && kind === "JSON") JSON.parse(text);
+      } catch {
+        throw new ProglogError("Corrupt", `${isPending ? "a pending record" : `record ${offset}`} is not ${kind}, and would be lost; check type`);
+      }
+    }
+  }
 }
 
 /**

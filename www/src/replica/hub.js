@@ -177,10 +177,12 @@ export class Hub {
         return session.change(CALL, () => copy.dismiss(first));
       case "contents": {
         const contents = await session.change(CALL, () => {
-          const { revision } = copy.state;
-          return revision && { ...copy.changes({ next: 0, sent: 0 }, false), query: { offset: copy.cursor, revision } };
+          const { revision, skipped, summary } = copy.state;
+          const damaged = skipped?.find((offset) => offset >= (summary?.offset ?? 0));
+          return revision && { ...copy.changes({ next: 0, sent: 0 }, false), damaged, query: { offset: copy.cursor, revision } };
         });
         if (!contents) throw new ProglogError("Unavailable", "the replica has not caught up; wait for `settled()`");
+        if (contents.damaged !== undefined) throw new ProglogError("Corrupt", `record ${contents.damaged} is damaged, and would be lost; run \`proglog repair\``);
         return contents;
       }
       default:
