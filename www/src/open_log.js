@@ -42,6 +42,8 @@ export class OpenLog {
   #name;
   #sources;
   #synced;
+  /** Changes whenever records may have been removed. Random, so that it also differs between leaders. */
+  #revision = Math.random();
 
   /**
    * Opens the log in `files`, and takes ownership of them. Closes them if opening fails.
@@ -137,8 +139,10 @@ export class OpenLog {
     return results;
   }
 
-  /** Does nothing. A caller uses it to get the current offsets, which come with every answer. */
-  look() {}
+  /** Returns the revision. A caller also uses it to get the current offsets, which come with every answer. */
+  look() {
+    return this.#revision;
+  }
 
   /** @param {bigint} offset */
   read(offset) {
@@ -174,6 +178,7 @@ export class OpenLog {
 
   /** @param {bigint} offset */
   redact(offset) {
+    this.#revision = Math.random();
     return this.#change(() => {
       try {
         this.#log.redact(offset);
@@ -296,7 +301,7 @@ export class OpenLog {
     let frames = this.readBatch(first, bytesMax);
     for (;;) {
       const { reached, ...shipment } = wholeBatches(frames, first, end, bytesMax);
-      if (shipment.next > first) return { ...shipment, isLast: false };
+      if (shipment.next > first) return { ...shipment, isLast: false, revision: this.#revision };
       // No whole batch yet, so read more. If a truncation cut the batch short, only the next batch shows where it ends.
       if (reached >= end || frames.length >= SHIPPED_BYTES_MAX) return nothing;
       const more = this.readBatch(reached, Math.max(bytesMax, frames.length));
@@ -358,6 +363,7 @@ export class OpenLog {
    * @param {() => T} call a call that may remove records
    */
   #remove(call) {
+    this.#revision = Math.random();
     return this.#change(() => {
       const result = call();
       tryErase(this.#files);

@@ -20,12 +20,13 @@ import { Sending, retryMs } from "./sending.js";
 /**
  * - `call` calls the log.
  * - `offsets` returns the log's cached offsets.
+ * - `prepare` gets the headers for the next request, and then waits for the application's earlier calls on the log.
  * - `request` returns an {@link Answer}, or throws {@link Passing}.
  * - `idle` waits up to `ms` for the log's offsets to differ from `offsets`. Returns whether it timed out.
  * - `pause` waits `waitMs`, then up to `ms` more. The second wait ends early if the network comes back.
  * - `report` reports the progress.
  *
- * @typedef {{ do: "call", call: string, args: any[] } | { do: "offsets" } | { do: "request", request: Request }
+ * @typedef {{ do: "call", call: string, args: any[] } | { do: "offsets" } | { do: "prepare" } | { do: "request", request: Request }
  *   | { do: "idle", offsets: Offsets, ms: number } | { do: "pause", ms: number, waitMs: number }
  *   | { do: "report", shippedOffset: bigint, error?: ProglogError }} Step
  */
@@ -178,8 +179,9 @@ export class Pushing {
     for (;;) {
       // Take the offsets before reading, so that an append during the read counts as a change.
       const offsets = yield { do: "offsets" };
+      const read = call("shipment", id, this.#shipped, this.#sending.bytesMax);
       /** @type {Shipment | undefined} */
-      const shipment = yield call("shipment", id, this.#shipped, this.#sending.bytesMax);
+      const shipment = yield read;
       if (!shipment) return undefined;
       const { frames, batches, first = this.#shipped, last, next, isLast } = shipment;
       if (isLast) return next;
@@ -194,7 +196,7 @@ export class Pushing {
         if (yield* this.#idle(offsets)) continue;
         return undefined;
       }
-      const answer = yield* this.#sending.send({ id, after: this.#receipts.at(-1) }, { frames, batches, last });
+      const answer = yield* whileInLog(shipment, read, this.#sending.send({ id, after: this.#receipts.at(-1) }, { frames, batches, last }));
       if (!answer) continue;
       if (isLoss(answer)) throw new Passing("the server has lost records that it had acknowledged; they are sent again");
       const isRefused = refusesRecords(answer);
@@ -268,6 +270,33 @@ export class Pushing {
     this.#receipts = receipts;
     yield* optional("keepReceipts", this.#target, receipts);
   }
+}
+
+/**
+ * Makes a shipment's requests, but begins none after one of its records was removed. Returns undefined in that case.
+ *
+ * @param {Shipment} shipment
+ * @param {Step} read reads the shipment again
+ * @param {ReturnType<Sending["send"]>} requests
+ * @returns {Steps<Answer | undefined>}
+ */
+function* whileInLog({ frames, revision }, read, requests) {
+  let step = requests.next();
+  while (!step.done) {
+    yield { do: "prepare" };
+    if (revision === undefined || revision !== (yield call("look"))) {
+      /** @type {Shipment | undefined} */
+      const now = yield read;
+      if (!now || frames.some((byte, n) => byte !== now.frames[n])) return undefined;
+      ({ revision } = now);
+    }
+    try {
+      step = requests.next(yield step.value);
+    } catch (error) {
+      step = requests.throw(error);
+    }
+  }
+  return step.value;
 }
 
 /**

@@ -50,10 +50,11 @@ export class Remote {
   /**
    * @param {import("./sending.js").Request} request
    * @param {AbortSignal} ended
+   * @param {Headers} [prepared] the result of `ownHeaders`. With it, the request begins at once
    * @returns {Promise<Answer>}
    * @throws {Passing} if there is no whole answer in time
    */
-  async ask({ id, body, after, part, cursor }, ended) {
+  async ask({ id, body, after, part, cursor }, ended, prepared) {
     const [, server, stream] = STREAM_PATH.exec(this.url.pathname) ?? [];
     const isOfSearch = !stream && !body;
     const url = new URL(this.url.origin);
@@ -64,7 +65,7 @@ export class Remote {
     const type = ["application/octet-stream"];
     if (after) type.push(`after=${base64url(after.id)}.${after.sequence}.${after.offset}`);
     if (part) type.push(`part=${part.last}.${part.position}.${part.bytes}`);
-    const headers = await this.#ownHeaders(ended);
+    const headers = prepared ?? (await this.ownHeaders(ended));
     if (!isOfSearch) headers.set("content-type", type.join("; "));
     if (cursor) headers.set("if-match", cursor);
     const request = { method: isOfSearch ? "GET" : "POST", headers, body: /** @type {BodyInit} */ (body ?? null) };
@@ -83,12 +84,12 @@ export class Remote {
    */
   async request(route, request, ms, ended, take) {
     const url = new URL(this.url.origin + this.url.pathname.replace(STREAM_PATH, "$1v1/") + route);
-    const headers = { ...request.headers, ...Object.fromEntries(await this.#ownHeaders(ended)) };
+    const headers = { ...request.headers, ...Object.fromEntries(await this.ownHeaders(ended)) };
     return this.#fetch(url, { ...request, headers }, ms, ended, take);
   }
 
   /** @param {AbortSignal} ended */
-  async #ownHeaders(ended) {
+  async ownHeaders(ended) {
     const own = this.#headers;
     let headers;
     try {

@@ -41,7 +41,8 @@ export class RestingLog {
   /** @param {string} call @param {any[]} args */
   perform(call, args) {
     if (call === "recoveryReport" && this.#report) return this.#report;
-    const needsFiles = call !== "look" && call !== "leave" && (call !== "sync" || this.#opened);
+    if (call === "look") return this.#opened?.log.look();
+    const needsFiles = call !== "leave" && (call !== "sync" || this.#opened);
     return needsFiles ? this.#use((log) => /** @type {any} */ (log)[call](...args)) : undefined;
   }
 

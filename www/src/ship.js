@@ -55,7 +55,7 @@ export async function ship(tab, url, { signal, headers = {}, batchBytes = REQUES
   const remote = new Remote(url, headers);
   await earlier();
   const pushing = new Pushing(remote.url.origin + remote.url.pathname, { batchBytes, retain });
-  const shipping = new Shipping(tab, remote, pushing, onProgress);
+  const shipping = new Shipping(tab, remote, pushing, onProgress, earlier);
   while (!signal?.aborted) {
     const { connection } = tab;
     try {
@@ -74,6 +74,9 @@ class Shipping {
   #remote;
   #pushing;
   #onProgress;
+  #earlier;
+  /** The headers for the next request. They outlast a shipment that is read again, or removals could starve sending. @type {Headers | undefined} */
+  #headers;
   /** @type {Progress | undefined} */
   #progress;
 
@@ -82,12 +85,14 @@ class Shipping {
    * @param {Remote} remote
    * @param {Pushing} pushing
    * @param {(progress: Progress) => void} onProgress
+   * @param {() => Promise<void>} earlier
    */
-  constructor(tab, remote, pushing, onProgress) {
+  constructor(tab, remote, pushing, onProgress, earlier) {
     this.#tab = tab;
     this.#remote = remote;
     this.#pushing = pushing;
     this.#onProgress = onProgress;
+    this.#earlier = earlier;
   }
 
   /**
@@ -131,14 +136,18 @@ class Shipping {
    * @param {AbortSignal} ended
    */
   async #perform(step, share, ended) {
-    const tab = this.#tab;
+    const [tab, headers] = [this.#tab, this.#headers];
+    if (["request", "idle", "pause"].includes(step.do)) this.#headers = undefined;
     switch (step.do) {
       case "call":
         return tab.call(step.call, step.args);
       case "offsets":
         return tab.offsets;
+      case "prepare":
+        this.#headers ??= await this.#remote.ownHeaders(ended);
+        return this.#earlier();
       case "request":
-        return this.#remote.ask(step.request, ended);
+        return this.#remote.ask(step.request, ended, headers);
       case "idle":
         return isLate(within({ signals: [ended], ms: step.ms, keepsAlive: false }, (signal) => tab.changed(step.offsets, signal)));
       case "pause":

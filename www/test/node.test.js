@@ -581,6 +581,37 @@ test("each request to a server has the given headers, and a fresh token after 40
   server.close();
 });
 
+test("no request begins after a close, or with a record that was removed while `headers` was awaited", async () => {
+  /** @type {((log: Log) => Promise<unknown>)[]} */
+  const changes = [(log) => log.redact(1n), (log) => log.truncateBefore(2n), (log) => log.truncateAfter(0n), (log) => log.reset(), (log) => log.close()];
+  // The second request has all records. If they are large, the third has their second part.
+  for (const [request, padding] of /** @type {const} */ ([[2, 2000], [3, 600_000]])) {
+    for (const [n, change] of changes.entries()) {
+      const log = await Log.open(join(scratch.path, `removed while shipping ${request} ${n}`), { segmentBytesMax: 1024 });
+      await log.appendBatch(["x".repeat(padding), "secret"]);
+      await log.append("in the next segment");
+      const done = new AbortController();
+      let [calls, sent] = [0, ""];
+      mock.method(globalThis, "fetch", async (/** @type {URL} */ _, /** @type {RequestInit} */ { body, headers }) => {
+        if (!body) return new Response("", { status: 404 });
+        const bytes = Buffer.from(await new Response(body).arrayBuffer());
+        sent += bytes;
+        if (/part=\d+\.0\./.test(`${new Headers(headers).get("content-type")}`)) return Response.json({ received: bytes.length }, { status: 202 });
+        done.abort();
+        return Response.error();
+      });
+      const headers = () => {
+        if (++calls === request) void Promise.allSettled([change(log), log.append("later")]);
+        return {};
+      };
+      const error = await log.syncTo("http://127.0.0.1/", { headers, signal: done.signal }).catch((error) => error.kind);
+      assert.deepEqual([sent.includes("secret"), error], [false, change === changes.at(-1) ? "Closed" : undefined], `${change}`);
+      await log.close();
+      mock.restoreAll();
+    }
+  }
+});
+
 test("a batch refuses fields that it would not store", async () => {
   const log = await Log.open(join(scratch.path, "fields"));
   const cart = /** @type {any} */ ([{ value: "3", type: "cart.add" }]);

@@ -44,7 +44,9 @@ class Device {
     return { lowestOffset: BigInt(this.lowest), nextOffset: BigInt(this.records.length) };
   }
 
-  look() {}
+  look() {
+    return `${this.#ids} ${this.lowest}`;
+  }
 
   renewSource() {
     this.cut(this.records.length);
@@ -82,7 +84,7 @@ class Device {
     }
     const isLast = batches === 0 && id[0] !== this.#sources.at(-1)?.id[0];
     const last = batches > 0 ? BigInt(next - 1) : undefined;
-    return { frames: Buffer.from(text), batches, first: BigInt(first), last, next: BigInt(next), isLast };
+    return { frames: Buffer.from(text), batches, first: BigInt(first), last, next: BigInt(next), isLast, revision: this.look() };
   }
 
   /** @param {Uint8Array} id */

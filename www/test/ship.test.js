@@ -400,3 +400,19 @@ test("a server that refuses is told of, one that fails is asked again, and nothi
     server.closeAllConnections();
   }
 });
+
+test("a record that another tab redacts while `headers` is awaited is not sent", IN_CHROMIUM, async (t) => {
+  const directory = join(scratch.path, "redacted-meanwhile");
+  const server = await Server.start(directory, ["--allow-origin", site.origin]);
+  t.after(() => server.kill());
+  const page = await site.newPage();
+  await page.evaluate(async (url) => {
+    const [other, log, done] = [await proglog.Log.open("meanwhile"), await proglog.Log.open("meanwhile"), new AbortController()];
+    await log.appendBatch(["secret", "kept"]);
+    let calls = 0;
+    const headers = async () => (++calls === 2 && (await other.redact(0n)), {});
+    await log.syncTo(url, { headers, signal: done.signal, onProgress: ({ shippedOffset }) => shippedOffset === 2n && done.abort() });
+  }, server.url);
+  await server.stop();
+  assert.deepEqual(exported(directory).map(({ value }) => value), ["kept"]);
+});
