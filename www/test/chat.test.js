@@ -135,6 +135,25 @@ async function tryChat(t, language) {
     await until(async () => (await read({ ...(await (await app.call("GET", "bob")).json()), url })).status === 403);
   });
 
+  await t.test("a page tells loading from empty, drops a failed question, and neither sends nor fetches old messages", async () => {
+    await page.route("**/stream", (route) => route.abort());
+    await page.goto(`${app.url}?chat=dropped`);
+    await page.waitForSelector("text=Loading");
+    await page.unrouteAll();
+    await page.waitForSelector("text=Ask anything");
+    await ask(page, "my photo");
+    await app.release(6);
+    await shows(page, "ready", "my photo", WHOLE);
+    await ask(page, "fail");
+    await app.release(3);
+    await page.click("text=Discard question");
+    const [sent] = await Promise.all([page.waitForRequest("**/api/chat"), ask(page, "hi")]);
+    assert.doesNotMatch(`${sent.postData()}`, /my photo/);
+    await app.release(6);
+    await shows(page, "ready", "my photo", WHOLE, "hi", WHOLE);
+    await page.waitForResponse(async (it) => it.url().endsWith("/stream") && (await it.json().catch(() => ({}))).from === 4);
+  });
+
   if (language === "JavaScript") {
     await t.test("an approval in two tabs runs once, its answer survives a reload, and a deleted chat is empty everywhere", async () => {
       for (const each of [page, tab, other]) await each.goto(`${app.url}?chat=tool`);

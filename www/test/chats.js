@@ -100,13 +100,13 @@ export class Backend {
    * Opens the chat in a tab.
    *
    * @param {object} [init] the options of `useChat`
-   * @param {{ follows?: boolean } & import("ai").HttpChatTransportInitOptions<Message>} [options] those of the transport
+   * @param {{ follows?: boolean, onLoad?: () => void, onlyNewMessages?: boolean } & import("ai").HttpChatTransportInitOptions<Message>} [options] those of the transport
    * @returns {Tab}
    */
-  open(init, { follows = true, ...options } = {}) {
+  open(init, { follows = true, onLoad = () => {}, ...options } = {}) {
     const own = new ProglogChatTransport({ fetch: this.fetch, ...options });
     const chat = new Chat({ id: this.who.chat, transport: own, ...init });
-    const unfollow = follows ? own.follow(chat) : () => {};
+    const unfollow = follows ? own.follow(chat, { onLoad }) : () => {};
     const tab = Object.assign(chat, { own, close: () => (unfollow(), chat.stop()) });
     opened.push(tab);
     return tab;

@@ -117,7 +117,7 @@ class World extends Backend {
       const send = () => running.run(instance, () => this.fetch(url, init)).catch(() => new Response("Internal Server Error", { status: 500 }));
       return this.#lossy(send, instance.killed.signal);
     };
-    return this.open({ sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses }, { fetch: toBackend });
+    return this.open({ sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses }, { fetch: toBackend, onlyNewMessages: this.#random(2) === 0 });
   }
 
   async act() {

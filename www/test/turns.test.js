@@ -282,6 +282,91 @@ for (const keeper of KEEPERS) {
       assert.deepEqual([tab.error, tab.messages.length], [undefined, 402]);
     });
 
+    /** A model that fails for any prompt with "bad", after these chunks. @param {object[]} chunks */
+    const choosy = (chunks = say("Hm")) =>
+      new Backend(keeper, (_, all) => streamOf(all.map(textOf).includes("bad") ? [...chunks, { type: "error", errorText: "no" }] : say("A")));
+
+    test("a page drops a failed turn at once, with or without a part of its answer", async () => {
+      for (const options of [{}, { onlyNewMessages: true }, { follows: false }]) {
+        for (const backend of [choosy(), choosy([])]) {
+          /** @type {Tab} */
+          const tab = backend.open({ onError: () => (tab.messages = tab.messages.slice(0, 2)) }, options);
+          for (const text of ["a", "bad", "b"]) await tab.sendMessage(question(text, `${text}; ä&=+,`));
+          await show([tab, backend.open()], "ready", "a", "A", "b", "A");
+        }
+      }
+    });
+
+    test("failed turns stay until a page drops them, even after a reload, and no other turn is dropped", async (t) => {
+      const backend = choosy();
+      const first = backend.open({}, { follows: false });
+      for (const text of ["a", "bad", "b"]) await first.sendMessage({ text });
+      await Promise.all(backend.written);
+      let loads = 0;
+      const heal = intercept(t, (url) => (url.endsWith("follow") ? (loads++, new Response("", { status: 401 })) : undefined));
+      const tab = backend.open();
+      await show([tab], "ready", "a", "A", "bad", "Hm", "b", "Hm");
+      [tab.messages, loads] = [tab.messages.slice(0, 2), 0];
+      await until(() => loads > 0);
+      heal();
+      await tab.sendMessage({ text: "c" });
+      await show([tab], "ready", "a", "A", "c", "A");
+      tab.messages = tab.messages.slice(0, 2);
+      await tab.sendMessage(question("d"));
+      await show([tab], "error", "a", "A", "c", "A", "d");
+    });
+
+    test("a page cannot drop a failed question that another tab has since got an answer to", async () => {
+      const backend = choosy();
+      const [unaware, tab] = [backend.open({}, { follows: false }), backend.open()];
+      await unaware.sendMessage({ text: "bad" });
+      await Promise.all(backend.written);
+      await until(() => texts(tab).includes("Hm") && ["ready", "error"].includes(tab.status));
+      backend.generate = () => streamOf(say("A"));
+      await tab.regenerate();
+      unaware.messages = [];
+      await unaware.sendMessage({ text: "b" });
+      assert.match(`${unaware.error}`, OUTDATED);
+    });
+
+    test("a page learns once that its chat has loaded, and then neither sends nor fetches old messages", async (t) => {
+      const backend = new Backend(keeper, (_, all) => streamOf(all.length === 3 ? [{ type: "tool-input-available", toolCallId: "c", toolName: "locate", input: {} }] : say("A")));
+      Object.defineProperty(backend, "answers", { value: backend.answers });
+      let [traffic, isOffline] = ["", false];
+      const noted = async (/** @type {Response} */ response) => response.clone().text().then((text) => ((traffic += text), response));
+      intercept(t, (url, { body }, real) => {
+        if (!url.endsWith("follow")) return real().then(noted);
+        // An idle page's token has always expired.
+        return Object.keys(JSON.parse(`${body}`).streams).length === 1 ? new Response("", { status: 401 }) : undefined;
+      });
+      /** @type {typeof fetch} */
+      const counted = (url, init) => ((traffic += `${init?.body}`), isOffline ? Promise.reject(new TypeError("fetch failed")) : backend.fetch(url, init).then(noted));
+      const other = backend.open({}, { follows: false });
+      await other.sendMessage({ text: "my photo" });
+      /** @type {string[][]} */
+      const loaded = [];
+      /** @type {Tab} */
+      const tab = backend.open({}, { fetch: counted, onlyNewMessages: true, onLoad: () => loaded.push(texts(tab)) });
+      await until(() => loaded.length > 0);
+      traffic = "";
+      await other.regenerate();
+      await until(() => tab.lastMessage?.id === other.lastMessage?.id && tab.status === "ready");
+      await tab.sendMessage({ text: "b" });
+      await tab.addToolOutput({ tool: "locate", toolCallId: "c", output: 1 });
+      isOffline = true;
+      await tab.sendMessage({ text: "c" });
+      isOffline = false;
+      await tab.sendMessage({ text: "d" });
+      assert.deepEqual([loaded, backend.asked.at(-1)], [[["my photo", "A"]], ["my photo", "A", "b", "<tool-locate output-available>", "c", "d"]]);
+      assert.doesNotMatch(traffic, /my photo/);
+
+      // Neither the backend nor the page keeps a message that was erased without a record.
+      await Promise.all(backend.written);
+      if (keeper === "proglog") await ask("DELETE", `records/${await prefixOf(backend)}/chat?offset=2`);
+      else backend.stored.shift();
+      await until(() => texts(tab)[0] === "A");
+    });
+
     test("a released page gets a grant, and a wrong call says what to do", async () => {
       const { backend } = echoing();
       const { answers, who } = backend;

@@ -1,6 +1,6 @@
 """The chat's backend in Python 3.11, for the same page. The repository's docs/ai.md says how to run it, and what it lacks."""
 
-import asyncio, hashlib, itertools, json, logging, os, re, time, uuid
+import asyncio, hashlib, itertools, json, logging, os, re, time, urllib.parse, uuid
 
 import httpx
 from fastapi import BackgroundTasks, Body, FastAPI, Header, Response
@@ -43,13 +43,24 @@ async def read(stream):  # returns the messages, and the offset after them, whic
     return [], None
 
 
-def wish(accept, name):  # the page says in Accept what it shows, and what it calls a new turn
-    return (found := re.search(rf"; {name}=([\w-]{{16,40}})[;,]", accept, re.ASCII)) and found[1]
+def wish(accept, name, form=r"[\w-]{16,40}"):  # the page says in Accept what it shows and drops, and what it calls a new turn
+    return (found := re.search(rf"; {name}=({form})[;,]", accept, re.ASCII)) and found[1]
+
+
+def digest(text):
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()
+
+
+def shared_count(messages, accept):  # returns how many of the first messages the page has, by its hashes of ever fewer
+    count, *hashes = (wish(accept, "has", r"\d{1,9}-[\w-]+") or "0").split("-")
+    each = [digest(json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)) for message in messages]
+    counts = [int(count) - omitted for omitted in (0, 1, 2, 4, 8, 16, 32, 128, 512)]
+    return next((n for n, theirs in zip(counts, hashes, strict=False) if digest("".join(each[:n]))[:8] == theirs), 0)
 
 
 class Chat:
     def __init__(self, user, chat):  # the name is a hash, so that no id reaches another user's chat
-        self.user, self.prefix = user, "answers/" + hashlib.sha256(json.dumps([user, chat]).encode()).hexdigest()
+        self.user, self.prefix = user, "answers/" + digest(json.dumps([user, chat]))
 
     async def read(self):
         records, self.offset = await read(f"{self.prefix}/chat")
@@ -83,14 +94,14 @@ class Chat:
         await proglog("POST", f"stream/{self.prefix}/{turn}", {"type": "abort"}, CLOSED, allowed=[404, 409])
         await self.end(turn, (await read(f"{self.prefix}/{turn}"))[0])
 
-    def dropped_by(self, sent, version):  # returns the ids that the page's turn removes, or None if the page has missed something
+    def dropped_by(self, sent, version, failed):  # returns the ids that the page's turn removes, or None if the page has missed something
         ids, known = list(self.messages), [message["id"] for message in sent if message["id"] in self.messages]
         later = ids[ids.index(known[-1]) + 1 :] if known else ids
-        has_missed = any(self.messages[id]["role"] == "user" for id in later)
+        has_missed = any(self.messages[id]["role"] == "user" and not (version and id in failed) for id in later)
         is_edit = sent[-1]["id"] in self.messages
         if version not in (None, self.version) or (has_missed and not (is_edit and version)):
             return None
-        return later if is_edit else []
+        return later if is_edit else list(itertools.dropwhile(lambda id: id not in failed, later))
 
     async def grant(self, stream):
         response = await proglog("POST", "tokens", {"user": self.user, "read": [f"{self.prefix}/*"], "ttl_seconds": 600})
@@ -144,8 +155,9 @@ async def ask(tasks: BackgroundTasks, id: str = Body(), messages: list[dict] = B
     turn, writer = wish(accept, "turn") or str(uuid.uuid4()), str(uuid.uuid4())
     await proglog("PUT", f"stream/{chat.prefix}/{turn}", [], EXPIRING, allowed=[409])
     granted = await chat.grant(turn)
+    failed = [urllib.parse.unquote(id) for id in (wish(accept, "drops", "[^;,]+") or "").split("&")]
     while turn not in chat.turns:
-        drops = chat.dropped_by(messages, wish(accept, "version"))
+        drops = chat.dropped_by(messages, wish(accept, "version"), failed)
         if drops is None or {question["role"], chat.messages.get(question["id"], question)["role"]} != {"user"}:
             return Response(OUTDATED, 409)
         if chat.running:
@@ -160,7 +172,7 @@ async def ask(tasks: BackgroundTasks, id: str = Body(), messages: list[dict] = B
 
 
 @app.get("/api/chat/{id}/stream")
-async def follow(id: str, response: Response, x_user: str = Header()):
+async def follow(id: str, response: Response, x_user: str = Header(), accept: str = Header("")):
     response.headers["cache-control"] = "no-store"
     chat = await Chat(x_user, id).read()
     if not chat.offset:  # until the chat has a turn, the page follows a stream that expires
@@ -168,7 +180,9 @@ async def follow(id: str, response: Response, x_user: str = Header()):
         await chat.read()
     stream, offset = ("chat", chat.offset) if chat.offset else ("new", new.headers["stream-next-offset"])
     running = {"running": chat.running} if chat.running else {}
-    return await chat.grant(stream) | running | {"offset": offset, "messages": list(chat.messages.values()), "version": chat.version}
+    messages = list(chat.messages.values())
+    shared = shared_count(messages, accept)
+    return await chat.grant(stream) | running | {"offset": offset, "from": shared, "messages": messages[shared:], "version": chat.version}
 
 
 @app.delete("/api/chat/{id}/stream", status_code=204)

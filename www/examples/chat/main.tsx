@@ -4,23 +4,29 @@
 import { useChat } from "@ai-sdk/react";
 import { type UIMessage, getToolName, isToolUIPart, lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
 import { ProglogChatTransport } from "proglog/ai";
-import { StrictMode, useEffect } from "react";
+import { StrictMode, useEffect, useState } from "react";
 import { createRoot } from "react-dom/client";
 
 const query = new URLSearchParams(location.search);
 const id = query.get("chat") || "1";
 const headers = { "x-user": encodeURIComponent(query.get("user") || "alice") }; // placeholder for your login
 const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
-const transport = new ProglogChatTransport({ headers });
+const transport = new ProglogChatTransport({ headers, onlyNewMessages: true });
 const clear = () => fetch(`/api/chat/${encodeURIComponent(id)}`, { method: "DELETE", headers }).then((it) => it.ok || alert(`The backend answers with ${it.status}.`), alert);
 
 function Chat() {
   const chat = useChat({ id, transport, sendAutomaticallyWhen });
-  useEffect(() => transport.follow(chat), [chat.id]);
+  const [loadedId, setLoadedId] = useState("");
+  useEffect(() => transport.follow(chat, { onLoad: () => setLoadedId(chat.id) }), [chat.id]);
   const stop = () => transport.stop(chat.id).catch(alert);
   const isBusy = chat.status === "submitted" || chat.status === "streaming";
+  const discard = () => {
+    chat.setMessages((all) => all.slice(0, all.at(-1)?.role === "assistant" ? -2 : -1));
+    chat.clearError();
+  };
   return (
     <main data-status={chat.status}>
+      {chat.messages.length === 0 && <h2>{loadedId === chat.id ? "Ask anything" : "Loading…"}</h2>}
       {chat.messages.map(({ id, role, parts }) => (
         <p key={id} className={role}>
           {parts.map((part, n) => <Part key={n} part={part} approve={(id, approved) => chat.addToolApprovalResponse({ id, approved })} />)}
@@ -32,6 +38,7 @@ function Chat() {
         <button disabled={isBusy}>Send</button>
         <button type="button" disabled={!isBusy} onClick={stop}>Stop</button>
         <button type="button" disabled={isBusy || chat.messages.length === 0} onClick={() => chat.regenerate()}>{chat.error ? "Try again" : "Regenerate"}</button>
+        {chat.error && <button type="button" onClick={discard}>Discard question</button>}
         <button type="button" onClick={clear}>Delete chat</button>
       </form>
     </main>

@@ -6,9 +6,11 @@ import { checkName, checkOptions, invalid } from "../../check.js";
 import { digest } from "../../digest.js";
 import { Remote } from "../../remote.js";
 import { pause } from "../../waiting.js";
+import { ChatCache } from "./cache.js";
+import { sharedCount } from "./difference.js";
 import { assemble } from "./generate.js";
 import { changeOf, checkMessages, takerOf } from "./proposal.js";
-import { OUTDATED, TOO_LARGE, requireCurrentSdk, warnOfOldSdk, wishesOf } from "./protocol.js";
+import { OUTDATED, TOO_LARGE, idsIn, requireCurrentSdk, warnOfOldSdk, wishesOf } from "./protocol.js";
 import { Server, unlessDown } from "./server.js";
 import { TIMEOUT_SECONDS } from "./timing.js";
 import { Transcript, stepOf } from "./transcript.js";
@@ -19,6 +21,7 @@ import { ALIVE, Writer } from "./writer.js";
 /** @typedef {{ request?: import("./protocol.js").Incoming }} Requested the route's request, which says what the page shows and can read */
 /** @typedef {import("ai").UIMessage} UIMessage */
 /** @typedef {import("./protocol.js").Grant} Grant */
+/** @typedef {import("./protocol.js").Wishes} Wishes */
 /**
  * The messages for the model, or the turn that has answered them already. With neither, the turn is refused.
  *
@@ -37,6 +40,7 @@ export class Answers {
   #timeoutSeconds;
   /** Running answers by chat, so `stop` can abort one if the server is down. @type {Map<string, { turn: string, stop: AbortController }>} */
   #running = new Map();
+  #cache = new ChatCache();
 
   /**
    * @param {object} options
@@ -95,8 +99,8 @@ export class Answers {
     const mayBypass = this.#bypassWhenDown && wishes.turn !== undefined;
     const turns = await this.#turnsOf(options, mayBypass ? this.#server.retryingFor(0) : this.#server);
     const turn = wishes.turn ?? crypto.randomUUID();
-    const beginning = this.#begin(turns, user, turn, sent, wishes.version);
-    const { grant, messages, taker, isFirst, isTooLarge } = (await (mayBypass ? beginning.catch(unlessDown) : beginning)) ?? (await this.#bypass(options, sent));
+    const beginning = this.#begin(turns, user, turn, sent, wishes);
+    const { grant, messages, taker, isFirst, isTooLarge } = (await (mayBypass ? beginning.catch(unlessDown) : beginning)) ?? (await this.#bypass(options, sent, wishes));
     turns.server = this.#server;
 
     if (taker) {
@@ -120,7 +124,7 @@ export class Answers {
   }
 
   /**
-   * Returns the response to `GET /api/chat/ID/stream`. A page that follows the chat gets its messages, and where to read on.
+   * Returns the response to `GET /api/chat/ID/stream`. A page that follows the chat gets the messages that it lacks, and where to read on.
    * Any other page learns where to read the latest answer, or gets status 204.
    *
    * @param {Chat & Requested} chat
@@ -135,8 +139,10 @@ export class Answers {
     }
     const place = await this.#place(turns, chat.user).catch(unlessDown);
     if (!place && this.#history === "proglog") return new Response("The chat cannot be loaded now.", { status: 503 });
-    const { messages, version, running } = await turns.chat();
-    return Response.json({ ...(place ?? this.#noGrant()), messages, version: place && version, running: running?.turn }, { headers: UNCACHED });
+    const [{ messages, version, running, failedIds }, { has }] = [await turns.chat(), wishesOf(chat.request)];
+    const from = has ? await sharedCount(messages, has) : undefined;
+    const state = { from, messages: messages.slice(from), version: place && version, running: running?.turn, failed: [...failedIds] };
+    return Response.json({ ...(place ?? this.#noGrant()), ...state }, { headers: UNCACHED });
   }
 
   /** Stops the chat's answer, if one is running. Returns the response to `DELETE /api/chat/ID/stream`. @param {Chat & Requested} chat */
@@ -190,10 +196,10 @@ export class Answers {
    * @param {string} user
    * @param {string} turn
    * @param {UIMessage[]} sent
-   * @param {string | undefined} version
+   * @param {Wishes} wishes
    * @returns {Promise<Begun>}
    */
-  async #begin(turns, user, turn, sent, version) {
+  async #begin(turns, user, turn, sent, { version, drops }) {
     const [pieces, writer, last] = [`${turns.prefix}/${turn}`, crypto.randomUUID(), sent.at(-1)];
     const [grant] = await Promise.all([
       this.#grant(turns, user, pieces),
@@ -204,7 +210,7 @@ export class Answers {
       const chat = await turns.chat();
       const taker = chat.turns.get(turn) ?? takerOf(chat, last, version);
       if (taker) return { grant, taker: taker.turn };
-      const change = this.#history ? changeOf(chat, sent, version) : { drops: [], sets: [] };
+      const change = this.#history ? changeOf(chat, sent, version, idsIn(drops)) : { drops: [], sets: [] };
       if (!change) return { grant };
       if (isAlone) change.sets = change.sets.filter((it) => it === last || it.role !== "user");
       if (chat.running) {
@@ -224,11 +230,18 @@ export class Answers {
     }
   }
 
-  /** Begins a turn without the server. Only the app's history can tell that the page is outdated. @param {Chat} options @param {UIMessage[]} sent @returns {Promise<Begun>} */
-  async #bypass(options, sent) {
+  /**
+   * Begins a turn without the server. Only the app's history can tell that the page is outdated.
+   *
+   * @param {Chat} options
+   * @param {UIMessage[]} sent
+   * @param {Wishes} wishes
+   * @returns {Promise<Begun>}
+   */
+  async #bypass(options, sent, { drops }) {
     const turns = await this.#turnsOf(options);
     const chat = turns.history ? await turns.chat() : new Transcript();
-    const change = turns.history && changeOf(chat, sent, undefined);
+    const change = turns.history && changeOf(chat, sent, undefined, idsIn(drops));
     if (change) for (const record of recordsOf(chat, change, { type: "turn", turn: "" })) chat.apply(record);
     return { grant: this.#noGrant(), messages: turns.history ? change && chat.messages : sent };
   }
@@ -296,6 +309,8 @@ export class Answers {
   async #erasable(chat) {
     const turns = await this.#turnsOf(chat);
     await this.#server.request("DELETE", `stream/${turns.prefix}/none`, { allowed: [404] });
+    this.#cache.forget(turns.stream);
+    turns.cache = undefined;
     return turns;
   }
 
@@ -305,7 +320,9 @@ export class Answers {
     checkName(chat, "chat's id");
     const history = this.#history;
     const prefix = `answers/${await digest(JSON.stringify([user, chat]))}`;
-    return new Turns(server, prefix, typeof history === "function" ? () => history({ user, chat }) : history, this.#ttlSeconds);
+    const turns = new Turns(server, prefix, typeof history === "function" ? () => history({ user, chat }) : history, this.#ttlSeconds);
+    if (history) turns.cache = this.#cache;
+    return turns;
   }
 }
 

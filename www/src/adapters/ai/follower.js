@@ -9,6 +9,7 @@ import { invalid } from "../../check.js";
 import { STREAM_PATH } from "../../remote.js";
 import { pause, varied } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
+import { fingerprintOf, onlyNew } from "./difference.js";
 import { TIMEOUT_SECONDS, timingOf } from "./timing.js";
 import { Transcript, isSame, withResults } from "./transcript.js";
 
@@ -25,6 +26,7 @@ export class Follower {
   #page;
   #activity;
   #request;
+  #onLoad;
   #ended = new AbortController();
   /** Undefined until it has loaded. @type {Transcript | undefined} */
   #chat;
@@ -36,6 +38,8 @@ export class Follower {
   #isChanged = false;
   /** The user's messages that the backend has not taken. They stay at the end of the page. @type {Message[]} */
   #unsent = [];
+  /** The page's messages in the turns that the backend has taken. @type {WeakSet<Message>} */
+  #accepted = new WeakSet();
   /** @type {unknown} */
   #sendError;
   /** @type {Error | undefined} */
@@ -48,13 +52,16 @@ export class Follower {
 
   /**
    * @param {Page} page
-   * @param {{ readonly isBusy: boolean, turn: string | undefined }} activity what the SDK is doing, and the last turn that it has read
-   * @param {(signal: AbortSignal) => Promise<ReadableStream<Uint8Array> | null>} request asks the backend for the chat
+   * @param {{ readonly isBusy: boolean, turn: string | undefined, failed: import("./failed.js").Failed }} activity what the SDK is
+   *   doing, and the last turn that it has read
+   * @param {(signal: AbortSignal, has: string | undefined) => Promise<ReadableStream<Uint8Array> | null>} request asks the backend for the chat
+   * @param {(() => void) | undefined} onLoad
    */
-  constructor(page, activity, request) {
+  constructor(page, activity, request, onLoad) {
     this.#page = page;
     this.#activity = activity;
     this.#request = request;
+    this.#onLoad = onLoad;
     const { signal } = this.#ended;
     globalThis.document?.addEventListener("visibilitychange", () => this.connection.restart(), { signal });
     this.connection.read(this.#reader, signal).catch((error) => signal.aborted || console.error(error));
@@ -67,6 +74,15 @@ export class Follower {
   /** The error that the page must show after another tab's answer, because its own message still waits. */
   get sendError() {
     return this.#unsent.length > 0 ? this.#sendError : undefined;
+  }
+
+  get lastQuestion() {
+    return this.#chat?.lastExchange[0];
+  }
+
+  /** Shortens the messages of a turn. Only a chat that has loaded proves that the backend has a history. @param {Message[]} messages */
+  onlyNew(messages) {
+    return this.#chat ? onlyNew(messages, this.#chat, this.#accepted) : messages;
   }
 
   /** Returns a grant for the running answer, if there is one. Throws if the chat cannot be loaded. */
@@ -91,8 +107,9 @@ export class Follower {
     if (this.#unsent.length > 0) this.#update((shown) => [...shown.filter((it) => !isUnsent(it)), ...shown.filter(isUnsent)]);
   }
 
-  /** Forgets the unsent messages, which the backend has taken with a later one. @param {string} turn */
-  accept(turn) {
+  /** Forgets the unsent messages, which the backend has taken with a later one. @param {string} turn @param {Message[]} messages */
+  accept(turn, messages) {
+    for (const message of messages) this.#accepted.add(message);
     [this.#unsent, this.version] = [[], turn];
   }
 
@@ -107,17 +124,23 @@ export class Follower {
 
     // A question can have arrived although its response was lost.
     const hasArrived = this.#unsent.some((it) => isSame(it, chat.message(it.id)));
+    if (this.version && chat.version && this.version !== chat.version) activity.failed.keep([]);
     this.#update((shown) => {
       const byId = new Map(shown.map((it) => [it.id, it]));
       this.#unsent = this.#unsent
         .filter((it) => byId.has(it.id) && !isSame(it, chat.message(it.id)))
         .map((it) => (this.#ids.has(it.id) ? { ...it, id: generateId() } : it));
-      const messages = chat.messages;
+      // The chat keeps a failed turn that the page has dropped until the page's next turn.
+      const dropped = chat.droppable(activity.failed.drops(shown), chat.version);
+      const messages = chat.messages.filter((it) => !dropped.includes(it));
+      activity.failed.add(messages.filter((it) => chat.failedIds.has(it.id)));
       const [last, own] = [messages.at(-1), byId.get(messages.at(-1)?.id ?? "")];
       if (last && own && own !== last) messages[messages.length - 1] = withResults(last, own);
       return [...messages, ...this.#unsent];
     });
     [this.#isChanged, this.version, activity.turn] = [false, chat.version, chat.running?.turn];
+    if (this.#onLoad) queueMicrotask(this.#onLoad);
+    this.#onLoad = undefined;
     if (chat.running || hasArrived) void this.#page.resumeStream();
   }
 
@@ -130,15 +153,18 @@ export class Follower {
   async #load(signal, progress) {
     const activity = this.#activity;
     const turn = activity.isBusy ? undefined : activity.turn;
-    const body = await this.#request(signal);
+    const known = this.#chat?.messages ?? [];
+    // Browsers hash only in a secure context.
+    const body = await this.#request(signal, known.length > 0 && globalThis.crypto?.subtle ? await fingerprintOf(known) : undefined);
     const text = await new Response(body?.pipeThrough(new TransformStream({ transform: (bytes, all) => (progress(), all.enqueue(bytes)) }))).text();
     signal.throwIfAborted();
-    const { messages, version, running, offset, ...grant } = text.startsWith("{") ? JSON.parse(text) : /** @type {any} */ ({});
+    const { from = 0, messages, version, running, failed, offset, ...grant } = text.startsWith("{") ? JSON.parse(text) : /** @type {any} */ ({});
     if (!Array.isArray(messages)) throw invalid("the backend's response has no chat to follow; give `Answers` the option `history`, and `answers.resume` the `request`");
 
     const chat = (this.#chat = new Transcript());
     if (running) chat.apply({ type: "turn", turn: running });
-    [chat.messages, chat.version, this.#grant, this.#isChanged] = [messages, version, grant, true];
+    [chat.messages, chat.version, chat.failedIds] = [known.slice(0, from).concat(messages), version, new Set(failed)];
+    [this.#grant, this.#isChanged] = [grant, true];
     for (const { id } of messages) this.#ids.add(id);
     Object.assign(this.#reader, { stream: STREAM_PATH.exec(grant.url)?.[2] ?? "", offset });
     // The response has every turn that the page had finished reading before the request, even if the server is down.

@@ -1,6 +1,7 @@
 // Decides whether the messages that a page has sent make the chat's next turn.
 
 import { invalid } from "../../check.js";
+import { isOnlyId } from "./difference.js";
 import { isSame, progressOf, stepOf, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
@@ -43,15 +44,17 @@ export function takerOf(chat, last, version) {
  * @param {Transcript} chat
  * @param {Message[]} sent
  * @param {string | undefined} version
+ * @param {string[]} droppedIds the failed messages that the page has dropped
  * @returns {Change | undefined}
  */
-export function changeOf(chat, sent, version) {
-  const [{ messages }, last] = [chat, /** @type {Message} */ (sent.at(-1))];
+export function changeOf(chat, sent, version, droppedIds) {
+  const drops = chat.droppable(droppedIds, version).filter(({ id }) => !sent.some((it) => it.id === id));
+  const [messages, last] = [chat.messages.filter((it) => !drops.includes(it)), /** @type {Message} */ (sent.at(-1))];
   if (last.role === "assistant") {
     const answer = messages.at(-1);
     if (chat.running || answer?.id !== last.id || answer.role !== "assistant") return undefined;
     const continued = withResults(answer, last);
-    return progressOf(last) < progressOf(continued) ? undefined : { drops: [], sets: [continued] };
+    return progressOf(last) < progressOf(continued) ? undefined : { drops, sets: [continued] };
   }
   if (version !== undefined && version !== chat.version) return undefined;
 
@@ -61,14 +64,14 @@ export function changeOf(chat, sent, version) {
   if (known === sent.length - 1) {
     // An edit or a regeneration may drop later questions only if the page has shown them.
     if (chat.message(last.id)?.role !== "user" || (hasMissed && version === undefined)) return undefined;
-    return { drops: later, sets: JSON.stringify(last) === JSON.stringify(chat.message(last.id)) ? [] : [last] };
+    return { drops: [...drops, ...later], sets: JSON.stringify(last) === JSON.stringify(chat.message(last.id)) ? [] : [last] };
   }
-  // A new question drops nothing. If the page sends only that question, its version says what it follows.
+  // A new question drops only what the page names. If the page sends only that question, its version says what it follows.
   if (hasMissed && (sent.length > 1 || version === undefined)) return undefined;
   const [unknown, { addedIds }] = [sent.slice(known + 1), chat];
   // The page may have an edit that failed. It must see the chat's own text before it goes on.
   const previous = sent[known];
-  const isAltered = previous?.role === "user" && later.length > 0 && !isSame(previous, chat.message(previous.id));
+  const isAltered = previous?.role === "user" && later.length > 0 && !isOnlyId(previous) && !isSame(previous, chat.message(previous.id));
   if (isAltered || unknown.some((it) => addedIds.has(it.id))) return undefined;
   // Tools' results that were not sent on their own, and earlier questions that have failed, come along now.
   const ofPage = new Map(sent.map((it) => [it.id, it]));
@@ -76,7 +79,8 @@ export function changeOf(chat, sent, version) {
     const left = answer.role === "assistant" ? withoutApproved(withResults(answer, ofPage.get(answer.id) ?? answer)) : answer;
     return progressOf(left) > progressOf(answer) ? [left] : [];
   });
-  return { drops: [], sets: [...answered, ...unknown.slice(unknown.findLastIndex((it) => it.role !== "user") + 1)] };
+  const questions = unknown.slice(unknown.findLastIndex((it) => it.role !== "user") + 1).filter((it) => it === last || !isOnlyId(it));
+  return { drops, sets: [...answered, ...questions] };
 }
 
 /** Fails the approved tools that have no result. Otherwise the SDK would refuse every later prompt. @param {Message} answer @returns {Message} */

@@ -13,6 +13,8 @@ import { ProglogError } from "../../error.js";
  * @property {string | undefined} [turn] the id that the page gives a new turn, or that of the turn to stop
  * @property {string | undefined} [version] the version of the chat that the page shows
  * @property {string | undefined} [follow] asks for the whole chat, and for where to follow it
+ * @property {string | undefined} [has] the fingerprint of the messages that the page has loaded; see difference.js
+ * @property {string | undefined} [drops] the failed messages that the page has dropped; see {@link dropsOf}
  */
 
 /**
@@ -47,7 +49,18 @@ export function wishesOf(request) {
   const accept = `${typeof headers.get === "function" ? headers.get("accept") : headers.accept}`;
   const find = (/** @type {RegExp} */ parameter) => parameter.exec(accept)?.[1];
   // A turn's id becomes a stream's name, so it must be longer than the names of the chat's other streams.
-  return { turn: find(/; ?turn=([\w-]{16,40})[;,]/), version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/) };
+  const turn = find(/; ?turn=([\w-]{16,40})[;,]/);
+  return { turn, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=([^;, ]+)/) };
+}
+
+/** Encodes ids like the keys of a query. @param {string[]} ids */
+export function dropsOf(ids) {
+  return ids.map(encodeURIComponent).join("&");
+}
+
+/** @param {string | undefined} drops */
+export function idsIn(drops) {
+  return [...new URLSearchParams(drops).keys()];
 }
 
 const UPGRADE = "the package `ai` in version 7.0.138 or a later 7; run `npm install ai@7`";

@@ -23,7 +23,7 @@ import { isToolUIPart } from "ai";
 /**
  * Ends a turn. `id` is the answer's. `retry` is the step that may follow, even if it is the turn's own because that has added nothing.
  *
- * @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, ms: number }} EndRecord
+ * @typedef {{ type: "end", turn: string, id?: string | undefined, retry?: string | undefined, isFailed?: boolean, ms: number }} EndRecord
  */
 /** @typedef {{ type: "stored", turn: string, ms: number, isLate?: boolean }} StoredRecord the app's own history has the turn. A late one may differ from the stream's */
 /** @typedef {{ type: "remove", id: string, version: string }} RemoveRecord a `message` record may follow with a replacement */
@@ -39,6 +39,8 @@ export class Transcript {
   lastTurn;
   /** Changes with each turn and each removal. */
   version = "";
+  /** The ids of the questions and answers of the last turns, as far back as all have failed. @type {Set<string>} */
+  failedIds = new Set();
 
   get messages() {
     return [...this.#places.values()].filter((it) => it !== undefined);
@@ -67,6 +69,29 @@ export class Transcript {
     return this.#places.get(id);
   }
 
+  /** The last question, and what follows it. */
+  get lastExchange() {
+    const { messages } = this;
+    return messages.slice(Math.max(messages.findLastIndex((it) => it.role === "user"), 0));
+  }
+
+  /**
+   * Returns those of the named messages that a page may drop, and their answers. That includes the last turn if the page
+   * knows it, because some failures leave no record, such as a backend's death.
+   *
+   * @param {string[]} ids
+   * @param {string | undefined} version the chat's version on the page, if the page follows the chat
+   */
+  droppable(ids, version) {
+    const last = this.lastExchange;
+    const knowsLast = version ? version === this.version : (this.lastTurn?.adds?.includes(`${last[0]?.id}`) ?? true);
+    let isDropped = false;
+    return this.messages.filter((it) => {
+      const isNamed = ids.includes(it.id) && (this.failedIds.has(it.id) || (knowsLast && last.includes(it)));
+      return (isDropped = isNamed || (isDropped && it.role === "assistant"));
+    });
+  }
+
   /** Applies a record. The messages may already reflect it, as an app's history can. @param {ChatRecord} record */
   apply(record) {
     const turn = "turn" in record ? this.turns.get(record.turn) : undefined;
@@ -75,8 +100,12 @@ export class Transcript {
       this.version = record.turn;
       for (const id of record.drops ?? []) this.#places.delete(id);
       for (const id of record.adds ?? []) this.#places.set(id, this.message(id));
+      // A question that is tried again has not failed yet.
+      if (this.failedIds.size > 0 && !record.adds?.length) for (const { id } of this.lastExchange) this.failedIds.delete(id);
     } else if (record.type === "end" && turn) {
       [turn.end, turn.id] = [record, record.id ?? turn.id];
+      if (!record.isFailed) this.failedIds.clear();
+      else for (const id of [...(turn.adds ?? []), this.lastExchange[0]?.id, turn.id]) if (id) this.failedIds.add(id);
       if (record.id !== undefined) this.#places.set(record.id, this.message(record.id));
     } else if (record.type === "stored" && turn) {
       turn.storedMs = record.ms;

@@ -2,12 +2,13 @@
 
 import { HttpChatTransport, generateId } from "ai";
 
-import { invalid } from "../../check.js";
+import { checkOptions, invalid } from "../../check.js";
 import { ProglogError } from "../../error.js";
 import { pause, within } from "../../waiting.js";
 import { Connection, isLasting } from "./connection.js";
+import { Failed } from "./failed.js";
 import { Follower } from "./follower.js";
-import { OUTDATED, acceptOf, requireCurrentSdk, warnOfOldSdk } from "./protocol.js";
+import { OUTDATED, acceptOf, dropsOf, requireCurrentSdk, warnOfOldSdk } from "./protocol.js";
 import { Reading, grantIn } from "./reading.js";
 import { chunksOf } from "./replay.js";
 import { timingOf } from "./timing.js";
@@ -31,6 +32,7 @@ class Activity {
   last;
   /** @type {Follower | undefined} */
   follower;
+  failed = new Failed();
 
   get isBusy() {
     return this.tasks.size > 0;
@@ -59,7 +61,10 @@ export class ProglogChatTransport {
   /** No history that the page has is older than this. */
   #loadedMs = globalThis.document ? 0 : performance.now();
 
-  /** @param {import("ai").HttpChatTransportInitOptions<Message>} [options] */
+  /**
+   * @param {import("ai").HttpChatTransportInitOptions<Message> & { onlyNewMessages?: boolean }} [options] with `onlyNewMessages`, a page
+   *   that follows its chat leaves out of `messages` what the backend has
+   */
   constructor(options = {}) {
     warnOfOldSdk();
     this.#options = options;
@@ -69,17 +74,21 @@ export class ProglogChatTransport {
    * Loads a chat's messages, and keeps them current with the other tabs and devices. Returns the function that stops following.
    *
    * @param {import("./follower.js").Page<Message>} chat the result of `useChat`, or a `Chat`
+   * @param {{ onLoad?: () => void }} [options] `onLoad` is called once, when the page has the chat's messages, even if there are none
    * @returns {() => void}
    */
-  follow(chat) {
+  follow(chat, options = {}) {
+    checkOptions(options, "follow", ["onLoad"]);
+    if (options.onLoad !== undefined && typeof options.onLoad !== "function") throw invalid("`onLoad` must be a function");
     requireCurrentSdk("`transport.follow`");
     if (typeof chat?.resumeStream !== "function") throw invalid("follow needs the result of `useChat`; call `useEffect(() => transport.follow(chat), [chat.id])`");
     const [chatId, activity] = [chat.id, this.#activity(chat.id)];
     if (activity.follower) throw invalid("this transport follows that chat already; share one `Chat` between the components, or give each its own transport");
     // A new component does not show the answer that an unmounted one has read, so it must read that answer again.
     if ([...activity.tasks].every((it) => it.signal?.aborted)) activity.turn = undefined;
-    const backend = this.#backend({ accept: acceptOf("application/json", { follow: "1" }) });
-    const follower = (activity.follower = new Follower(chat, activity, (abortSignal) => backend.reconnectToStream({ chatId, abortSignal })));
+    activity.failed.keep([]);
+    const backend = (/** @type {string | undefined} */ has) => this.#backend({ accept: acceptOf("application/json", { follow: "1", has }) });
+    const follower = (activity.follower = new Follower(chat, activity, (abortSignal, has) => backend(has).reconnectToStream({ chatId, abortSignal }), options.onLoad));
     return () => {
       follower.end();
       if (activity.follower === follower) activity.follower = undefined;
@@ -91,23 +100,34 @@ export class ProglogChatTransport {
     const { chatId, abortSignal, messages } = request;
     const [activity, reading] = [this.#activity(chatId), new Reading()];
     activity.asked = reading;
-    const { follower } = activity;
+    const { follower, failed } = activity;
+    const question = messages.findLast((it) => it.role === "user");
     const [end, fail] = [activity.begin(abortSignal), follower?.sending(messages.at(-1))];
     // Omit the abort signal, so that the question is sent even if its component unmounts.
     const send = () => {
-      const accept = acceptOf("text/event-stream", { turn: generateId(), version: follower?.version });
-      return this.#backend({ accept }).sendMessages({ ...request, abortSignal: undefined });
+      const accept = acceptOf("text/event-stream", { turn: generateId(), version: follower?.version, drops: dropsOf(failed.drops(messages)) });
+      const needed = follower && this.#options.onlyNewMessages ? follower.onlyNew(messages) : messages;
+      return this.#backend({ accept }).sendMessages({ ...request, messages: needed, abortSignal: undefined });
     };
     const sent = Promise.all([activity.sending, activity.settled]).then(send).then((body) => reading.fromResponse(body, abortSignal));
-    activity.sending = sent.then(({ grant }) => follower?.accept(turnOf(grant)), (error) => {
+    activity.sending = sent.then(({ grant }) => {
+      failed.keep(messages);
+      follower?.accept(turnOf(grant), messages);
+    }, (error) => {
       fail?.(error);
-      if (error.message === OUTDATED) follower?.connection.reset();
+      if (error.message === OUTDATED) {
+        failed.keep([]);
+        follower?.connection.reset();
+      } else if (!follower && request.trigger === "submit-message" && !request.messageId) {
+        // The question may have arrived. A follower would hear of that.
+        failed.add([question]);
+      }
     });
     try {
       const { grant, closed } = await within({ signals: [abortSignal] }, () => sent);
       // An answer that bypasses the server has no turn.
       activity.turn = turnOf(grant) || generateId();
-      return this.#read(grant, request, reading, end, closed);
+      return this.#read(grant, request, reading, end, question, closed);
     } catch (error) {
       void activity.sending.then(end);
       throw error;
@@ -133,7 +153,7 @@ export class ProglogChatTransport {
     const mayLack = activity.last?.url === url ? activity.last.isDisconnected : Number(storedMsAgo) < Math.min(ageMs, timeoutSeconds * 1000);
     if (storedMsAgo !== undefined && !mayLack) return null;
     activity.turn = turnOf(grant);
-    return this.#read(grant, request, new Reading(), activity.begin(abortSignal));
+    return this.#read(grant, request, new Reading(), activity.begin(abortSignal), activity.follower?.lastQuestion);
   }
 
   /**
@@ -171,10 +191,11 @@ export class ProglogChatTransport {
    * @param {Omit<ChatRequest, "abortSignal"> & { abortSignal?: AbortSignal | undefined }} request
    * @param {Reading} reading
    * @param {() => void} end
+   * @param {import("ai").UIMessage | undefined} question
    * @param {Promise<unknown>} [response] the end of the response to this page's question; undefined for a replay
    * @returns {ReadableStream<import("ai").UIMessageChunk>}
    */
-  #read(grant, request, reading, end, response) {
+  #read(grant, request, reading, end, question, response) {
     const [activity, cancel] = [this.#activity(request.chatId), new AbortController()];
     const { follower, turn } = activity;
     const renew = async (/** @type {AbortSignal} */ abortSignal) =>
@@ -202,7 +223,7 @@ export class ProglogChatTransport {
       end();
     };
     request.abortSignal?.addEventListener("abort", () => finish(stopped()));
-    const chunks = chunksFor(reading, response ? undefined : follower, !response);
+    const chunks = chunksFor(reading, response ? undefined : follower, !response, activity.failed, question);
     // Without a buffer, the SDK pulls only when it has handled the previous chunk.
     return new ReadableStream({
       async pull(queue) {
@@ -262,11 +283,20 @@ class Backend extends HttpChatTransport {
  * @param {Reading} reading
  * @param {Follower | undefined} follower
  * @param {boolean} isReplay
+ * @param {Failed} failed learns how the answer ends before the app does
+ * @param {import("ai").UIMessage | undefined} question
  * @returns {AsyncGenerator<any, void>}
  */
-async function* chunksFor(reading, follower, isReplay) {
+async function* chunksFor(reading, follower, isReplay, failed, question) {
+  /** @type {import("./failed.js").Named | undefined} */
+  let answer;
+  let isFailed = false;
   for (;;) {
     for (const piece of await reading.take()) {
+      if (piece.type === "start") answer = { id: piece.messageId, role: "assistant" };
+      isFailed ||= ["error", "failed"].includes(piece.type);
+      if (isFailed) failed.add([question, answer]);
+      else if (["abort", "done"].includes(piece.type)) failed.keep([]);
       if (piece.type === "failed") throw piece.error;
       // Throw on a stop: after a normal end, `sendAutomaticallyWhen` could ask the model again.
       if (piece.type === "abort" || (piece.type === "done" && follower?.sendError)) throw follower?.sendError ?? stopped();

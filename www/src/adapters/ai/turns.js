@@ -25,6 +25,8 @@ export class Turns {
   #unrecorded = [];
   /** The offset after the records that were read. Empty if the stream does not exist. */
   offset = "";
+  /** @type {import("./cache.js").ChatCache | undefined} */
+  cache;
 
   /**
    * @param {import("./server.js").Server} server
@@ -45,7 +47,7 @@ export class Turns {
   async read() {
     const { offset } = this;
     const more = offset ? await this.server.read(this.stream, offset) : undefined;
-    const found = more ?? (await this.server.read(this.stream, "-1"));
+    const found = more ?? (await (this.cache?.read(this.server, this.stream) ?? this.server.read(this.stream, "-1")));
     this.#records = (more ? this.#records : []).concat(found?.messages ?? []);
     this.offset = found?.next ?? "";
   }
@@ -121,11 +123,11 @@ export class Turns {
    * the message, which the asking page has shown. Returns false if the message is too large.
    *
    * @param {string} turn
-   * @param {{ message: Message | undefined, isPartial?: boolean, retry?: string | undefined }} answer
+   * @param {{ message: Message | undefined, isPartial?: boolean, isFailed?: boolean, retry?: string | undefined }} answer
    */
-  async end(turn, { message, isPartial = false, retry }) {
+  async end(turn, { message, isPartial = false, isFailed, retry }) {
     /** @type {ChatRecord} */
-    const end = { type: "end", turn, id: message?.id, retry, ms: Date.now() };
+    const end = { type: "end", turn, id: message?.id, retry, ...(isFailed && { isFailed }), ms: Date.now() };
     this.#unrecorded = message ? [end, { type: "message", message }] : [];
     let fits = true;
     for (;;) {

@@ -27,6 +27,7 @@ export class Writer {
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #release;
   #isGenerating = true;
+  #isFailed = false;
   stop = new AbortController();
 
   /**
@@ -78,7 +79,7 @@ export class Writer {
     if (!turn) return this.#store(onEnd, ended).then(() => this.#tell(DONE));
     const { server, history } = turns;
     const isStopped = this.stop.signal.aborted;
-    const ending = { message, retry: message && !isStopped ? stepOf(message) : undefined };
+    const ending = { message, isFailed: this.#isFailed, retry: message && !isStopped ? stepOf(message) : undefined };
     // Neither the app's history nor the asking page should wait for an outage to end. But a stop may stem from a removal.
     turns.server = server.retryingFor(!history ? 0 : isStopped ? server.timing.timeoutMs : server.timing.heartbeatMs);
     const fits = await turns.end(turn, ending).catch(unlessDown).catch((error) => (this.#fail(error), true));
@@ -154,8 +155,9 @@ export class Writer {
     this.#send(FAILED);
   }
 
-  /** @param {object} piece */
+  /** @param {{ type: string, message?: Message }} piece */
   #send(piece) {
+    this.#isFailed ||= piece.type === "error";
     const json = JSON.stringify(piece);
     this.#enqueue(json);
     this.#tell(json);
