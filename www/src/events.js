@@ -1,6 +1,11 @@
 // Parses server-sent events.
 
-/** Returns a function that takes the bytes of server-sent events, and calls `hear` with each event's JSON. @param {(event: any) => void} hear */
+/**
+ * Returns a function that takes the bytes of server-sent events, calls `hear` with each event's JSON, and returns whether
+ * a line is incomplete.
+ *
+ * @param {(event: any) => void} hear
+ */
 export function eventReader(hear) {
   const decoder = new TextDecoder();
   let rest = "";
@@ -9,5 +14,6 @@ export function eventReader(hear) {
     lines[0] = rest + lines[0];
     rest = lines.pop() ?? "";
     for (const line of lines) if (line.startsWith("data:")) hear(JSON.parse(line.slice(5)));
+    return rest !== "";
   };
 }

@@ -3,6 +3,7 @@
 
 import { Passing } from "../answer.js";
 import { fromBase64 } from "../base64.js";
+import { eventReader } from "../events.js";
 import { hedged } from "./hurry.js";
 import { NO_BYTES } from "./records.js";
 import { checked, failure } from "./syncing.js";
@@ -43,10 +44,10 @@ export class Connection {
   #followers = new Map();
   /** When the request first included a stream that is no longer followed, or Infinity. */
   #unwantedMs = Infinity;
-  /** The partly received line, and when bytes last arrived. */
-  #rest = "";
+  /** Whether a notice is partly received, and when bytes last arrived. */
+  #isPartial = false;
   #heardMs = 0;
-  /** Followers for the restart that is waiting for `#rest` to complete. @type {Follower[] | undefined} */
+  /** Followers for the restart that is waiting for that notice to complete. @type {Follower[] | undefined} */
   #next;
   /** The timer that detects a silent server. It survives restarts, so frequent restarts cannot hide a dead network. @type {any} */
   #silence;
@@ -68,7 +69,7 @@ export class Connection {
     const wanted = new Set(followers);
     for (const follower of this.#followers.values()) if (!wanted.has(follower)) this.ignore(follower);
     const staysMs = followers.length > this.#followers.size ? 0 : this.#unwantedMs + unwantedMsMax - nowMs;
-    const flowsMs = this.#rest && this.#followers.size > 0 ? this.#heardMs + FLOWING_MS - nowMs : 0;
+    const flowsMs = this.#isPartial && this.#followers.size > 0 ? this.#heardMs + FLOWING_MS - nowMs : 0;
     this.#next = staysMs <= 0 ? followers : undefined;
     if (staysMs > 0 || flowsMs > 0) {
       if (staysMs < Infinity) this.#link.plan(Math.max(staysMs, flowsMs));
@@ -89,20 +90,26 @@ export class Connection {
   end() {
     this.#request.abort();
     this.#silence = clearTimeout(this.#silence);
-    [this.#followers, this.#rest, this.#next, this.#unwantedMs] = [new Map(), "", undefined, Infinity];
+    [this.#followers, this.#isPartial, this.#next, this.#unwantedMs] = [new Map(), false, undefined, Infinity];
   }
 
   /** @param {Follower[]} followers at least one */
   async #follow(followers) {
     this.#request.abort();
     const [link, { signal }] = [this.#link, (this.#request = new AbortController())];
-    [this.#followers, this.#rest, this.#next, this.#unwantedMs] = [new Map(followers.map((one) => [one.stream, one])), "", undefined, Infinity];
+    [this.#followers, this.#isPartial, this.#next, this.#unwantedMs] = [new Map(followers.map((one) => [one.stream, one])), false, undefined, Infinity];
     const first = signerOf(followers);
     const [{ isOld }, isSlow] = [link, first.isLarge || first.isDownload()];
     const slots = first.isLarge ? (first.isDownload() ? link.background : link.downloads) : undefined;
-    const decoder = new TextDecoder();
+    /** @type {any[]} */
+    const notices = [];
+    const parse = eventReader((notice) => notices.push(notice));
     let isHeard = false;
-    const take = (/** @type {Uint8Array} */ piece) => (isHeard = this.#take(decoder.decode(piece, { stream: true }), first.token) || isHeard);
+    const take = (/** @type {Uint8Array} */ piece) => {
+      [this.#isPartial, this.#heardMs] = [parse(piece), performance.now()];
+      isHeard ||= notices.length > 0;
+      this.#take(notices.splice(0), first.token);
+    };
     const request = () => {
       if (!this.#silence) this.#watch();
       const body = bodyOf(followers, first, isOld);
@@ -130,17 +137,14 @@ export class Connection {
   }
 
   /**
-   * Parses a chunk of the response, and delivers its complete notices. Returns whether there were any.
+   * Delivers the notices that a chunk of the response has completed.
    *
-   * @param {string} text
+   * @param {any[]} notices
    * @param {Token} token of the request
    */
-  #take(text, token) {
-    const [{ signal }, lines] = [this.#request, text.split("\n")];
-    lines[0] = this.#rest + lines[0];
-    [this.#rest, this.#heardMs] = [lines.pop() ?? "", performance.now()];
+  #take(notices, token) {
+    const { signal } = this.#request;
     this.#watch();
-    const notices = lines.filter((line) => line.startsWith("data:")).map((line) => JSON.parse(line.slice(5)));
     for (const notice of notices) {
       if (signal.aborted) break;
       this.#failures = 0;
@@ -150,7 +154,6 @@ export class Connection {
       else this.#deliver(notice);
     }
     if (notices.length > 0 && this.#next?.length) void this.#follow(this.#next);
-    return notices.length > 0;
   }
 
   /** @param {any} notice */
