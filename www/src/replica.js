@@ -21,6 +21,7 @@ export { ProglogError };
 /** @typedef {import("./replica/device.js").DeviceOptions} DeviceOptions */
 /** @typedef {import("./replica/device.js").DeviceStatus} DeviceStatus */
 /** @typedef {import("./replica/device.js").DeviceReplica} DeviceReplica */
+/** @template [T=any] @typedef {import("./replica/device.js").DeviceDocument<T>} DeviceDocument */
 
 /**
  * A device's copy of a stream. All tabs share it, and one of them syncs it.

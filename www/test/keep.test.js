@@ -1,13 +1,15 @@
 // Tests a device that keeps all streams below a prefix, and its cost without a network. In Node.js, with a real server.
 
 import assert from "node:assert/strict";
+import { readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 
 import { DiskFiles } from "../src/node/files.js";
+import { openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
-import { admin, ask, backUp, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
+import { admin, ask, backUp, damage, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
 
 /** @typedef {import("node:test").TestContext} TestContext */
 
@@ -49,6 +51,22 @@ async function fill(prefix, notes) {
   for (let n = 0; n < notes; n++) await ask("PUT", `stream/${prefix}/${n}`, [`text ${n}`]);
 }
 
+/** The logs of a device whose notes have no files of their own. */
+const SHARED = ["catalogue.outbox", "shared.confirmed"];
+const homeOf = (/** @type {string} */ name) => join(directoryOf(name), `${readdirSync(directoryOf(name))[0]}`);
+const logsOf = (/** @type {string} */ name) => readdirSync(homeOf(name)).filter((log) => /\.(confirmed|outbox)$/.test(log)).sort();
+const goOffline = (/** @type {TestContext} */ t) => intercept(t, (_, { signal }) => (signal ? Promise.reject(new Error("no network")) : undefined));
+
+/** Calls `documents`, and returns each note as a text. @param {Device} device @param {string} [since] */
+async function read(device, since) {
+  const [{ documents, ...rest }, notes] = [await device.documents({ since }), /** @type {Record<string, string>} */ ({})];
+  for await (const { url, summary, entries, removal } of documents) {
+    const values = entries.map(({ value, isPending }) => (isPending ? `${value}?` : value));
+    notes[`${url.split("/").at(-1)}`] = removal ?? `${summary ? [Buffer.from(summary.bytes), ...values] : values}`;
+  }
+  return { notes, ...rest };
+}
+
 test("a new device gets every note, and a later start costs only what has changed", async (t) => {
   await fill("all", 60);
   for (const [stream, values] of [["all/empty", []], ["all/ä %25%3F%23", ["odd"]], ["allowed", ["outside"]]]) await ask("PUT", `stream/${stream}`, values);
@@ -59,22 +77,180 @@ test("a new device gets every note, and a later start costs only what has change
   device.onStatus((status) => behind.add(status.behind));
   await device.settled();
   assert.deepEqual(device.status, { pending: 0, refused: 0, error: undefined, kept: 63, behind: 0, removed: 0, isUpToDate: true });
-  assert.ok(behind.has(63) && behind.has(30));
+  assert.ok(behind.has(63));
   await device.close();
+  assert.deepEqual(logsOf("all"), SHARED);
 
   // A replica that was left disconnected is kept too.
   assert.deepEqual(await offline("all/3"), ["text 3"]);
   for (const n of [3, 4]) await ask("POST", `stream/all/${n}`, "more");
   const [{ requests, openings }, sinceMs] = [count(t), performance.now()];
   assert.equal((await visit("all")).kept, 63);
-  // The lock, the catalogue, and two logs for each changed note.
-  assert.equal(openings(), 6);
+  // The lock, the catalogue, and the shared log.
+  assert.equal(openings(), 3);
   // Each second can add a request: a slow one is repeated, or restarted without a finished stream.
   const seconds = (performance.now() - sinceMs) / 1000;
   assert.ok(requests() <= 4 + seconds, `${requests()} requests in ${seconds} s`);
   const shown = await Promise.all(["0", "3", "59", "empty", "ä %25%3F%23", "closed", "unknown"].map((name) => offline(`all/${name}`)));
   assert.deepEqual(shown, [["text 0"], ["text 3", "more"], ["text 59"], [], ["odd"], ["last"], "not here"]);
   assert.deepEqual(filesWith("all", "outside"), []);
+});
+
+for (const name of ["current", "earlier"]) {
+  test(`small notes from the ${name} server share a log until they are written to or grow`, async (t) => {
+    for (const note of ["plain", "gaps", "summary", "grown"]) await ask("PUT", `stream/${name}/${note}`, ["a", "b", "c", "d"]);
+    for (const offset of [0, 2]) await ask("DELETE", `records/${name}/gaps?offset=${offset}`);
+    const writer = await open(`${name}/summary`, `${name}-writer`);
+    await writer.settled();
+    await writer.summarize(() => "a-d", { history: "keep" });
+    await writer.close();
+    await ask("POST", `stream/${name}/summary`, "e");
+    const routes = new Set();
+    intercept(t, (url, { body }) => {
+      routes.add(new URL(url).pathname.split("/")[2]);
+      return name === "earlier" && `${body}`.includes('"once"') ? new Response("unknown field `once`", { status: 400 }) : undefined;
+    });
+    await visit(name);
+    if (name === "current") assert.deepEqual([...routes], ["changes", "follow"]);
+
+    const [plain, grown] = [await open(`${name}/plain`, name), await open(`${name}/grown`, name)];
+    await ask("POST", `stream/${name}/plain`, ["e", "secret", "f", "last secret"]);
+    await until(() => plain.shown.length === 8);
+    for (const offset of [5, 7]) await ask("DELETE", `records/${name}/plain?offset=${offset}`);
+    await until(() => plain.shown.length === 6);
+    assert.deepEqual([logsOf(name), filesWith(name, "secret")], [SHARED, []]);
+    await ask("POST", `stream/${name}/grown`, "x".repeat(70_000));
+    await until(() => grown.shown.length === 5);
+    assert.equal(logsOf(name).length, 4);
+    await Promise.all([plain.close(), grown.close()]);
+    for (const [note, text] of Object.entries({ plain: "a,b,c,d,e,f", gaps: "b,d", summary: "a-d,e" })) {
+      const replica = await open(`${name}/${note}`, name, { online: false });
+      await replica.append("mine");
+      await replica.close();
+      assert.deepEqual([`${replica.shown}`, `${await offline(`${name}/${note}`)}`], [`${text},mine?`, `${text},mine?`]);
+    }
+    assert.deepEqual(filesWith(name, `${name}/`).filter((file) => file.includes("shared.confirmed")), []);
+  });
+}
+
+test("a device reads all its notes offline, or those that have changed", async (t) => {
+  await fill("read", 5);
+  await visit("read");
+  const goOnline = goOffline(t);
+  let device = await keeping("read");
+  let last = await read(device);
+  const expect = async (/** @type {object} */ notes, reset = false) => {
+    last = await read(device, last.cursor);
+    assert.deepEqual([last.notes, last.reset], [notes, reset]);
+  };
+  assert.deepEqual([Object.values(last.notes).sort(), last.reset], [[0, 1, 2, 3, 4].map((n) => `text ${n}`), true]);
+  for (const [note, type] of Object.entries({ 0: "application/json", new: "text/plain" })) {
+    const replica = await open(`read/${note}`, "read", { type });
+    await replica.append("mine");
+    await replica.close();
+  }
+  await expect({ 0: "text 0,mine?", new: "mine?" });
+  await device.close();
+  goOnline();
+  await ask("POST", "stream/read/1", "more");
+  await ask("DELETE", "records/read/2?offset=0");
+  await ask("DELETE", "stream/read/3");
+  await (device = await keeping("read")).settled();
+  await expect({ 0: "text 0,mine", new: "mine", 1: "text 1,more", 2: "", 3: "deleted" });
+  await Promise.all(["read/0", "read/4"].map(offline));
+  await expect({});
+  await Replica.remove(urlOf("read/3"), { directory: directoryOf("read") });
+  await expect({ 0: "text 0,mine", new: "mine", 1: "text 1,more", 2: "", 4: "text 4" }, true);
+  assert.deepEqual([filesWith("read", "read/3"), (await read(device, "nonsense")).reset], [[], true]);
+});
+
+test("the shared log drops outdated copies, and gets damaged ones again", async () => {
+  for (let n = 0; n < 20; n++) await ask("PUT", `stream/worn/${n}`, [`text ${n};`, "x".repeat(40_000)]);
+  for (let round = 0; round < 4; round++) {
+    for (let n = 0; n < 20; n++) await ask("POST", `stream/worn/${n}`, round);
+    await visit("worn");
+  }
+  assert.ok(filesWith("worn", "text 7;").length <= 2);
+  for (const text of ["text 7;", "named"]) {
+    damage("worn", text, /shared.*store$/);
+    const device = await keeping("worn");
+    await read(device);
+    await device.settled();
+    assert.equal(Object.values((await read(device)).notes).filter((note) => /^text.*0,1,2,3$/.test(note)).length, 20);
+    await device.close();
+    assert.deepEqual([logsOf("worn"), filesWith("worn", text.toUpperCase())], [SHARED, []]);
+  }
+});
+
+test("a device repairs what a leader that ignores the shared log leaves behind", async (t) => {
+  await fill("mixed", 3);
+  await visit("mixed");
+  const [log, aside] = [join(homeOf("mixed"), "shared.confirmed"), directoryOf("aside")];
+  renameSync(log, aside);
+  await ask("DELETE", "records/mixed/0?offset=0");
+  await ask("POST", "stream/mixed/2", "more");
+  const redacted = await open("mixed/0", "mixed");
+  await redacted.settled();
+  await redacted.close();
+  assert.equal(await offline("mixed/1"), "not here");
+  await visit("mixed", { keep: [] });
+  rmSync(log, { recursive: true, force: true });
+  renameSync(aside, log);
+  const goOnline = goOffline(t);
+  const device = await keeping("mixed");
+  assert.deepEqual((await read(device)).notes, { 0: "", 1: "text 1", 2: "text 2" });
+  await device.close();
+  goOnline();
+  assert.deepEqual([filesWith("mixed", "text 0"), (await visit("mixed")).kept, await offline("mixed/2")], [[], 3, ["text 2", "more"]]);
+});
+
+test("once a logout has begun, nothing opens, and the next start finishes it", async () => {
+  await fill("out", 2);
+  for (let removals = 0; removals < 5; removals++) {
+    await visit("out");
+    const replica = await open("out/0", "out", { online: false });
+    await replica.append("text unsent");
+    await replica.close();
+    const { storage, end } = await openStorage(homeOf("out"));
+    let left = removals;
+    const hub = new Hub({ ...storage, remove: (name) => (left-- > 0 ? storage.remove(name) : Promise.reject(new Error("interrupted"))) });
+    for (const call of ["remove", "attach"]) await assert.rejects(hub.perform(call, [""], () => {}), /interrupted/);
+    await hub.close().then(end);
+    assert.deepEqual([await offline("out/0"), filesWith("out", "text ")], ["not here", []]);
+  }
+});
+
+test("reading a note leaves its pending records their settings", async (t) => {
+  const goOnline = goOffline(t);
+  for (const note of ["connected", "disconnected", "open"]) {
+    const replica = await open(`peek/${note}`, "peek");
+    await replica.append("text");
+    await replica.close();
+    await (await open(`peek/${note}`, "peek", { create: false, online: note !== "disconnected" })).close();
+  }
+  goOnline();
+  const reader = await open("peek/open", "peek", { create: false });
+  await until(() => reader.status.pending === 0);
+  const device = await keeping("peek");
+  await until(() => device.status.pending === 0);
+  for (const note of ["connected", "disconnected", "open"]) assert.deepEqual(await messages(`peek/${note}`), ["text"]);
+});
+
+test("a newly shared note is kept once it has been read, or after `refresh`", async () => {
+  await fill("grant", 3);
+  const rights = ["grant/0"];
+  const device = await keeping("grant", { token: () => tokenFor({ read: rights }) });
+  await device.settled();
+  rights.push("grant/1");
+  const replica = await open("grant/1", "grant", { token: undefined });
+  await replica.settled();
+  await replica.close();
+  await ask("POST", "stream/grant/1", "more");
+  await until(async () => (await read(device)).notes[1] === "text 1,more");
+  rights.push("grant/2");
+  await device.refresh();
+  await device.settled();
+  assert.equal((await read(device)).notes[2], "text 2");
 });
 
 test("a running device follows changes, erases what is redacted, and reports removals without dropping unsent records", async (t) => {
@@ -107,7 +283,7 @@ test("after a restore, a device has the server's streams again, and still sends 
   await ask("POST", "stream/reset/0", "lost");
   await ask("PUT", "stream/reset/lost", ["lost"]);
   await visit("reset");
-  const goOnline = intercept(t, (_, { signal }) => (signal ? Promise.reject(new Error("no network")) : undefined));
+  const goOnline = goOffline(t);
   const replica = await open("reset/1", "reset");
   await replica.append("unsent");
   await replica.close();
@@ -115,6 +291,25 @@ test("after a restore, a device has the server's streams again, and still sends 
   await restore();
   const { kept, removed } = await visit("reset");
   assert.deepEqual([kept, removed, filesWith("reset", '"lost"'), await messages("reset/1")], [3, 1, [], ["text 1", "unsent"]]);
+});
+
+test("a note that a restore has shortened stays behind if the feed names it again", async (t) => {
+  await fill("short", 1);
+  await backUp();
+  await ask("POST", "stream/short/0", ["lost", "lost"]);
+  await visit("short");
+  await restore();
+  let isBlocked = true;
+  intercept(t, (url) => (url.endsWith("/follow") ? until(() => !isBlocked).then(() => undefined) : undefined));
+  const device = await keeping("short");
+  await until(() => device.status.behind === 1);
+  await ask("POST", "stream/short/0", "new");
+  await ask("PUT", "stream/short/1");
+  await until(() => device.status.kept === 2);
+  const { behind } = device.status;
+  isBlocked = false;
+  await device.settled();
+  assert.deepEqual([behind, await offline("short/0")], [2, ["text 0", "new"]]);
 });
 
 test("a kept replica that is removed from the device is downloaded again", async () => {

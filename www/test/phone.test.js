@@ -149,6 +149,37 @@ test("a device that was frozen during a logout closes, and downloads nothing", a
   await becomes(() => run(page, "device.replicas().then((all) => all.length, ({ kind }) => kind)"), "Closed");
 });
 
+test("a logout that is interrupted is finished by the next visit", async () => {
+  await fetch(urlOf("torn/1"), { method: "PUT", headers: { "content-type": "application/json" }, body: '"secret"' });
+  const page = await newTab(`FileSystemDirectoryHandle.prototype.removeEntry = () => new Promise(() => new BroadcastChannel("removing").postMessage(0))`);
+  await run(page, `(await Device.open({ user: "torn", worker, keep: "${urlOf("torn/")}" })).settled()`);
+  await run(page, `new Promise((begun) => ((globalThis.removing = new BroadcastChannel("removing")).onmessage = () => begun(), Replica.removeAll({ user: "torn" })))`);
+  await page.close();
+  const next = await newTab();
+  await run(next, "open('torn/1', { user: 'torn', online: false })");
+  await becomes(() => run(next, "globalThis.shown"), []);
+});
+
+test("a note that was created without a network is sent, although it was read since", async () => {
+  const page = await newTab(`const own = fetch; globalThis.fetch = (url, init) => (String(url).includes("/v1/") ? Promise.reject(new Error("no network")) : own(url, init))`);
+  await run(page, "(await open('peek'), await replica.append(1), await replica.close(), await open('peek', { create: false }), replica.close())");
+  await page.close();
+  await run(await newTab(), "void (await Device.open({ user: 'peek' }))");
+  await becomes(() => messages("peek"), [1]);
+});
+
+test("a device asks for a new token when it has read a note that its feed lacks", async () => {
+  const write = (/** @type {string} */ method) => fetch(urlOf("granted/1"), { method, body: method });
+  await write("PUT");
+  // The first token gets the feed of an empty prefix.
+  const page = await newTab(`const own = fetch;
+    globalThis.fetch = (url, init) => own(init?.headers?.authorization === "Bearer first" ? String(url).replace("prefix=", "prefix=none") : url, init)`);
+  await run(page, `(globalThis.device = await Device.open({ user: "granted", worker, token: () => globalThis.token ?? "first", keep: "${urlOf("granted/")}" })).settled()`);
+  await run(page, "(globalThis.token = 'second', await open('granted/1', { user: 'granted', type: 'text/plain' }), await replica.settled(), replica.close())");
+  await write("POST");
+  await becomes(() => run(page, "Array.fromAsync((await device.documents()).documents, ({ entries }) => entries.map(({ value }) => value))"), [["PUT", "POST"]]);
+});
+
 test("a busy file is waited for under Safari's name for that error", async () => {
   const page = await newTab(`const own = FileSystemFileHandle.prototype.createSyncAccessHandle;
     let busy = 10;
@@ -206,11 +237,12 @@ test(`a new device opens ${NOTES} notes offline, and a start after 10 changes co
     await page.close();
     return { requests, flushes, seconds };
   };
-  await visit();
+  const first = await visit();
+  // Each second can add some: a slow request is repeated, and a slow answer is stored in parts.
+  assert.ok(first.requests <= 6 + first.seconds && first.flushes <= 50 + NOTES / 20 + 8 * first.seconds, JSON.stringify(first));
   for (let n = 0; n < 10; n++) await put("POST", n, "more");
   const { requests, flushes, seconds } = await visit();
-  // Each second can add a request: a slow one is repeated, or restarted without a finished stream.
-  assert.ok(requests <= 20 + seconds && flushes <= 300, `${requests} requests and ${flushes} flushes in ${seconds} s`);
+  assert.ok(requests <= 6 + seconds && flushes <= 30 + 8 * seconds, `${requests} requests and ${flushes} flushes in ${seconds} s`);
 
   const page = await newTab();
   await run(page, "open('kept/0', { user: 'kept', online: false })");

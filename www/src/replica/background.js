@@ -1,8 +1,9 @@
 // Starts the drains of a device's closed replicas: first for pending records, then for kept streams that are behind.
+// It asks the hub to download those in *batches* first (see downloads.js), and starts drains for what the hub leaves.
 
 import { retryMs } from "../sending.js";
 import { isHidden } from "../visibility.js";
-import { isLate, varied, within } from "../waiting.js";
+import { isLate, pause, varied, within } from "../waiting.js";
 import { Drain } from "./drain.js";
 import { serverOf } from "./options.js";
 import { Reach } from "./reach.js";
@@ -11,9 +12,15 @@ import { Room } from "./room.js";
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 /** @typedef {import("./overview.js").Listed} Listed */
 /** @typedef {"send" | "download"} Need */
-/** @typedef {Record<Need, Set<string>> & { reach: Reach }} Server has the names of the replicas that wait for a drain */
+/**
+ * Has the names of the replicas that wait for a drain or a batch. `batching` is set while a batch runs, and ends its pause.
+ *
+ * @typedef {Record<Need | "batch", Set<string>> & { reach: Reach, batchFailures: number, batching?: AbortController | undefined }} Server
+ */
 
 const DRAINS_MAX = 4;
+/** The server's limit for one request. */
+const BATCH_MAX = 1000;
 /** A drain gives up its slot after this time, so that it cannot block the others. */
 const SLOW_MS = { send: 1000, download: 10_000 };
 /** A hidden tab leaves more downloads than this for later: it would have files open when it is suspended. */
@@ -28,6 +35,8 @@ export class Background {
   #room;
   /** The replicas that need a drain. @type {Map<string, { need: Need, url: string, listed: Listed }>} */
   #needs = new Map();
+  /** Those of them that a batch cannot download. @type {Set<string>} */
+  #singles = new Set();
   /** @type {Map<string, Server>} */
   #servers = new Map();
   /** @type {Map<string, { drain: Drain, need: Need }>} */
@@ -53,7 +62,7 @@ export class Background {
   /** Why some replica cannot be sent or downloaded. */
   get error() {
     const [failure] = this.#failures.values();
-    const waiting = [...this.#servers.values()].filter(({ send, download }) => send.size + download.size > 0);
+    const waiting = [...this.#servers.values()].filter(({ send, download, batch }) => send.size + download.size + batch.size > 0);
     return failure?.error ?? waiting.find(({ reach }) => reach.error)?.reach.error ?? this.#room.error;
   }
 
@@ -72,7 +81,10 @@ export class Background {
     const { url, pending, isBehind, isOpen, isHeld } = listed ?? {};
     const need = !url || isOpen || (pending && isHeld) ? undefined : pending ? "send" : isBehind && isKept ? "download" : undefined;
     const before = this.#needs.get(name);
-    if (before && before.need !== need) this.#serverOf(before.url)[before.need].delete(name);
+    if (before && before.need !== need) {
+      const server = this.#serverOf(before.url);
+      for (const names of [server[before.need], server.batch, this.#singles]) names.delete(name);
+    }
     if (need && url && listed) {
       this.#needs.set(name, { need, url, listed });
       return this.#queue(name);
@@ -88,15 +100,18 @@ export class Background {
     const servers = [...this.#servers.values()].filter(({ reach }) => !reach.error);
     const downloads = [...this.#drains.values()].filter(({ need }) => need === "download");
     for (const { send } of servers) this.#startFrom(send, "send");
-    const count = servers.reduce((sum, { download }) => sum + download.size, downloads.length);
+    const count = servers.reduce((sum, { download, batch }) => sum + download.size + batch.size, downloads.length);
     const mayDownload = this.#room.allows(count > 0 && (count <= HIDDEN_DOWNLOADS_MAX || !isHidden()));
     if (!mayDownload) for (const { drain } of downloads) drain.end();
-    else if (this.#sending === 0) for (const { download } of servers) this.#startFrom(download, "download");
+    for (const server of mayDownload && this.#sending === 0 ? servers : []) {
+      this.#startFrom(server.download, "download");
+      if (server.batch.size > 0 && !server.batching) void this.#runBatch(server);
+    }
   }
 
   /** Ends all pauses, because the network may be back. */
   retry() {
-    for (const { reach } of this.#servers.values()) reach.probeNow();
+    for (const { reach, batching } of this.#servers.values()) reach.probeNow(), batching?.abort();
     for (const [name, failure] of this.#failures) {
       failure.timer = clearTimeout(failure.timer);
       this.#queue(name);
@@ -107,7 +122,7 @@ export class Background {
   /** Resolves when the drains have ended. Call `start` no more. */
   end() {
     for (const { timer } of this.#failures.values()) clearTimeout(timer);
-    for (const { reach } of this.#servers.values()) reach.end();
+    for (const { reach, batching } of this.#servers.values()) reach.end(), batching?.abort();
     this.#room.allows(false);
     return Promise.all(Array.from(this.#drains.values(), ({ drain }) => (drain.end(), drain.ended)));
   }
@@ -117,7 +132,7 @@ export class Background {
     let server = this.#servers.get(serverOf(url));
     if (!server) {
       const urls = () => [...(server?.send ?? []), ...(server?.download ?? [])].flatMap((name) => this.#needs.get(name)?.url ?? []);
-      server = { send: new Set(), download: new Set(), reach: new Reach(urls, this.#token, this.#changed) };
+      server = { send: new Set(), download: new Set(), batch: new Set(), batchFailures: 0, reach: new Reach(urls, this.#token, this.#changed) };
       this.#servers.set(serverOf(url), server);
     }
     return server;
@@ -126,7 +141,31 @@ export class Background {
   /** @param {string} name */
   #queue(name) {
     const { need, url = "" } = this.#needs.get(name) ?? {};
-    if (need && !this.#drains.has(name) && !this.#failures.get(name)?.timer) this.#serverOf(url)[need].add(name);
+    if (!need || this.#drains.has(name) || this.#failures.get(name)?.timer) return;
+    this.#serverOf(url)[need === "download" && !this.#singles.has(name) ? "batch" : need].add(name);
+  }
+
+  /** Asks the hub for one batch. Its replicas stay queued until the hub reports them as current. @param {Server} server */
+  async #runBatch(server) {
+    const [names, { signal }] = [[...server.batch].slice(0, BATCH_MAX), (server.batching = new AbortController())];
+    const single = (/** @type {string} */ name) => server.batch.delete(name) && (this.#singles.add(name), this.#queue(name));
+    // Move them to the end, so that busy streams cannot starve the others.
+    for (const name of names) server.batch.delete(name), server.batch.add(name);
+    try {
+      // A leader of an earlier version returns undefined.
+      ((await this.#client.connection.call("download", [undefined, names])) ?? names).forEach(single);
+      server.batchFailures = 0;
+    } catch (error) {
+      const rest = names.filter((name) => server.batch.has(name));
+      if (rest.length < names.length / 2) server.batchFailures = 0;
+      // Drains find out and report what is wrong. They get more and more replicas, in case only batches fail.
+      if (/** @type {ProglogError} */ (error).kind === "StorageFull") this.#room.fill();
+      else rest.slice(0, DRAINS_MAX ** server.batchFailures).forEach(single);
+      this.#changed();
+      await pause(varied(retryMs(server.batchFailures++)), signal);
+    }
+    server.batching = undefined;
+    this.#changed();
   }
 
   /** @param {Set<string>} names @param {Need} need */

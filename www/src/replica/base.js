@@ -94,7 +94,7 @@ export class ReplicaBase {
     const { type = "application/json", create, revive, online = true } = (this.#options = options);
     this.#codec = new Codec(type);
     const callbacks = /** @type {const} */ (["token", "rebase", "resend"]).filter((name) => options[name]);
-    this.#wish = { id: "", isOnline: false, isHeld: !online, type, callbacks, create: create ? creationOf(type, create) : undefined, revive };
+    this.#wish = { id: "", isOnline: false, isHeld: !online, isReading: true, isShared: false, type, callbacks, create: create ? creationOf(type, create) : undefined, revive };
     resolve(this.#open(url, homeOf, online));
   }
 
@@ -137,6 +137,7 @@ export class ReplicaBase {
     const seen = this.#options.rebase && (this.#stops.size > 0 ? this.#seen : Number.MAX_SAFE_INTEGER);
     const append = { target: this.#target, entries: asArgument(() => encode(drafts)), id: ids.at(-1), seen, wish: this.#wish };
     if (ids.length === 0) return ids;
+    this.#wish.isReading = false;
     const saved = this.#queue.append(/** @type {any} */ (append));
     this.#unsaved.add(append.entries);
     for (const watch of [...this.#watches]) watch.add(this.#codec.entries(append.entries.slice()));
@@ -315,7 +316,7 @@ export class ReplicaBase {
   /** Stops syncing, unless another tab has the replica open and connected. */
   disconnect() {
     this.#check();
-    Object.assign(this.#wish, { isOnline: false, isHeld: true });
+    Object.assign(this.#wish, { isOnline: false, isHeld: true, isReading: false });
     this.#attach(this.#wish);
   }
 
@@ -392,7 +393,8 @@ export class ReplicaBase {
   #attach(wish, cause) {
     const client = this.#client;
     const attach = async () => {
-      const args = [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause];
+      // A leader of an earlier version would take a replica without its own files for removed.
+      const args = [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause === "leader" && wish.isShared ? "create" : cause];
       return client.listeners.has(wish.id) && client.connection.call("attach", args);
     };
     (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
@@ -409,6 +411,7 @@ export class ReplicaBase {
     // "offline" without an error only means that the hub has not yet received the request to connect.
     if (status?.state === "offline" && !status.error && this.#wish.isOnline) status.state = "catching-up";
     if (status) {
+      this.#wish.isShared = Boolean(news.isShared);
       const wasDownloaded = this.#isDownloaded;
       // A leader of an earlier version does not say it.
       this.#isDownloaded = news.isDownloaded ?? (wasDownloaded || status.state === "live");

@@ -12,7 +12,7 @@ import { FEED } from "./options.js";
 import { textOf } from "./records.js";
 
 /**
- * The options with which a replica was last opened. Never includes a token.
+ * The options that a replica's records need. Never includes a token.
  *
  * @typedef {object} Settings
  * @property {Record<string, string> | undefined} [create] the headers that create the stream
@@ -33,7 +33,12 @@ import { textOf } from "./records.js";
  * @property {number} [savedMs]
  */
 
-/** @typedef {Settings & Keeping & { url?: string | undefined, pending?: number, refused?: number, stamp?: string }} Entry */
+/**
+ * `version` is that of a closed replica's own files. `type` is the content type of its last append.
+ *
+ * @typedef {Settings & Keeping & { url?: string | undefined, pending?: number, refused?: number, stamp?: string,
+ *   version?: string | undefined, type?: string | undefined }} Entry
+ */
 
 /** Changes that are not urgent are collected for this long, then written together. */
 const SAVED_AFTER_MS = 500;

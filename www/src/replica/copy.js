@@ -13,6 +13,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
 /** @typedef {import("./logs.js").Place} Place */
 /** @typedef {import("./records.js").Bytes} Bytes */
 /** @typedef {import("./records.js").Stored} Stored */
+/** @typedef {import("./image.js").Image} Image */
 /** @typedef {import("./records.js").Draft & { remaining: number }} Batched */
 
 /** @typedef {import("./loss.js").Aside} Aside */
@@ -101,14 +102,29 @@ export class Copy {
    *
    * @param {Place[]} places of the confirmed log and the outbox
    * @param {any} [failure] the error that caused this reload
+   * @param {Image} [image]
    */
-  load(places, failure) {
+  load(places, failure, image) {
     this.close();
-    const confirmed = (this.#confirmed = new Confirmed(/** @type {Place} */ (places[0])));
-    const outbox = (this.#outbox = new Outbox(/** @type {Place} */ (places[1])));
+    this.#confirmed = new Confirmed(/** @type {Place} */ (places[0]));
+    const offset = this.loadFrom(this.#confirmed, new Outbox(/** @type {Place} */ (places[1])), image, failure);
+    if (offset !== undefined) this.load(places, { offset });
+  }
+
+  /**
+   * Like `load`, with open logs. If the confirmed log is damaged, returns the offset at which it has to be cut.
+   *
+   * @param {Confirmed} confirmed
+   * @param {Outbox} outbox
+   * @param {Image} [image] from the shared log. It is ignored if the logs have seen the stream themselves
+   * @param {any} [failure]
+   * @returns {number | undefined}
+   */
+  loadFrom(confirmed, outbox, image, failure) {
+    [this.#confirmed, this.#outbox] = [confirmed, outbox];
     const { state: found, records } = outbox.load();
     const zeros = { floor: 0, scanned: 0, trimmed: 0, guarded: 0, lifeFrom: 0, lowest: 0 };
-    const fresh = { ...zeros, ...newSource(), sources: [], writers: {}, aside: [], epoch: Date.now() };
+    const fresh = Object.assign(zeros, newSource(), { sources: [], writers: {}, aside: [], epoch: Date.now() });
     /** @type {State} */
     const state = (this.state = found ?? fresh);
     this.recovery = new Recovery(state);
@@ -123,7 +139,9 @@ export class Copy {
       state.erased = state.receipt.sequence;
       this.#cut(failure.offset, []);
     }
+    const isFilled = image && this.recovery.phase === "unseen";
     try {
+      if (isFilled) this.#fill(image);
       this.#saved = state.scanned;
       // Purge first: the outbox must keep every record that the saved state considers pending.
       this.#purge();
@@ -131,9 +149,10 @@ export class Copy {
     } catch (error) {
       const offset = /** @type {any} */ (error).offset ?? (/** @type {ProglogError} */ (error).kind === "Corrupt" ? 0 : undefined);
       if (offset === undefined || offset >= failure?.offset) throw error;
-      this.load(places, { offset });
+      return offset;
     }
-    if (!found) this.#save();
+    if (!found || isFilled) this.#save();
+    return undefined;
   }
 
   /** Closes the logs. The state, the pending records and the cursor can still be read. */
@@ -160,6 +179,12 @@ export class Copy {
   /** Says how far this copy has the stream, like a change of `/v1/changes`. Empty if that is unknown. */
   get bookmark() {
     return this.state.revision ? `${this.state.revision} ${this.cursor}` : "";
+  }
+
+  /** Changes with the records that a new subscriber would get. Empty if the copy has neither seen its stream nor been written to. */
+  get version() {
+    if (this.recovery.phase === "unseen" && this.pending.length === 0) return "";
+    return `${this.unsent} ${this.bookmark} ${this.state.epoch} ${this.pending.at(-1)?.offset ?? ""}`;
   }
 
   /** Whether this copy has ever had all of the stream. */
@@ -529,6 +554,16 @@ export class Copy {
   get #kept() {
     const { summary, aside } = this.state;
     return summary ? [summary, ...aside] : aside;
+  }
+
+  /** Replaces the confirmed log by an image. Takes effect at the next save. @param {Image} image */
+  #fill({ state, frames, next }) {
+    const confirmed = this.#confirmed;
+    if (confirmed.next > 0) confirmed.cut(0);
+    confirmed.skipTo(state.lowest ?? 0, SKIPPED);
+    confirmed.append(frames);
+    confirmed.skipTo(next, SKIPPED);
+    Object.assign(this.state, state, { scanned: next, aside: [...this.state.aside, ...(state.aside ?? [])] });
   }
 
   /** Returns the index of the first pending record at or after a sequence. @param {number} sequence */

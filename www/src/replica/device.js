@@ -3,10 +3,13 @@
 import { checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
 import { NETWORK, SHOWN, listen } from "../visibility.js";
+import { within } from "../waiting.js";
 import { Background } from "./background.js";
 import { removals } from "./base.js";
 import { tokenOf } from "./callbacks.js";
 import { Client } from "./client.js";
+import { Codec, summaryOf } from "./entries.js";
+import { imagesIn } from "./image.js";
 import { HOME_OPTIONS, checkReplicaOptions, targetOf } from "./options.js";
 import { Status } from "./status.js";
 
@@ -42,6 +45,19 @@ import { Status } from "./status.js";
  * @property {"deleted" | "expired" | "unknown" | undefined} [removal] only if it is kept: why the server no longer gives its stream
  */
 
+/**
+ * The contents of a kept replica.
+ *
+ * @template [T=any]
+ * @typedef {object} DeviceDocument
+ * @property {string} url
+ * @property {string} type the stream's content type, by which the values were decoded
+ * @property {import("./entries.js").Summary | undefined} summary
+ * @property {import("./entries.js").Entry<T>[]} entries the confirmed records after the summary, and then the pending ones
+ * @property {DeviceReplica["removal"]} removal
+ * @property {ProglogError | undefined} error why a record was skipped
+ */
+
 // An imported type is not exported, so the published types do not pull in the worker's.
 /** @import { Listed } from "./overview.js" */
 
@@ -63,6 +79,7 @@ export class DeviceBase {
   /** One for each kept prefix. @type {import("./keeper.js").Feed[]} */
   #feeds = [];
   #wasAttached = false;
+  #stop = new AbortController();
   #stopListening = () => {};
   /** Resolves when the present leader has listed the replicas. @type {Promise<void>} */
   #listed = Promise.resolve();
@@ -117,6 +134,36 @@ export class DeviceBase {
       const error = this.#background.errorOf(name) ?? (listed.error && receiveError(listed.error));
       return { url, pending, refused, isOpen, isConnected: Boolean(url) && !isHeld, error, ...(this.#keeps(listed) && { isBehind, removal }) };
     });
+  }
+
+  /**
+   * Reads the kept replicas that are on this device, in no order. Needs no network.
+   *
+   * `documents` can be iterated once. After that, give `cursor` as `since` to get only those that have changed. With
+   * `reset`, it has all of them: forget any others.
+   *
+   * @template [T=any]
+   * @param {{ since?: string | undefined }} [options]
+   * @returns {Promise<{ documents: AsyncIterable<DeviceDocument<T>>, cursor: string, reset: boolean }>}
+   */
+  async documents(options = {}) {
+    checkOptions(options, "documents", ["since"]);
+    const [{ since }, prefixes] = [options, this.#wish.keep.map(({ url }) => url)];
+    if (since !== undefined && typeof since !== "string") throw invalid("`since` must be the `cursor` of an earlier call");
+    await this.#current();
+    if (prefixes.length === 0) throw invalid("the device keeps no documents; open it with the option `keep`");
+    const { pages, cursor, reset } = await this.#call("list documents", prefixes, since);
+    return { documents: this.#read(pages), cursor, reset };
+  }
+
+  /**
+   * Asks `token` again for each kept prefix. Call it when the user's rights have changed. `settled` then waits for the result.
+   *
+   * @returns {Promise<void>}
+   */
+  async refresh() {
+    await this.#current();
+    await this.#call("refresh");
   }
 
   /**
@@ -187,6 +234,32 @@ export class DeviceBase {
     return listed;
   }
 
+  /** @param {string} call @param {unknown[]} args */
+  async #call(call, ...args) {
+    if (this.#ended) throw this.#ended;
+    // A hub that closes does not answer.
+    const result = await within({ signals: [this.#stop.signal] }, () => this.#client.connection.call(call, [undefined, ...args]));
+    if (!result) throw new ProglogError("Unavailable", EARLIER);
+    return result;
+  }
+
+  /** Reads each page while the one before it is decoded. @param {string[][]} pages the names of replicas */
+  async *#read(pages) {
+    const read = (/** @type {number} */ n) => pages[n] && this.#call("read documents", pages[n]);
+    for (let n = 0, next = read(0); next; ) {
+      const [bytes, removed] = [await next, pages[n]?.map((name) => this.#replicas.get(name)).filter((listed) => listed?.removal)];
+      (next = read(++n))?.catch(() => {});
+      for (const { url, state, frames, pending } of imagesIn(bytes)) {
+        if (this.#ended) throw this.#ended;
+        const [type, summary] = [state.type ?? "application/json", summaryOf(state.summary)];
+        const codec = new Codec(type);
+        const confirmed = codec.entries(frames, state.sources ?? []).filter(({ offset = 0n }) => !summary || offset >= summary.offset);
+        const removal = removed?.find((listed) => listed?.url === url)?.removal;
+        yield { url, type, summary, entries: codec.entries(pending, undefined, confirmed), removal, error: codec.error };
+      }
+    }
+  }
+
   /** Waits until the status reflects all earlier appends of this page. */
   async #current() {
     if (!this.#ended) await Promise.all([this.#client.idle(), this.#listed]);
@@ -238,6 +311,7 @@ export class DeviceBase {
     if (this.#ended) return;
     const client = this.#client;
     this.#ended = reason;
+    this.#stop.abort(reason);
     this.#stopListening();
     client.listeners.delete(this.#wish.id);
     const drained = this.#background.end();

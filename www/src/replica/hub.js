@@ -1,17 +1,20 @@
-// The hub owns a user's replicas: one session per replica in use, one link per server, and the catalogue. In a browser
-// it runs in the leader tab's worker, and serves all tabs. In Node.js it runs in the caller's thread.
+// The hub owns a user's replicas: one session per replica in use, one link per server, the catalogue and the shared log.
+// In a browser it runs in the leader tab's worker, and serves all tabs. In Node.js it runs in the caller's thread.
 //
 // Only appends and removals block later calls. Each tab is responsible for ordering its own calls to a replica.
 
 import { ProglogError, sendError } from "../error.js";
 import { Calls } from "./calls.js";
 import { Catalogue } from "./catalogue.js";
+import { Documents } from "./documents.js";
 import { Hurry } from "./hurry.js";
 import { Link } from "./link.js";
 import { APPEND, CALL, IDLE, OpenFiles } from "./open_files.js";
 import { serverOf } from "./options.js";
 import { Overview } from "./overview.js";
-import { CONFIRMED, OUTBOX, REMOVED, Session } from "./session.js";
+import { LOGOUT, markLogout, removeLogs } from "./removal.js";
+import { OUTBOX, REMOVED, Session } from "./session.js";
+import { SharedLog } from "./shared_log.js";
 
 /** @typedef {import("../leader.js").Post} Post */
 /** @typedef {import("./open_files.js").Storage} Storage */
@@ -21,7 +24,9 @@ import { CONFIRMED, OUTBOX, REMOVED, Session } from "./session.js";
 export class Hub {
   #storage;
   #catalogue;
+  #shared;
   #overview;
+  #documents;
   /** @type {import("./session.js").Surroundings} */
   #surroundings;
   /** @type {Map<string, Session>} */
@@ -32,6 +37,10 @@ export class Hub {
   #closing = new Map();
   /** Set while files are removed. @type {Promise<unknown> | undefined} */
   #removal;
+  /** Whether a logout has begun and not finished. Undefined until the files have told. @type {boolean | undefined} */
+  #isLoggingOut;
+  /** @type {Promise<void> | undefined} */
+  #finishing;
   #isClosed = false;
   /** Dummy values. `Leader` expects `offsets`, but a hub has none. */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
@@ -44,10 +53,12 @@ export class Hub {
     const [files, calls] = [new OpenFiles(storage, openMax), new Calls()];
     this.#storage = storage;
     this.#catalogue = new Catalogue(files, storage);
-    this.#overview = new Overview(this.#catalogue, this.#sessions, { names: storage.names, stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) }, calls);
+    this.#shared = new SharedLog(files, storage, (name) => this.#overview.noteLost(name));
+    const parts = { storage, files, calls, catalogue: this.#catalogue, shared: this.#shared, sessions: this.#sessions };
+    this.#overview = new Overview(parts, { stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) });
+    this.#documents = new Documents(parts, (name, task) => this.#with({ name, url: this.#catalogue.entries.get(name)?.url }, task));
     this.#surroundings = {
-      files,
-      calls,
+      ...parts,
       devices: this.#overview.devices,
       linkOf: (url) => this.#linkOf(url),
       changed: (session) => this.#changed(session),
@@ -63,6 +74,7 @@ export class Hub {
    */
   async perform(call, args, post) {
     const [target, first, second] = args;
+    if (this.#isLoggingOut !== false) await this.#finishLogout();
     switch (call) {
       case "append":
         return this.append(args[0]);
@@ -78,6 +90,15 @@ export class Hub {
         return this.#sessions.forEach((session) => session.update());
       case "open device":
         return later(this.#attachDevice({ ...first, post }, second));
+      case "download":
+        return later(this.#overview.download(first));
+      case "list documents":
+        return later(this.#overview.check().then(() => this.#documents.list(first, second)));
+      case "read documents":
+        return later(this.#overview.check().then(() => this.#documents.read(first)));
+      case "refresh":
+        this.#overview.restartFeeds(true);
+        return true;
       case "space":
         return later(Promise.resolve(this.#storage.space?.()));
       case "wake":
@@ -99,17 +120,21 @@ export class Hub {
    * @param {(import("./copy.js").Append & { target: Target, wish?: Wish })[]} appends
    */
   async append(appends) {
+    if (this.#isLoggingOut !== false) await this.#finishLogout();
     /** @type {Map<object, import("../error.js").SentError>} */
     const errors = new Map();
     const appendTo = async (/** @type {Session} */ session) => {
       const { name, url, copy } = session;
       const own = appends.filter(({ target }) => target.name === name);
       try {
-        if (!session.isLoaded) await session.use(APPEND, () => {});
+        session.sharing.leave();
+        if (!session.isLoaded || session.sharing.isMoving) await session.use(APPEND, () => {});
         if (own.some(({ wish }) => !wish)) for (const replica of session.replicas) replica.isUndecided = false;
-        // Appends saved by a closed tab may arrive while no replica is open, so they carry their own settings.
-        const wishes = session.replicas.length > 0 ? [] : own.slice(-1).flatMap(({ wish }) => wish ?? []);
-        this.#catalogue.note(name, { url, stamp: "", ...settingsOf(wishes) });
+        for (const replica of session.replicas) if (own.some(({ wish }) => wish?.id === replica.id)) replica.isReading = false;
+        // Appends saved by a closed tab may arrive while their replica is not open, so they carry their own settings.
+        const wishes = [...session.replicas, ...own.slice(-1).flatMap(({ wish }) => (wish && !session.handles.has(wish.id) ? wish : []))];
+        const cleared = wishes.length > 0 && copy.unsent === 0 && { create: undefined, revive: undefined, resends: false };
+        this.#catalogue.note(name, { url, stamp: "", version: undefined, type: own.at(-1)?.wish?.type, ...cleared, ...settingsOf(wishes, true) });
         await this.#catalogue.save(APPEND, name);
         // If an earlier leader already got these records confirmed, deliver them to subscribers before returning.
         await session.change(APPEND, () => copy.append(own), () => !own.some((append) => copy.isPast(append)));
@@ -148,6 +173,7 @@ export class Hub {
     this.#sessions.clear();
     // Ignore errors: every entry that matters was saved before its append.
     await this.#catalogue.save(CALL).catch(() => {});
+    await this.#shared.save().catch(() => {});
     await this.#surroundings.files.end();
   }
 
@@ -198,7 +224,12 @@ export class Hub {
   async #attach(session, handle, cause) {
     const { handles } = session;
     const [known, isPromoted] = [handles.get(handle.id), session.isDownload && !handle.isDownload];
-    session.mayCreate ||= cause === "create" || Boolean(handle.isDownload && this.#catalogue.entries.get(session.name)?.isBehind);
+    // See `#attach` in base.js.
+    if (cause === "create" && handle.isShared) cause = "leader";
+    session.sharing.mayBegin ||= Boolean((handle.isDownload || cause === "create") && this.#catalogue.entries.get(session.name)?.isBehind);
+    session.mayCreate ||= cause === "create" || session.sharing.mayBegin;
+    // A tab of an earlier version may become the leader, and then needs the files of its open replicas.
+    if (handle.isShared === undefined && !handle.view && !handle.isClosed) session.sharing.leave();
     handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
@@ -210,7 +241,9 @@ export class Hub {
     }
     session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
-    if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
+    if (cause !== "leader" && (!session.isLoaded || session.sharing.isMoving)) await session.use(CALL, () => {});
+    // Pending records may need their stored settings. After an error, the next save loads them.
+    if (session.copy.pending.length > 0 && !handle.create) this.#catalogue.load(CALL).catch(() => {});
   }
 
   /** @param {import("./session.js").Handle} device @param {boolean} wasAttached whether an earlier leader has had it */
@@ -235,6 +268,7 @@ export class Hub {
   async #with(target, task) {
     const session = this.#sessions.get(target.name) ?? new Session(target, this.#surroundings);
     this.#sessions.set(target.name, session);
+    this.#overview.forget(target.name);
     session.url ??= target.url;
     session.users++;
     try {
@@ -271,8 +305,10 @@ export class Hub {
     const { name, url, replicas, handles } = session;
     if (session.isLoaded && replicas.length > 0) {
       const isSending = [...handles.values()].some(({ isClosed, isDownload }) => isClosed && !isDownload);
-      this.#catalogue.note(name, { url, ...settingsOf(replicas), ...(isSending && { isHeld: false }) });
+      this.#catalogue.note(name, { url, ...settingsOf(replicas, session.copy.unsent > 0), ...(isSending && { isHeld: false }) });
     }
+    const version = this.#catalogue.entries.get(name)?.version;
+    if (version && session.isLoaded && version !== session.copy.version) this.#catalogue.note(name, { version: undefined });
     this.#overview.note(session);
     // Deferred, so that the session is not closed inside one of its own tasks.
     if (handles.size === 0) queueMicrotask(() => this.#closeIfUnused(session));
@@ -285,7 +321,7 @@ export class Hub {
     this.#sessions.delete(name);
     if (isUsable) this.#noteContents(session);
     const closing = session.close().then(async () => {
-      const stamp = isUsable && (await this.#storage.stamp(name + OUTBOX).catch(() => undefined));
+      const stamp = isUsable && !session.sharing.isShared && (await this.#storage.stamp(name + OUTBOX).catch(() => undefined));
       if (this.#closing.get(name) !== closing) return;
       this.#closing.delete(name);
       if (stamp && !this.#sessions.has(name)) this.#catalogue.note(name, { stamp });
@@ -305,11 +341,11 @@ export class Hub {
   }
 
   /** @param {Session} session @param {{ stamp?: string }} [more] */
-  #noteContents({ name, copy }, more) {
+  #noteContents({ name, copy, sharing }, more) {
     const { bookmark, isBehind, removal } = this.#catalogue.entries.get(name) ?? {};
     // After damage, the copy may have lost records that the feed will not name again.
     const kept = bookmark !== undefined && { bookmark: copy.bookmark, isBehind: isBehind ?? ((!copy.bookmark && copy.recovery.hasStream && !removal) || undefined) };
-    this.#catalogue.note(name, { pending: copy.unsent, refused: copy.refused.length, ...kept, ...more });
+    this.#catalogue.note(name, { pending: copy.unsent, refused: copy.refused.length, version: sharing.isShared ? undefined : copy.version, ...kept, ...more });
   }
 
   /** @param {string} url of a stream */
@@ -320,21 +356,34 @@ export class Hub {
     return link;
   }
 
+  /** Finishes a logout that was interrupted or has failed. Until then, no other call runs. */
+  #finishLogout() {
+    const finish = async () => {
+      this.#isLoggingOut ??= (await this.#storage.stamp(LOGOUT)) !== undefined;
+      if (this.#isLoggingOut) await (this.#removal ?? this.#remove(""));
+    };
+    return (this.#finishing ??= finish().finally(() => (this.#finishing = undefined)));
+  }
+
   /** Removes the replicas whose names start with `prefix`, even if tabs have them open. @param {string} prefix */
   async #remove(prefix) {
     const [catalogue, removed] = [this.#catalogue, new ProglogError(REMOVED.kind, REMOVED.message)];
+    this.#isLoggingOut = !prefix;
+    // Create the mark before any tab hears of the logout.
+    const needsMark = !prefix && !(await markLogout(this.#storage));
     if (!prefix) this.#overview.dismiss();
+    this.#overview.forget(prefix);
     const sessions = [...this.#sessions.values()].filter(({ name }) => name.startsWith(prefix));
     for (const session of sessions) {
       session.dismiss();
       this.#sessions.delete(session.name);
     }
     await Promise.all([...sessions.map((session) => session.close(removed)), ...this.#closing.values()]);
-    if (!prefix) await catalogue.clear(removed);
-    // Sort so that the outbox is removed last: a replica counts as present while its outbox exists.
-    for (const name of (await this.#storage.names()).sort()) {
-      if (name.startsWith(prefix) && [CONFIRMED, OUTBOX].some((log) => name.endsWith(log))) await this.#storage.remove(name);
-    }
+    if (!prefix) await Promise.all([catalogue.clear(removed), this.#shared.clear(removed)]);
+    await removeLogs(this.#storage, prefix, needsMark);
+    this.#isLoggingOut = false;
+    await this.#shared.load();
+    this.#shared.drop(prefix);
     try {
       if (prefix) await catalogue.load(CALL);
     } finally {
@@ -342,22 +391,23 @@ export class Hub {
       this.#overview.tell([prefix]);
       this.#overview.restartFeeds();
     }
+    await this.#shared.save();
     await catalogue.save(CALL);
   }
 }
 
 /**
- * Merges the settings that all tabs gave for one replica.
+ * Merges the settings that all tabs gave for one replica. Leaves out what none gave, so that a reader clears nothing.
  *
  * @param {(Wish & { isUndecided?: boolean })[]} wishes
+ * @param {boolean} [hasPending] a replica that was opened disconnected only to read must not hold them back after its close
  * @returns {import("./catalogue.js").Settings}
  */
-function settingsOf(wishes) {
-  if (wishes.length === 0) return {};
+function settingsOf(wishes, hasPending) {
   const { create, revive } = wishes.find(({ create }) => create) ?? {};
   const resends = wishes.some(({ callbacks }) => callbacks?.includes("resend"));
-  const decided = wishes.filter(({ isUndecided }) => !isUndecided);
-  return { create, revive, resends, ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
+  const decided = wishes.filter(({ isUndecided, isHeld, isReading }) => !isUndecided && !(hasPending && isHeld && isReading));
+  return { ...(create && { create, revive }), ...(resends && { resends }), ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 
 /** Wraps a promise in a function, so that awaiting it does not block later calls. @param {Promise<unknown>} result */

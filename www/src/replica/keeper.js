@@ -2,22 +2,22 @@
 // devices download those; see background.js. The marks and the cursor are saved together, in the catalogue.
 
 import { senseless } from "../answer.js";
-import { Remote } from "../remote.js";
 import { pause } from "../waiting.js";
+import { Downloads } from "./downloads.js";
 import { Hurry, hedged } from "./hurry.js";
-import { STREAMS, targetOf } from "./options.js";
+import { STREAMS, streamOf, targetOf } from "./options.js";
 import { join, partsOf, textOf } from "./records.js";
 import { checked, failure, reasonOf } from "./syncing.js";
-import { Signer, Source, headersOf } from "./tokens.js";
+import { Signer, Source } from "./tokens.js";
 
 /** @typedef {import("../changes/client.js").Change} Change */
 /** @typedef {import("./session.js").Session} Session */
 /** @typedef {{ isUpToDate: boolean, error?: import("../error.js").SentError }} Feed the state of a kept prefix */
 
 /**
- * @typedef {object} Surroundings
- * @property {import("./catalogue.js").Catalogue} catalogue
- * @property {Map<string, Session>} sessions
+ * @typedef {import("./overview.js").Surroundings & Devices} Surroundings
+ *
+ * @typedef {object} Devices
  * @property {(keeper: Keeper) => import("./tokens.js").Giver[]} givers
  * @property {(names: string[]) => void} tell sends these replicas and the feeds to the devices
  */
@@ -35,8 +35,13 @@ export class Keeper {
   url;
   /** @type {Feed} */
   feed = { isUpToDate: false };
+  downloads;
   #hub;
-  #signer = new Signer(new Source(), () => this.#hub.givers(this), () => []);
+  #signer = this.#newSigner();
+  /** Replicas that have read their streams, although the feed has not named them. Its token may be outdated. @type {Set<string>} */
+  #unnamed = new Set();
+  /** The sessions that were in `#unnamed`, so that each asks for a token only once. @type {WeakSet<Session>} */
+  #noticed = new WeakSet();
   #stop = new AbortController();
   #hurry = new Hurry();
   /** The naming of each replica that is behind, unless an earlier leader got it. @type {Map<string, { change: Change, isReset: boolean, online: unknown }>} */
@@ -47,24 +52,41 @@ export class Keeper {
     this.name = name;
     this.url = url;
     this.#hub = hub;
+    this.downloads = new Downloads(hub, (body, signal, take) => {
+      return this.#authorized((remote) => remote.request("follow", { method: "POST", body }, SILENT_MS_MAX, signal, take));
+    });
   }
 
   /** Starts, or begins again from the saved cursor. */
-  start() {
-    this.end();
-    [this.feed, this.#hurry] = [{ ...this.feed, isUpToDate: false }, new Hurry()];
-    void this.#run((this.#stop = new AbortController()).signal);
+  start(needsToken = false) {
+    if (needsToken) this.#signer = this.#newSigner();
+    else this.downloads.cancel();
+    this.#hurry = new Hurry();
+    this.#restart();
   }
 
   end() {
     this.#stop.abort();
+    this.downloads.cancel();
+  }
+
+  /** See `Downloads.run`. @param {string[]} names */
+  download(names) {
+    return this.downloads.run(names).finally(() => names.forEach((name) => this.#hub.catalogue.entries.get(name)?.isBehind || this.#namings.delete(name)));
   }
 
   /** Clears a replica's mark once it has all that the feed has named. @param {Session} session */
   check(session) {
     const { name, online, copy } = session;
     const [entry, naming] = [this.#hub.catalogue.entries.get(name), this.#namings.get(name)];
-    if (!entry?.isBehind || !session.isUsable || !online || !entry.url?.startsWith(this.url)) return;
+    if (!session.isUsable || !online || !entry?.url?.startsWith(this.url)) return;
+    if (online.syncing.state === "live" && this.#lacks(name) && !this.#noticed.has(session)) {
+      this.#noticed.add(session);
+      this.#unnamed.add(name);
+      // Ask the feed first, since the stream may only be new. Deferred, because `#run` may be the caller.
+      queueMicrotask(() => this.feed.isUpToDate && !this.#stop.signal.aborted && (this.#restart(), this.#hub.tell([])));
+    }
+    if (!entry.isBehind) return;
     const [isFresh, { state, isGone, isUnauthorized, error }] = [online !== naming?.online, online.syncing];
     const hasAll = (isFresh && state === "live") || (naming && covers(copy.bookmark, naming.change, naming.isReset));
     const isOver = entry.removal ? error?.kind === "Refused" && !isUnauthorized : isFresh && isGone;
@@ -72,6 +94,23 @@ export class Keeper {
     this.#namings.delete(name);
     const removal = hasAll ? undefined : (entry.removal ?? (copy.recovery.phase === "missing" ? "unknown" : undefined));
     this.#hub.catalogue.note(name, { isBehind: undefined, removal, ...(entry.bookmark !== undefined && { bookmark: copy.bookmark }) });
+  }
+
+  /** @returns {Signer} */
+  #newSigner() {
+    return new Signer(new Source(), () => this.#hub.givers(this), () => []);
+  }
+
+  #restart() {
+    this.#stop.abort();
+    this.feed = { ...this.feed, isUpToDate: false };
+    void this.#run((this.#stop = new AbortController()).signal);
+  }
+
+  /** Returns whether the feed has never named a replica's stream, or has called it removed. @param {string} name */
+  #lacks(name) {
+    const { bookmark, removal } = this.#hub.catalogue.entries.get(name) ?? {};
+    return bookmark === undefined || Boolean(removal);
   }
 
   /** The replicas below the prefix. */
@@ -86,7 +125,7 @@ export class Keeper {
 
   /** @param {AbortSignal} signal */
   async #run(signal) {
-    const { catalogue, tell } = this.#hub;
+    const { catalogue, sessions, tell } = this.#hub;
     const saved = catalogue.entries.get(this.name);
     // The feed would not name a stream again whose replica was removed from this device.
     let cursor = Number(saved?.count) <= this.#count ? saved?.cursor : undefined;
@@ -94,18 +133,23 @@ export class Keeper {
     let named;
     for (let failures = 0; !signal.aborted; ) {
       try {
+        const unnamed = [...this.#unnamed];
         const page = await this.#ask(cursor, signal);
         const targets = await Promise.all(page.changes.map(({ stream }) => this.#targetOf(stream)));
         signal.throwIfAborted();
         if (page.reset) named = new Set();
+        // After a restore, an old connection could still deliver records that the server has lost.
+        if (page.reset && cursor) for (const session of sessions.values()) if (session.url?.startsWith(this.url)) session.update(true);
         const names = targets.flatMap((target, n) => (target ? this.#mark(target, /** @type {Change} */ (page.changes[n]), named) : []));
         if (page.upToDate && named) names.push(...this.#markUnnamed(named));
         const isNews = named || names.length > 0 || !(Date.now() - Number(catalogue.entries.get(this.name)?.savedMs) < SAVED_MS);
         if (page.upToDate) named = undefined;
         if (isNews) catalogue.note(this.name, { cursor: named ? undefined : page.cursor, count: named ? 0 : this.#count, savedMs: Date.now() });
-        [cursor, failures, this.feed] = [page.cursor, 0, { isUpToDate: page.upToDate }];
+        const needsToken = page.upToDate && unnamed.filter((name) => this.#unnamed.delete(name)).length > 0;
+        if (needsToken) this.#signer = this.#newSigner();
+        [cursor, failures, this.feed] = [page.cursor, 0, { isUpToDate: page.upToDate && !needsToken && this.#unnamed.size === 0 }];
         tell(names);
-        if (page.upToDate) await pause(GATHERED_MS, signal);
+        if (this.feed.isUpToDate) await pause(GATHERED_MS, signal);
       } catch (error) {
         if (signal.aborted) return;
         this.feed = { isUpToDate: false, error: reasonOf(error) };
@@ -121,15 +165,12 @@ export class Keeper {
    * @returns {Promise<import("../changes/client.js").Page>}
    */
   async #ask(since, signal) {
-    const [token, at] = [await this.#signer.take(), this.url.indexOf(STREAMS) + STREAMS.length];
-    const query = new URLSearchParams({ prefix: decodeURIComponent(this.url.slice(at)), ...(since && { since }), ...(this.feed.isUpToDate && { live: "long-poll" }) });
+    const query = new URLSearchParams({ prefix: streamOf(this.url), ...(since && { since }), ...(this.feed.isUpToDate && { live: "long-poll" }) });
     /** @type {Uint8Array[]} */
     const pieces = [];
-    const remote = new Remote(`${this.url}*`, headersOf(token), "token");
-    const answer = await hedged(signal, () => this.#hurry.isOn && !query.has("live"), (signal, win) => {
+    const answer = await this.#authorized((remote) => hedged(signal, () => this.#hurry.isOn && !query.has("live"), (signal, win) => {
       return remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => win() && pieces.push(piece));
-    });
-    if (this.#signer.note(token, answer.status)) return this.#ask(since, signal);
+    }));
     if ([404, 501].includes(answer.status)) {
       throw Object.assign(failure(answer, "it has no feed of changes; `keep` needs proglog 0.4.0 with a directory or PostgreSQL"), { kind: "Unsupported" });
     }
@@ -137,6 +178,11 @@ export class Keeper {
     const page = JSON.parse(textOf(join(pieces)));
     if (!Array.isArray(page?.changes)) throw senseless("has no changes");
     return page;
+  }
+
+  /** @param {Parameters<Signer["request"]>[1]} request */
+  #authorized(request) {
+    return this.#signer.request(`${this.url}*`, request);
   }
 
   /** Returns undefined if no URL can name the stream, because a part of its name is `.` or `..`. @param {string} stream */
@@ -154,18 +200,22 @@ export class Keeper {
    * @param {Set<string> | undefined} named is set during a reset
    */
   #mark({ name, url }, change, named) {
-    const { catalogue, sessions } = this.#hub;
+    const { catalogue, sessions, shared } = this.#hub;
     const [entry, session, { removal }] = [catalogue.entries.get(name), sessions.get(name), change];
     named?.add(name);
-    const bookmark = session?.isUsable ? session.copy.bookmark : (entry?.bookmark ?? "");
+    if (!removal) this.#unnamed.delete(name);
+    if (!removal && session) this.#noticed.delete(session);
+    const bookmark = session?.isUsable ? session.copy.bookmark : (shared.get(name)?.bookmark ?? entry?.bookmark ?? "");
     if (removal && (!entry || (entry.removal && !bookmark))) return [];
-    if (removal && entry?.bookmark === "" && entry.stamp === undefined && !session) {
+    if (removal && entry?.bookmark === "" && entry.stamp === undefined && !session && !shared.get(name)) {
       catalogue.drop(name);
       return [name];
     }
-    const isBehind = !covers(bookmark, change, Boolean(named)) || undefined;
+    // A later naming must not clear the mark of a replica that a reset has found too long.
+    const isReset = Boolean(named ?? (entry?.isBehind && this.#namings.get(name)?.isReset !== false));
+    const isBehind = !covers(bookmark, change, isReset) || undefined;
     catalogue.note(name, { url, bookmark, isBehind, removal: /** @type {any} */ (removal) });
-    if (isBehind) this.#namings.set(name, { change, isReset: Boolean(named), online: session?.online });
+    if (isBehind) this.#namings.set(name, { change, isReset, online: session?.online });
     if (session) this.check(session);
     return [name];
   }

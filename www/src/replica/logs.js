@@ -26,14 +26,16 @@ const WIDE_GAP = 5000;
 /** Wraps a wasm log, with offsets as numbers instead of bigints. */
 class Base {
   #place;
+  #options;
   /** @type {import("../exported.js").ExportedLog | undefined} */
   #log;
   #next;
 
   /** @param {Place} place */
-  constructor(place) {
+  constructor(place, segmentBytesMax = OPTIONS.segmentBytesMax) {
     this.#place = place;
-    this.#log = place.open(OPTIONS);
+    this.#options = { ...OPTIONS, segmentBytesMax };
+    this.#log = place.open(this.#options);
     this.#next = Number(this.log.nextOffset);
   }
 
@@ -49,7 +51,7 @@ class Base {
   /** Reopens the log after `close`. Fails if its next offset has changed. @param {Place} place */
   resume(place) {
     this.#place = place;
-    this.#log = place.open(OPTIONS);
+    this.#log = place.open(this.#options);
     if (Number(this.log.nextOffset) !== this.#next) throw new ProglogError("Io", "the replica's files have changed while they were closed");
   }
 

@@ -27,7 +27,7 @@ import { NO_BYTES } from "./records.js";
  * The loss recovery part of a replica's state. The phase is stored as two flags, for backward compatibility.
  *
  * @typedef {object} LossState
- * @property {boolean} [isMissing] whether the stream is gone from the server; undefined in the phase "unseen"
+ * @property {boolean | undefined} [isMissing] whether the stream is gone from the server; undefined in the phase "unseen"
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
  * @property {boolean} [hasLost] whether the server has ever lost records of this device
  * @property {string | undefined} [lastLife] the stream's latest life (generation) that this device has seen

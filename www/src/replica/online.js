@@ -1,16 +1,15 @@
 // A replica while it is connected: performs the steps of syncing.js on the network.
 
 import { Passing } from "../answer.js";
-import { Remote, STREAM_PATH } from "../remote.js";
+import { STREAM_PATH } from "../remote.js";
 import { retryMs } from "../sending.js";
 import { drive, isLate, varied, within } from "../waiting.js";
 import { LARGE_BYTES } from "./link.js";
 import { SYNC } from "./open_files.js";
 import { join } from "./records.js";
 import { Syncing, checked } from "./syncing.js";
-import { Signer, Source, headersOf } from "./tokens.js";
+import { Signer, Source, remoteOf } from "./tokens.js";
 
-/** @typedef {import("../answer.js").Answer} Answer */
 /** @typedef {import("./connection.js").Follower} Follower */
 /** @typedef {import("./syncing.js").Step} Step */
 
@@ -57,9 +56,9 @@ export class Online {
     this.#pull = new Deadline(() => session.report());
     this.syncing = new Syncing(session.copy, () => {
       const handles = [...session.handles.values()];
-      const { create, revive } = session.replicas.find(({ create }) => create) ?? handles.find(({ create }) => create) ?? {};
+      const { create, revive } = session.replicas.find(({ create }) => create) ?? handles.find(({ create }) => create) ?? session.pendingSettings;
       const hasWritten = session.copy.state.sources.length + session.copy.pending.length > 0;
-      return { create, revive, isAwaited: hasWritten && session.replicas.length === 0 && handles.some(({ resends }) => resends) };
+      return { create, revive, isAwaited: hasWritten && session.replicas.length === 0 && [...handles, session.pendingSettings].some(({ resends }) => resends) };
     });
     link.sessions.add(session);
     void this.#follow(0);
@@ -126,7 +125,7 @@ export class Online {
     const [session, ended] = [this.#session, this.#stop.signal];
     switch (step.do) {
       case "request": {
-        const ask = (/** @type {AbortSignal} */ signal) => this.#authorized((remote) => remote.ask(step.request, signal));
+        const ask = (/** @type {AbortSignal} */ signal) => this.#signer.request(this.#url, (remote) => remote.ask(step.request, signal));
         return Number(step.request.body?.length) > LARGE_BYTES ? this.#link.uploads.run(ended, () => ask(ended)) : ask(this.#pushes.signal);
       }
       case "fetch":
@@ -201,7 +200,7 @@ export class Online {
     const follower = {
       stream: decodeURIComponent(this.#path),
       token,
-      remote: this.#remote(token),
+      remote: remoteOf(this.#url, token),
       isOpen: () => this.#session.replicas.length > 0,
       isDownload: () => this.#session.isDownload,
       begin() {
@@ -237,27 +236,10 @@ export class Online {
     const pieces = [];
     const path = `${route}/${this.#path}${query ? `?${query}` : ""}`;
     const ms = request.body ? UPLOAD_MS_MAX : SILENT_MS_MAX;
-    const ask = () => this.#authorized((remote) => remote.request(path, request, ms, ended, (piece) => pieces.push(piece)));
+    const ask = () => this.#signer.request(this.#url, (remote) => remote.request(path, request, ms, ended, (piece) => pieces.push(piece)));
     const slots = bytes > LARGE_BYTES ? link.downloads : request.body?.length > LARGE_BYTES ? link.uploads : undefined;
     const answer = await (slots?.run(ended, ask) ?? ask());
     return { ...answer, bytes: join(pieces) };
-  }
-
-  /**
-   * Makes a request. If the token is rejected and another might work, retries with that one.
-   *
-   * @param {(remote: Remote) => Promise<Answer>} request
-   * @returns {Promise<Answer>}
-   */
-  async #authorized(request) {
-    const token = await this.#signer.take();
-    const answer = await request(this.#remote(token));
-    return this.#signer.note(token, answer.status) ? this.#authorized(request) : answer;
-  }
-
-  /** @param {import("./tokens.js").Token} token */
-  #remote(token) {
-    return new Remote(this.#url, headersOf(token), "token");
   }
 }
 

@@ -116,6 +116,11 @@ export class OpenFiles {
     await this.#opening.get(owner.name);
   }
 
+  /** Closes an owner's files until its next task. @param {Owner} owner */
+  rest(owner) {
+    this.#close(owner);
+  }
+
   /** A hidden tab closes all files soon after their use, because it may be suspended. @param {boolean} isVisible */
   show(isVisible) {
     const wasVisible = this.#isVisible;

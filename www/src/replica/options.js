@@ -68,6 +68,11 @@ export function serverOf(url) {
   return url.slice(0, url.indexOf(STREAMS));
 }
 
+/** Returns a stream's name. @param {string} url */
+export function streamOf(url) {
+  return decodeURIComponent(url.slice(url.indexOf(STREAMS) + STREAMS.length));
+}
+
 /** Hashes a text into a file name that does not reveal it. @param {string} text */
 export async function nameOf(text) {
   return (await digest(text)).slice(0, 32);

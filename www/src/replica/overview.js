@@ -1,8 +1,9 @@
 // Reports the state of all replicas, open or closed, to the tabs that have a `Device` open. device.js receives the reports.
 
-import { sendError } from "../error.js";
+import { ProglogError, sendError } from "../error.js";
 import { retryMs } from "../sending.js";
 import { Slots } from "../waiting.js";
+import { imagesIn } from "./image.js";
 import { Keeper } from "./keeper.js";
 import { CALL } from "./open_files.js";
 import { OUTBOX } from "./session.js";
@@ -12,7 +13,14 @@ import { OUTBOX } from "./session.js";
 /**
  * A replica's state, as reported to a device.
  *
- * @typedef {Omit<import("./catalogue.js").Entry, "stamp" | "bookmark"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
+ * @typedef {Omit<import("./catalogue.js").Entry, "stamp" | "bookmark" | "version"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
+ */
+
+/**
+ * The parts of a hub.
+ *
+ * @typedef {Pick<import("./session.js").Surroundings, "storage" | "files" | "calls" | "catalogue" | "shared">
+ *   & { sessions: Map<string, import("./session.js").Session> }} Surroundings
  */
 
 /** How many replicas' files are looked at in parallel. */
@@ -21,13 +29,14 @@ const CHECKED_AT_ONCE = 16;
 export class Overview {
   /** @type {Map<string, Handle>} */
   devices = new Map();
+  #hub;
   #catalogue;
   #sessions;
   #outboxes;
   #calls;
   /** By the names of their prefixes. @type {Map<string, Keeper>} */
   #keepers = new Map();
-  /** Resolves once the catalogue has been checked against the files. @type {Promise<void> | undefined} */
+  /** @type {Promise<void> | undefined} */
   #checked;
   #isChecked = false;
   /** Why outboxes could not be read, by name. @type {Map<string, import("../error.js").SentError>} */
@@ -36,26 +45,30 @@ export class Overview {
   #told = new Map();
 
   /**
-   * @param {import("./catalogue.js").Catalogue} catalogue
-   * @param {Map<string, import("./session.js").Session>} sessions
-   * @param {Pick<import("./open_files.js").Storage, "names" | "stamp"> & { look: (name: string) => Promise<void> }} outboxes `stamp` and
-   *   `look` take the name of a replica. `look` counts its pending records
-   * @param {import("./calls.js").Calls} calls
+   * @param {Surroundings} hub
+   * @param {Pick<import("./open_files.js").Storage, "stamp"> & { look: (name: string) => Promise<void> }} outboxes both take the
+   *   name of a replica. `look` counts its pending records
    */
-  constructor(catalogue, sessions, outboxes, calls) {
-    this.#calls = calls;
-    this.#catalogue = catalogue;
-    this.#sessions = sessions;
+  constructor(hub, outboxes) {
+    this.#hub = hub;
+    this.#calls = hub.calls;
+    this.#catalogue = hub.catalogue;
+    this.#sessions = hub.sessions;
     this.#outboxes = outboxes;
   }
 
-  /** Sends the list of all replicas to a device, and follows the prefixes that it keeps. @param {Handle} device */
-  async list(device) {
+  /** Resolves once the catalogue has been checked against the files. */
+  async check() {
     const checked = (this.#checked ??= this.#check());
     checked.catch(() => (this.#checked = undefined));
     await checked;
     this.#isChecked = true;
-    const hub = { catalogue: this.#catalogue, sessions: this.#sessions, givers: this.#givers, tell: (/** @type {string[]} */ names) => this.tell(names, true) };
+  }
+
+  /** Sends the list of all replicas to a device, and follows the prefixes that it keeps. @param {Handle} device */
+  async list(device) {
+    await this.check();
+    const hub = { ...this.#hub, givers: this.#givers, tell: (/** @type {string[]} */ names) => this.tell(names, true) };
     for (const prefix of device.keep ?? []) {
       if (!this.#keepers.has(prefix.name) && this.devices.has(device.id)) this.#keepers.set(prefix.name, new Keeper(prefix, hub)).get(prefix.name)?.start();
     }
@@ -75,9 +88,28 @@ export class Overview {
   }
 
   /** Asks the feeds anew, after a change of the network or the removal of a replica. */
-  restartFeeds() {
-    this.#keepers.forEach((keeper) => keeper.start());
+  restartFeeds(needsTokens = false) {
+    this.#keepers.forEach((keeper) => keeper.start(needsTokens));
     this.tell([], true);
+  }
+
+  /** Downloads those replicas that share a kept prefix with the first. Returns the ones that need a drain. @param {string[]} names */
+  async download(names) {
+    const isBelow = (/** @type {Keeper} */ { url }, name = "") => this.#catalogue.entries.get(name)?.url?.startsWith(url);
+    const keeper = [...this.#keepers.values()].find((keeper) => isBelow(keeper, names[0]));
+    if (!keeper) throw new ProglogError("Unavailable", "the prefix is not followed yet");
+    return keeper.download(names.filter((name) => isBelow(keeper, name)));
+  }
+
+  /** Takes a replica out of the running downloads. @param {string} name */
+  forget(name) {
+    this.#keepers.forEach(({ downloads }) => downloads.forget(name));
+  }
+
+  /** Marks a replica that the shared log has lost. Without an entry, the next check finds that out. @param {string} name */
+  noteLost(name) {
+    if (this.#catalogue.entries.has(name)) this.#catalogue.note(name, { bookmark: "", isBehind: true });
+    this.tell([name]);
   }
 
   /** @param {import("./session.js").Session} session has changed */
@@ -124,7 +156,7 @@ export class Overview {
   #listed(name) {
     const [entry, session] = [this.#catalogue.entries.get(name), this.#sessions.get(name)];
     if (!entry) return undefined;
-    const { stamp, bookmark, ...listed } = entry;
+    const { stamp, bookmark, version, ...listed } = entry;
     if (session?.isLoaded) this.#errors.delete(name);
     const counts = session?.isLoaded && { pending: session.copy.unsent, refused: session.copy.refused.length };
     return { ...listed, ...counts, isOpen: Number(session?.replicas.length) > 0, error: session?.error ?? this.#errors.get(name) };
@@ -133,12 +165,33 @@ export class Overview {
   /** Updates the catalogue from the files. A crash or an earlier version may have left it out of date. */
   async #check() {
     const catalogue = this.#catalogue;
-    await catalogue.load(CALL);
-    const outboxes = (await this.#outboxes.names()).filter((name) => name.endsWith(OUTBOX) && name !== catalogue.name);
-    const names = new Set([...catalogue.names, ...outboxes.map((name) => name.slice(0, -OUTBOX.length))]);
+    const { shared, storage } = this.#hub;
+    await Promise.all([catalogue.load(CALL), shared.load()]);
+    const outboxes = (await storage.names()).filter((name) => name.endsWith(OUTBOX) && name !== catalogue.name).map((name) => name.slice(0, -OUTBOX.length));
+    await this.#checkShared(new Set(outboxes));
+    const names = new Set([...catalogue.names.filter((name) => !shared.get(name)), ...outboxes]);
     const isUrgent = (/** @type {string} */ name) => Number(!catalogue.entries.get(name)?.stamp || Boolean(catalogue.entries.get(name)?.pending));
     const [slots, { signal }] = [new Slots(CHECKED_AT_ONCE), new AbortController()];
     await Promise.all([...names].sort((a, b) => isUrgent(b) - isUrgent(a)).map((name) => slots.run(signal, () => this.#count(name, 0))));
+  }
+
+  /**
+   * Marks the replicas whose images disagree with their entries, as after a crash. A leader of an earlier version drops
+   * such entries, or gives their replicas files, and then moves the feed's cursor.
+   *
+   * @param {Set<string>} owners the replicas that have their own files
+   */
+  async #checkShared(owners) {
+    const { catalogue, shared } = this.#hub;
+    const isOdd = (/** @type {string} */ name) => owners.has(name) || catalogue.entries.get(name)?.bookmark !== shared.get(name)?.bookmark;
+    const mark = (/** @type {string} */ name) => {
+      const [bytes, entry, { bookmark = "" } = {}] = [shared.read(name), catalogue.entries.get(name), shared.get(name)];
+      for (const { url } of bytes ? imagesIn(bytes) : []) {
+        // Without a stamp, the files are opened, which erases the image.
+        catalogue.note(name, { url, isBehind: true, ...(owners.has(name) ? { stamp: "" } : entry?.bookmark !== undefined && { bookmark }) });
+      }
+    };
+    if (shared.names.some(isOdd)) await shared.use(() => shared.names.filter(isOdd).forEach(mark));
   }
 
   /** Brings a replica's entry up to date. Tries again while its outbox cannot be read. @param {string} name @param {number} failures */
@@ -147,7 +200,7 @@ export class Overview {
     try {
       const stamp = await this.#outboxes.stamp(name);
       const isToCome = catalogue.entries.get(name)?.isBehind && !catalogue.entries.get(name)?.pending;
-      if (stamp === undefined && !this.#sessions.has(name) && !isToCome) catalogue.drop(name);
+      if (stamp === undefined && !this.#sessions.has(name) && !this.#hub.shared.get(name) && !isToCome) catalogue.drop(name);
       if (stamp !== undefined && !catalogue.entries.has(name)) catalogue.note(name, {});
       if (stamp !== undefined && (!stamp || stamp !== catalogue.entries.get(name)?.stamp)) await this.#outboxes.look(name);
       this.#errors.delete(name);

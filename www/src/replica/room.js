@@ -46,11 +46,20 @@ export class Room {
   /** @param {AbortSignal} ended */
   async #watch(ended) {
     for (; !ended.aborted; await pause(this.#isEnough ? RUNNING_MS : STOPPED_MS, ended)) {
-      const { all = 0, free = Infinity } = (await this.#space().catch(() => undefined)) ?? {};
+      const space = await this.#space().catch(() => undefined);
       if (ended.aborted) return;
-      this.#isEnough = free >= Math.min(Math.max(all / 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX) && performance.now() > this.#filledMs + FILLED_MS;
-      this.error = this.#isEnough ? undefined : new ProglogError("StorageFull", "downloads have stopped, because the storage is nearly full; free some space, or keep fewer streams");
+      this.#isEnough = hasRoom(space) && performance.now() > this.#filledMs + FILLED_MS;
+      this.error = this.#isEnough ? undefined : noRoom();
       this.#changed();
     }
   }
+}
+
+/** Returns whether more than the reserve is free. */
+export function hasRoom({ all = 0, free = Infinity } = {}) {
+  return free >= Math.min(Math.max(all / 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX);
+}
+
+export function noRoom() {
+  return new ProglogError("StorageFull", "downloads have stopped, because the storage is nearly full; free some space, or keep fewer streams");
 }

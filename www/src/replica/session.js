@@ -7,6 +7,7 @@ import { Copy } from "./copy.js";
 import { Online } from "./online.js";
 import { IDLE, SYNC, openOrReplace } from "./open_files.js";
 import { valuesOf } from "./records.js";
+import { Sharing } from "./sharing.js";
 
 /** @typedef {import("../leader.js").Post} Post */
 
@@ -20,6 +21,8 @@ import { valuesOf } from "./records.js";
  * @property {boolean} [isOnline]
  * @property {boolean} [isClosed] whether the replica is closed, and only sends pending records; see drain.js
  * @property {boolean} [isDownload] whether it is closed, and only catches up
+ * @property {boolean} [isReading] whether it has neither appended nor called `disconnect`
+ * @property {boolean} [isShared] whether it was last told that it is in the shared log; undefined in earlier versions
  * @property {import("./hub.js").Target[]} [keep] the prefixes that a device keeps
  * @property {string} [type] the content type that it expects
  * @property {string[]} [callbacks] the names of the callbacks that the application provided
@@ -38,6 +41,9 @@ import { valuesOf } from "./records.js";
  *
  * @typedef {object} Surroundings
  * @property {import("./open_files.js").OpenFiles} files
+ * @property {import("./shared_log.js").SharedLog} shared
+ * @property {import("./catalogue.js").Catalogue} catalogue
+ * @property {import("./open_files.js").Storage} storage
  * @property {import("./calls.js").Calls} calls
  * @property {(url: string) => import("./link.js").Link} linkOf
  * @property {Map<string, Handle>} devices the open devices, which supply tokens to replicas without their own
@@ -63,7 +69,10 @@ export class Session {
   mayCreate = false;
   /** Whether the logs have been loaded at least once. */
   isLoaded = false;
+  sharing;
   #hub;
+  /** @type {Promise<void> | undefined} */
+  #locating;
   /** Set while the files are open. @type {import("./logs.js").Place[] | undefined} */
   #places;
   /** @type {Online | undefined} */
@@ -73,6 +82,8 @@ export class Session {
   /** @type {any} */
   #reloading;
   #isClosed = false;
+  /** The argument of `close`. @type {unknown} */
+  #closedWith;
 
   /**
    * @param {{ name: string, url: string | undefined }} target
@@ -82,11 +93,17 @@ export class Session {
     this.name = name;
     this.url = url;
     this.#hub = hub;
+    this.sharing = new Sharing(this, hub.shared);
   }
 
   /** Whether `copy` agrees with the logs. */
   get isUsable() {
-    return this.isLoaded && !this.#failure;
+    return this.isLoaded && !this.#failure && !this.sharing.isMoving;
+  }
+
+  /** The settings with which the pending records were appended, if there are any. @returns {import("./catalogue.js").Settings} */
+  get pendingSettings() {
+    return (this.copy.pending.length > 0 && this.#hub.catalogue.entries.get(this.name)) || {};
   }
 
   /** Is replaced whenever syncing starts anew. */
@@ -158,11 +175,19 @@ export class Session {
    * @template T
    * @param {number} rank
    * @param {() => T} task
+   * @returns {Promise<T>}
    */
   async use(rank, task) {
+    const [{ sharing }, { files, shared }] = [this, this.#hub];
     let hasBegun = false;
+    const begin = () => ((hasBegun = true), task());
+    const isShared = () => sharing.isShared && !this.#isClosed;
     try {
-      return await this.#hub.files.use(this, rank, () => ((hasBegun = true), task()));
+      if (sharing.isShared === undefined) await (this.#locating ??= sharing.locate(() => this.#hasFiles()).finally(() => (this.#locating = undefined)));
+      const done = isShared() && (await shared.use(() => isShared() && { result: this.#runShared(begin) }));
+      if (done) return done.result;
+      if (this.#isClosed) return await new Promise((_, reject) => this.#closedWith && reject(this.#closedWith));
+      return await files.use(this, rank, begin);
     } catch (error) {
       if (!hasBegun) this.recover(error);
       throw error;
@@ -198,6 +223,7 @@ export class Session {
   recover(error) {
     if (this.#isClosed) return;
     if (!this.isLoaded && sendError(error).kind === REMOVED.kind) this.dismiss();
+    else if (this.sharing.isShared && !(error instanceof Passing)) this.#fail(error);
     else if (!(error instanceof Passing)) this.#reload(error);
     this.report();
   }
@@ -215,9 +241,11 @@ export class Session {
    */
   report(mayHold = true, isRepeated = false) {
     if (this.#isClosed) return;
+    this.#saveShared();
     const subscribers = this.isUsable ? [...this.handles.values()].filter(({ view }) => view) : [];
     this.#online?.wake();
-    if (!this.#places && subscribers.some(({ view }) => view && this.copy.isAheadOf(view))) {
+    const { isShared, isMoving } = this.sharing;
+    if (!this.#places && !isShared && ((isMoving && !this.#failure) || subscribers.some(({ view }) => view && this.copy.isAheadOf(view)))) {
       return void this.use(SYNC, () => this.report(mayHold)).catch(() => {});
     }
     try {
@@ -251,7 +279,7 @@ export class Session {
 
   /** @param {unknown} [error] rejects the calls that are waiting for the files; if omitted, they never settle */
   async close(error) {
-    this.#isClosed = true;
+    [this.#isClosed, this.#closedWith] = [true, error];
     this.handles.clear();
     clearTimeout(this.#reloading);
     this.update();
@@ -260,7 +288,7 @@ export class Session {
 
   /** @param {import("./open_files.js").Storage} storage */
   async open(storage) {
-    const isThere = this.isLoaded || this.mayCreate || (await storage.stamp(this.name + OUTBOX)) !== undefined || this.mayCreate;
+    const isThere = this.isLoaded || this.mayCreate || this.sharing.hasImage || (await this.#hasFiles()) || this.mayCreate;
     if (!isThere) throw new ProglogError(REMOVED.kind, REMOVED.message);
     // A damaged confirmed log can be replaced, because the server has its records.
     return [openOrReplace(storage, this.name + CONFIRMED), storage.open(this.name + OUTBOX)];
@@ -269,14 +297,11 @@ export class Session {
   /** @param {import("./logs.js").Place[]} places */
   opened(places) {
     this.#places = places;
-    if (!this.isLoaded) {
-      this.copy.load(places);
-      [this.isLoaded, this.#failure] = [true, undefined];
-      return this.update();
-    }
+    if (!this.isLoaded) return this.#load();
     try {
       if (this.#failure) throw this.#failure;
-      this.copy.resume(places);
+      if (this.sharing.isMoving) this.#move(places);
+      else this.copy.resume(places);
     } catch (error) {
       this.#reload(error);
       this.report();
@@ -288,6 +313,40 @@ export class Session {
     this.#places = undefined;
     this.copy.close();
     if (!this.#isClosed) this.#hub.closed(this);
+  }
+
+  async #hasFiles() {
+    return (await this.#hub.storage.stamp(this.name + OUTBOX)) !== undefined;
+  }
+
+  #load() {
+    this.sharing.load(this.#places ?? []);
+    [this.isLoaded, this.#failure] = [true, undefined];
+    this.update();
+  }
+
+  /** Fills the replica's own files. Syncing goes on, unless they have refused the image. @param {import("./logs.js").Place[]} places */
+  #move(places) {
+    const { bookmark } = this.copy;
+    this.sharing.load(places);
+    if (this.copy.bookmark !== bookmark) this.#online?.reload(true);
+  }
+
+  /** @template T @param {() => T} task */
+  #runShared(task) {
+    if (!this.isLoaded) this.#load();
+    const result = task();
+    this.#saveShared();
+    if (!this.isUsable) this.report();
+    return result;
+  }
+
+  #saveShared() {
+    try {
+      if (this.isUsable) this.sharing.save();
+    } catch (error) {
+      this.#fail(error);
+    }
   }
 
   /**
@@ -313,7 +372,7 @@ export class Session {
       // Hide the pull's error from a drain that is still pushing, because an error can end the drain.
       const own = handle.isClosed ? (this.#online?.syncing.isPushingAhead ? undefined : error) : (error ?? aside ?? mismatchOf(handle.type, copy.state?.type));
       const status = { ...state, ...counted, error: own };
-      const news = { id: handle.id, status, isDownloaded: this.isLoaded ? copy.isDownloaded : undefined };
+      const news = { id: handle.id, status, isDownloaded: this.isLoaded ? copy.isDownloaded : undefined, isShared: this.sharing.isShared };
       const told = JSON.stringify(news);
       if (handle.told !== told) handle.post({ news });
       handle.told = told;
@@ -323,8 +382,8 @@ export class Session {
   /** Opens the logs again after an error. @param {unknown} error */
   #reload(error) {
     try {
-      if (!this.#places) throw error;
-      this.copy.load(this.#places, error);
+      if (!this.#places && !this.sharing.isShared) throw error;
+      this.sharing.load(this.#places ?? [], error);
       this.#failure = undefined;
       this.#online?.reload(true);
     } catch (failure) {

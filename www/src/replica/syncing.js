@@ -419,7 +419,10 @@ export class Syncing {
       redacted ??= removals.redacted;
     }
     // Fetch the content type if the stream is new to the device, or may have been recreated.
-    if (!copy.state.revision || copy.next === 0) copy.state.type = (yield { do: "fetch", route: "stream", request: { method: "HEAD" } }).type;
+    if (!copy.state.revision || copy.next === 0) {
+      const { type } = yield { do: "fetch", route: "stream", request: { method: "HEAD" } };
+      copy.state.type = type;
+    }
     const [{ summary }, allRedacted] = [removals, redactedIn({ gaps, redacted })];
     if (copy.next > 0 && countOf(allRedacted) > countOf(copy.state.redacted ?? [])) this.#checkAttended();
     const isNew = summary && summary.id !== copy.state.summary?.id;

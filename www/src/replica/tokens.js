@@ -2,6 +2,7 @@
 // stream, that stream's replica switches to its own token.
 
 import { Passing } from "../answer.js";
+import { Remote } from "../remote.js";
 import { within } from "../waiting.js";
 
 /** @typedef {() => Promise<string | undefined>} Giver runs an application's `token` callback */
@@ -68,6 +69,19 @@ export class Signer {
   }
 
   /**
+   * Makes a request. If the token is rejected and another might work, retries with that one.
+   *
+   * @param {string} url
+   * @param {(remote: Remote) => Promise<import("../answer.js").Answer>} request
+   * @returns {Promise<import("../answer.js").Answer>}
+   */
+  async request(url, request) {
+    const token = await this.take();
+    const answer = await request(remoteOf(url, token));
+    return this.note(token, answer.status) ? this.request(url, request) : answer;
+  }
+
+  /**
    * Records the response status for a token. Returns whether to retry at once with another token.
    *
    * @param {Token} token
@@ -87,7 +101,7 @@ export class Signer {
   }
 }
 
-/** @param {Token | undefined} token @returns {Record<string, string>} */
-export function headersOf(token) {
-  return token?.text ? { authorization: `Bearer ${token.text}` } : {};
+/** @param {string} url @param {Token} token */
+export function remoteOf(url, { text }) {
+  return new Remote(url, text ? { authorization: `Bearer ${text}` } : {}, "token");
 }
