@@ -16,6 +16,8 @@ const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
 /** How many of `BUGS` to plant. `make test-long` plants all of them. */
 const PLANTED = Number(process.env["PROGLOG_PLANTED"] ?? 2);
+/** The directory of a released package, whose hub then takes turns with the current one. */
+const EARLIER = process.env["PROGLOG_EARLIER_PACKAGE"];
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 /** A temporary directory, on tmpfs if possible so that disk syncs cost nothing. */
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
@@ -26,6 +28,8 @@ const BUGS = /** @type {const} */ ([
   ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
   ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],
   ["a kept note with another revision counts as current", "keeper.js", "if (!revision || own !== revision) return false;", "if (!revision || !own) return false;", /keeps .* of notes/],
+  ["the shared log keeps a redacted record", "downloads.js", "erases: Boolean(removals)", "erases: false", /removed from the notes/],
+  ["a note with its own files stays in the shared log", "sharing.js", "this.#log.drop(name);", "", /removed from the notes|indexed .* of notes/],
   ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
   ["a stream that the server has lost is not created again", "syncing.js", "const isLost = wasSeen &&", "const isLost = false &&", /saved, but not sent|counts \d+ pending/],
   ["a replica stays live while its records are stuck", "online.js", "(error || this.#push.isOver)", "error", /its records are stuck/],
@@ -41,7 +45,7 @@ const BUGS = /** @type {const} */ ([
 after(() => rmSync(scratch, { recursive: true, force: true }));
 
 test(`five devices converge on the server's records, whatever happens, with ${SEEDS} seeds`, async () => {
-  const modules = await load(WWW);
+  const modules = { ...(await load(WWW)), EarlierHub: EARLIER ? (await load(EARLIER)).Hub : undefined };
   for (let seed = FIRST_SEED; seed < FIRST_SEED + SEEDS; seed++) await search(modules, seed);
 });
 

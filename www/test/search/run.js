@@ -113,6 +113,7 @@ export class Run {
     try {
       await (this.#isChecked ? this.#host.startChecked(this.#checks.judge, DEVICES) : this.#host.restart());
       await this.#create("s");
+      if (this.hasNotes) await this.#kept.create();
       for (let device = 0; device < DEVICES; device++) this.#open(device);
       const losesRecords = this.#below(3) > 0;
       for (let step = 0; step < STEPS; step++) {
@@ -121,6 +122,7 @@ export class Run {
       }
       await this.#heal();
       await this.#checkEnd();
+      await this.#checkLogout();
     } finally {
       for (const device of this.#devices) await device.end();
       this.#network.end();
@@ -174,6 +176,8 @@ export class Run {
       [3, "connects", () => replica.connect()],
       [this.hasNotes ? 20 : 0, "edits a note", () => this.story.push(`  ${this.#notes.edit(page)}`)],
       [this.hasNotes ? 8 : 0, "another user changes a note", async () => this.story.push(`  ${await this.#kept.change()}`)],
+      [this.#keepOf(page.device) ? 16 : 0, "visits a foreign note", () => this.#visit(page, device)],
+      [this.#keepOf(page.device) ? 6 : 0, "reads its documents", () => void this.#kept.index(page).catch(() => {})],
       [3, "hides its leader", () => (device.leader = "hidden")],
       [4, "suspends a tab", () => this.#suspend(page, device)],
       [2, "all tabs wake", () => this.#wake()],
@@ -200,6 +204,15 @@ export class Run {
     const [, name, act] = acts.find(([weight]) => (lot -= weight) < 0) ?? assert.fail();
     this.story.push(`${page.device}: ${name}`);
     await act();
+  }
+
+  /** @param {Page} page @param {Device} device */
+  #visit(page, device) {
+    const how = this.#kept.visit((stream) => this.#openReplica(page, stream, { create: true, revive: true }), (fault) => {
+      if (fault.is === "full") this.#wasFull.add(page.device);
+      if (this.#network.isTroubled) device.fault = fault;
+    });
+    this.story.push(`  ${how}`);
   }
 
   /** Suspends a tab in the middle of an append, often with the leader, and opens another. @param {Page} page @param {Device} device */
@@ -425,6 +438,7 @@ export class Run {
     this.story.push("all is well");
     this.#network.isTroubled = this.#checks.isTroubled = false;
     for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined, leader: device.leader === "visible" ? "visible" : "hidden" });
+    for (const device of this.#devices) device.upgrade();
     this.#wake();
     await this.#notes.createDoubtful();
     const [untilMs, connected] = [Date.now() + CONVERGED_WITHIN_MS, new Set()];
@@ -460,7 +474,8 @@ export class Run {
       if (hasDevice && (pending < min || pending > max)) return `device ${device} counts ${pending} pending records instead of ${min} to ${max}: ${error}`;
     }
     for (const page of [...this.#pages].filter(({ device }) => this.#keepOf(device))) {
-      const lack = await this.#kept.lack(page, (stream) => this.#stored(page.device, stream).catch(() => undefined));
+      const [index, directory] = [await this.#awaited(this.#kept.index(page)), `${this.#devices[page.device]?.directory}`];
+      const lack = await this.#kept.lack(page, (stream) => this.#stored(page.device, stream).catch(() => undefined), index, directory);
       if (lack) return lack;
     }
     return undefined;
@@ -493,6 +508,14 @@ export class Run {
     for (const page of new Set(Array.from(this.#written.values(), ({ page }) => page))) {
       const own = names.filter((name) => this.#written.get(name)?.page === page);
       assert.deepEqual(own, [...this.#written.keys()].filter((name) => own.includes(name)), `a tab of device ${page.device} has appended in another order`);
+    }
+  }
+
+  async #checkLogout() {
+    for (const name of this.#written.keys()) this.#excused.add(name);
+    for (const device of this.#devices) {
+      await this.#awaited(device.ask("remove", ""));
+      assert.deepEqual(readdirSync(device.directory), [], "a logout has left files");
     }
   }
 
