@@ -247,7 +247,7 @@ test("React renders a store, and a Yjs document and its presence reach another t
   for (const page of [ann, tab, bob]) await shows(page, "#errors", "");
 });
 
-test("the notes app: a note that is written and closed offline is counted, and opens offline in another profile that has never opened it", async () => {
+test("the notes app: a note that is written and closed offline is counted, and is found and opened offline in another profile that has never opened it", async () => {
   const own = await Server.start(join(scratch.path, "notes"), ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)]);
   await build({ entryPoints: [join(WWW, "examples/notes/main.tsx")], outfile: join(files, "notes.js"), bundle: true, format: "esm", jsx: "automatic", tsconfigRaw: {} });
   writeFileSync(join(files, "notes.html"), readFileSync(join(WWW, "examples/notes/index.html"), "utf8").replace("main.tsx", "notes.js"));
@@ -262,7 +262,7 @@ test("the notes app: a note that is written and closed offline is counted, and o
   await own.stop();
   await visit(ann);
   await click(ann, "main > button");
-  await type(ann, "input", "My first ");
+  await type(ann, "section input", "My first ");
   await type(ann, "textarea", "written offline");
   await click(ann, "main > button");
   await shows(ann, "ul", "My first New noteNew note");
@@ -283,6 +283,8 @@ test("the notes app: a note that is written and closed offline is counted, and o
     await shows(bob, "textarea", "written offline");
     await click(bob, "li:last-child button");
     await shows(bob, "section p", "This note is not on this device yet.");
+    await type(bob, "[type=search]", "Written off");
+    await shows(bob, "ul", "My first New note");
   } finally {
     await Promise.all([ann.close(), bob.close(), again.kill()]);
   }

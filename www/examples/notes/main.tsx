@@ -1,4 +1,4 @@
-// Notes that work offline. One stream has the list of notes, and each note is a Yjs document in a stream of its own.
+// Notes that work offline. One stream has their titles, and each note is a Yjs document in a stream of its own.
 //
 // In www/, after `npm ci && npm run build`. Add `?server=URL` to the page's address for another server.
 //
@@ -6,11 +6,13 @@
 //     npx vite examples/notes
 
 import { useDevice, useReplica, useWatch } from "proglog/react/hooks";
-import type { Entry } from "proglog/replica";
+import type { DeviceStatus, Entry } from "proglog/replica";
 import { ProglogProvider } from "proglog/yjs";
 import { StrictMode, useEffect, useState } from "react";
 import { createRoot } from "react-dom/client";
 import * as Y from "yjs";
+
+import { useTexts } from "./search.js";
 
 const SERVER = new URLSearchParams(location.search).get("server") ?? "http://127.0.0.1:8080/";
 const NOTES = new URL("v1/stream/notes", SERVER).href;
@@ -30,18 +32,25 @@ function App() {
   const { replica: list, status } = useReplica<string>(`${NOTES}/list`, { ...ACCESS, create: { compact: true }, resend: true });
   const { state: titles } = useWatch(list, reduce, new Map(), { copy: (titles) => new Map(titles) });
   const [{ id, isNew }, select] = useState({ id: "", isNew: false });
+  // The device sends the changes of closed notes too, and downloads all notes, so that each one opens offline.
+  const { device, status: progress } = useDevice({ ...ACCESS, keep: `${NOTES}/` });
+  const [query, setQuery] = useState("");
+  const texts = useTexts(device, query !== "");
+  const found = [...titles].filter(([key, title]) => !query || `${title}\n${texts.get(`${NOTES}/${key}`) ?? ""}`.toLowerCase().includes(query.toLowerCase()));
   if (!list) return <p>{status.error?.message ?? "Opening…"}</p>;
   const add = () => {
     const key = crypto.randomUUID();
     void list.append("New note", { key });
     select({ id: key, isNew: true });
+    setQuery("");
   };
   return (
     <main>
-      <button onClick={add}>Add a note</button> <Progress />
+      <button onClick={add}>Add a note</button> {device && <Progress {...progress} />}
+      <p><input type="search" aria-label="Search" placeholder="Search titles and text" value={query} onChange={({ target }) => setQuery(target.value)} /></p>
       {!list.isDownloaded && <p>Your earlier notes are not on this device yet.</p>}
       <ul>
-        {[...titles].map(([key, title]) => (
+        {found.map(([key, title]) => (
           <li key={key}><button aria-current={key === id} onClick={() => key !== id && select({ id: key, isNew: false })}>{title || "Untitled"}</button></li>
         ))}
       </ul>
@@ -55,13 +64,10 @@ function App() {
   );
 }
 
-/** The device sends the changes of closed notes too, and downloads all notes, so that each one opens offline. */
-function Progress() {
-  const { device, status } = useDevice({ ...ACCESS, keep: `${NOTES}/` });
-  const { pending, behind, error, isUpToDate, isInMemory } = status;
+function Progress({ pending, behind, error, isUpToDate, isInMemory }: DeviceStatus) {
   const problem = error?.kind === "Unavailable" ? "offline" : error?.message;
   const text = [pending > 0 ? `${pending} unsent` : "All sent", behind && `${behind} to download`, isInMemory && "not stored here", problem];
-  return device && <span role="status" aria-busy={!isUpToDate && !error} title={error?.message}>{text.filter(Boolean).join(", ")}</span>;
+  return <span role="status" aria-busy={!isUpToDate && !error} title={error?.message}>{text.filter(Boolean).join(", ")}</span>;
 }
 
 function Note({ url, isNew }: { url: string; isNew: boolean }) {
