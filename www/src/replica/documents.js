@@ -9,7 +9,7 @@ import { NO_BYTES, join } from "./records.js";
 /** @typedef {import("./session.js").Session} Session */
 
 /** Documents are read in pages of about this size. One with its own files counts as a quarter of it. */
-const PAGE_BYTES = 512 << 10;
+const PAGE_BYTES = 1 << 20;
 /** How much of a replica's name is in a cursor. */
 const NAME_LENGTH = 8;
 

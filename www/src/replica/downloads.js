@@ -22,7 +22,7 @@ import { checked } from "./syncing.js";
 
 /** Events are collected up to this size or time, and stored with one sync. */
 const GATHERED_BYTES = 1 << 20;
-const GATHERED_MS = 500;
+const GATHERED_MS = 1000;
 /** The free space is checked after this many bytes, which are well within the reserve. */
 const CHECKED_BYTES = 4 << 20;
 
