@@ -9,6 +9,7 @@ import { DiskFiles } from "../src/node/files.js";
 import { openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
+import { targetOf } from "../src/replica/options.js";
 import { admin, ask, backUp, damage, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
 
 /** @typedef {import("node:test").TestContext} TestContext */
@@ -60,9 +61,9 @@ const goOffline = (/** @type {TestContext} */ t) => intercept(t, (_, { signal })
 /** Calls `documents`, and returns each note as a text. @param {Device} device @param {string} [since] */
 async function read(device, since) {
   const [{ documents, ...rest }, notes] = [await device.documents({ since }), /** @type {Record<string, string>} */ ({})];
-  for await (const { url, summary, entries, removal } of documents) {
+  for await (const { url, summary, entries, removal, error } of documents) {
     const values = entries.map(({ value, isPending }) => (isPending ? `${value}?` : value));
-    notes[`${url.split("/").at(-1)}`] = removal ?? `${summary ? [Buffer.from(summary.bytes), ...values] : values}`;
+    notes[`${url.split("/").at(-1)}`] = removal ?? (error && "error") ?? `${summary ? [Buffer.from(summary.bytes), ...values] : values}`;
   }
   return { notes, ...rest };
 }
@@ -234,6 +235,41 @@ test("reading a note leaves its pending records their settings", async (t) => {
   const device = await keeping("peek");
   await until(() => device.status.pending === 0);
   for (const note of ["connected", "disconnected", "open"]) assert.deepEqual(await messages(`peek/${note}`), ["text"]);
+});
+
+/** Gives a device two notes with their own files. @param {string} name */
+async function writeTwo(name) {
+  for (const n of [0, 1]) {
+    const replica = await open(`${name}/${n}`, name);
+    await replica.append("text");
+    await replica.settled();
+    await replica.close();
+  }
+  await visit(name);
+}
+
+test("reading all notes opens nothing during a logout", async (t) => {
+  await writeTwo("during");
+  const { storage, end } = await openStorage(homeOf("during"));
+  const [openings, hub] = [t.mock.method(storage, "open").mock, new Hub(storage)];
+  const call = async (/** @type {string} */ name, /** @type {unknown} */ first) => (await hub.perform(name, [undefined, first], () => {}))();
+  const { pages } = await call("list documents", [urlOf("during/")]);
+  openings.resetCalls();
+  await Promise.all([call("read documents", pages[0]), hub.perform("remove", [""], () => {})]);
+  await hub.close().then(end);
+  assert.deepEqual([openings.calls.map((it) => it.arguments[0]), logsOf("during")], [["~logout.confirmed"], []]);
+});
+
+test("an unreadable note comes with its error, and again once it is readable", async (t) => {
+  await writeTwo("unreadable");
+  const [device, openFiles] = [await keeping("unreadable"), DiskFiles.open.bind(DiskFiles)];
+  const { name } = await targetOf(urlOf("unreadable/0"));
+  const failing = (/** @type {Parameters<typeof openFiles>} */ ...args) => (args[0].includes(name) ? assert.fail("broken") : openFiles(...args));
+  const { mock } = t.mock.method(DiskFiles, "open", failing);
+  const { notes, cursor } = await read(device);
+  mock.restore();
+  await device.close();
+  assert.deepEqual([notes, (await read(await keeping("unreadable"), cursor)).notes], [{ 0: "error", 1: "text" }, { 0: "text" }]);
 });
 
 test("a newly shared note is kept once it has been read, or after `refresh`", async () => {

@@ -34,10 +34,10 @@ import { textOf } from "./records.js";
  */
 
 /**
- * `version` is that of a closed replica's own files. `type` is the content type of its last append.
+ * `version` is that of a closed replica's own files. `type` is the content type of its last append. `failedReads` is for documents.js.
  *
  * @typedef {Settings & Keeping & { url?: string | undefined, pending?: number, refused?: number, stamp?: string,
- *   version?: string | undefined, type?: string | undefined }} Entry
+ *   version?: string | undefined, type?: string | undefined, failedReads?: number }} Entry
  */
 
 /** Changes that are not urgent are collected for this long, then written together. */

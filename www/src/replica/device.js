@@ -55,7 +55,7 @@ import { Status } from "./status.js";
  * @property {import("./entries.js").Summary | undefined} summary
  * @property {import("./entries.js").Entry<T>[]} entries the confirmed records after the summary, and then the pending ones
  * @property {DeviceReplica["removal"]} removal
- * @property {ProglogError | undefined} error why a record was skipped
+ * @property {ProglogError | undefined} error why a record was skipped, or the document could not be read
  */
 
 // An imported type is not exported, so the published types do not pull in the worker's.
@@ -255,7 +255,7 @@ export class DeviceBase {
         const codec = new Codec(type);
         const confirmed = codec.entries(frames, state.sources ?? []).filter(({ offset = 0n }) => !summary || offset >= summary.offset);
         const removal = removed?.find((listed) => listed?.url === url)?.removal;
-        yield { url, type, summary, entries: codec.entries(pending, undefined, confirmed), removal, error: codec.error };
+        yield { url, type, summary, entries: codec.entries(pending, undefined, confirmed), removal, error: state.error ? receiveError(state.error) : codec.error };
       }
     }
   }

@@ -1,5 +1,5 @@
-// The hub's side of `Device.documents`. A cursor has a hash of each document's name and version. So it needs no stored
-// state, and stays right after crashes, logouts and leaders of earlier versions.
+// The hub's side of `Device.documents`. A cursor has a hash of each document's name and version. So it is not
+// stored, and stays right after crashes, logouts and leaders of earlier versions.
 
 import { sendError } from "../error.js";
 import { encodeImage } from "./image.js";
@@ -19,7 +19,7 @@ export class Documents {
 
   /**
    * @param {import("./overview.js").Surroundings} hub
-   * @param {<T>(name: string, task: (session: Session) => Promise<T>) => Promise<T>} withSession
+   * @param {<T>(name: string, task: (session: Session) => Promise<T>) => Promise<T | undefined>} withSession
    */
   constructor(hub, withSession) {
     this.#hub = hub;
@@ -32,10 +32,10 @@ export class Documents {
     await shared.load();
     /** Each replica's part of the cursor, by its name. @type {Map<string, string>} */
     const parts = new Map();
-    for (const [name, { url, removal }] of catalogue.entries) {
+    for (const [name, { url, removal, failedReads }] of catalogue.entries) {
       if (!prefixes.some((prefix) => url?.startsWith(prefix))) continue;
-      const version = this.#versionOf(name) ?? (await this.#open(name, ({ copy }) => copy.version));
-      if (version) parts.set(name, name.slice(0, NAME_LENGTH) + hashOf(version + (removal ?? "")));
+      const version = this.#versionOf(name) ?? (await this.#open(name, ({ copy }) => copy.version, () => "?"));
+      if (version) parts.set(name, name.slice(0, NAME_LENGTH) + hashOf(version + (removal ?? "") + (failedReads ?? "")));
     }
     const known = new Set(since?.match(/[^.]+/g));
     const present = new Set(since && Array.from(parts.keys(), (name) => name.slice(0, NAME_LENGTH)));
@@ -60,8 +60,16 @@ export class Documents {
       return encodeImage({ url, state, next: copy.next, frames: join(frames), pending: join([reset ? reset.doubted : NO_BYTES, added]) });
     };
     const found = names.some((name) => shared.get(name)) ? await shared.use(() => shared.readAll(names)) : [];
-    const others = await Promise.all(names.filter((_, n) => !found[n]).map((name) => this.#open(name, encode)));
+    const others = await Promise.all(names.filter((_, n) => !found[n]).map((name) => this.#open(name, encode, (error) => this.#fail(name, error))));
     return join([...found, ...others].map((bytes) => bytes ?? NO_BYTES));
+  }
+
+  /** Returns an image with only an error, and outdates the replica's part of all cursors. @param {string} name @param {unknown} error */
+  #fail(name, error) {
+    const { url, type = null, failedReads = 0 } = this.#hub.catalogue.entries.get(name) ?? {};
+    if (!url) return undefined;
+    this.#hub.catalogue.note(name, { failedReads: failedReads + 1 });
+    return encodeImage({ url, state: { type, error: sendError(error) }, next: 0, frames: NO_BYTES, pending: NO_BYTES });
   }
 
   /** Returns "" if a replica is not on the device yet, and undefined if only its files can tell. @param {string} name */
@@ -75,10 +83,17 @@ export class Documents {
     return isBehind && stamp === undefined && pending === undefined ? "" : undefined;
   }
 
-  /** Runs a task on a replica's copy, unless it was removed. @template T @param {string} name @param {(session: Session) => T} task */
-  #open(name, task) {
+  /**
+   * Runs a task on a replica's copy, unless it was removed.
+   *
+   * @template T
+   * @param {string} name
+   * @param {(session: Session) => T} task
+   * @param {(error: unknown) => T | undefined} onError
+   */
+  #open(name, task, onError) {
     const done = this.#withSession(name, (session) => session.change(CALL, () => task(session)));
-    return done.catch((error) => (sendError(error).kind === "Closed" ? undefined : Promise.reject(error)));
+    return done.catch((error) => (sendError(error).kind === "Closed" ? undefined : onError(error)));
   }
 }
 

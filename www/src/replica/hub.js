@@ -56,7 +56,7 @@ export class Hub {
     this.#shared = new SharedLog(files, storage, (name) => this.#overview.noteLost(name));
     const parts = { storage, files, calls, catalogue: this.#catalogue, shared: this.#shared, sessions: this.#sessions };
     this.#overview = new Overview(parts, { stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) });
-    this.#documents = new Documents(parts, (name, task) => this.#with({ name, url: this.#catalogue.entries.get(name)?.url }, task));
+    this.#documents = new Documents(parts, (name, task) => this.#withListed(name, task));
     this.#surroundings = {
       ...parts,
       devices: this.#overview.devices,
@@ -277,6 +277,13 @@ export class Hub {
       session.users--;
       this.#closeIfUnused(session);
     }
+  }
+
+  /** Like `#with`, but skips a removed replica. @template T @param {string} name @param {(session: Session) => Promise<T>} task */
+  async #withListed(name, task) {
+    while (this.#removal) await this.#removal.catch(() => {});
+    const entry = this.#catalogue.entries.get(name);
+    return entry && this.#with({ name, url: entry.url }, task);
   }
 
   /** Reads a replica's outbox, so that its pending records are counted. @param {string} name */

@@ -9,7 +9,7 @@ import { NO_BYTES, join, textOf } from "./records.js";
 /**
  * @typedef {object} Image
  * @property {string} url
- * @property {Partial<import("./copy.js").State>} state
+ * @property {Partial<import("./copy.js").State> & { error?: import("../error.js").SentError }} state `error` is why it could not be read
  * @property {number} next the offset after the confirmed frames
  * @property {Bytes} frames
  * @property {Bytes} pending is empty in the shared log
