@@ -272,6 +272,21 @@ test("an unreadable note comes with its error, and again once it is readable", a
   assert.deepEqual([notes, (await read(await keeping("unreadable"), cursor)).notes], [{ 0: "error", 1: "text" }, { 0: "text" }]);
 });
 
+test("a reader's own `create` does not replace that of pending records", async () => {
+  for (const create of [true, false]) {
+    const stream = `own/${create}`;
+    const writer = await open(stream, "own", { online: false, create: { ttlSeconds: 9000 } });
+    await writer.append("text");
+    await writer.close();
+    await (await open(stream, "own", { online: false })).close();
+    const sender = await open(stream, "own", { create });
+    await sender.settled();
+    await sender.close();
+    const { headers } = await fetch(urlOf(stream), { method: "HEAD", headers: { authorization: `Bearer ${admin}` } });
+    assert.equal(headers.get("stream-ttl"), "9000");
+  }
+});
+
 test("a newly shared note is kept once it has been read, or after `refresh`", async () => {
   await fill("grant", 3);
   const rights = ["grant/0"];

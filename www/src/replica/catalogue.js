@@ -72,6 +72,10 @@ export class Catalogue {
     this.#storage = storage;
   }
 
+  get isLoaded() {
+    return this.#stored !== undefined;
+  }
+
   /** The names of the replicas. */
   get names() {
     return [...this.entries.keys()].filter((name) => !name.endsWith(FEED));

@@ -134,7 +134,7 @@ export class Hub {
         // Appends saved by a closed tab may arrive while their replica is not open, so they carry their own settings.
         const wishes = [...session.replicas, ...own.slice(-1).flatMap(({ wish }) => (wish && !session.handles.has(wish.id) ? wish : []))];
         const cleared = wishes.length > 0 && copy.unsent === 0 && { create: undefined, revive: undefined, resends: false };
-        this.#catalogue.note(name, { url, stamp: "", version: undefined, type: own.at(-1)?.wish?.type, ...cleared, ...settingsOf(wishes, true) });
+        this.#catalogue.note(name, { url, stamp: "", version: undefined, type: own.at(-1)?.wish?.type, ...cleared, ...this.#settingsOf(session, wishes, true) });
         await this.#catalogue.save(APPEND, name);
         // If an earlier leader already got these records confirmed, deliver them to subscribers before returning.
         await session.change(APPEND, () => copy.append(own), () => !own.some((append) => copy.isPast(append)));
@@ -242,8 +242,19 @@ export class Hub {
     session.update(isPromoted || (handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed))));
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && (!session.isLoaded || session.sharing.isMoving)) await session.use(CALL, () => {});
-    // Pending records may need their stored settings. After an error, the next save loads them.
-    if (session.copy.pending.length > 0 && !handle.create) this.#catalogue.load(CALL).catch(() => {});
+    await this.#loadSettings(session);
+  }
+
+  /** Loads the settings of pending records. After an error, the next change tries again. @param {Session} session */
+  async #loadSettings(session) {
+    if (!this.#catalogue.isLoaded && session.copy.pending.length > 0) await this.#catalogue.load(CALL).then(() => session.report(), () => {});
+  }
+
+  /** Returns the settings to store. @param {Session} session @param {Wish[]} wishes @param {boolean} hasPending */
+  #settingsOf(session, wishes, hasPending) {
+    // A reader must not replace settings that are not loaded yet.
+    const isKnown = this.#catalogue.isLoaded || session.copy.unsent === 0;
+    return { ...session.creationFor(wishes.filter(({ isReading }) => isKnown || !isReading)), ...settingsOf(wishes, hasPending) };
   }
 
   /** @param {import("./session.js").Handle} device @param {boolean} wasAttached whether an earlier leader has had it */
@@ -311,8 +322,9 @@ export class Hub {
   #changed(session) {
     const { name, url, replicas, handles } = session;
     if (session.isLoaded && replicas.length > 0) {
+      void this.#loadSettings(session);
       const isSending = [...handles.values()].some(({ isClosed, isDownload }) => isClosed && !isDownload);
-      this.#catalogue.note(name, { url, ...settingsOf(replicas, session.copy.unsent > 0), ...(isSending && { isHeld: false }) });
+      this.#catalogue.note(name, { url, ...this.#settingsOf(session, replicas, session.copy.unsent > 0), ...(isSending && { isHeld: false }) });
     }
     const version = this.#catalogue.entries.get(name)?.version;
     if (version && session.isLoaded && version !== session.copy.version) this.#catalogue.note(name, { version: undefined });
@@ -404,17 +416,16 @@ export class Hub {
 }
 
 /**
- * Merges the settings that all tabs gave for one replica. Leaves out what none gave, so that a reader clears nothing.
+ * Merges `resends` and `isHeld` of all tabs for one replica. Leaves out what none gave, so that a reader clears nothing.
  *
  * @param {(Wish & { isUndecided?: boolean })[]} wishes
  * @param {boolean} [hasPending] a replica that was opened disconnected only to read must not hold them back after its close
  * @returns {import("./catalogue.js").Settings}
  */
 function settingsOf(wishes, hasPending) {
-  const { create, revive } = wishes.find(({ create }) => create) ?? {};
   const resends = wishes.some(({ callbacks }) => callbacks?.includes("resend"));
   const decided = wishes.filter(({ isUndecided, isHeld, isReading }) => !isUndecided && !(hasPending && isHeld && isReading));
-  return { ...(create && { create, revive }), ...(resends && { resends }), ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
+  return { ...(resends && { resends }), ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 
 /** Wraps a promise in a function, so that awaiting it does not block later calls. @param {Promise<unknown>} result */

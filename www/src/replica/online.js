@@ -56,7 +56,7 @@ export class Online {
     this.#pull = new Deadline(() => session.report());
     this.syncing = new Syncing(session.copy, () => {
       const handles = [...session.handles.values()];
-      const { create, revive } = session.replicas.find(({ create }) => create) ?? handles.find(({ create }) => create) ?? session.pendingSettings;
+      const { create, revive } = { ...session.pendingSettings, ...session.creationFor([...session.replicas, ...handles]) };
       const hasWritten = session.copy.state.sources.length + session.copy.pending.length > 0;
       return { create, revive, isAwaited: hasWritten && session.replicas.length === 0 && [...handles, session.pendingSettings].some(({ resends }) => resends) };
     });

@@ -106,6 +106,19 @@ export class Session {
     return (this.copy.pending.length > 0 && this.#hub.catalogue.entries.get(this.name)) || {};
   }
 
+  /**
+   * Chooses `create` and `revive`: a writer's, else those of the unsent records, else a reader's. A reader can still set `revive`.
+   *
+   * @param {Wish[]} wishes
+   * @returns {import("./catalogue.js").Settings} is empty if nobody gave `create`
+   */
+  creationFor(wishes) {
+    const [creating, stored] = [wishes.filter(({ create }) => create), this.pendingSettings];
+    const kept = stored.create && this.copy.unsent > 0 ? { ...stored, revive: creating[0]?.revive ?? stored.revive } : undefined;
+    const { create, revive } = creating.find(({ isReading, isClosed }) => !isReading && !isClosed) ?? kept ?? creating[0] ?? {};
+    return create ? { create, revive } : {};
+  }
+
   /** Is replaced whenever syncing starts anew. */
   get online() {
     return this.#online;
