@@ -287,6 +287,19 @@ test("a reader's own `create` does not replace that of pending records", async (
   }
 });
 
+test("a note that has lost its right and its entry does not stay behind", async () => {
+  await fill("right", 2);
+  await visit("right");
+  const [log, aside, token] = [join(homeOf("right"), "shared.confirmed"), directoryOf("right-aside"), await tokenFor({ read: ["right/0"] })];
+  renameSync(log, aside);
+  await visit("right", { token });
+  rmSync(log, { recursive: true });
+  renameSync(aside, log);
+  const device = await keeping("right", { token });
+  await until(() => device.status.isUpToDate);
+  assert.deepEqual([device.status.kept, device.status.removed], [1, 1]);
+});
+
 test("a newly shared note is kept once it has been read, or after `refresh`", async () => {
   await fill("grant", 3);
   const rights = ["grant/0"];

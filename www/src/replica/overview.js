@@ -188,9 +188,13 @@ export class Overview {
       const [bytes, entry, { bookmark = "" } = {}] = [shared.read(name), catalogue.entries.get(name), shared.get(name)];
       for (const { url } of bytes ? imagesIn(bytes) : []) {
         // Without a stamp, the files are opened, which erases the image.
-        catalogue.note(name, { url, isBehind: true, ...(owners.has(name) ? { stamp: "" } : entry?.bookmark !== undefined && { bookmark }) });
+        catalogue.note(name, { url, isBehind: true, ...(owners.has(name) ? { stamp: "" } : (!entry || entry.bookmark !== undefined) && { bookmark }) });
       }
     };
+    // Only a reset of the feeds shows whether the stream of a dropped entry may still be read.
+    if (shared.names.some((name) => !catalogue.entries.has(name))) {
+      for (const [name, { cursor }] of catalogue.entries) if (cursor) catalogue.note(name, { cursor: undefined });
+    }
     if (shared.names.some(isOdd)) await shared.use(() => shared.names.filter(isOdd).forEach(mark));
   }
 
