@@ -15,7 +15,10 @@ const transport = new ProglogChatTransport({ headers, onlyNewMessages: true });
 const clear = () => fetch(`/api/chat/${encodeURIComponent(id)}`, { method: "DELETE", headers }).then((it) => it.ok || alert(`The backend answers with ${it.status}.`), alert);
 
 function Chat() {
-  const chat = useChat({ id, transport, sendAutomaticallyWhen });
+  // A failed turn calls `onError` and then `onFinish`. A failed load calls only `onError`.
+  const [hasFailedTurn, setHasFailedTurn] = useState(false);
+  const callbacks = { onError: () => setHasFailedTurn(false), onFinish: ({ isError }: { isError: boolean }) => setHasFailedTurn(isError) };
+  const chat = useChat({ id, transport, sendAutomaticallyWhen, ...callbacks });
   const [loadedId, setLoadedId] = useState("");
   useEffect(() => transport.follow(chat, { onLoad: () => setLoadedId(chat.id) }), [chat.id]);
   const stop = () => transport.stop(chat.id).catch(alert);
@@ -38,7 +41,7 @@ function Chat() {
         <button disabled={isBusy}>Send</button>
         <button type="button" disabled={!isBusy} onClick={stop}>Stop</button>
         <button type="button" disabled={isBusy || chat.messages.length === 0} onClick={() => chat.regenerate()}>{chat.error ? "Try again" : "Regenerate"}</button>
-        {chat.error && <button type="button" onClick={discard}>Discard question</button>}
+        {chat.error && hasFailedTurn && <button type="button" onClick={discard}>Discard question</button>}
         <button type="button" onClick={clear}>Delete chat</button>
       </form>
     </main>
