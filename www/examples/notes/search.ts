@@ -14,7 +14,7 @@ export function useTexts(device: Device | undefined, isWanted: boolean) {
     const update = async () => {
       const { documents, cursor, reset } = await device.documents<Uint8Array>({ since: since.current });
       const changed = new Map<string, string>();
-      for await (const note of documents) if (!note.url.endsWith("/list")) changed.set(note.url, textOf(note));
+      for await (const note of documents) if (!note.url.endsWith("/list")) changed.set(note.url, note.removal ? "" : textOf(note));
       if (isOver) return;
       if (reset || changed.size > 0) setTexts((texts) => (reset ? changed : new Map([...texts, ...changed])));
       since.current = cursor;
