@@ -181,8 +181,7 @@ impl Parameters {
     }
 
     fn set(&mut self, name: &str, value: Vec<u8>) -> Result<()> {
-        let mut known = (VARIABLES.iter().map(|it| &it.0).chain(OTHERS)).chain(IGNORED);
-        if !known.any(|it| *it == name) {
+        if !is_known(name) {
             return Err(
                 match name.bytes().all(|it| it.is_ascii_lowercase() || it == b'_') {
                     true => invalid(&format!("the parameter `{name}` is unknown, so remove it")),
@@ -206,12 +205,17 @@ impl Parameters {
     fn read_url(&mut self, url: &str) -> Result<()> {
         const ESCAPE: &str = "in a password, write / as %2F, ? as %3F and @ as %40";
         let authority = url.split('/').next().unwrap_or(url);
+        // A password may have `?`, and a parameter `@`. Only a parameter's name tells them apart.
+        let mut marks = authority.match_indices('?').map(|it| it.0);
+        let end =
+            marks.find(|&at| authority[..at].contains('@') && has_parameter(&authority[at..]));
+        let authority = &authority[..end.unwrap_or(authority.len())];
         let (login, rest) =
             (authority.rfind('@')).map_or(("", url), |at| (&url[..at], &url[at + 1..]));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let (rest, parameters) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, database) = rest.split_once('/').unwrap_or((rest, ""));
-        if database.contains('@') || login.split_once('?').is_some_and(|it| it.1.contains('=')) {
+        if database.contains('@') || login.split_once('?').is_some_and(|it| has_parameter(it.1)) {
             return Err(invalid(ESCAPE));
         } else if database.contains(['/', '&', '=']) {
             return Err(invalid(
@@ -296,6 +300,15 @@ impl Parameters {
         let message = format!("no service file of PostgreSQL has {heading}; check PGSERVICEFILE");
         Err(Error::new(ErrorKind::InvalidArgument, message))
     }
+}
+
+fn is_known(name: &str) -> bool {
+    VARIABLES.iter().any(|it| it.0 == name) || OTHERS.contains(&name) || IGNORED.contains(&name)
+}
+
+fn has_parameter(query: &str) -> bool {
+    let mut pairs = query.split(['?', '&']).filter_map(|it| it.split_once('='));
+    pairs.any(|it| is_known(it.0))
 }
 
 /// Returns whether this value would be refused. Always `false` for a parameter that concerns security.

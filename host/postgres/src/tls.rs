@@ -180,6 +180,8 @@ struct Verifier {
     /// `None` accepts any certificate.
     trusted: Option<Vec<CertificateDer<'static>>>,
     checks_name: bool,
+    /// The schemes of signatures that are accepted although we cannot check them.
+    unchecked: &'static [SignatureScheme],
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -200,7 +202,18 @@ impl Verifier {
             let advice = "revocation lists are not checked, so leave it out";
             return Err(parameters.refusal(name, advice));
         }
+        // If any certificate is accepted, its signature matters only to a required channel binding: an impostor could sign
+        // with a key of its own, and decline an optional binding.
+        let binding = parameters.text("channel_binding");
+        let is_bound = binding.is_some_and(|it| it.eq_ignore_ascii_case("require"));
         Ok(Self {
+            unchecked: match trusted.is_none() && !is_bound {
+                true => &[
+                    SignatureScheme::ECDSA_NISTP521_SHA512,
+                    SignatureScheme::ED448,
+                ],
+                false => &[],
+            },
             trusted,
             // With public authorities, always check the host name, because anybody can get a certificate from them.
             checks_name: level == Level::VerifyFull || file.is_none(),
@@ -272,11 +285,14 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        if self.unchecked.contains(&signature.scheme) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         let verify = || verify_tls13_signature(message, certificate, signature, &self.algorithms);
         (self.verify_with_key(message, certificate, signature)).unwrap_or_else(verify)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        [&self.algorithms.supported_schemes(), self.unchecked].concat()
     }
 }
