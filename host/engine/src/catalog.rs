@@ -3,7 +3,7 @@
 use std::{
     ops::Range,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use proglog::{Frame, Offset};
@@ -52,10 +52,9 @@ pub trait Catalog: Sync {
     ) -> Result<Changes> {
         Err(no_changes())
     }
-    /// Returns the names of all streams that have changed since the last call with this `cursor`, which is empty at first.
-    /// Returns `None` if any stream may have changed. Joined servers use this only to wake their followers.
-    fn poll_changes(&self, _cursor: &mut String) -> Result<Option<Vec<String>>> {
-        Err(no_changes())
+    /// Returns a new window for the live followers of one joined server, if the storage has changes to poll.
+    fn change_window(&self) -> Option<Box<dyn ChangeWindow>> {
+        None
     }
     /// Returns the homes of all streams that are forks.
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
@@ -73,11 +72,6 @@ pub trait Catalog: Sync {
     /// Returns what is known about removed streams called `name`. Always `None` if the storage does not track removals.
     fn removed(&self, _name: &str) -> Result<Option<RemovedName>> {
         Ok(None)
-    }
-    /// Returns an upper bound on the [`Keys::life`] of the removed streams called `name`, so that a joined server can
-    /// give their successor a higher one.
-    fn removed_life(&self, name: &str) -> Result<Life> {
-        Ok(self.removed(name)?.map_or(Life(0), |it| it.life))
     }
     /// Erases the leftovers of abandoned creations and removals. May be slow.
     fn erase_abandoned(&self) -> Result<()>;
@@ -99,6 +93,21 @@ pub trait Catalog: Sync {
     fn measure(&self, _owner: &str, _is_at_limit: bool) -> Result<bool> {
         Ok(false)
     }
+}
+
+/// The recent changes of all streams, in memory. One poll of the storage serves any number of followers.
+pub trait ChangeWindow: Send + Sync {
+    /// Calls `wake` with the name of each stream that has changed since the last poll. That returns whether the stream has
+    /// followers. Returns `false` if any stream may have changed.
+    fn poll(&self, wake: &dyn Fn(&str) -> bool) -> Result<bool>;
+    /// Like [`Catalog::changes`], but may answer as of the last poll, if that began after `asked`.
+    fn changes(
+        &self,
+        names: &[Range<Vec<u8>>],
+        since: Since<'_>,
+        count: usize,
+        asked: Instant,
+    ) -> Result<Changes>;
 }
 
 /// Returns the error of a catalog that does not record changes.
@@ -159,10 +168,12 @@ pub struct Changes {
     pub streams: Vec<Change>,
     /// Made of ASCII letters, digits and `.-_`.
     pub cursor: String,
-    /// Whether this page and the next ones name every stream, up to the first page that `is_up_to_date`.
+    /// Whether this page and the next ones name every stream, up to the first page that `is_up_to_date` or `ends_reset`.
     pub is_reset: bool,
     /// Whether all changes that were acknowledged before the call are named now.
     pub is_up_to_date: bool,
+    /// Whether a reset ends here although more has changed. That happens after its second pass over the names.
+    pub ends_reset: bool,
 }
 
 pub enum Change {

@@ -7,7 +7,7 @@ use proglog::{Frame, Options};
 use crate::{
     Engine, Mode, Result,
     catalog::Catalog,
-    numbers::{Era, FilesVersion, StreamId},
+    numbers::{Era, FilesVersion, Life, StreamId},
     outage::OutageReporter,
 };
 
@@ -157,6 +157,14 @@ pub trait JoinedHome {
     /// Returns a number that changes whenever joined servers take over from a single one, or the storage may have lost
     /// commits.
     fn era(&self) -> Era;
+    /// Returns a new life above `after`. One that `is_first` in its stream also exceeds those of the name's removed streams.
+    /// A storage without a counter calls `by_clock`, which returns a life of this server above the given one.
+    fn issue_life(
+        &self,
+        after: Life,
+        is_first: bool,
+        by_clock: &dyn Fn(Life) -> Life,
+    ) -> Result<Life>;
     /// Returns a view of this home that is pinned to one stream id. The view never creates a log, and never changes the
     /// files of a later stream of the same name.
     fn pinned(&self, id: StreamId) -> Arc<dyn HomeBackend>;

@@ -352,6 +352,18 @@ impl JoinedHome for Joined {
         Era(self.server.era.get().copied().unwrap_or(0))
     }
 
+    fn issue_life(
+        &self,
+        after: Life,
+        is_first: bool,
+        by_clock: &dyn Fn(Life) -> Life,
+    ) -> Result<Life> {
+        Ok(by_clock(match is_first {
+            true => after.max(Life(self.files().removed_life()?.0)),
+            false => after,
+        }))
+    }
+
     fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {
         self.with(self.home.name.clone(), Role::Pinned(id))
     }

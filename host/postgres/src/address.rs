@@ -1,8 +1,14 @@
 //! Turns [`Parameters`] into the settings for each host.
 
-use std::{net::Ipv6Addr, path::Path, time::Duration};
+use std::{
+    net::{IpAddr, Ipv6Addr},
+    path::Path,
+    sync::Mutex,
+    time::Duration,
+};
 
-use proglog_engine::Result;
+use proglog_engine::{Result, lock, random};
+use tokio::net::lookup_host;
 use tokio_postgres::{
     Config,
     config::{ChannelBinding, LoadBalanceHosts, SslMode},
@@ -10,6 +16,8 @@ use tokio_postgres::{
 
 use crate::{
     PostgresOptions,
+    connection::{Connection, silence, wait},
+    fault::Fault,
     parameters::{Parameters, SESSION_TARGETS, invalid, split_port},
     password,
     tls::Tls,
@@ -22,7 +30,7 @@ const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 pub(crate) struct Address {
     pub(crate) hosts: Vec<Host>,
     parameters: Parameters,
-    /// How long one host may take to accept a login.
+    /// How long one address may take to accept a login.
     pub(crate) connect_timeout: Duration,
     pub(crate) must_be_writable: bool,
     /// The URL without user, password and parameters.
@@ -34,6 +42,8 @@ pub(crate) struct Host {
     name: String,
     port: u16,
     config: Config,
+    /// The addresses of `name` whose last login has failed, the latest last.
+    failed: Mutex<Vec<IpAddr>>,
 }
 
 impl Address {
@@ -72,7 +82,12 @@ impl Address {
 
     /// Returns the settings for a new connection. Reads the passwords and certificates again, since they may be renewed.
     pub(crate) fn login(&self, host: usize, options: &PostgresOptions) -> Result<(Config, Tls)> {
-        let (Host { name, port, config }, parameters) = (&self.hosts[host], &self.parameters);
+        let (
+            Host {
+                name, port, config, ..
+            },
+            parameters,
+        ) = (&self.hosts[host], &self.parameters);
         let (mut config, is_socket) = (config.clone(), name.starts_with('/'));
         if is_socket && parameters.bytes("requirepeer").is_some() {
             let advice = "protect the socket's directory instead";
@@ -132,7 +147,55 @@ impl Host {
             name
         };
         let name = name.to_owned();
-        Ok((Self { name, port, config }, label))
+        Ok((
+            Self {
+                name,
+                port,
+                config,
+                failed: Mutex::default(),
+            },
+            label,
+        ))
+    }
+
+    /// Calls `open` for each address of the host until one works, so that each has its own timeout, as in libpq.
+    pub(crate) fn try_addresses(
+        &self,
+        config: Config,
+        timeout: Duration,
+        open: impl Fn(Config) -> Result<Connection, Fault>,
+    ) -> Result<Connection, Fault> {
+        if self.name.starts_with('/') || !config.get_hostaddrs().is_empty() {
+            return open(config);
+        }
+        let unknown = |why| Fault::Transient(format!("cannot find the host's address: {why}"));
+        let found = wait(timeout, lookup_host((&*self.name, self.port)))?;
+        let found = found.ok_or_else(|| unknown(silence(timeout)))?;
+        let found = found.map_err(|it| unknown(it.to_string()))?;
+        let mut addresses = Vec::from_iter(found.map(|it| it.ip()));
+        if config.get_load_balance_hosts() == LoadBalanceHosts::Random {
+            addresses.sort_by_cached_key(|_| random());
+        }
+        // A silent address would otherwise delay every new connection.
+        let mut failed = lock(&self.failed);
+        failed.retain(|it| addresses.contains(it));
+        addresses.sort_by_key(|address| failed.iter().position(|it| it == address));
+        drop(failed);
+        let mut fault = unknown("it has none".to_owned());
+        for address in addresses {
+            let mut config = config.clone();
+            config.hostaddr(address);
+            let (opened, mut failed) = (open(config), lock(&self.failed));
+            failed.retain(|it| *it != address);
+            match opened {
+                Ok(connection) => return Ok(connection),
+                // A refused login says more than another address's silence.
+                Err(_) if matches!(fault, Fault::Setup(..)) => {}
+                Err(later) => fault = later,
+            }
+            failed.push(address);
+        }
+        Err(fault)
     }
 }
 

@@ -9,7 +9,7 @@ use proglog_engine::{
     home::{CONFIG_FILE, HomeBackend, JoinedHome, Wake, Watching},
     joined::lost_race,
     lock,
-    numbers::{Era, FilesVersion, StreamId},
+    numbers::{Era, FilesVersion, Life, StreamId},
     outage::OutageReporter,
     random,
 };
@@ -20,6 +20,7 @@ use crate::{
     home::{PostgresHome, Preload, Role},
     log::{PostgresLog, check_size},
     lookup::{File, Found, Lookup, SMALL_BYTES},
+    pool::Lane,
 };
 
 /// Marks the log at `/` as prepared by [`JoinedHome::join`]. Copying a stream in removes this file, so that the next
@@ -131,7 +132,7 @@ impl HomeBackend for PostgresHome {
         const SQL: &str = "SELECT name FROM proglog.logs WHERE server = $1 AND name > $2 ORDER BY name LIMIT 10000";
         let (mut homes, mut last) = (Vec::new(), String::new());
         loop {
-            let rows = self.database.query(SQL, &[&self.place.path(), &last])?;
+            let rows = self.database.read(SQL, &[&self.place.path(), &last])?;
             if rows.is_empty() {
                 return Ok(homes);
             }
@@ -218,6 +219,17 @@ impl JoinedHome for PostgresHome {
 
     fn era(&self) -> Era {
         Era(self.database.pool.epoch())
+    }
+
+    fn issue_life(&self, after: Life, _: bool, _: &dyn Fn(Life) -> Life) -> Result<Life> {
+        // A life of the clock need not be durable, because the clock moves on during a crash.
+        const SQL: &str = "
+            SELECT life, CASE WHEN life <= proglog.life_by_clock() THEN set_config('synchronous_commit', 'off', true) END
+            FROM proglog.issue_life(proglog.check_epoch($1, true), $2) life";
+        let pool = &self.database.pool;
+        let (rows, _) = pool.retry(|| pool.call(Lane::Write, false, SQL, &[&after.0]))?;
+        // The counter does not follow a life above `LIFE_MAX`.
+        Ok(Life(after.0.saturating_add(1).max(rows[0].get("life")?)))
     }
 
     fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {

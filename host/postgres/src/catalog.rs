@@ -1,7 +1,7 @@
 //! The catalog of a server's streams. Every call reads an index, so its cost does not depend on the other streams.
 //!
-//! A stream's row in `proglog.streams` is written with its configuration. Triggers update the usage totals whenever a
-//! log's size changes. [`Entry::ticket`] holds the time of the stream's next check.
+//! A stream's row in `proglog.streams` is written with its configuration. Appends and triggers update the usage totals
+//! when a log's size changes. [`Entry::ticket`] holds the time of the stream's next check.
 
 use std::{
     collections::HashSet,
@@ -13,8 +13,8 @@ use std::{
 use proglog_engine::{
     ErrorKind, Result,
     catalog::{
-        ABANDONED_AFTER, Catalog, Changes, Entry, FORKS_FILE, LogState, Recovery, RemovedName,
-        Since, Totals,
+        ABANDONED_AFTER, Catalog, ChangeWindow, Changes, Entry, FORKS_FILE, LogState, Recovery,
+        RemovedName, Since, Totals,
     },
     home::HomeBackend,
     lock,
@@ -22,6 +22,7 @@ use proglog_engine::{
 };
 
 use crate::{
+    changes::Window,
     erasure::STEP_BLOCKS,
     home::PostgresHome,
     lookup::Place,
@@ -45,7 +46,7 @@ pub(crate) struct Rest {
 impl Catalog for PostgresHome {
     fn list(&self, names: Range<&[u8]>, count: usize) -> Result<Vec<Entry>> {
         const SQL: &str = "SELECT * FROM proglog.entries(proglog.list($1, $2, $3, $4))";
-        let rows = self.database.query(
+        let rows = self.database.read(
             SQL,
             &[
                 &self.place.path(),
@@ -58,17 +59,17 @@ impl Catalog for PostgresHome {
     }
 
     fn changes(&self, names: &[Range<Vec<u8>>], since: Since<'_>, count: usize) -> Result<Changes> {
-        self.page_of_changes(names, since, count)
+        self.page_of_changes(names, since, count, false)
     }
 
-    fn poll_changes(&self, cursor: &mut String) -> Result<Option<Vec<String>>> {
-        self.poll_names(cursor)
+    fn change_window(&self) -> Option<Box<dyn ChangeWindow>> {
+        Some(Box::new(Window::new(self.clone())))
     }
 
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
         const SQL: &str =
             "SELECT name FROM proglog.logs WHERE server = $1 AND is_fork AND NOT is_pending";
-        let rows = self.database.query(SQL, &[&self.place.path()])?;
+        let rows = self.database.read(SQL, &[&self.place.path()])?;
         rows.iter()
             .map(|it| Ok(self.stream(&it.get::<String>("name")?)))
             .collect()
@@ -153,7 +154,7 @@ impl Catalog for PostgresHome {
         const SQL: &str = "SELECT * FROM proglog.removed($1, $2)";
         let row = self
             .database
-            .query(SQL, &[&self.place.path(), &name.as_bytes()])?
+            .read(SQL, &[&self.place.path(), &name.as_bytes()])?
             .pop();
         let Some(row) = row else { return Ok(None) };
         let (life, was_deleted) = (Life(row.get("life")?), row.get("was_deleted")?);
@@ -181,10 +182,10 @@ impl Catalog for PostgresHome {
     }
 
     fn totals(&self, owner: &str) -> Result<Totals> {
-        const SQL: &str = "SELECT streams, forks, kib << 10 AS bytes FROM proglog.totals WHERE server = $1 AND owner = $2";
+        const SQL: &str = "SELECT streams, forks, kib << 10 AS bytes FROM proglog.shares($1, $2)";
         let rows = self
             .database
-            .query(SQL, &[&self.place.path(), &owner.as_bytes()])?;
+            .read(SQL, &[&self.place.path(), &owner.as_bytes()])?;
         let sum = |column| -> Result<u64> {
             let sum: Result<i64> = rows.iter().map(|it| it.get::<i64>(column)).sum();
             Ok(sum?.try_into().unwrap_or(0))
@@ -212,7 +213,7 @@ impl PostgresHome {
             )) AS time_ms";
         let streams = self.totals("")?.streams;
         let [abandoned_ms, max_ms] = [ABANDONED_AFTER, REST_MAX].map(milliseconds);
-        let rows = (self.database).query(SQL, &[&self.place.path(), &abandoned_ms, &max_ms])?;
+        let rows = (self.database).read(SQL, &[&self.place.path(), &abandoned_ms, &max_ms])?;
         let time = Duration::from_millis(rows.first().map_or(Ok(0), |it| it.get("time_ms"))?);
         let until = Instant::now() + time;
         // Ignore errors: the rest may then count as an outage, which only delays expiry.

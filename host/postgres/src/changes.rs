@@ -6,29 +6,32 @@
 //!
 //! `proglog.changes` indexes the recent changes by period and name. For an older snapshot, a pass examines each stream in
 //! its ranges instead. See schema/changes.sql.
+//!
+//! A page only reads. Its cursor then needs a [`Witness`], which pages share. Live followers mostly use a [`Window`].
 
 mod cursor;
+mod window;
 
 use std::ops::Range;
 
 use proglog_engine::{
-    Result,
+    ErrorKind, Result,
     catalog::{Change, Changes, EndParts, Removal, Since},
     joined::Edition,
     numbers::{Cut, Era, Rewrite},
 };
 
 use self::cursor::{Cursor, Progress, Snapshot, Witness};
+pub(crate) use self::window::Window;
 use crate::{
     block::Block,
+    fault::Fault,
+    group::Group,
     home::PostgresHome,
-    transaction::Transaction,
+    pool::Lane,
     value::{Row, array},
 };
 
-const NAMES: &str = "SELECT * FROM proglog.changed_names($1, $2, $3, $4, $5, $6)";
-/// The most names that one poll returns.
-const POLLED_MAX: u64 = 5000;
 /// The largest last block or `state.json` that a page fetches. Beyond that, the server opens the log.
 const PART_BYTES_MAX: u64 = 256 << 10;
 /// A page ends once it has fetched this much.
@@ -36,78 +39,62 @@ const PAGE_BYTES_MAX: u64 = 16 << 20;
 /// Limits the transactions of [`PostgresHome::forget_changes`], so that it does not delay other background work.
 const FORGET_STEPS: usize = 16;
 
+/// Commits one witness for all pages of a server's name that wait for one.
+pub(crate) type Witnesses = Group<String, Witness>;
+
 /// The result of `proglog.changed_names`.
 struct Found {
+    epoch: u64,
+    /// The last series of witnesses that `snapshot` sees.
+    series: Option<u64>,
     snapshot: Snapshot,
     names: Vec<Vec<u8>>,
     /// Set if the pass has more pages.
     last_name: Option<Vec<u8>>,
-    /// Whether a removal since the given snapshot was forgotten.
-    is_too_old: bool,
+    /// Whether the given cursor has lost its witness, or a removal since then was forgotten.
+    is_unusable: bool,
     /// Whether the given snapshot should be replaced even if nothing has changed, before it gets costly or too old.
     is_aging: bool,
 }
 
 impl PostgresHome {
+    /// Returns the given cursor again if nothing has changed, unless it is aging or the caller `wants_new`.
     pub(crate) fn page_of_changes(
         &self,
         names: &[Range<Vec<u8>>],
         since: Since<'_>,
         count: usize,
+        wants_new: bool,
     ) -> Result<Changes> {
+        let (names, cursor) = match since {
+            Since::Now => (&[][..], None),
+            Since::Beginning => (names, None),
+            Since::Cursor(text) => (names, Cursor::parse(text)),
+        };
         self.database.pool.note_use();
-        self.database.transaction(|it| {
-            // See `proglog.reset_cursors`.
-            it.query("LOCK TABLE proglog.witnesses IN ROW EXCLUSIVE MODE", &[])?;
-            let (names, cursor) = match since {
-                Since::Now => (&[][..], None),
-                Since::Beginning => (names, None),
-                Since::Cursor(text) => (names, self.usable_cursor(it, text)?),
-            };
-            if let Some(cursor) = cursor
-                && let found = self.find_names(it, names, &cursor.progress, count)?
-                && !found.is_too_old
+        self.database.pool.retry(|| {
+            if let Some(cursor) = &cursor
+                && let found = self.find_names(names, Some(cursor), count)?
+                && !found.is_unusable
             {
-                let is_quiet = found.names.is_empty() && found.last_name.is_none();
+                let progress = cursor.progress.clone();
+                let is_quiet =
+                    found.names.is_empty() && found.last_name.is_none() && progress.pass.is_none();
                 // Keep the cursor if possible, because a new one takes a commit.
-                if is_quiet && cursor.progress.pass.is_none() && !found.is_aging {
-                    return Ok(Changes {
-                        streams: Vec::new(),
-                        cursor: cursor.text(),
-                        is_reset: false,
-                        is_up_to_date: true,
-                    });
+                if is_quiet && !found.is_aging && !wants_new {
+                    return Ok(last_page(Vec::new(), cursor));
                 }
-                return self.page(it, cursor.progress, found);
+                return match self.page(progress, found) {
+                    Err(fault) if is_quiet && is_full(&fault) => Ok(last_page(Vec::new(), cursor)),
+                    page => page,
+                };
             }
-            let found = self.find_names(it, names, &Progress::default(), count)?;
+            let found = self.find_names(names, None, count)?;
             Ok(Changes {
                 is_reset: !matches!(since, Since::Now),
-                ..self.page(it, Progress::default(), found)?
+                ..self.page(Progress::default(), found)?
             })
         })
-    }
-
-    /// Does the work of [`Catalog::poll_changes`](proglog_engine::catalog::Catalog::poll_changes). Writes nothing.
-    pub(crate) fn poll_names(&self, cursor: &mut String) -> Result<Option<Vec<String>>> {
-        let (pool, server) = (&self.database.pool, self.place.path());
-        pool.note_use();
-        let epoch = format!("{:x}.", pool.epoch());
-        let seen = cursor.strip_prefix(&epoch).and_then(Snapshot::parse);
-        let (seen_below, unseen) = seen.map(|it| (it.next_xid, it.running)).unzip();
-        let (starts, belows, unseen) = (
-            vec![&b""[..]],
-            vec![seen_below.map_or(&b""[..], |_| b"\xff")],
-            unseen.unwrap_or_default(),
-        );
-        let rows = self.database.query(
-            NAMES,
-            &[&server, &starts, &belows, &POLLED_MAX, &seen_below, &unseen],
-        )?;
-        let found = Found::of(&rows[0])?;
-        *cursor = epoch + &found.snapshot.text();
-        let is_complete = seen_below.is_some() && found.last_name.is_none() && !found.is_too_old;
-        Ok(is_complete.then(|| array(&found.names, |it| String::from_utf8_lossy(it).into())))
     }
 
     /// Deletes old changes, witnesses and names of removed streams.
@@ -121,88 +108,115 @@ impl PostgresHome {
         Ok(())
     }
 
-    /// Returns `None` if `text` is not a cursor, or its witness is lost.
-    fn usable_cursor(
-        &self,
-        transaction: &mut Transaction<'_>,
-        text: &str,
-    ) -> Result<Option<Cursor>> {
+    /// Commits a witness of all that was read in this epoch and series. Fails if one of them has ended.
+    fn store_witness(&self, epoch: u64, series: Option<u64>) -> Result<Witness, Fault> {
         const SQL: &str = "
-            SELECT FROM (
-                SELECT xmin AS row_xmin, xid FROM proglog.witnesses WHERE server = $1 AND epoch = $2 AND series = $3
-                ORDER BY xid DESC LIMIT 1
-            ) latest WHERE xid >= $4 AND proglog.is_original(row_xmin, xid)";
-        let Some(cursor) = Cursor::parse(text) else {
-            return Ok(None);
-        };
-        let Witness { epoch, series, xid } = &cursor.witness;
-        let rows = transaction.query(SQL, &[&self.place.path(), epoch, series, xid])?;
-        Ok((!rows.is_empty()).then_some(cursor))
-    }
-
-    fn store_witness(&self, transaction: &mut Transaction<'_>) -> Result<Witness> {
-        const SQL: &str = "
-            INSERT INTO proglog.witnesses (server, epoch, xid, series) VALUES ($1, $2, proglog.own_xid(), coalesce(
-                (SELECT max(series) FROM proglog.witnesses WHERE server = $1 AND epoch = $2), proglog.own_xid()
-            )) RETURNING series, xid";
-        let epoch = transaction.epoch();
-        let row = &transaction.query(SQL, &[&self.place.path(), &epoch])?[0];
-        let (series, xid) = (row.get("series")?, row.get("xid")?);
-        Ok(Witness { epoch, series, xid })
+            SELECT server, series, xid FROM (SELECT DISTINCT unnest($2)) own (server), proglog.add_witness($1, server)";
+        let witness = self
+            .database
+            .witnesses
+            .ask(self.place.path(), false, |servers| {
+                let (rows, epoch) =
+                    self.database
+                        .pool
+                        .call(Lane::Write, true, SQL, &[&servers.to_vec()])?;
+                let row_of = |server| {
+                    rows.iter()
+                        .find(|it| it.get("server").as_ref() == Ok(server))
+                };
+                let witness_of = |row: &Row| {
+                    let (series, xid) = (row.get("series")?, row.get("xid")?);
+                    Ok(Witness { epoch, series, xid })
+                };
+                servers.iter().filter_map(row_of).map(witness_of).collect()
+            })?;
+        // As after a new epoch, the caller begins again at once.
+        let is_same = (witness.epoch, Some(witness.series)) == (epoch, series);
+        is_same
+            .then_some(witness)
+            .ok_or(Fault::Epoch(witness.epoch))
     }
 
     fn find_names(
         &self,
-        transaction: &mut Transaction<'_>,
         names: &[Range<Vec<u8>>],
-        Progress { seen, pass }: &Progress,
+        cursor: Option<&Cursor>,
         count: usize,
-    ) -> Result<Found> {
+    ) -> Result<Found, Fault> {
+        const SQL: &str = "
+            SELECT next_xid, running, names, last_name, is_aging, (proglog.last_witness($2, $1, NULL)).series,
+                is_too_old OR ((proglog.last_witness($2, $8, $9)).xid >= $10) IS NOT TRUE AS is_unusable
+            FROM proglog.check_epoch($1, false), proglog.changed_names($2, $3, $4, $5, $6, $7)";
+        let seen = cursor.and_then(|it| it.progress.seen.as_ref());
+        let pass = cursor.and_then(|it| it.progress.pass.as_ref());
         // A pass begins after the empty name, under which the catalog lists damaged streams.
-        let first = [pass.as_ref().map_or(&[][..], |it| &it.1), &[0]].concat();
-        let rows = transaction.query(
-            NAMES,
+        let first = [pass.map_or(&[][..], |it| &it.1), &[0]].concat();
+        let (rows, epoch) = self.database.pool.call(
+            Lane::Write,
+            false,
+            SQL,
             &[
                 &self.place.path(),
                 &array(names, |it| &(&it.start).max(&first)[..]),
                 &array(names, |it| &it.end[..]),
                 &(count as u64),
-                &seen.as_ref().map(|it| it.next_xid),
-                &seen.as_ref().map_or(Vec::new(), |it| it.running.clone()),
+                &seen.map(|it| it.next_xid),
+                &seen.map_or(Vec::new(), |it| it.running.clone()),
+                &cursor.map(|it| it.witness.epoch),
+                &cursor.map(|it| it.witness.series),
+                &cursor.map(|it| it.witness.xid),
             ],
         )?;
-        Found::of(&rows[0])
+        let row = &rows[0];
+        Ok(Found {
+            epoch,
+            series: row.get("series")?,
+            snapshot: snapshot_of(row)?.shortened(),
+            names: row.get("names")?,
+            last_name: row.get("last_name")?,
+            is_unusable: row.get("is_unusable")?,
+            is_aging: row.get("is_aging")?,
+        })
+    }
+
+    /// Returns a row of `proglog.changed_entries` for each of the first names.
+    fn find_entries(&self, names: &Vec<Vec<u8>>) -> Result<Vec<Row>, Fault> {
+        const SQL: &str =
+            "SELECT * FROM proglog.check_epoch($1, false), proglog.changed_entries($2, $3, $4, $5)";
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (pool, server) = (&self.database.pool, self.place.path());
+        let (rows, _) = pool.call(
+            Lane::Write,
+            false,
+            SQL,
+            &[&server, names, &PART_BYTES_MAX, &PAGE_BYTES_MAX],
+        )?;
+        Ok(rows)
     }
 
     /// Describes the streams that were found, and moves `progress` past them.
-    fn page(
-        &self,
-        transaction: &mut Transaction<'_>,
-        mut progress: Progress,
-        mut found: Found,
-    ) -> Result<Changes> {
-        const SQL: &str = "SELECT * FROM proglog.changed_entries($1, $2, $3, $4)";
-        let (server, epoch) = (self.place.path(), transaction.epoch());
-        let rows = transaction.query(
-            SQL,
-            &[&server, &found.names, &PART_BYTES_MAX, &PAGE_BYTES_MAX],
-        )?;
+    fn page(&self, mut progress: Progress, mut found: Found) -> Result<Changes, Fault> {
+        let rows = self.find_entries(&found.names)?;
         if rows.len() < found.names.len() {
             found.last_name = rows.last().map(|it| it.get("name")).transpose()?;
         }
         // Only a pass of one page has seen all changes up to now.
         let is_up_to_date = progress.pass.is_none() && found.last_name.is_none();
+        let ends_reset = progress.is_second && found.last_name.is_none() && !is_up_to_date;
         let began = progress.pass.take().map_or(found.snapshot, |it| it.0);
         match found.last_name {
             Some(name) => progress.pass = Some((began, name)),
-            None => progress.seen = Some(began),
+            None => progress.is_second = progress.seen.replace(began).is_none() && !is_up_to_date,
         }
-        let witness = self.store_witness(transaction)?;
+        let witness = self.store_witness(found.epoch, found.series)?;
         Ok(Changes {
-            streams: (rows.iter().map(|it| self.change(it, epoch))).collect::<Result<_>>()?,
+            streams: (rows.iter().map(|it| self.change(it, found.epoch))).collect::<Result<_>>()?,
             cursor: Cursor { witness, progress }.text(),
             is_reset: false,
             is_up_to_date,
+            ends_reset,
         })
     }
 
@@ -242,14 +256,27 @@ impl PostgresHome {
     }
 }
 
-impl Found {
-    fn of(row: &Row) -> Result<Self> {
-        Ok(Self {
-            snapshot: Snapshot::new(row.get("next_xid")?, row.get("running")?),
-            names: row.get("names")?,
-            last_name: row.get("last_name")?,
-            is_too_old: row.get("is_too_old")?,
-            is_aging: row.get("is_aging")?,
-        })
+/// Returns a page that is up to date.
+fn last_page(streams: Vec<Change>, cursor: &Cursor) -> Changes {
+    let mut cursor = cursor.clone();
+    cursor.progress.is_second = false;
+    Changes {
+        streams,
+        cursor: cursor.text(),
+        is_reset: false,
+        is_up_to_date: true,
+        ends_reset: false,
+    }
+}
+
+fn snapshot_of(row: &Row) -> Result<Snapshot> {
+    let (next_xid, running) = (row.get("next_xid")?, row.get("running")?);
+    Ok(Snapshot { next_xid, running })
+}
+
+fn is_full(fault: &Fault) -> bool {
+    match fault {
+        Fault::Final(error) => error.kind() == ErrorKind::Full,
+        fault => matches!(fault, Fault::Denied(_)),
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     group::Group,
     lookup::Head,
     notices::Notices,
-    pool::Pool,
+    pool::{Lane, Pool},
     value::{Row, array},
 };
 
@@ -195,6 +195,7 @@ impl Commits {
         let blocks = Vec::from_iter(blocks);
         self.pool.note_use();
         let (rows, _) = self.pool.call(
+            Lane::Write,
             is_shared,
             SQL,
             &[
@@ -232,7 +233,7 @@ impl Commits {
             nonce,
             ..
         } = change;
-        let found = self.pool.transaction(|it| {
+        let found = self.pool.transaction(Lane::Write, |it| {
             it.query("SELECT FROM proglog.lock($1)", &[&before.id])?;
             let Some(row) = it.query(FENCE, &[&before.id, &before.version])?.pop() else {
                 return Ok(None);
@@ -270,6 +271,8 @@ impl Commits {
         const SQL: &str = "
             UPDATE proglog.logs SET turn = $2, turn_until_ms = proglog.now_ms() + $3
             WHERE id = $1 AND (turn IN (0, $2) OR turn_until_ms < proglog.now_ms())";
-        self.pool.query(SQL, &[&log, &writer, &time_ms]).map(drop)
+        self.pool
+            .query(Lane::Write, SQL, &[&log, &writer, &time_ms])
+            .map(drop)
     }
 }

@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     io,
     pin::pin,
-    sync::LazyLock,
+    sync::{LazyLock, Once},
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -76,17 +76,22 @@ pub(crate) struct Doubt<'a> {
 impl Connection {
     pub(crate) fn open(
         mut config: Config,
-        tls: Tls,
+        tls: &Tls,
         schema: &str,
         timeout: Duration,
     ) -> Result<Self, Fault> {
+        static WARNING: Once = Once::new();
         let connect = async {
             match config.connect(tls.connector.clone()).await {
                 Err(error) if tls.is_optional && Fault::may_be_due_to_tls(&error) => {
                     let plain = config
                         .ssl_mode(SslMode::Disable)
                         .connect(tls.connector.clone());
-                    plain.await.or(Err(error))
+                    let (plain, why) = (plain.await, describe(&error));
+                    if plain.is_ok() {
+                        WARNING.call_once(|| tracing::warn!("connected to PostgreSQL without TLS, which has failed: {why}; sslmode=require forbids that"));
+                    }
+                    plain.or(Err(error))
                 }
                 connected => connected,
             }
@@ -97,7 +102,7 @@ impl Connection {
         Ok(Self {
             client,
             wire: Box::new(wire),
-            tls: tls.connector,
+            tls: tls.connector.clone(),
             schema: (schema != DEFAULT_SCHEMA).then(|| format!("\"{schema}\".")),
             timeout,
             needs_begin: false,
@@ -294,6 +299,6 @@ pub(crate) fn wait<T>(time: Duration, future: impl Future<Output = T>) -> Result
     Ok(pollster::block_on(unconstrained(timeout(time, future))).ok())
 }
 
-fn silence(time: Duration) -> String {
+pub(crate) fn silence(time: Duration) -> String {
     format!("no answer within {time:?}")
 }

@@ -14,10 +14,11 @@ use crate::{
     PostgresOptions,
     address::Address,
     catalog::Rest,
+    changes::Witnesses,
     commit::Commits,
     lookup::Lookups,
     notices::Notices,
-    pool::Pool,
+    pool::{Lane, Pool},
     recoveries::Recoveries,
     schema,
     transaction::Transaction,
@@ -30,6 +31,7 @@ pub struct PostgresDatabase {
     pub(crate) pool: Arc<Pool>,
     pub(crate) commits: Arc<Commits>,
     pub(crate) lookups: Arc<Lookups>,
+    pub(crate) witnesses: Arc<Witnesses>,
     pub(crate) notices: Arc<Notices>,
     pub(crate) recoveries: Arc<Mutex<HashMap<Arc<str>, Recoveries>>>,
     /// The last rest of each server's catalog.
@@ -78,6 +80,7 @@ impl PostgresDatabase {
         Ok(Self {
             commits: Arc::new(Commits::new(Arc::clone(&pool), Arc::clone(&notices))),
             lookups: Arc::new(Lookups::new(Arc::clone(&pool))),
+            witnesses: Arc::new(Witnesses::new()),
             recoveries: Arc::default(),
             rests: Arc::default(),
             _not_unwind_safe: PhantomData,
@@ -87,14 +90,19 @@ impl PostgresDatabase {
     }
 
     pub(crate) fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
-        self.pool.query(sql, params)
+        self.pool.query(Lane::Write, sql, params)
+    }
+
+    /// Like [`PostgresDatabase::query`], for a statement that only reads.
+    pub(crate) fn read(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
+        self.pool.query(Lane::Read, sql, params)
     }
 
     pub(crate) fn transaction<T>(
         &self,
         work: impl FnMut(&mut Transaction<'_>) -> Result<T>,
     ) -> Result<T> {
-        self.pool.transaction(work)
+        self.pool.transaction(Lane::Write, work)
     }
 }
 

@@ -5,6 +5,10 @@ use std::{error::Error as _, io};
 use proglog_engine::{Error, ErrorKind};
 use tokio_postgres::error::Severity;
 
+/// Why `proglog.check_epoch` refuses to write.
+pub(crate) const LOGICAL_COPY: &str = "this database gets proglog's tables by logical replication, which a write could stop, \
+    so proglog only reads them; if you have switched to it for good, run DROP SUBSCRIPTION there";
+
 /// Why an attempt has failed.
 #[derive(Clone)]
 pub(crate) enum Fault {
@@ -36,13 +40,15 @@ impl Fault {
         };
         let (code, epoch) = (
             error.code().code(),
-            error.detail().and_then(|it| it.parse().ok()),
+            error.hint().and_then(|it| it.parse().ok()),
         );
         let fail = |kind| Self::Final(Error::new(kind, format!("PostgreSQL reports: {why}")));
         match (code, code.get(..2).unwrap_or_default()) {
             ("PL001", _) => Self::Epoch(epoch.map_or(0, i64::cast_unsigned)),
             ("PL002", _) => Self::Setup(ErrorKind::Unsupported, why),
             ("PL003", _) => Self::NeedsBegin,
+            // Servers treat this like a full database: they go on reading.
+            ("PL005", _) => Self::Final(Error::new(ErrorKind::Full, LOGICAL_COPY)),
             ("42501", _) => Self::Denied(why),
             ("55P03", _) => Self::Locked(why),
             ("53100", _) => fail(ErrorKind::Full),
@@ -77,7 +83,7 @@ impl Fault {
             (false, why) if cause.is_some() => Self::Setup(
                 ErrorKind::Refused,
                 format!(
-                    "{why}; check sslrootcert, and that the certificate has version 3 and a subjectAltName"
+                    "{why}; check sslrootcert, and that the certificate has version 3, a subjectAltName, and a key of RSA, P-256, P-384 or Ed25519"
                 ),
             ),
             (false, why) if why.ends_with("password missing") => Self::Setup(

@@ -89,7 +89,7 @@ pub fn home(database: &PostgresDatabase, name: &str) -> Result<Arc<dyn HomeBacke
     };
     // Check now that the database can encode the name, so that it cannot fail a statement shared with other logs.
     if !name.is_ascii() {
-        database.query("SELECT $1", &[&name])?;
+        database.read("SELECT $1", &[&name])?;
     }
     Ok(Arc::new(home))
 }

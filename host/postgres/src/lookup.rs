@@ -14,7 +14,7 @@ use crate::{
     block::Block,
     fault::Fault,
     group::Group,
-    pool::Pool,
+    pool::{Lane, Pool},
     value::{Row, array},
 };
 
@@ -172,6 +172,7 @@ impl Lookups {
                 file_names, file_versions, file_sizes, file_starts
             FROM proglog.find($1, $2, $3, $4, $5, $6, $7, $8)";
         let (rows, epoch) = self.pool.call(
+            Lane::Read,
             is_shared,
             SQL,
             &[

@@ -21,7 +21,13 @@ use proglog_engine::{
     lock, random,
 };
 
-use crate::{connection::Connection, fault::Fault, lookup::Place, pool::Pool, value::array};
+use crate::{
+    connection::Connection,
+    fault::Fault,
+    lookup::Place,
+    pool::{Lane, Pool},
+    value::array,
+};
 
 const SEND_EVERY: Duration = Duration::from_millis(4);
 /// PostgreSQL's size limit for a `NOTIFY` payload.
@@ -110,7 +116,7 @@ impl Notices {
         }
         if !payloads.is_empty() {
             let sql = "SELECT count(pg_notify(channel, payload)) FROM unnest($2) payload, proglog.schema WHERE version = 1";
-            let send = || self.pool.call(true, sql, &[&payloads]);
+            let send = || self.pool.call(Lane::Write, true, sql, &[&payloads]);
             // Ignore a second failure: receivers also poll periodically.
             if let Err(Fault::Unknown(_)) = send() {
                 let _ = send();
@@ -242,9 +248,12 @@ impl Notices {
             array(&all, |it| &*it.0.name),
         );
         let [versions, files] = [0, 1].map(|index| array(&all, |it| it.2[index]));
-        for row in (self
-            .pool
-            .call(true, SQL, &[&servers, &names, &versions, &files])?)
+        for row in (self.pool.call(
+            Lane::Read,
+            true,
+            SQL,
+            &[&servers, &names, &versions, &files],
+        )?)
         .0
         {
             let polled = [row.get("version")?, row.get("files")?];

@@ -32,10 +32,20 @@ const REST_AFTER: Duration = Duration::from_secs(20);
 /// How often each other host is asked whether it was promoted.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
+/// Which connections a statement may take.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Lane {
+    /// Any, because it is short, and waits for no row's lock, no commit and no standby.
+    Read,
+    /// All but a quarter, which stays free for reads and health checks. The feed of changes counts as writing.
+    Write,
+}
+
 pub(crate) struct Pool {
     pub(crate) address: Address,
     pub(crate) options: PostgresOptions,
     permits: Semaphore,
+    write_permits: Semaphore,
     idle: Mutex<Idle>,
     primary: Primary,
     /// The last epoch that was seen, or 0 until startup has read the first one.
@@ -69,8 +79,10 @@ impl Idle {
 
 impl Pool {
     pub(crate) fn new(address: Address, options: PostgresOptions) -> Self {
+        let connections = usize::from(options.connections_max.get());
         Self {
-            permits: Semaphore::new(options.connections_max.get().into()),
+            permits: Semaphore::new(connections),
+            write_permits: Semaphore::new((connections * 3 / 4).max(1)),
             address,
             options,
             idle: Mutex::default(),
@@ -142,12 +154,10 @@ impl Pool {
                 config.get_options().unwrap_or_default()
             ));
         }
-        Connection::open(
-            config,
-            tls,
-            &self.options.schema,
-            self.address.connect_timeout,
-        )
+        let timeout = self.address.connect_timeout;
+        self.address.hosts[host].try_addresses(config, timeout, |config| {
+            Connection::open(config, &tls, &self.options.schema, timeout)
+        })
     }
 
     /// Closes idle connections until the pool is dropped.
@@ -205,10 +215,18 @@ impl Pool {
     /// Runs `work` once, passing it a pooled connection and the epoch that its statements must check.
     pub(crate) fn attempt<T>(
         &self,
+        lane: Lane,
         work: impl FnOnce(&mut Connection, u64) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
         let busy = || Fault::Transient("all connections are busy".to_owned());
-        let _permit = wait(self.options.timeout / 2, self.permits.acquire())?.ok_or_else(busy)?;
+        let permits = async {
+            let to_write = match lane {
+                Lane::Read => None,
+                Lane::Write => Some(self.write_permits.acquire().await),
+            };
+            (to_write, self.permits.acquire().await)
+        };
+        let _permits = wait(self.options.timeout / 2, permits)?.ok_or_else(busy)?;
         let (mut connection, generation) = loop {
             let mut idle = lock(&self.idle);
             let (found, generation) = (idle.connections.pop(), idle.generation);
@@ -320,6 +338,7 @@ impl Pool {
     /// streams wait for a statement that `is_shared`, so it is given up early if only its connection is silent.
     pub(crate) fn call(
         &self,
+        lane: Lane,
         is_shared: bool,
         sql: &'static str,
         params: &[&dyn Param],
@@ -328,7 +347,7 @@ impl Pool {
             patience: self.patience(),
             do_others_work: &|| self.does_new_connection_work(),
         };
-        self.attempt(|connection, epoch| {
+        self.attempt(lane, |connection, epoch| {
             let params = [&[&epoch as &dyn Param], params].concat();
             let (began, was_slow) = (Instant::now(), lock(&self.slow).contains(&sql));
             let answer = connection.call((is_shared && !was_slow).then_some(doubt), sql, &params);
@@ -346,7 +365,7 @@ impl Pool {
     /// Retries a [call](Pool::call) that writes. If its outcome is unknown, fails with [`ErrorKind::Unavailable`].
     pub(crate) fn commit(&self, sql: &'static str, params: &[&dyn Param]) -> Result<Vec<Row>> {
         self.note_use();
-        self.retry(|| match self.call(false, sql, params) {
+        self.retry(|| match self.call(Lane::Write, false, sql, params) {
             Err(fault @ Fault::Unknown(_)) => Err(self.error(fault).into()),
             done => Ok(done?.0),
         })
@@ -387,7 +406,9 @@ impl Pool {
         }
         *last = Instant::now();
         drop(last);
-        let ended = self.attempt(|it, _| it.query("SELECT WHERE proglog.end_silent() > 0", &[]));
+        let ended = self.attempt(Lane::Read, |it, _| {
+            it.query("SELECT WHERE proglog.end_silent() > 0", &[])
+        });
         if ended.is_ok_and(|it| !it.is_empty()) {
             tracing::warn!(
                 "ended a transaction in {} whose server was silent",

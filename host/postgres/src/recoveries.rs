@@ -11,6 +11,7 @@ use proglog_engine::{Result, catalog::Recovery, lock};
 
 use crate::{
     home::PostgresHome,
+    pool::Lane,
     value::{Row, milliseconds},
 };
 
@@ -57,10 +58,11 @@ impl PostgresHome {
     }
 
     fn read_recoveries(&self, present_for: Option<Duration>) -> Result<Recoveries> {
+        // Check for writing here, because the epoch may end after the lane is chosen.
         const NOTE_EPOCH: &str = "
             UPDATE proglog.epoch SET epoch = $1, began_ms = CASE WHEN epoch <> $1 THEN proglog.now_ms() ELSE began_ms END,
                 earlier_ms = earlier_ms[cardinality(earlier_ms) - 998:] || began_ms
-            WHERE epoch IS DISTINCT FROM $1";
+            WHERE epoch IS DISTINCT FROM proglog.check_epoch($1, true)";
         const NOTE_PRESENCE: &str = "SELECT proglog.note_presence($1, $2, $3) AS until_ms";
         // An outage that no server has ended yet counts as ending now.
         const READ: &str = "
@@ -75,7 +77,12 @@ impl PostgresHome {
         let (cache, server) = (&self.database.recoveries, &self.place.server);
         let before = lock(cache).get(server).map(|it| (it.epoch, it.presence));
         let (known_epoch, presence) = before.unwrap_or_default();
-        let mut recoveries = self.database.transaction(|it| {
+        let pool = &self.database.pool;
+        let lane = match present_for.is_none() && known_epoch == pool.epoch() {
+            true => Lane::Read,
+            false => Lane::Write,
+        };
+        let mut recoveries = pool.transaction(lane, |it| {
             let (epoch, mut presence) = (it.epoch(), presence);
             if epoch != known_epoch {
                 it.query(NOTE_EPOCH, &[&epoch])?;

@@ -7,9 +7,9 @@ use proglog_engine::{ErrorKind, Result};
 use crate::{
     PostgresOptions,
     connection::{BEGIN, Connection},
-    fault::Fault,
+    fault::{Fault, LOGICAL_COPY},
     options::DEFAULT_SCHEMA,
-    pool::Pool,
+    pool::{Lane, Pool},
     value::Column,
 };
 
@@ -20,6 +20,7 @@ const UPGRADES: &[&str] = &[
         include_str!("schema/tables.sql")
     ),
     include_str!("schema/tables-2.sql"),
+    include_str!("schema/tables-3.sql"),
 ];
 /// Each upgrade replaces these. Changing one needs a new version.
 const FUNCTIONS: &[&str] = &[
@@ -27,6 +28,8 @@ const FUNCTIONS: &[&str] = &[
     include_str!("schema/notices.sql"),
     include_str!("schema/changes.sql"),
     include_str!("schema/presence.sql"),
+    include_str!("schema/lives.sql"),
+    include_str!("schema/totals.sql"),
     include_str!("schema/functions.sql"),
     include_str!("schema/catalog.sql"),
     include_str!("schema/removals.sql"),
@@ -42,9 +45,16 @@ pub(crate) fn prepare(pool: &Pool) -> Result<()> {
     let prepare = |connection: &mut Connection, _| {
         check(connection)?;
         let (installed, options) = (version(connection)?, &pool.options);
+        let is_copy = is_logical_copy(connection)?;
         if installed < UPGRADES.len() || was_renamed(connection)? {
+            if is_copy {
+                return Err(unsupported(&format!(
+                    "its schema needs an upgrade, but {LOGICAL_COPY}"
+                )));
+            }
             let is_older = (1..UPGRADES.len()).contains(&installed);
-            let must_spare = is_older && !options.may_stop_older && is_served(connection)?;
+            let must_spare =
+                is_older && !options.may_stop_older && is_served(connection, installed)?;
             connection.execute(BEGIN)?;
             let upgraded = upgrade(connection, options, must_spare);
             connection.execute(if upgraded.is_ok() {
@@ -53,11 +63,13 @@ pub(crate) fn prepare(pool: &Pool) -> Result<()> {
                 "ROLLBACK"
             })?;
             upgraded.map_err(|fault| explained(fault, is_older))?;
+        } else if is_copy {
+            tracing::warn!("{LOGICAL_COPY}");
         }
-        let rows = connection.call(None, "SELECT proglog.check_epoch(NULL, true)", &[])?;
+        let rows = connection.call(None, "SELECT proglog.check_epoch(NULL, $1)", &[&!is_copy])?;
         Ok(rows.first().map_or(Ok(0), |it| it.get("check_epoch"))?)
     };
-    pool.set_epoch(pool.retry(|| pool.attempt(prepare))?);
+    pool.set_epoch(pool.retry(|| pool.attempt(Lane::Write, prepare))?);
     Ok(())
 }
 
@@ -114,12 +126,21 @@ fn was_renamed(connection: &mut Connection) -> Result<bool, Fault> {
     value(connection, SQL)
 }
 
-/// Returns whether a server of version 1 runs. It looks for due streams every second, even behind a pooler.
-fn is_served(connection: &mut Connection) -> Result<bool, Fault> {
+fn is_logical_copy(connection: &mut Connection) -> Result<bool, Fault> {
+    let sql = format!(
+        "EXISTS (SELECT {RELATIONS} AND relname = 'logs' AND oid IN (SELECT srrelid FROM pg_subscription_rel))"
+    );
+    value(connection, &sql)
+}
+
+/// Returns whether a server of the `installed` version may run. It looks for due streams every second, even behind a
+/// pooler, unless it has announced a rest.
+fn is_served(connection: &mut Connection, installed: usize) -> Result<bool, Fault> {
+    const RESTS: &str = "EXISTS (SELECT FROM proglog.presence WHERE until_ms > greatest(seen_ms + 10000, proglog.now_ms()))";
     const SCANS: &str = "SELECT seq_scan + idx_scan FROM pg_stat_all_tables WHERE relid = 'proglog.streams'::regclass";
     let before: Option<u64> = value(connection, SCANS)?;
     thread::sleep(Duration::from_secs(3));
-    Ok(before != value(connection, SCANS)?)
+    Ok(before != value(connection, SCANS)? || installed >= 2 && value(connection, RESTS)?)
 }
 
 fn explained(fault: Fault, is_older: bool) -> Fault {

@@ -18,9 +18,9 @@ impl PostgresDatabase {
                 UNION ALL
                 SELECT (SELECT min(server) FROM proglog.logs WHERE server > names.name) FROM names WHERE name IS NOT NULL
             )
-            SELECT name, (SELECT coalesce(sum(streams), 0)::bigint FROM proglog.totals WHERE server = name AND owner = '') AS streams
+            SELECT name, (SELECT coalesce(sum(streams), 0)::bigint FROM proglog.shares(name, '')) AS streams
             FROM names WHERE name IS NOT NULL";
-        let rows = self.query(SQL, &[])?;
+        let rows = self.read(SQL, &[])?;
         (rows
             .iter()
             .map(|it| Ok((it.get("name")?, it.get("streams")?))))

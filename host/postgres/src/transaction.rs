@@ -5,7 +5,7 @@ use proglog_engine::{Error, ErrorKind, Result};
 use crate::{
     connection::{Around, BEGIN, Connection},
     fault::Fault,
-    pool::Pool,
+    pool::{Lane, Pool},
     value::{Param, Row},
 };
 
@@ -14,13 +14,15 @@ impl Pool {
     /// outcome of the commit is unknown, fails with [`ErrorKind::Unavailable`].
     pub(crate) fn transaction<T>(
         &self,
+        lane: Lane,
         mut work: impl FnMut(&mut Transaction<'_>) -> Result<T>,
     ) -> Result<T> {
         self.retry(|| {
             let mut is_committing = false;
-            let done = self.attempt(|connection, epoch| {
+            let done = self.attempt(lane, |connection, epoch| {
                 let mut transaction = Transaction {
                     connection,
+                    lane,
                     epoch,
                     has_begun: false,
                     fault: None,
@@ -41,32 +43,33 @@ impl Pool {
     }
 
     /// Runs one statement as a transaction, in one round trip. It must be safe to repeat.
-    pub(crate) fn query(&self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
+    pub(crate) fn query(&self, lane: Lane, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
         let query = |connection: &mut Connection, epoch| {
             let around = Around {
-                before: Some(&begin(epoch)),
+                before: Some(&begin(lane, epoch)),
                 after: Some("COMMIT"),
                 doubt: None,
             };
             connection.query_with(around, sql, params)
         };
-        self.retry(|| self.attempt(query))
+        self.retry(|| self.attempt(lane, query))
     }
 }
 
-fn begin(epoch: u64) -> String {
+fn begin(lane: Lane, epoch: u64) -> String {
     // The timeout keeps a paused or disconnected server from blocking the others. The other settings make the planner
     // use indexes even if a table has no statistics, as after a restore.
     format!(
-        "{BEGIN}; SET LOCAL idle_in_transaction_session_timeout = '10s'; \
-         SET LOCAL jit = off; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; \
-         SELECT proglog.check_epoch('{}', true)",
-        epoch.cast_signed()
+        "{BEGIN}; SELECT set_config('idle_in_transaction_session_timeout', '10s', true), set_config('jit', 'off', true), \
+         set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), proglog.check_epoch('{}', {})",
+        epoch.cast_signed(),
+        lane == Lane::Write
     )
 }
 
 pub(crate) struct Transaction<'a> {
     connection: &'a mut Connection,
+    lane: Lane,
     epoch: u64,
     has_begun: bool,
     fault: Option<Fault>,
@@ -78,7 +81,8 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn query(&mut self, sql: &str, params: &[&dyn Param]) -> Result<Vec<Row>> {
-        let begin = (!std::mem::replace(&mut self.has_begun, true)).then(|| begin(self.epoch));
+        let begin =
+            (!std::mem::replace(&mut self.has_begun, true)).then(|| begin(self.lane, self.epoch));
         let around = Around {
             before: begin.as_deref(),
             ..Around::default()

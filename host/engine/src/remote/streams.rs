@@ -128,12 +128,21 @@ impl StreamList {
     }
 
     /// Waits up to 20 seconds for changes to the streams whose names begin with `prefix`. Once there is a cursor, retries for
-    /// a while if the server fails.
+    /// a while after any failure but refused rights.
     pub fn changes(&self, prefix: &str, cursor: Option<&str>) -> Result<ChangedStreams> {
         let [prefix, since] =
             [prefix, cursor.unwrap_or("")].map(|it| utf8_percent_encode(it, ESCAPED));
         let query = format!("?live=long-poll&prefix={prefix}&since={since}");
-        let ask = || self.connection.json(Method::GET, "changes", &query, &[]);
+        let ask = || match self.connection.json(Method::GET, "changes", &query, &[]) {
+            Err(error)
+                if cursor.is_some()
+                    && !error.may_pass()
+                    && !matches!(error.status(), Some(401 | 403)) =>
+            {
+                Err(Error::new(ErrorKind::Unavailable, error.to_string()))
+            }
+            answer => answer,
+        };
         through_outage(ask, || cursor.is_some()).map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::new(
                 error.kind(),

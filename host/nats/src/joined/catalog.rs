@@ -11,7 +11,7 @@ use std::{
 use proglog_engine::{
     catalog::{ABANDONED_AFTER, Catalog, Entry, Keys, Totals},
     joined::is_lost_race,
-    numbers::{FilesVersion, Life},
+    numbers::FilesVersion,
 };
 
 use super::{Joined, Role};
@@ -158,10 +158,6 @@ impl Catalog for Joined {
         found.sort_unstable_by_key(|(_, it)| &it.keys.name);
         found.truncate(count);
         Ok(found.into_iter().map(|it| self.entry(it)).collect())
-    }
-
-    fn removed_life(&self, _: &str) -> Result<Life> {
-        Ok(Life(self.files().removed_life()?.0))
     }
 
     fn forks(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {

@@ -14,7 +14,7 @@ pub(super) struct Cursor {
 /// A row of `proglog.witnesses`, committed after its cursor's page was read. The write-ahead log is lost only from its
 /// end, so while this row or a later one of its series exists, no commit that the page saw is lost, and no id reused.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Witness {
+pub(crate) struct Witness {
     pub(super) epoch: u64,
     /// The `xid` of the first witness since the epoch began, or since `proglog.reset_cursors`.
     pub(super) series: u64,
@@ -24,10 +24,12 @@ pub(super) struct Witness {
 /// The default is the beginning of a reset.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Progress {
-    /// The changes that this snapshot sees were named. `None` in a reset.
+    /// The changes that this snapshot sees were named. `None` in a reset's first pass.
     pub(super) seen: Option<Snapshot>,
     /// An unfinished pass: the snapshot of its first page, and its last name.
     pub(super) pass: Option<(Snapshot, Vec<u8>)>,
+    /// Whether this is the second pass of a reset, which ends it.
+    pub(super) is_second: bool,
 }
 
 /// Sees the transactions below `next_xid`, except the `running` ones.
@@ -40,19 +42,26 @@ pub(super) struct Snapshot {
 
 impl Cursor {
     pub(super) fn text(&self) -> String {
-        let (Witness { epoch, series, xid }, Progress { seen, pass }) =
-            (self.witness, &self.progress);
+        let (
+            Witness { epoch, series, xid },
+            Progress {
+                seen,
+                pass,
+                is_second,
+            },
+        ) = (self.witness, &self.progress);
         let seen = seen.as_ref().map(Snapshot::text).unwrap_or_default();
         let pass = pass.as_ref().map(|(snapshot, name)| {
             let name = String::from_iter(name.iter().map(|it| format!("{it:02x}")));
             format!(".{}.{name}", snapshot.text())
         });
         let pass = pass.unwrap_or_default();
-        format!("{epoch:x}.{series:x}.{xid:x}.{seen}{pass}")
+        let second = if *is_second { "_" } else { "" };
+        format!("{epoch:x}.{series:x}.{xid:x}.{seen}{pass}{second}")
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let parts = Vec::from_iter(text.split('.'));
+        let parts = Vec::from_iter(text.trim_end_matches('_').split('.'));
         let ([epoch, series, xid, seen], pass) = parts.split_first_chunk()?;
         let pass = match pass {
             [] => None,
@@ -75,16 +84,35 @@ impl Cursor {
         // A witness is younger than its snapshots. A snapshot of the future would hide changes.
         let mut snapshots = seen.iter().chain(pass.iter().map(|it| &it.0));
         let is_possible = snapshots.all(|it| it.next_xid <= witness.xid);
-        let progress = Progress { seen, pass };
+        let progress = Progress {
+            seen,
+            pass,
+            is_second: text.ends_with('_'),
+        };
         is_possible.then_some(Self { witness, progress })
     }
 }
 
 impl Snapshot {
-    pub(super) fn new(next_xid: u64, mut running: Vec<u64>) -> Self {
-        let next_xid = running.get(RUNNING_MAX).copied().unwrap_or(next_xid);
-        running.truncate(RUNNING_MAX);
-        Self { next_xid, running }
+    /// Returns a snapshot that fits into a cursor, and sees no more than this one.
+    pub(super) fn shortened(&self) -> Self {
+        Self {
+            next_xid: *self.running.get(RUNNING_MAX).unwrap_or(&self.next_xid),
+            running: self.running.iter().copied().take(RUNNING_MAX).collect(),
+        }
+    }
+
+    pub(super) fn sees(&self, xid: u64) -> bool {
+        xid < self.next_xid && !self.running.contains(&xid)
+    }
+
+    pub(super) fn sees_all(&self, xids: &[u64]) -> bool {
+        xids.iter().all(|&it| self.sees(it))
+    }
+
+    /// Returns whether this sees every transaction that `other` sees.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self.next_xid >= other.next_xid && !self.running.iter().any(|&it| other.sees(it))
     }
 
     pub(super) fn text(&self) -> String {
@@ -113,7 +141,11 @@ mod tests {
 
     #[test]
     fn a_cursor_stays_short_and_sees_no_running_transaction() {
-        let snapshot = Snapshot::new(9000, (1000..6000).collect());
+        let snapshot = Snapshot {
+            next_xid: 9000,
+            running: (1000..6000).collect(),
+        }
+        .shortened();
         assert_eq!((snapshot.next_xid, snapshot.running.len()), (1200, 200));
         let cursor = Cursor {
             witness: Witness {
@@ -124,6 +156,7 @@ mod tests {
             progress: Progress {
                 seen: None,
                 pass: Some((snapshot, "é/1".into())),
+                is_second: true,
             },
         };
         assert!(cursor.text().len() < 700);

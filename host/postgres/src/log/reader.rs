@@ -277,7 +277,7 @@ impl PostgresLog {
                 ) middle WHERE low < high
             ) SELECT low FROM search ORDER BY low DESC LIMIT 1";
         let wanted = i64::try_from(timestamp_ms).unwrap_or(i64::MAX);
-        let row = self.home.database.query(SQL, &[&self.id, &wanted])?.pop();
+        let row = self.home.database.read(SQL, &[&self.id, &wanted])?.pop();
         let (mut from, end) = (
             row.ok_or_else(|| self.home.missing())?.get("low")?,
             self.head().next,
@@ -341,7 +341,7 @@ impl PostgresLog {
         {
             return Ok(head.lowest);
         }
-        let rows = self.home.database.query(
+        let rows = self.home.database.read(
             SQL,
             &[&self.id, &PRODUCER_WINDOW_BYTES, &PRODUCER_WINDOW_FRAMES],
         )?;

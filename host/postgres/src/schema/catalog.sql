@@ -1,31 +1,5 @@
 -- The catalog: see catalog.rs. The functions' settings keep their plans on the indexes, whatever the statistics say.
 
--- Adds streams, forks and KiB to the totals of a server's owner.
-CREATE OR REPLACE FUNCTION proglog.add_totals(text, bytea, bigint, bigint, bigint) RETURNS void LANGUAGE plpgsql STRICT
-SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
-BEGIN
-    IF $2 = '' THEN
-        $4 := 0; $5 := 0;
-    ELSIF $3 <> 0 THEN
-        PERFORM proglog.add_totals($1, '', $3, 0, 0);
-    END IF;
-    IF $3 >= 0 OR $2 = '' THEN
-        UPDATE proglog.totals SET streams = streams + $3, forks = forks + $4, kib = kib + $5
-        WHERE server = $1 AND owner = $2
-            AND slot = (SELECT slot FROM proglog.totals WHERE server = $1 AND owner = $2 LIMIT 1 FOR UPDATE SKIP LOCKED);
-        IF FOUND THEN RETURN; END IF;
-    END IF;
-    -- A deletion merges the rows, so that none is left of an owner without streams.
-    WITH merged AS (
-        DELETE FROM proglog.totals WHERE server = $1 AND owner = $2
-            AND slot = ANY (ARRAY(SELECT slot FROM proglog.totals WHERE server = $1 AND owner = $2 FOR UPDATE SKIP LOCKED))
-        RETURNING streams, forks, kib
-    )
-    INSERT INTO proglog.totals (server, owner, streams, forks, kib)
-    SELECT $1, $2, sum(streams), sum(forks), sum(kib) FROM (TABLE merged UNION ALL SELECT $3, $4, $5) parts
-    HAVING (sum(streams), sum(forks), sum(kib)) <> (0, 0, 0);
-END $$;
-
 -- A stream enters the totals when its log gets an owner, and leaves the catalog when the log loses it.
 CREATE OR REPLACE FUNCTION proglog.update_catalog() RETURNS trigger LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
@@ -109,13 +83,15 @@ RETURNS TABLE (erased_id bigint, home text) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
     erased bigint[] := '{}';
+    added bigint[] := '{}';
+    own_added bigint;
 BEGIN
     PERFORM set_config('proglog_engine.removal', 'expired', true);
     FOR i IN 1..cardinality(ids) LOOP
         PERFORM FROM proglog.logs WHERE id = ids[i] FOR UPDATE SKIP LOCKED;
         CONTINUE WHEN NOT FOUND;
         -- Only a statement that begins after the lock sees all blocks and files.
-        PERFORM FROM proglog.heads
+        SELECT added_kib INTO own_added FROM proglog.heads
         WHERE id = ids[i] AND version = versions[i] AND next::numeric - lowest <= records_max AND bytes <= 16 << 20
             AND NOT EXISTS (SELECT FROM proglog.files WHERE log = ids[i] AND name = lacking);
         CONTINUE WHEN NOT FOUND;
@@ -123,10 +99,12 @@ BEGIN
         CONTINUE WHEN NOT FOUND;
         DELETE FROM proglog.blocks WHERE log = ids[i];
         DELETE FROM proglog.files WHERE log = ids[i];
-        erased := erased || ids[i];
+        DELETE FROM proglog.readers WHERE log = ids[i];
+        erased := erased || ids[i]; added := added || own_added;
         EXIT WHEN clock_timestamp() > statement_timestamp() + interval '200 ms';
     END LOOP;
-    PERFORM proglog.add_totals(server, owner, -count(*), -sum(is_fork::int), -sum((bytes >> 10) + files_kib)::bigint)
+    PERFORM proglog.add_totals(server, owner, -count(*), -sum(is_fork::int),
+        -sum((bytes >> 10) + files_kib + added[array_position(erased, id)])::bigint)
     FROM proglog.logs WHERE id = ANY (erased) GROUP BY server, owner;
     RETURN QUERY DELETE FROM proglog.logs WHERE id = ANY (erased) RETURNING id, name;
 END $$;

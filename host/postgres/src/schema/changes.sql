@@ -19,9 +19,29 @@ AS $$ SELECT proglog.period(proglog.next_xid()) - 512 $$;
 -- Makes a server's cursors unusable, because a change cannot be recorded. Needs no space.
 CREATE OR REPLACE FUNCTION proglog.reset_cursors(of_server text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    -- Each page locks the table before it takes its snapshot. So it either sees this transaction, or loses its witness.
+    -- A page that does not see this transaction loses its witness, or gets one of another series and begins again.
     LOCK TABLE proglog.witnesses IN EXCLUSIVE MODE;
     DELETE FROM proglog.witnesses WHERE server = of_server;
+END $$;
+
+-- Returns the last witness of a series, or of the last series if that is NULL.
+CREATE OR REPLACE FUNCTION proglog.last_witness(text, of_epoch bigint, of_series bigint, OUT series bigint, OUT xid bigint)
+LANGUAGE plpgsql STABLE
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+BEGIN
+    SELECT own.series, CASE WHEN proglog.is_original(xmin, own.xid) THEN own.xid END INTO series, xid FROM proglog.witnesses own
+    WHERE server = $1 AND epoch = of_epoch AND own.series BETWEEN coalesce(of_series, 0) AND coalesce(of_series, 1::bigint << 62)
+    ORDER BY own.series DESC, own.xid DESC LIMIT 1;
+END $$;
+
+CREATE OR REPLACE FUNCTION proglog.add_witness(of_epoch bigint, text, OUT series bigint, OUT xid bigint) LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM proglog.check_epoch(of_epoch, true);
+    -- Wait for `reset_cursors` before reading the series.
+    LOCK TABLE proglog.witnesses IN ROW EXCLUSIVE MODE;
+    xid := proglog.own_xid();
+    series := coalesce((proglog.last_witness($2, of_epoch, NULL)).series, xid);
+    INSERT INTO proglog.witnesses (server, epoch, series, xid) VALUES ($2, of_epoch, series, xid);
 END $$;
 
 -- Records a change of a locked log, other than an append or its erasure. Returns its new `changed_xid`.
@@ -49,17 +69,16 @@ END $$;
 
 -- Returns up to `count` sorted names in the ranges from `starts` to `belows`. Their streams were changed by a transaction
 -- that is in `unseen` or not below `seen_below`. If that is NULL, returns all streams' names.
--- If there may be more, `last_name` says where to continue. `next_xid` and `running` are the statement's snapshot.
+-- If there may be more, `last_name` says where to continue. `next_xid` and `running` are the statement's snapshot, and
+-- `ended` has the transactions that have ended since the given one.
 CREATE OR REPLACE FUNCTION proglog.changed_names(
     of_server text, starts bytea[], belows bytea[], count bigint, seen_below bigint, unseen bigint[],
     OUT next_xid bigint, OUT running bigint[], OUT names bytea[], OUT last_name bytea,
-    OUT is_too_old boolean, OUT is_aging boolean
+    OUT is_too_old boolean, OUT is_aging boolean, OUT ended int8multirange
 ) LANGUAGE plpgsql STABLE
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
     examined_max CONSTANT integer := 5000;
-    -- The transactions that have ended since the given snapshot.
-    ended int8multirange;
 BEGIN
     next_xid := proglog.next_xid();
     running := ARRAY(SELECT pg_snapshot_xip(pg_current_snapshot())::text::bigint ORDER BY 1);
@@ -120,6 +139,24 @@ BEGIN
     END IF;
     IF cardinality(names) > count THEN
         names := names[:count]; last_name := names[count];
+    END IF;
+END $$;
+
+-- Returns the names that the transactions in `ended` have changed, each with one of those. A name's last change is among
+-- them. Returns NULL if there are more than `count`, or if they are too old.
+CREATE OR REPLACE FUNCTION proglog.recent_changes(of_server text, ended int8multirange, count bigint, OUT names bytea[], OUT xids bigint[])
+LANGUAGE plpgsql STABLE
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+BEGIN
+    IF isempty(ended) OR proglog.period(lower(ended)) >= proglog.first_period() THEN
+        SELECT coalesce(array_agg(name), '{}'), array_agg(xid) INTO names, xids FROM (
+            SELECT name, xid FROM (
+                SELECT DISTINCT generate_series(proglog.period(lower(part)), proglog.period(upper(part) - 1)) FROM unnest(ended) part
+            ) periods (wanted), LATERAL (
+                SELECT name, coalesce((SELECT xid FROM proglog.blocks WHERE log = appended_log ORDER BY next DESC LIMIT 1), xid) AS xid
+                FROM proglog.changes WHERE server = of_server AND period = wanted AND name > '' OFFSET 0
+            ) own WHERE xid <@ ended LIMIT count + 1
+        ) found HAVING count(*) <= count;
     END IF;
 END $$;
 

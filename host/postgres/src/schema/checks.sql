@@ -1,5 +1,5 @@
--- The checks with which transactions begin. Advisory locks have the keys 1 (a writer), 2 and 3 (listeners), and 4
--- (`forget_changes`).
+-- The checks with which transactions begin. Advisory locks have the keys 1 (a writer), 2 and 3 (listeners),
+-- 4 (`forget_changes`) and 5 (`issue_life`).
 
 -- Returns the epoch, and fails if another is expected. If the transaction `writes`, also makes its commit durable.
 CREATE OR REPLACE FUNCTION proglog.check_epoch(expected bigint, writes boolean) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
@@ -12,6 +12,10 @@ BEGIN
         RAISE 'the host is a standby' USING ERRCODE = '55000';
     END IF;
     IF writes THEN
+        -- A row of ours could conflict with a replicated one, which would stop the replication of all tables.
+        IF EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'proglog.logs'::regclass) THEN
+            RAISE 'the database is a logical copy' USING ERRCODE = 'PL005';
+        END IF;
         -- On Neon, a commit waits for the storage service instead.
         IF current_setting('fsync') = 'off' AND coalesce(current_setting('neon.timeline_id', true), '') = '' THEN
             RAISE 'the setting fsync = off can lose acknowledged records; set it to on' USING ERRCODE = 'PL002';
@@ -34,10 +38,14 @@ BEGIN
     -- Another machine has another start time, so a promotion needs no timeline here.
     -- An index gets a new file whenever its table does. A restore creates the indexes after it has filled the tables.
     epoch := hashtextextended(concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
-        pg_relation_filenode('proglog.logs_pkey'), pg_relation_filenode('proglog.logs_by_name'),
-        pg_relation_filenode('proglog.blocks_pkey'), pg_relation_filenode('proglog.files_pkey')), 0);
+        pg_relation_filenode('proglog.logs_pkey'), pg_relation_filenode('proglog.logs_by_place'),
+        pg_relation_filenode('proglog.blocks_pkey'), pg_relation_filenode('proglog.files_pkey')), 3);
     IF epoch <> expected THEN
-        RAISE 'the database was restarted, promoted or restored' USING ERRCODE = 'PL001', DETAIL = epoch;
+        -- The seed above makes the upgrade begin an epoch. A program of version 2 takes DETAIL for that, and so reveals itself.
+        IF expected = 2 THEN
+            RAISE 'a newer proglog has upgraded its schema; upgrade this program' USING ERRCODE = 'PL002';
+        END IF;
+        RAISE 'the database was restarted, promoted or restored' USING ERRCODE = 'PL001', DETAIL = 2, HINT = epoch;
     END IF;
     RETURN epoch;
 END $$;

@@ -5,11 +5,14 @@ CREATE OR REPLACE FUNCTION proglog.erase_step(head proglog.logs) RETURNS boolean
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
     last bigint := proglog.step_end(head.id, head.lowest);
+    added bigint := (SELECT added_kib FROM proglog.heads WHERE id = head.id);
 BEGIN
     PERFORM set_config('proglog_engine.removal', coalesce(head.removal, ''), true);
     DELETE FROM proglog.files WHERE log = head.id;
+    DELETE FROM proglog.readers WHERE log = head.id;
     IF EXISTS (SELECT FROM proglog.blocks WHERE log = head.id AND next > last) THEN
         BEGIN
+            PERFORM proglog.add_totals(head.server, head.owner, 0, 0, -added);
             UPDATE proglog.logs SET name = NULL, owner = NULL, is_pending = true, has_ended = true, lowest = last WHERE id = head.id;
             DELETE FROM proglog.blocks WHERE log = head.id AND next <= last;
             RETURN false;
@@ -29,7 +32,7 @@ BEGIN
         END IF;
     END;
     BEGIN
-        PERFORM proglog.add_totals(head.server, head.owner, -1, -head.is_fork::int, -((head.bytes >> 10) + head.files_kib));
+        PERFORM proglog.add_totals(head.server, head.owner, -1, -head.is_fork::int, -((head.bytes >> 10) + head.files_kib + added));
     EXCEPTION WHEN disk_full OR insufficient_privilege THEN
         -- The owner's totals stay too high.
     END;
@@ -52,7 +55,7 @@ BEGIN
     END IF;
     IF head.id = coalesce(of_id, head.id) AND (of_stream IS NULL OR head.stream_id = of_stream)
         AND head.is_pending = coalesce(pending, head.is_pending)
-        AND (of_version IS NULL OR (head.files_version # epoch # head.id) = of_version)
+        AND (of_version IS NULL OR (proglog.files_version(head.id, head.files_version, head.has_readers) # epoch # head.id) = of_version)
     THEN
         RETURN QUERY SELECT head.id, proglog.erase_step(head), proglog.is_heard(own_slot);
     END IF;

@@ -1,17 +1,29 @@
 -- The frequent statements are functions, because those keep their plans even behind a pooler. Their settings make the
 -- plans use indexes although the tables may have been empty at first.
 
+CREATE OR REPLACE FUNCTION proglog.readers_of(of_log bigint) RETURNS proglog.readers LANGUAGE plpgsql STABLE
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+BEGIN
+    RETURN (SELECT readers FROM proglog.readers WHERE log = of_log ORDER BY step DESC LIMIT 1);
+END $$;
+
+-- Returns a number that rises with each change of a log's files.
+CREATE OR REPLACE FUNCTION proglog.files_version(of_log bigint, in_row bigint, has_readers boolean) RETURNS bigint LANGUAGE sql STABLE
+AS $$ SELECT in_row + coalesce(CASE WHEN has_readers THEN (proglog.readers_of(of_log)).version END, 0) $$;
+
 -- The current state of each log: its row, and its last block if that is newer.
 CREATE OR REPLACE VIEW proglog.heads AS
-SELECT id, stream_id, lowest, reloads, cuts, rewrites, files_version, has_ended, is_pending, turn, owner, server, name,
+SELECT id, stream_id, lowest, reloads, cuts, rewrites, proglog.files_version(id, files_version, has_readers) AS files_version,
+    has_ended, is_pending, turn, owner, server, name,
     coalesce(log_version, version) AS version, coalesce(last.next, logs.next) AS next, coalesce(log_bytes, bytes) AS bytes,
     coalesce(last.latest_ms, logs.latest_ms) AS latest_ms, coalesce(stored_ms, used_ms) AS used_ms,
-    coalesce(last.nonce, logs.nonce) AS nonce, bytes AS counted_bytes, removal, last.xid AS appended_xid, appended_xmin
+    coalesce(last.nonce, logs.nonce) AS nonce, bytes + (coalesce(added_kib, 0) << 10) AS counted_bytes, removal,
+    last.xid AS appended_xid, appended_xmin, coalesce(added_kib, 0) AS added_kib, has_readers
 FROM proglog.logs LEFT JOIN LATERAL (
     SELECT *, xmin AS appended_xmin FROM proglog.blocks WHERE log = id AND next > logs.next ORDER BY next DESC LIMIT 1
 ) last ON true;
 
--- Whoever may read the logs may read this view.
+-- Whoever may read the logs may read this view, and what a dump needs since version 3.
 DO $$
 DECLARE
     reader text;
@@ -20,7 +32,7 @@ BEGIN
         SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_class, aclexplode(relacl)
         WHERE oid = 'proglog.logs'::regclass AND privilege_type = 'SELECT'
     LOOP
-        EXECUTE 'GRANT SELECT ON proglog.heads TO ' || reader;
+        EXECUTE 'GRANT SELECT ON proglog.heads, proglog.readers, proglog.last_life, proglog.last_life_epoch TO ' || reader;
     END LOOP;
 END $$;
 
@@ -30,6 +42,7 @@ BEGIN
     PERFORM FROM proglog.logs WHERE id = of_log AND name IS NOT NULL FOR UPDATE;
     IF FOUND THEN
         -- Only a statement that begins after the lock sees all blocks.
+        PERFORM proglog.add_totals(server, owner, 0, 0, -added_kib) FROM proglog.heads WHERE id = of_log;
         UPDATE proglog.logs SET (version, next, bytes, latest_ms, used_ms, nonce)
             = (head.version, head.next, head.bytes, head.latest_ms, head.used_ms, head.nonce)
         FROM proglog.heads head WHERE logs.id = of_log AND head.id = of_log AND head.next > logs.next;
@@ -49,6 +62,7 @@ SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bit
 DECLARE
     own record;
     block record;
+    readers proglog.readers;
     start bigint;
     budget bigint;
 BEGIN
@@ -65,6 +79,12 @@ BEGIN
     LOOP
         request := own.i; head := own.heads;
         file_names := own.all_names; file_versions := own.versions; file_sizes := own.sizes; file_starts := own.contents;
+        IF head.has_readers AND file_bytes[request] IS NOT NULL AND (wanted_files[request] <> 'readers.json') IS NOT TRUE THEN
+            readers := proglog.readers_of(head.id);
+            file_names := file_names || 'readers.json'::text; file_versions := file_versions || coalesce(readers.version, 0);
+            file_sizes := file_sizes || coalesce(length(readers.content), 0)::bigint;
+            file_starts := file_starts || substr(readers.content, 1, file_bytes[request]::int);
+        END IF;
         firsts := '{}'; nexts := '{}'; payloads := '{}';
         start := greatest(head.lowest, coalesce(starts[request], head.next - 32::numeric));
         budget := block_bytes[request];
@@ -99,6 +119,8 @@ DECLARE
     -- For each request, the id of its log if that is locked now, and the log's new size if the request is stored.
     locked bigint[];
     stored bigint[] := '{}';
+    -- The `added_kib` of each request's blocks.
+    added bigint[] := '{}';
     -- The logs that get their first append of this period: see changes.sql.
     unnoted bigint[];
     own_xid bigint;
@@ -115,7 +137,7 @@ BEGIN
     )) INTO locked FROM (SELECT unnest(ids), unnest(writers)) request (wanted, writer);
     -- Only a statement that begins after the locks sees all blocks.
     FOR head IN
-        SELECT version, lowest, bytes, has_ended, counted_bytes, appended_xid, appended_xmin, owner <> '' AS is_owned,
+        SELECT version, lowest, bytes, has_ended, counted_bytes, appended_xid, appended_xmin, server, owner, added_kib,
             is_pending OR turn <> 0 AS needs_row
         FROM (SELECT unnest(ids)) request (wanted) LEFT JOIN LATERAL (SELECT * FROM proglog.heads WHERE id = wanted OFFSET 0) own ON true
     LOOP
@@ -133,24 +155,31 @@ BEGIN
             ) IS NOT TRUE THEN
                 unnoted := unnoted || ids[i];
             END IF;
-            -- Update the row only for what no block can say. An owner's totals lag by less than a 32nd of a stream.
-            IF head.needs_row OR kinds[i] <> 'confirm' AND (
-                kinds[i] <> 'use' OR sizes[i] = 0 OR latests[i] < 0 OR head.is_owned
-                    AND new_bytes >> 10 <> head.counted_bytes >> 10 AND (new_bytes + 1024) * 32 > head.counted_bytes * 33
-            ) THEN
+            -- Update the row only for what no block can say.
+            IF head.needs_row OR kinds[i] <> 'confirm' AND (kinds[i] <> 'use' OR sizes[i] = 0 OR latests[i] < 0) THEN
+                IF head.added_kib <> 0 THEN
+                    PERFORM proglog.add_totals(head.server, head.owner, 0, 0, -head.added_kib);
+                END IF;
                 UPDATE proglog.logs SET version = versions[i] + (kinds[i] <> 'confirm')::int, used_ms = now_ms,
                     reloads = reloads + (kinds[i] = 'reload')::int, has_ended = kinds[i] IN ('deleted', 'expired'), next = nexts[i],
                     bytes = new_bytes, latest_ms = latests[i], nonce = nonces[i], turn = 0,
                     removal = CASE WHEN kinds[i] IN ('deleted', 'expired') THEN kinds[i] END,
                     changed_xid = CASE WHEN kinds[i] IN ('deleted', 'expired') THEN proglog.note_change(id) ELSE changed_xid END
                 WHERE id = ids[i];
+            ELSIF head.owner <> '' AND sizes[i] > 0 THEN
+                added[i] := head.added_kib;
+                -- An owner's totals lag by less than a 32nd of a stream.
+                IF new_bytes >> 10 <> head.counted_bytes >> 10 AND (new_bytes + 1024) * 32 > (head.counted_bytes & -1024) * 33 THEN
+                    added[i] := added[i] + (new_bytes >> 10) - (head.counted_bytes >> 10);
+                    PERFORM proglog.add_totals(head.server, head.owner, 0, 0, added[i] - head.added_kib);
+                END IF;
             END IF;
         END IF;
         RETURN NEXT;
     END LOOP;
     IF cardinality(block_requests) > 0 AND proglog.check_room() THEN
-        INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, nonce, frames, log_version, log_bytes, stored_ms, xid)
-        SELECT ids[own], first, next, latest_ms, appended_ms, nonces[own], frames, versions[own] + 1, stored[own], now_ms, own_xid
+        INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, nonce, frames, log_version, log_bytes, stored_ms, xid, added_kib)
+        SELECT ids[own], first, next, latest_ms, appended_ms, nonces[own], frames, versions[own] + 1, stored[own], now_ms, own_xid, added[own]
         FROM (
             SELECT unnest(block_requests), unnest(block_firsts), unnest(block_nexts), unnest(block_latests),
                 unnest(block_appendeds), unnest(block_frames)

@@ -32,6 +32,7 @@ pub(super) struct Backend {
     copies: BTreeMap<Name, Copy>,
     /// The streams that a running reset has not named yet.
     unnamed: Vec<Name>,
+    is_resetting: bool,
     /// Whether anything has happened since the last page that may make its cursor unusable.
     pub(super) may_reset: bool,
     /// An earlier content of the catalog's file.
@@ -56,6 +57,7 @@ impl Simulation {
             // An expired stream is named when it is removed.
             self.tidy(random, None)?;
         }
+        let began_earlier = self.backend.is_resetting;
         for _ in 0..pages {
             let since = self
                 .backend
@@ -82,6 +84,7 @@ impl Simulation {
                 if since.is_some() && !backend.may_reset && !is_old {
                     return violation("a cursor is refused without a reason", answer);
                 }
+                backend.is_resetting = true;
                 backend.unnamed = backend.copies.keys().copied().collect();
             }
             backend.cursor = page["cursor"].as_str().map(str::to_owned);
@@ -95,6 +98,10 @@ impl Simulation {
             if page["upToDate"] == true {
                 let backend = &mut self.backend;
                 (backend.unnamed.drain(..)).for_each(|it| drop(backend.copies.remove(&it)));
+                // What has changed during a reset's second pass may follow it.
+                if std::mem::take(&mut backend.is_resetting) && began_earlier {
+                    continue;
+                }
                 (0..NAMES)
                     .filter(|&it| it != ROOT)
                     .try_for_each(|it| self.check_copy(it))?;
@@ -104,6 +111,19 @@ impl Simulation {
         match pages {
             PAGES_MAX => violation("the changes never end", ""),
             _ => Ok(()),
+        }
+    }
+
+    /// Asks for all streams while the requests that have begun are under way.
+    pub(super) fn ask_for_changes_meanwhile(&mut self) -> Checked {
+        if !self.plan.has_backend || self.is_failing() {
+            return Ok(());
+        }
+        let (server, call) = (self.server(), Call::new("GET", "/v1/changes".to_owned()));
+        let answer = server.finish(server.begin_after(fastrand::usize(..4), &call));
+        match answer.status == 200 || self.is_failing() {
+            true => Ok(()),
+            false => violation("the changes cannot be read", answer),
         }
     }
 

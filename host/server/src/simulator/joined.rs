@@ -68,7 +68,7 @@ fn planted_bugs_are_caught() {
         (Bug::DeniesStoredChange, history::REPEATED_CHANGE),
         (Bug::KeepsEra, history::WRONG_READ),
         (Bug::KeepsLease, history::UNASKED_CHANGE),
-        (Bug::ForgetsLives, history::WRONG_READ),
+        (Bug::IssuesNoLives, history::WRONG_READ),
         (Bug::HidesAppends, follower::WRONG_COPY),
         (Bug::KeepsCursor, follower::WRONG_COPY),
     ] {
@@ -80,7 +80,7 @@ fn planted_bugs_are_caught() {
             let outcome = execute(seed, Some(bug)).0;
             outcome.is_err_and(|it| it.rule == rule)
         };
-        let stride = if bug == Bug::ForgetsLives {
+        let stride = if bug == Bug::IssuesNoLives {
             BURST_EVERY
         } else {
             1

@@ -45,7 +45,17 @@ impl Simulation {
             _ => {}
         }
         let call = Call::new("POST", path("removed", name));
-        let answer = self.ask(&call);
+        if self.plan.has_backend && self.ask(&call).status == 200 {
+            // Delete it once more, while the catalog lacks its end.
+            let deletion = self
+                .server()
+                .begin(&Call::new("DELETE", path("stream", name)));
+            self.ask_for_changes_meanwhile()?;
+            self.server().finish(deletion);
+        }
+        let begun = self.server().begin(&call);
+        self.ask_for_changes_meanwhile()?;
+        let answer = self.server().finish(begun);
         self.note(format_args!("{call} -> {answer}"));
         if answer.status != 200 {
             return violation("a deleted stream does not come back", answer);

@@ -1,6 +1,6 @@
 //! The real server on a simulated disk, with one thread and paused time.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use axum::{body::to_bytes, response::Response};
 use futures_util::FutureExt;
@@ -157,13 +157,28 @@ impl Server {
 
     /// Starts a request. It makes progress whenever the server runs.
     pub(super) fn begin(&self, call: &Call) -> JoinHandle<Response> {
+        self.begin_after(0, call)
+    }
+
+    /// Like [`Server::begin`], but first lets each other task take this many steps.
+    pub(super) fn begin_after(&self, steps: usize, call: &Call) -> JoinHandle<Response> {
+        let mut steps = 0..steps;
+        // `yield_now` would let the others run until they are idle.
+        let delay = poll_fn(move |context| match steps.next() {
+            Some(_) => {
+                context.waker().wake_by_ref();
+                Poll::Pending
+            }
+            None => Poll::Ready(()),
+        });
         let request = call.request();
         let last = request.uri().path().bytes().last().unwrap();
         let tenant = ["token:a", "user"][usize::from(last % 2)];
         let admission = admitted(tenant, 100).filter(|_| self.has_tenants);
         let app = self.app.clone();
         let response = tenant::scope(admission, async move { app.answer(request, None).await });
-        self.runtime.spawn(response.map(Result::unwrap))
+        self.runtime
+            .spawn(delay.then(|()| response).map(Result::unwrap))
     }
 
     /// Checks the tenants' storage accounts against their streams. If `with_logs` is set, also checks log sizes.

@@ -1,6 +1,6 @@
 //! Finds one page of the streams that have changed since a cursor.
 
-use std::ops::Range;
+use std::{ops::Range, time::Instant};
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
 
@@ -15,6 +15,8 @@ pub(crate) struct ChangePage {
     pub(crate) cursor: String,
     pub(crate) is_reset: bool,
     pub(crate) is_up_to_date: bool,
+    /// See [`Changes::ends_reset`].
+    pub(crate) ends_reset: bool,
 }
 
 /// What a changed stream is now.
@@ -22,19 +24,33 @@ pub(crate) enum Changed {
     Present(End),
     Removed(Option<Removal>),
     Unreadable,
+    /// Its removal has begun, but may still fail: see [`ChangePage::await_removals`].
+    Leaving(ServerError),
+}
+
+impl ChangePage {
+    /// Waits for the removals that have kept streams' ends from being read.
+    pub(crate) async fn await_removals(&mut self, streams: &Streams) {
+        for (_, changed) in &mut self.streams {
+            if let Changed::Leaving(error) = changed
+                && let ServerError::NoSuchStream =
+                    streams.registry.after_removal(error.clone()).await
+            {
+                *changed = Changed::Removed(None);
+            }
+        }
+    }
 }
 
 impl Streams {
-    /// Returns up to `count` changes in `names`. `since` is a cursor, or `now`.
+    /// Returns up to `count` changes in `names`. `since` is a cursor, or `now`. A live request gives [`Follower::added`].
     pub(crate) fn changes(
         &self,
         names: &[Range<Vec<u8>>],
         since: Option<&str>,
         count: usize,
+        asked: Option<Instant>,
     ) -> Outcome<ChangePage> {
-        if let Ownership::Sole(sole) = &self.ownership {
-            sole.load_for_changes()?;
-        }
         // Bind the cursor to its names. With other names, it would skip streams that its caller has never seen.
         let scope = format!("{}.", &sha256(format!("{names:?}").as_bytes())[..8]);
         let since = match since {
@@ -47,7 +63,11 @@ impl Streams {
             cursor,
             is_reset,
             is_up_to_date,
-        } = self.checker().catalog().changes(names, since, count)?;
+            ends_reset,
+        } = match &self.ownership {
+            Ownership::Sole(sole) => sole.changes(names, since, count)?,
+            Ownership::Joined(joined) => joined.changes(names, since, count, asked)?,
+        };
         let streams = Vec::from_iter(streams.into_iter().map(with_end));
         let lacks_end = |it: &Change| matches!(it, Change::Present(Entry { end: None, .. }));
         let threads = streams.iter().filter(|it| lacks_end(it)).count();
@@ -62,6 +82,7 @@ impl Streams {
             cursor: scope + &cursor,
             is_reset,
             is_up_to_date,
+            ends_reset,
         })
     }
 
@@ -75,26 +96,35 @@ impl Streams {
         } else if let Some(end) = entry.end {
             return Ok(Changed::Present(end));
         }
-        let found = match &self.ownership {
-            Ownership::Sole(sole) => sole.changed_bounds(&entry.name),
-            Ownership::Joined(joined) => joined.changed_bounds(&entry.name).map(Some),
+        let (found, is_shared) = match &self.ownership {
+            Ownership::Sole(sole) => (sole.changed_bounds(&entry.name), false),
+            Ownership::Joined(joined) => (joined.changed_bounds(&entry.name), true),
         };
         match found {
-            Ok(Some(bounds)) => Ok(Changed::Present(end_of(&bounds))),
-            Ok(None) => Ok(Changed::Unreadable),
+            Ok(bounds) => Ok(Changed::Present(end_of(&bounds))),
             Err(ServerError::NoSuchStream | ServerError::Deleted) => Ok(Changed::Removed(None)),
-            Err(ServerError::Log(error)) if error.kind() == ErrorKind::Corrupt => {
-                Ok(Changed::Unreadable)
+            Err(error @ ServerError::Leaving(_)) => Ok(Changed::Leaving(error)),
+            // Only the state of the server or its shared storage fails a page. One stream must not hold up the others.
+            Err(error @ (ServerError::Busy | ServerError::Stopping)) => Err(error),
+            Err(error) if is_shared && error.log_kind() == Some(ErrorKind::Unavailable) => {
+                Err(error)
             }
-            Err(error) => Err(error),
+            Err(_) => Ok(Changed::Unreadable),
         }
     }
 
     /// Starts to note the changes in `names`. Call this before [`Streams::changes`], so that none falls between the two.
-    pub(crate) fn follow_changes(&self, names: &[Range<Vec<u8>>]) -> Follower {
+    pub(crate) async fn follow_changes(
+        &self,
+        names: &[Range<Vec<u8>>],
+        since: Option<&str>,
+    ) -> Follower {
         let follower = self.settings.followers.add(names);
         if let Ownership::Joined(joined) = &self.ownership {
-            joined.poll_for_followers();
+            let has_cursor = since.is_some_and(|it| it != "now");
+            joined
+                .poll_for_follower(has_cursor.then_some(follower.added))
+                .await;
         }
         follower
     }

@@ -7,6 +7,7 @@ use std::{mem, sync::Mutex, time::Duration};
 use proglog::{AgeClock, Offset, Retention};
 use proglog_engine::{
     catalog::LIFE_MAX,
+    home::JoinedHome,
     numbers::{Era, Life},
 };
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 const LEAP_MAX: u64 = 1_000_003;
-/// A joined server keeps a leap below this if its first life needs none: it may learn only later how far ahead the others
+/// A joined server on NATS keeps a leap below this if its first life needs none: it may learn only later how far ahead the others
 /// were. It is small, because a copy of their storage bounds removed lives by the clock.
 const KEPT_LEAP_MAX: u64 = 1000;
 
@@ -176,8 +177,21 @@ impl ServerClock {
         readings.last_life
     }
 
+    /// Asks the storage of joined servers for a life. Only NATS takes it from this clock.
+    pub(super) fn life_from(
+        &self,
+        storage: &dyn JoinedHome,
+        after: Life,
+        is_first: bool,
+    ) -> Result<Life> {
+        storage.issue_life(after, is_first, &|after| {
+            self.note_era(storage.era());
+            self.next_life(after)
+        })
+    }
+
     /// Handles a new storage era like a restart: the storage may have lost other servers' latest life numbers.
-    pub(super) fn note_era(&self, era: Era) {
+    fn note_era(&self, era: Era) {
         let readings = &mut *lock(&self.readings);
         if mem::replace(&mut readings.era, era) != era {
             readings.leap = crate::random() % LEAP_MAX;

@@ -5,8 +5,9 @@ use std::{
     ops::Range,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicUsize, Ordering::SeqCst},
     },
+    time::Instant,
 };
 
 use tokio::sync::Notify;
@@ -20,8 +21,6 @@ pub(crate) struct Followers {
     /// The followers of each prefix. A follower of one name counts as a follower of that prefix.
     by_prefix: Mutex<HashMap<Vec<u8>, ByAddress>>,
     count: AtomicUsize,
-    /// Whether a thread of a joined server polls for these followers.
-    pub(super) is_polled: AtomicBool,
 }
 
 /// Notes every change in its ranges, until it is dropped.
@@ -29,6 +28,7 @@ pub(crate) struct Follower {
     all: Arc<Followers>,
     prefixes: Vec<Vec<u8>>,
     changed: Arc<Notify>,
+    pub(crate) added: Instant,
 }
 
 impl Followers {
@@ -37,6 +37,7 @@ impl Followers {
             all: Arc::clone(self),
             prefixes: names.iter().map(|it| it.start.clone()).collect(),
             changed: Arc::default(),
+            added: Instant::now(),
         };
         let mut by_prefix = lock(&self.by_prefix);
         for prefix in &follower.prefixes {
@@ -51,14 +52,17 @@ impl Followers {
         self.count.load(SeqCst) == 0
     }
 
-    /// Wakes the followers of the stream with this name.
-    pub(super) fn wake(&self, name: &str) {
+    /// Wakes the followers of the stream with this name. Returns whether it has any.
+    pub(super) fn wake(&self, name: &str) -> bool {
         if self.is_empty() {
-            return;
+            return false;
         }
         let by_prefix = lock(&self.by_prefix);
         let found = (0..=name.len()).filter_map(|it| by_prefix.get(&name.as_bytes()[..it]));
-        (found.flat_map(HashMap::values)).for_each(|it| it.notify_one());
+        let woken = found
+            .flat_map(HashMap::values)
+            .inspect(|it| it.notify_one());
+        woken.count() > 0
     }
 
     pub(super) fn wake_all(&self) {

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use proglog::Options;
 use proglog_engine::home::JoinedHome;
 
-use self::cache::Cache;
+use self::{cache::Cache, polling::Poller};
 use super::{
     Config, Settings, Stream,
     accounts::{Accounts, Usage},
@@ -36,6 +36,8 @@ pub(crate) struct Joined {
     groups: Arc<CommitGroups>,
     /// The homes of failed creations that could not be deleted at once.
     leftovers: Mutex<Vec<Home>>,
+    /// `None` if the storage has no changes to poll.
+    poller: Option<Arc<Poller>>,
     /// Held while `clock.json` is written.
     storing_clock: Mutex<()>,
 }
@@ -46,9 +48,10 @@ impl Joined {
         let storage = storage_of(&home);
         storage.join(&|| {
             forks::add_all(&home, storage.catalog())?;
-            inherited_trace::store(&home, storage.catalog())
+            inherited_trace::store(&home, storage)
         })?;
         Ok(Self {
+            poller: storage.catalog().change_window().map(Poller::new),
             registry: Registry::new(home.clone()),
             settings: Settings::new(home, options, limits, Accounts::copied()),
             cache: Arc::default(),

@@ -53,7 +53,7 @@ impl Postgres {
         .map(|it| self.sql(it).parse().unwrap())
     }
 
-    fn check_totals(&self) {
+    pub(super) fn check_totals(&self) {
         let kept =
             "SELECT sum(streams), sum(forks), sum(kib) FROM proglog.totals WHERE owner <> ''";
         let summed = "SELECT sum(1), sum(is_fork::int), sum(files_kib + (

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     nodes::Nodes,
-    store::{Store, serve},
+    store::{Store, serve, serve_directory},
 };
 
 /// Uses up enough transaction ids that `proglog.changes` no longer covers earlier cursors.
@@ -366,7 +366,7 @@ fn a_token_hears_only_of_its_streams() {
 }
 
 #[test]
-fn live_followers_hear_of_their_changes_and_ignore_others() {
+fn live_followers_hear_of_their_changes() {
     let postgres = Postgres::shared().pooled();
     let [a, b] = &two_servers(&postgres);
     let follow = |prefix| b.lines(&format!("/v1/changes?prefix={prefix}&since=now&live=sse"));
@@ -385,20 +385,48 @@ fn live_followers_hear_of_their_changes_and_ignore_others() {
     });
     // Without being woken, the long poll would take 20 seconds, and the second event 30.
     assert!(began.elapsed() < Duration::from_secs(20));
+}
 
-    // Open these late, because each asks without being woken after 15 seconds.
-    let others = Vec::from_iter((0..20).map(|it| follow(format!("other/{it}"))));
-    // A follower that is woken after a removal gets a new cursor, which takes a witness.
-    let xid = postgres.sql("SELECT pg_current_xact_id()");
-    a.ok("DELETE /v1/stream/s1", "");
-    assert!(events.any(|it| it.contains("deleted")));
-    let pages = postgres.sql(&format!(
-        "SELECT count(*) FROM proglog.witnesses WHERE xid > {xid}"
-    ));
-    assert!(
-        pages.parse::<usize>().unwrap() < others.len() / 2,
-        "{pages}"
-    );
+#[test]
+fn a_live_follower_gets_a_reset_after_a_removal_that_cannot_be_recorded() {
+    let postgres = Postgres::shared();
+    let server = serve(&postgres, "--dir shop");
+    let mut events = server.lines("/v1/changes?since=now&live=sse");
+    server.ok("PUT /v1/stream/full", "");
+    assert!(events.any(|it| it.contains("full")));
+    postgres.refuse_writes(&["changes", "removed_names"]);
+    server.ok("DELETE /v1/stream/full", "");
+    assert!(events.take(20).any(|it| it.contains(r#""reset":true"#)));
+}
+
+#[test]
+fn a_reset_of_a_busy_prefix_ends_and_misses_nothing() {
+    let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
+    for server in [
+        serve(&postgres, "--dir shop"),
+        serve_directory(directory.path()),
+    ] {
+        let (servers, names) = ([server], ["a", "b", "c", "d", "e"]);
+        let send =
+            |method| names.map(|it| servers[0].ok(&format!("{method} /v1/stream/{it}"), "0"));
+        send("PUT");
+        let (mut follower, mut named) = (Follower::new(&servers, "limit=2"), String::new());
+        follower.cursor.clear();
+        let has_ended = (0..6).any(|_| {
+            send("POST");
+            let page = follower.page();
+            named.extend(
+                page["changes"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .filter_map(|it| it["stream"].as_str()),
+            );
+            page["upToDate"] == true
+        });
+        assert_eq!((has_ended, &*named), (true, "abcdeabcde"));
+        assert_eq!(follower.names(), "a b c d e");
+    }
 }
 
 #[test]

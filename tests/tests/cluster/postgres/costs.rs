@@ -9,7 +9,7 @@ use crate::store::{Store, serve};
 const BACKGROUND: [&str; 6] = [
     "take_due",
     "proglog.epoch",
-    "proglog.totals",
+    "proglog.shares",
     "note_presence",
     "forget_changes",
     "is_pending AND used_ms",
@@ -89,60 +89,6 @@ fn notices_are_sent_only_while_another_server_listens() {
     });
     drop((own, foreign));
     wait_for_listeners("0");
-}
-
-#[test]
-fn an_old_snapshot_does_not_make_appends_or_reads_dearer() {
-    let postgres = Postgres::start(&[
-        "shared_preload_libraries=pg_stat_statements",
-        "max_prepared_transactions=1",
-        "autovacuum=off",
-    ]);
-    postgres.sql_as_superuser("CREATE EXTENSION pg_stat_statements");
-    let directory = tempfile::tempdir().unwrap();
-    let tokens = directory.path().join("tokens.json").display().to_string();
-    let output = postgres
-        .proglog(&format!("token {tokens} ops --admin *"))
-        .output()
-        .unwrap();
-    let bearer = format!(
-        "Bearer {}",
-        String::from_utf8(output.stdout).unwrap().trim()
-    );
-    // With tokens, the stream has an owner, whose totals follow its size.
-    let server = serve(
-        &postgres,
-        &format!("--dir shop --tokens {tokens} --postgres-timeout 1h --postgres-connections 1"),
-    );
-    let repeat = |count, line: &str, body| {
-        (0..count)
-            .for_each(|_| assert!(server.ask(line, &[("authorization", &bearer)], body).0 < 300));
-    };
-    let pages = || {
-        [
-            ("POST /v1/stream/chat", "\"word\""),
-            ("GET /v1/stream/chat?offset=now", ""),
-        ]
-        .map(|(line, body)| {
-            // Keep the planning of a session's first call out of the count.
-            repeat(1, line, body);
-            postgres.sql_as_superuser("SELECT FROM pg_stat_statements_reset()");
-            repeat(200, line, body);
-            let pages =
-                "SELECT sum(shared_blks_hit + shared_blks_read) / 200.0 FROM pg_stat_statements
-                WHERE query ~ 'proglog.(change|find)'";
-            postgres.sql_as_superuser(pages).parse::<f64>().unwrap()
-        })
-    };
-    repeat(1, "PUT /v1/stream/chat", "");
-    repeat(400, "POST /v1/stream/chat", "\"word\"");
-    let before = pages();
-    // An open transaction holds back the removal of dead rows, as a snapshot does.
-    postgres.sql("BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'old'");
-    repeat(10_000, "POST /v1/stream/chat", "\"word\"");
-    let after = pages();
-    println!("pages of an append and a read: {before:?}, then {after:?}");
-    assert!((0..2).all(|it| after[it] <= 1.5 * before[it]));
 }
 
 #[test]

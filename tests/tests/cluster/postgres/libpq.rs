@@ -1,7 +1,8 @@
 //! Checks that the connection settings of `psql` work, and that each security parameter is obeyed or refused.
 
-use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{fs, net::TcpListener, os::unix::fs::PermissionsExt, process::Command};
 
+use proglog_harness::{Server, skip};
 use tempfile::TempDir;
 
 use super::Postgres;
@@ -224,4 +225,70 @@ fn renewed_passwords_and_certificates_are_read_for_new_connections() {
     proglog_harness::wait_until("the server logs in again", || {
         server.status("GET /v1/stream/a") == 200
     });
+}
+
+#[test]
+fn a_password_may_have_a_question_mark_and_a_parameter_an_at_sign() {
+    let client = Client::new();
+    for password in ["a?b", "?a=b&c="] {
+        client
+            .postgres
+            .sql(&format!("ALTER ROLE app PASSWORD '{password}'"));
+        for rest in ["/app", "?application_name=a@b"] {
+            client.connects_like_psql(
+                &format!("postgres://app:{password}@127.0.0.1:PORT{rest}"),
+                "",
+            );
+        }
+    }
+}
+
+#[test]
+fn an_unknown_curve_is_encrypted_refused_or_reported() {
+    let client = Client::new();
+    client.postgres.control("tls");
+    client.postgres.control("tls_with_p521");
+    client.connects_like_psql("URL?sslmode=require", "");
+    client.is_refused("URL?channel_binding=require", "", "P-384");
+    client.is_refused(
+        "URL?sslmode=verify-ca&sslrootcert=SOCKET/data/server.crt",
+        "",
+        "P-384",
+    );
+    let warnings = || Server::start(client.postgres.on_engine("serve --dir shop")).stop();
+    assert!(!warnings().contains("without TLS"));
+    client.postgres.set("ssl_ecdh_curve", "secp521r1");
+    assert!(warnings().contains("without TLS"));
+}
+
+#[test]
+fn a_silent_address_does_not_hide_the_next() {
+    let client = Client::new();
+    client.write("hosts", "::1 db\n127.0.0.1 db\n");
+    let with_hosts = || {
+        let mut command = Command::new("unshare");
+        command.args([
+            "-rm",
+            "sh",
+            "-c",
+            r#"mount --bind "$HOME/hosts" /etc/hosts && exec "$@""#,
+            "sh",
+        ]);
+        command.env("HOME", client.home.path());
+        command
+    };
+    // It never answers a login.
+    let silent = TcpListener::bind(("::1", client.postgres.port()));
+    if silent.is_err()
+        || !with_hosts()
+            .arg("true")
+            .output()
+            .is_ok_and(|it| it.status.success())
+    {
+        return skip("the address ::1, and a mount namespace");
+    }
+    let (mut command, list) = (with_hosts(), client.postgres.on_engine("list /"));
+    command.arg(list.get_program()).args(list.get_args());
+    let url = "PROGLOG_POSTGRES_URL=postgres://app:SECRET@db:PORT/app?connect_timeout=2";
+    assert_eq!(client.run(command, url), Ok(()));
 }

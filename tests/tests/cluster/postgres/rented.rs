@@ -156,6 +156,7 @@ fn a_database_that_can_only_delete_rows_can_be_read_emptied_and_left() {
         "changes",
         "removed_names",
         "presence",
+        "readers",
     ]);
     can_be_left(&postgres, &server);
 }
@@ -219,4 +220,51 @@ fn a_stream_whose_new_life_cannot_be_stored_is_read_but_reuses_no_offset() {
     servers[0].ok("POST /v1/stream/a", "[2,3]");
     assert_eq!(servers[1].status(&stale), 409);
     assert_eq!(servers[1].end("a"), servers[0].end("a"));
+}
+
+#[test]
+fn nothing_is_written_to_a_logical_copy_until_its_subscription_is_dropped() {
+    let (blue, green) = (
+        Postgres::start(&["wal_level=logical"]),
+        Postgres::start(&[]),
+    );
+    let server = serve(&green, "--dir shop");
+    fill(&server);
+    blue.home("shop");
+    blue.sql_as_superuser("CREATE PUBLICATION blue FOR ALL TABLES");
+    let (host, port) = (blue.instance.directory.display(), blue.port());
+    green.sql_as_superuser(&format!(
+        "CREATE SUBSCRIPTION green CONNECTION 'host={host} port={port} user=postgres dbname=app' PUBLICATION blue
+        WITH (copy_data = false, enabled = false, create_slot = false, slot_name = NONE)"
+    ));
+    // Wait for the transactions that began before the subscription.
+    green.sql("BEGIN; LOCK proglog.logs; COMMIT");
+    green.age();
+    let dump = || {
+        let dump = green.run("pg_dump", &["--data-only", "--schema=proglog"]);
+        // Some commands for psql have a random key.
+        Vec::from_iter(dump.lines().filter(|it| !it.contains("restrict "))).join("\n")
+    };
+    let (before, later) = (dump(), Server::start(green.on_engine("serve --dir shop")));
+    for server in [&server, &later] {
+        assert_eq!(server.ok("GET /v1/stream/unwanted", ""), "[1,2]");
+        server.ok("GET /v1/streams?prefix=un", "");
+        server.status("GET /v1/stream/kept");
+        for line in [
+            "POST /v1/stream/unwanted",
+            "DELETE /v1/stream/unwanted",
+            "PUT /v1/stream/new",
+            "GET /v1/changes",
+        ] {
+            let (status, why) = server.ask(line, &[], if line.starts_with('P') { "3" } else { "" });
+            assert!(
+                status == 507 && why.contains("DROP SUBSCRIPTION"),
+                "{line}: {why}"
+            );
+        }
+    }
+    assert!(later.stop().contains("logical replication"));
+    assert_eq!(dump(), before);
+    green.sql_as_superuser("DROP SUBSCRIPTION green");
+    server.ok("POST /v1/stream/unwanted", "3");
 }

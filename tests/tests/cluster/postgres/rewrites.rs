@@ -179,10 +179,12 @@ fn another_server_finishes_the_cut_of_one_that_has_died() {
         });
         server.ok("PUT /v1/readers/r/s", r#"{"offset":2}"#);
         server.ok(&(server.summary_request("s") + "&history=keep"), "0");
-        let condition = format!(
-            "NEW.name = '{file}' AND (SELECT cuts <> 0 FROM proglog.logs WHERE id = NEW.log)"
-        );
-        die_at(&postgres, "files", &condition, |dying| {
+        let is_cut = "(SELECT cuts <> 0 FROM proglog.logs WHERE id = NEW.log)";
+        let (table, condition) = match file {
+            "readers.json" => ("readers", is_cut.to_owned()),
+            _ => ("files", format!("NEW.name = '{file}' AND {is_cut}")),
+        };
+        die_at(&postgres, table, &condition, |dying| {
             assert!(dying.status("DELETE /v1/records/s?after=0") >= 500);
         });
         assert_eq!(server.produce("s", "p", 1, "[1,2]"), 200, "{file}");

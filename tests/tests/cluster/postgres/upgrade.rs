@@ -1,4 +1,4 @@
-//! Upgrades the schema of version 1. `postgres-1.sql.gz` is a dump of what a killed server of that version left.
+//! Upgrades the released schemas. `postgres-N.sql.gz` is a dump of what a killed server of version N left.
 
 use std::{fs::File, process::Command, thread, time::Duration};
 
@@ -7,10 +7,7 @@ use proglog_harness::{Running, wait_until};
 use super::Postgres;
 use crate::store::{Store, serve};
 
-const DUMP: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/tests/cluster/released/postgres-1.sql.gz"
-);
+const DUMPS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/released");
 /// Calls what every statement of version 1 calls, and returns the error.
 const OLD_CALL: &str = "
     CREATE FUNCTION pg_temp.call() RETURNS text LANGUAGE plpgsql AS $$
@@ -21,11 +18,11 @@ const OLD_CALL: &str = "
     END $$;
     SELECT pg_temp.call()";
 
-fn with_version_1() -> Postgres {
+fn with_version(version: u8) -> Postgres {
     let (postgres, file) = (Postgres::shared(), tempfile::NamedTempFile::new().unwrap());
     let mut unpack = Command::new("gzip");
     unpack
-        .args(["-dc", DUMP])
+        .args(["-dc", &format!("{DUMPS}/postgres-{version}.sql.gz")])
         .stdout(File::create(&file).unwrap());
     assert!(unpack.status().unwrap().success());
     postgres.run(
@@ -43,7 +40,7 @@ fn with_version_1() -> Postgres {
 
 #[test]
 fn an_upgrade_survives_a_kill_rewrites_no_table_and_stops_old_programs() {
-    let postgres = with_version_1();
+    let postgres = with_version(1);
     let files = "SELECT relname, relfilenode FROM pg_class WHERE relnamespace = 'proglog'::regnamespace AND relkind = 'r' ORDER BY 1";
     let before = postgres.sql(files);
     postgres.sql_as_superuser(
@@ -81,7 +78,7 @@ fn an_upgrade_survives_a_kill_rewrites_no_table_and_stops_old_programs() {
 
 #[test]
 fn a_command_does_not_upgrade_beside_an_older_server() {
-    let postgres = with_version_1();
+    let postgres = with_version(1);
     let command = thread::scope(|scope| {
         let command = scope.spawn(|| postgres.on_engine("info shop").output().unwrap());
         // Stand in for an idle server of version 1.
@@ -100,7 +97,7 @@ fn a_command_does_not_upgrade_beside_an_older_server() {
 
 #[test]
 fn a_read_only_database_of_version_1_can_be_left() {
-    let postgres = with_version_1();
+    let postgres = with_version(1);
     postgres.make_read_only("on");
     let output = postgres
         .on_engine("read shop/streams/chat 2")
@@ -111,7 +108,7 @@ fn a_read_only_database_of_version_1_can_be_left() {
 
 #[test]
 fn an_upgrade_by_a_superuser_locks_no_role_out() {
-    let postgres = with_version_1();
+    let postgres = with_version(1);
     postgres.sql("GRANT SELECT ON proglog.logs TO pg_monitor");
     let (socket, port) = (postgres.instance.directory.display(), postgres.port());
     let url = format!(
@@ -127,4 +124,55 @@ fn an_upgrade_by_a_superuser_locks_no_role_out() {
         postgres.sql("SELECT has_table_privilege('pg_monitor', 'proglog.heads', 'SELECT')"),
         "t"
     );
+}
+
+#[test]
+fn version_2_keeps_its_readers_totals_and_lives_and_its_programs_stop() {
+    let postgres = with_version(2);
+    // A program of version 2 repeats its statement with the epoch in the error's detail.
+    let old_call = format!(
+        "CREATE FUNCTION pg_temp.call(epoch bigint) RETURNS text LANGUAGE plpgsql AS $$
+        BEGIN
+            PERFORM proglog.check_epoch(epoch, false);
+            RETURN 'works';
+        EXCEPTION WHEN SQLSTATE 'PL001' THEN
+            GET STACKED DIAGNOSTICS epoch = PG_EXCEPTION_DETAIL;
+            RETURN pg_temp.call(epoch);
+        WHEN SQLSTATE 'PL002' THEN RETURN SQLERRM;
+        END $$;
+        SELECT pg_temp.call({})",
+        postgres.sql("SELECT proglog.check_epoch(NULL, false)")
+    );
+    postgres.sql("UPDATE proglog.presence SET seen_ms = proglog.now_ms(), until_ms = proglog.now_ms() + 3600000");
+    let beside_resting = postgres.on_engine("info shop").output().unwrap();
+    assert!(String::from_utf8_lossy(&beside_resting.stderr).contains("would stop them"));
+    assert_eq!(postgres.sql(&old_call), "works");
+
+    postgres.sql("UPDATE proglog.removals SET life = 800000000000");
+    let server = serve(&postgres, "--dir shop");
+    assert!(postgres.sql(&old_call).starts_with("a newer proglog"));
+    server.ok("PUT /v1/stream/new", "");
+    assert!(server.end("new").unwrap().starts_with("8000"));
+    assert_eq!(server.ok("GET /v1/stream/fork", ""), "[1,2,3]");
+    let long = format!("\"{:3000}\"", "");
+    assert_eq!(
+        [0, 1].map(|it| server.produce("chat", "p", it, &long)),
+        [204, 200]
+    );
+    for offset in [1, 3] {
+        assert_eq!(server.json("GET /v1/readers/billing/chat", "")["offset"], 2);
+        server.ok(
+            "PUT /v1/readers/mail/chat",
+            &format!(r#"{{"offset":{offset}}}"#),
+        );
+        assert_eq!(
+            server.json("GET /v1/readers/mail/chat", "")["offset"],
+            offset
+        );
+    }
+    postgres.check_totals();
+    server.ok("DELETE /v1/stream/fork", "");
+    server.ok("DELETE /v1/stream/chat", "");
+    postgres.check_totals();
+    assert_eq!(postgres.sql("TABLE proglog.readers"), "");
 }

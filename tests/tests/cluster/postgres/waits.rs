@@ -98,3 +98,36 @@ fn a_statement_that_is_only_slow_finishes() {
     server.ok("POST /v1/stream/a", "1");
     assert_eq!(server.ok("GET /v1/stream/a", ""), "[1]");
 }
+
+#[test]
+fn commits_that_wait_for_a_standby_leave_connections_for_reads_and_health() {
+    let postgres = Postgres::start(&[]);
+    let server = &serve(
+        &postgres,
+        "--dir shop --postgres-timeout 1h --postgres-connections 4",
+    );
+    server.ask("PUT /v1/stream/a", &[("stream-ttl", "86400")], "1");
+    server.ok("GET /v1/stream/a", "");
+    wait_until("the server has noted the epoch", || {
+        postgres.sql("SELECT count(*) FROM proglog.presence") == "1"
+    });
+    postgres.set("synchronous_standby_names", "absent");
+    // The setting takes effect a little later. The server's note of its presence shows when.
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' OR wait_event_type = 'Lock'";
+    let count = || postgres.sql(waiting).parse::<u32>().unwrap();
+    wait_until("a commit waits", || {
+        server.status("GET /v1/stream/a") == 200 && count() > 0
+    });
+    thread::scope(|scope| {
+        for n in 0..6 {
+            scope.spawn(move || server.ok(&format!("PUT /v1/stream/{n}"), ""));
+            scope.spawn(|| server.ok("GET /v1/changes", ""));
+        }
+        wait_until("the commits wait", || count() >= 3);
+        for path in ["readyz", "healthz", "v1/stream/a", "v1/streams"] {
+            server.ok(&format!("GET /{path}"), "");
+        }
+        assert_eq!(server.status("GET /v1/stream/missing"), 404);
+        postgres.set("synchronous_standby_names", "");
+    });
+}

@@ -103,12 +103,16 @@ pub(in crate::http) async fn changes(call: Call) -> Outcome<Response> {
         caller.require(Right::Read, LogName::Stream(&format!("{prefix}*")))?;
     }
     let last_id = last_event_id(&call.head.headers)?.map(str::to_owned);
+    let since = last_id.or(query.take("since"));
+    let follower = live
+        .as_ref()
+        .map(|_| streams.follow_changes(&names, since.as_deref()));
     let mut feed = Feed {
-        follower: live.as_ref().map(|_| streams.follow_changes(&names)),
+        follower: OptionFuture::from(follower).await,
         server: Arc::clone(&call.server),
         caller: call.caller.clone(),
         names: names.into(),
-        since: last_id.or(query.take("since")),
+        since,
         count,
         caught_up: None,
     };
@@ -173,8 +177,10 @@ impl Feed {
     async fn find(&mut self) -> Outcome<ChangePage> {
         let streams = Arc::clone(self.server.streams()?);
         let (names, since, count) = (Arc::clone(&self.names), self.since.clone(), self.count);
-        let find = move || streams.changes(&names, since.as_deref(), count);
-        let page = blocking::run(&self.server.feeds, find).await?;
+        let asked = self.follower.as_ref().map(|it| it.added);
+        let find = move || streams.changes(&names, since.as_deref(), count, asked);
+        let mut page = blocking::run(&self.server.feeds, find).await?;
+        page.await_removals(self.server.streams()?).await;
         self.since = Some(page.cursor.clone());
         self.caught_up = page.is_up_to_date.then(Instant::now);
         Ok(page)
@@ -226,7 +232,7 @@ impl<'a> PageJson<'a> {
                     None => "unknown",
                 },
             },
-            Changed::Unreadable => ChangeJson::Unreadable {
+            Changed::Unreadable | Changed::Leaving(_) => ChangeJson::Unreadable {
                 stream,
                 unreadable: true,
             },
@@ -235,7 +241,7 @@ impl<'a> PageJson<'a> {
             changes: page.streams.iter().map(change).collect(),
             cursor: &page.cursor,
             reset: page.is_reset,
-            up_to_date: page.is_up_to_date,
+            up_to_date: page.is_up_to_date || page.ends_reset,
         }
     }
 }

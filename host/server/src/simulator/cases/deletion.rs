@@ -81,3 +81,27 @@ fn the_model_lets_a_reader_meet_a_removal_just_before_a_deletion() {
     simulation.perform(A, Change::Delete);
     simulation.serve_readers(true).unwrap();
 }
+
+#[test]
+fn a_page_of_changes_outlasts_the_deletion_of_a_stream_whose_end_is_unknown() {
+    for steps in 0..6 {
+        let mut simulation = Simulation::scripted(|_| ());
+        simulation.fill(A, 1);
+        let server = simulation.server();
+        server.load_catalog();
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        assert!(
+            simulation
+                .ask(&Call::new("POST", "/v1/removed/a".to_owned()))
+                .is_success()
+        );
+        let deletion = server.begin(&text_call("DELETE", A, ""));
+        let page =
+            server.finish(server.begin_after(steps, &Call::new("GET", "/v1/changes".to_owned())));
+        assert!(
+            page.status == 200 && !page.body.contains("unreadable"),
+            "{page}"
+        );
+        assert_eq!(server.finish(deletion).status, 204);
+    }
+}

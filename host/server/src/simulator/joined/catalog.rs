@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use proglog_engine::{
     catalog::{ABANDONED_AFTER, Catalog, Changes, Entry, LogState, Recovery, Since, Totals},
     home::{CONFIG_FILE, HomeBackend},
-    numbers::{Life, LogId, LogVersion},
+    numbers::{LogId, LogVersion},
 };
 
 use super::{database::Database, home::MemoryHome};
@@ -78,15 +78,6 @@ impl Catalog for MemoryHome {
             }
             Ok(())
         })
-    }
-
-    fn removed_life(&self, name: &str) -> Result<Life> {
-        self.connection
-            .query("life", |database| {
-                let root = database.rows.get("");
-                Ok(*root.and_then(|it| it.removed_lives.get(name)).unwrap_or(&0))
-            })
-            .map(Life)
     }
 
     fn erase_abandoned(&self) -> Result<()> {

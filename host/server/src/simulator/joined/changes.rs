@@ -107,6 +107,7 @@ impl MemoryHome {
             cursor,
             is_reset: progress.is_none(),
             is_up_to_date: is_last && began.is_none(),
+            ends_reset: false,
         }
     }
 }

@@ -10,7 +10,11 @@ use std::{
 };
 
 use proglog::{Frame, Offset};
-use proglog_engine::{catalog::Keys, joined::Edition, numbers::Era};
+use proglog_engine::{
+    catalog::Keys,
+    joined::Edition,
+    numbers::{Era, Life},
+};
 
 use crate::{Error, ErrorKind, Result, lock};
 
@@ -29,8 +33,8 @@ pub(super) enum Bug {
     HidesAppends,
     /// A cursor of changes stays usable after lost commits.
     KeepsCursor,
-    /// The lives of removed streams are not remembered.
-    ForgetsLives,
+    /// Each server takes lives from its own clock.
+    IssuesNoLives,
 }
 
 /// A log with its files. See `proglog.logs` in host/postgres.
@@ -57,8 +61,8 @@ pub(super) struct Row {
     pub(super) check_ms: Option<u64>,
     /// In the row of the log at `/`: the name and the era of each change of a stream.
     pub(super) changes: Arc<Vec<(String, u64)>>,
-    /// In the row of the log at `/`: the latest life of each name's last erased stream.
-    pub(super) removed_lives: Arc<BTreeMap<String, u64>>,
+    /// In the row of the log at `/`: the last life that was issued, and its era.
+    pub(super) last_life: (u64, u64),
 }
 
 #[derive(Clone)]
@@ -127,12 +131,19 @@ impl Database {
     }
 
     pub(super) fn erase(&mut self, name: &str) {
-        let keys = self.rows.remove(name).and_then(|it| it.keys);
-        if let Some((keys, root)) = keys.zip(self.rows.get_mut(""))
-            && self.bug != Some(Bug::ForgetsLives)
-        {
-            Arc::make_mut(&mut root.removed_lives).insert(keys.name.clone(), keys.life.0);
+        self.rows.remove(name);
+    }
+
+    /// See `proglog.issue_life` in host/postgres.
+    pub(super) fn issue_life(&mut self, after: Life) -> Option<Life> {
+        let (life, era) = &mut self.rows.get_mut("").unwrap().last_life;
+        let by_clock = self.now_ms / 10;
+        let leaps = std::mem::replace(era, self.era) != self.era && *life >= by_clock;
+        *life = by_clock.max(after.0.max(*life) + 1);
+        if leaps {
+            *life += fastrand::u64(..1_000_000);
         }
+        (self.bug != Some(Bug::IssuesNoLives)).then_some(Life(*life))
     }
 
     pub(super) fn log(&mut self, id: u64) -> Result<&mut Row> {

@@ -10,7 +10,7 @@ use proglog_engine::{
     catalog::{Catalog, Keys},
     home::{CONFIG_FILE, HomeBackend, JoinedHome},
     joined::lost_race,
-    numbers::{Era, FilesVersion, StreamId},
+    numbers::{Era, FilesVersion, Life, StreamId},
     outage::OutageReporter,
 };
 
@@ -246,6 +246,12 @@ impl JoinedHome for MemoryHome {
 
     fn era(&self) -> Era {
         Era(self.connection.era.load(SeqCst))
+    }
+
+    fn issue_life(&self, after: Life, _: bool, by_clock: &dyn Fn(Life) -> Life) -> Result<Life> {
+        self.connection.commit("life", |it| {
+            Ok(it.issue_life(after).unwrap_or_else(|| by_clock(after)))
+        })
     }
 
     fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {

@@ -57,6 +57,8 @@ pub(super) struct Run {
     /// Each is locked while it runs a step.
     servers: [Mutex<Option<Server>>; 2],
     script: Mutex<Script>,
+    /// Taken out while it handles a page.
+    follower: Mutex<Option<Follower>>,
 }
 
 /// The choices so far, and their consequences. Never locked while a server runs.
@@ -68,8 +70,7 @@ struct Script {
     connections: [Option<Arc<Connection>>; 2],
     /// The stream that most requests go to.
     focus: &'static str,
-    /// Whether statements take no time, so that lives run ahead of the clock. Such a run has no forks: streams of two
-    /// names can then share a life, which a fork would bring to one name (see docs/limits.md).
+    /// Whether statements take no time, so that lives run ahead of the clock.
     is_burst: bool,
     requests: u32,
     statements: u32,
@@ -119,6 +120,7 @@ impl Run {
                 ..Database::default()
             })),
             servers: Default::default(),
+            follower: Mutex::default(),
             script: Mutex::new(Script {
                 random: Rng::with_seed(!seed),
                 chances: Chances::default(),
@@ -145,7 +147,8 @@ impl Run {
         lock(&self.script)
     }
 
-    fn play(&self, mut follower: Option<Follower>) {
+    fn play(&self, follower: Option<Follower>) {
+        *lock(&self.follower) = follower;
         let choose = |choices: &[u32]| pick(&mut self.script().random, choices);
         let chances = Chances {
             race: choose(&[10, 40, 100]),
@@ -169,12 +172,10 @@ impl Run {
                 _ => {}
             }
             drop(script);
-            match &mut follower {
-                Some(follower) if choice >= 70 => drop(self.follow(follower)),
-                _ => self.step(server),
-            }
+            self.step(server);
         }
         self.script().chances = Chances::default();
+        let mut follower = lock(&self.follower).take();
         follower.iter_mut().for_each(|it| self.check_follower(it));
         self.finish();
         follower.iter_mut().for_each(|it| self.check_follower(it));
@@ -203,6 +204,13 @@ impl Run {
     }
 
     fn step(&self, server: usize) {
+        // This also happens between the statements of the other server, as in the middle of a deletion.
+        let follower = lock(&self.follower).take_if(|_| one_in(&mut self.script().random, 3));
+        if let Some(mut follower) = follower {
+            self.follow(server, &mut follower);
+            *lock(&self.follower) = Some(follower);
+            return;
+        }
         let choice = self.script().random.u8(..100);
         match choice {
             0 => self.restart(server),
@@ -445,7 +453,7 @@ impl Script {
             68..76 => Action::Delete,
             76..83 => Action::Cut(offset.max(1)),
             83..92 => Action::Redact(offset),
-            92..96 if source != name && !self.is_burst => {
+            92..96 if source != name => {
                 let at = self
                     .bookmark(source)
                     .filter(|_| one_in(&mut self.random, 3));

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use proglog::Offset;
 use proglog_engine::{
-    catalog::LIFE_MAX,
     joined::lost_race,
     numbers::{Life, LogId},
 };
@@ -106,15 +105,8 @@ impl Joined {
 
     /// Returns a new stream's own first life. The caller must hold the lease, so that all earlier streams of the name are removed.
     fn first_life(&self, config: &Config) -> Outcome<Life> {
-        let (clock, mut after) = (&self.settings.clock, config.lives.latest());
-        // Another server may have had a stream of this name, which is now removed or lost.
-        let removed = self.storage().catalog().removed_life(&config.name)?;
-        // A higher number comes from damage, and would spoil the offsets of all later streams.
-        if removed <= LIFE_MAX {
-            after = after.max(removed);
-        }
-        clock.note_era(self.storage().era());
-        Ok(clock.next_life(after))
+        let after = config.lives.latest();
+        Ok(self.settings.clock.life_from(self.storage(), after, true)?)
     }
 
     fn fill(&self, home: &Home, draft: &Draft<'_>, source: Option<&Stream>) -> Outcome<()> {

@@ -2,7 +2,7 @@
 //! later removals.
 
 use proglog::Clock;
-use proglog_engine::{catalog::Catalog, numbers::Life};
+use proglog_engine::{home::JoinedHome, numbers::Life};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -25,7 +25,8 @@ pub(in crate::streams) fn last_life(server: &Home) -> Result<Life> {
 }
 
 /// Imports a single server's record of removals. Does nothing in a new home, or if the catalog tracks no removals.
-pub(super) fn store(server: &Home, catalog: &dyn Catalog) -> Result<()> {
+pub(super) fn store(server: &Home, storage: &dyn JoinedHome) -> Result<()> {
+    let catalog = storage.catalog();
     let content = server.backend.read(clock::FILE)?;
     if catalog.removed("")?.is_none() || content.is_none() && catalog.count()? == 0 {
         return Ok(());
@@ -34,6 +35,8 @@ pub(super) fn store(server: &Home, catalog: &dyn Catalog) -> Result<()> {
     // Assume that any older stream may have been removed: the copied trace may lack the latest removals.
     clock.forget_removals();
     let life = last_life(server)?.max(lock(&clock.trace).last_life());
+    // Make all later lives exceed it.
+    clock.life_from(storage, life, false)?;
     server.write_json(FILE, &Inherited { life })?;
     // Joined servers add nothing to the trace, so a copy back to a directory must not trust it.
     if let Some(Ok(mut file)) = content.map(|it| server.parse_json::<ClockFile>(clock::FILE, &it)) {

@@ -255,7 +255,12 @@ impl Config {
 
     /// Starts a new life (a generation of offsets) at the end of the log, completing any pending truncation.
     pub(in crate::streams) fn begin_life(&mut self, clock: &ServerClock, end: Offset) {
-        self.lives.begin(clock.next_life(self.lives.latest()), end);
+        self.begin_issued_life(clock.next_life(self.lives.latest()), end);
+    }
+
+    /// Like [`Config::begin_life`], with a life that exceeds the stream's others.
+    pub(in crate::streams) fn begin_issued_life(&mut self, life: Life, end: Offset) {
+        self.lives.begin(life, end);
         self.cutting = None;
         if end < self.own_start() {
             self.own_start = Some(end);

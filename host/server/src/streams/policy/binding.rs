@@ -21,7 +21,7 @@ impl ConfigFile {
     /// Updates the stream's [`Binding`] to match the log. The first server to open it after a cut or in a new era begins a
     /// life. Also restarts the time to live if the last use is unknown, as for a copy or a log from a single server.
     pub(super) fn bind(&self, engine: &dyn Engine, clock: &ServerClock) -> Result<()> {
-        let Some(log) = engine.joined() else {
+        let Some((log, storage)) = engine.joined().zip(self.home().joined()) else {
             return Ok(());
         };
         let edition = log.rewritable().map(|it| it.edition());
@@ -37,7 +37,6 @@ impl ConfigFile {
             // The log's end is stable here: no server appends until the binding is stored.
             if let Some(edition) = edition {
                 check_edition(engine, edition)?;
-                clock.note_era(edition.era);
             }
             let are_uses_known = edition.is_some() && config.binding.is_some();
             if !are_uses_known && !log.catch_up()? && config.expiry.ttl_seconds.is_some() {
@@ -47,7 +46,8 @@ impl ConfigFile {
                         _ => Err(error),
                     })?;
             }
-            config.begin_life(clock, log.published());
+            let life = clock.life_from(storage, config.lives.latest(), false)?;
+            config.begin_issued_life(life, log.published());
             config.binding = binding;
             self.home().write_json_if(CONFIG_FILE, &config, version)?;
         }

@@ -1,7 +1,8 @@
 //! What a page of changes needs beyond the rows of the catalog.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
+use proglog_engine::catalog::{Catalog, Changes, Since};
 use tokio::time::Instant;
 
 use super::{Sole, catalog::Stage};
@@ -11,18 +12,24 @@ use crate::{ErrorKind, Outcome, ServerError, served::Bounds};
 const COMPARING_MAX: Duration = Duration::from_secs(2);
 
 impl Sole {
-    /// Loads as much of the catalog as a page of changes waits for.
-    pub(in crate::streams) fn load_for_changes(&self) -> Outcome<()> {
+    /// Loads as much of the catalog as a page of changes waits for, and returns the page.
+    pub(in crate::streams) fn changes(
+        &self,
+        names: &[Range<Vec<u8>>],
+        since: Since<'_>,
+        count: usize,
+    ) -> Outcome<Changes> {
         self.check_not_replaced()?;
         self.journal_error.clone().map_or(Ok(()), Err)?;
         let began = Instant::now();
         self.load_catalog(Stage::Read)?;
         let go_on = || began.elapsed() < COMPARING_MAX && !self.registry.is_stopping();
-        Ok(self.load_catalog_while(Stage::Compared, go_on)?)
+        self.load_catalog_while(Stage::Compared, go_on)?;
+        Ok(self.catalog.changes(names, since, count)?)
     }
 
-    /// Reads the bounds of a changed stream, and leaves it out of memory. Returns `None` if it cannot be read now.
-    pub(in crate::streams) fn changed_bounds(&self, name: &str) -> Outcome<Option<Bounds>> {
+    /// Reads the bounds of a changed stream, and leaves it out of memory. After a failure, the catalog reads it again later.
+    pub(in crate::streams) fn changed_bounds(&self, name: &str) -> Outcome<Bounds> {
         let was_cached = self.registry.cached(name).is_some();
         let found = self.load(name, false).and_then(|()| {
             let stream = self.try_to_find(name)?.filter(|it| !it.is_deleted());
@@ -33,13 +40,10 @@ impl Sole {
             }
             Ok(bounds)
         });
-        match found {
-            // One stream must not hold up the others.
-            Err(ServerError::Log(error)) if error.kind() != ErrorKind::Corrupt => {
-                self.catalog.read_again(name);
-                Ok(None)
-            }
-            found => found.map(Some),
-        }
+        found.inspect_err(|error| match error {
+            ServerError::NoSuchStream | ServerError::Deleted => {}
+            _ if error.log_kind() == Some(ErrorKind::Corrupt) => {}
+            _ => self.catalog.read_again(name),
+        })
     }
 }

@@ -128,3 +128,19 @@ fn a_stream_stays_closed_if_its_closing_record_is_redacted_during_a_read() {
         });
     }
 }
+
+#[test]
+fn a_fork_that_is_cut_into_its_inherited_records_remembers_later_producers() {
+    let produce = |seq| Action::Append {
+        seq: Some(seq),
+        if_match: None,
+    };
+    check(|case| {
+        case.send(0, "a", CREATE);
+        case.send(0, "a", APPEND);
+        case.send(0, "b", FORK_OF_A);
+        case.send(0, "b", Cut(1));
+        case.send(0, "b", produce(0));
+        case.send_interrupted(1, "b", produce(1), Race("b", Read(None)));
+    });
+}

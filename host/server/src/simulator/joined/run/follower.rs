@@ -35,8 +35,7 @@ struct StreamCopy {
 
 impl Run {
     /// Handles one page. Returns whether it was empty and up to date.
-    pub(super) fn follow(&self, follower: &mut Follower) -> bool {
-        let server = self.script().random.usize(..2);
+    pub(super) fn follow(&self, server: usize, follower: &mut Follower) -> bool {
         let is_quiet = self.handle_page(server, follower);
         if self.script().is_killed(server) {
             self.restart(server);
@@ -46,7 +45,7 @@ impl Run {
 
     /// Follows until nothing changes any more, and compares the copies with the model.
     pub(super) fn check_follower(&self, follower: &mut Follower) {
-        let has_caught_up = (0..PAGES_MAX).any(|_| self.follow(follower));
+        let has_caught_up = (0..PAGES_MAX).any(|page| self.follow(page % 2, follower));
         let script = &mut *self.script();
         let streams = script.history.streams().iter().map(|(name, stream)| {
             let messages = stream.slots[..stream.end()].iter();
@@ -69,6 +68,10 @@ impl Run {
         let (limit, since) = (self.script().random.u8(1..4), &follower.cursor);
         let before = self.last_change();
         let page = self.get(server, format!("/v1/changes?limit={limit}&since={since}"));
+        if let Some(page) = page.as_ref().filter(|it| !it.is_success()) {
+            self.script()
+                .check(violation("a page of changes fails", page));
+        }
         let page = page.filter(Answer::is_success)?.json();
         let (mut next, changes) = (follower.clone(), page["changes"].as_array().unwrap());
         if page["reset"] == true {

@@ -2,11 +2,17 @@
 //!
 //! A cursor is a run and a position. It names only stored positions, so a kill cannot take back a change that a client has
 //! seen. If a later run began before that position, the catalog was restored, and the cursor is unusable.
+//!
+//! A reset goes by names, because a busy stream keeps moving to a later position. A second *pass* over the names covers what
+//! has changed during the first, unless that fits into one page.
 
-use std::{fmt, ops::Range};
+mod cursor;
+
+use std::{iter, ops::Range};
 
 use proglog_engine::catalog::{Change, Changes, Removal, Since, no_changes};
 
+use self::cursor::{Cursor, Pass, Round};
 use super::{
     CatalogState, OwnCatalog, Stage,
     file::Occasion,
@@ -17,14 +23,8 @@ use crate::{Result, lock};
 /// The most rows that one page visits in either order.
 const VISITED_MAX: usize = 20_000;
 
-#[derive(Clone, Copy)]
-struct Cursor {
-    /// The run's id. Its complement if the position is not stored: the cursor is then unusable after this run.
-    run: u64,
-    position: u64,
-    /// The position at which a reset began. Its caller needs no earlier removals.
-    reset_at: u64,
-}
+/// Changed names, with their positions.
+type Found<'a> = Vec<(u64, &'a Name)>;
 
 impl OwnCatalog {
     pub(super) fn find_changes(
@@ -40,37 +40,41 @@ impl OwnCatalog {
         let (index, run) = (&state.index, state.time.runs.last().map_or(0, |it| it.id));
         let from = match since {
             Since::Beginning => None,
-            Since::Now => Some((index.position, 0)),
-            Since::Cursor(text) => (Cursor::parse(text).filter(|it| state.accepts(it)))
-                .map(|it| (it.position, it.reset_at)),
+            Since::Now => Some(Cursor {
+                position: index.position,
+                ..Cursor::default()
+            }),
+            Since::Cursor(text) => Cursor::parse(text).filter(|it| state.accepts(it)),
         };
-        let (position, reset_at) = from.unwrap_or((0, index.position));
-        let (found, reached) = index.changes(names, position, reset_at, count);
-        // Store all that was visited if more follows. The next page could not advance otherwise.
-        let last = if reached < index.position {
-            reached
-        } else {
-            found.last().map_or(0, |it| it.0)
-        };
-        let needed = last.max(position).max(reset_at);
+        let (is_reset, is_compared) = (from.is_none(), state.stage == Stage::Compared);
+        let mut cursor = from.unwrap_or_else(|| Cursor {
+            pass: Some(Pass::new(Round::First, index.position)),
+            ..Cursor::default()
+        });
+        // A comparison may add streams to the names that the pass has left behind.
+        if let Some(pass) = &mut cursor.pass
+            && !(is_compared && [run, !run].contains(&cursor.run))
+        {
+            pass.round = pass.round.min(Round::Further);
+        }
+        let was_resetting = cursor.pass.is_some();
+        let found = index.advance(&mut cursor, names, count, is_compared);
         let streams = found.iter().filter_map(|it| self.change_of(&state, it.1));
         let streams = streams.collect();
-        let is_up_to_date = reached == index.position && state.stage == Stage::Compared;
+        let is_up_to_date = cursor.position == index.position && is_compared;
+        cursor.pass.take_if(|_| is_up_to_date);
         drop(state);
         // Ignore errors: the cursor then works until the server stops.
-        let _ = self.store(Occasion::Cursor(needed));
-        let stored = lock(&self.stored).position.filter(|&it| it >= needed);
-        let position = stored.map_or(reached, |it| it.min(reached));
-        let cursor = Cursor {
-            run: if stored.is_some() { run } else { !run },
-            position,
-            reset_at: if position < reset_at { reset_at } else { 0 },
-        };
+        let _ = self.store(Occasion::Cursor(cursor.seen));
+        let stored = lock(&self.stored).position.filter(|&it| it >= cursor.seen);
+        cursor.position = stored.map_or(cursor.position, |it| it.min(cursor.position));
+        cursor.run = if stored.is_some() { run } else { !run };
         Ok(Changes {
             streams,
             cursor: cursor.to_string(),
-            is_reset: from.is_none(),
+            is_reset,
             is_up_to_date,
+            ends_reset: was_resetting && cursor.pass.is_none() && !is_up_to_date,
         })
     }
 
@@ -99,29 +103,106 @@ impl OwnCatalog {
 
 impl CatalogState {
     fn accepts(&self, cursor: &Cursor) -> bool {
-        let (runs, last) = (&self.time.runs, cursor.position.max(cursor.reset_at));
+        // A reset needs no removals from before its beginning.
+        let first = cursor.pass.as_ref().filter(|it| it.round == Round::First);
+        let (runs, needed) = (
+            &self.time.runs,
+            first.map_or(cursor.position, |it| it.began),
+        );
         let at = runs.iter().position(|it| it.id == cursor.run);
         let is_of_this_run = runs.last().is_some_and(|it| it.id == !cursor.run);
         let later = at.and_then(|it| runs.get(it + 1));
         (at.is_some() || is_of_this_run)
-            && (self.index.horizon..=later.map_or(self.index.position, |it| it.after))
-                .contains(&last)
+            && needed >= self.index.horizon
+            && cursor.seen <= later.map_or(self.index.position, |it| it.after)
     }
 }
 
 impl Index {
-    /// Returns the first changes after `position`, in order, and the position up to which there are no others.
-    fn changes(
+    /// Returns the changes of one page, and moves `cursor` past them.
+    fn advance(
         &self,
+        cursor: &mut Cursor,
+        names: &[Range<Vec<u8>>],
+        count: usize,
+        is_compared: bool,
+    ) -> Found<'_> {
+        let has_begun = |it: &mut Pass| it.round == Round::First || !it.last_name.is_empty();
+        let mut pass = match cursor.pass.take_if(has_begun) {
+            Some(pass) => pass,
+            None => {
+                let (found, reached) = self.changes(names, cursor.position, count);
+                if cursor.pass.is_none() || reached == self.position {
+                    // Store all that was visited if more follows. The next page could not advance otherwise.
+                    let last = match reached < self.position {
+                        true => reached,
+                        false => found.last().map_or(0, |it| it.0),
+                    };
+                    cursor.seen = cursor.seen.max(cursor.position).max(last);
+                    cursor.position = reached;
+                    return found;
+                }
+                let round = if is_compared {
+                    Round::Last
+                } else {
+                    Round::Further
+                };
+                Pass::new(round, self.position)
+            }
+        };
+        let (found, has_more) = self.continue_pass(&mut pass, names, cursor.position, count);
+        cursor.seen = (found.iter().map(|it| it.0)).fold(cursor.seen.max(pass.began), u64::max);
+        if has_more {
+            cursor.pass = Some(pass);
+        } else {
+            cursor.position = pass.began;
+            cursor.pass = (pass.round != Round::Last).then(|| Pass::new(Round::Further, 0));
+        }
+        found
+    }
+
+    /// Returns the next names that have changed after `position`, and whether the pass has more pages.
+    fn continue_pass(
+        &self,
+        pass: &mut Pass,
         names: &[Range<Vec<u8>>],
         position: u64,
-        reset_at: u64,
         count: usize,
-    ) -> (Vec<(u64, &Name)>, u64) {
-        let is_news = |&(at, name): &(u64, &Name)| {
-            let is_present = || self.rows().get(name).is_some_and(|it| !it.facts.is_deleted);
-            at > position && (at > reset_at || is_present())
-        };
+    ) -> (Found<'_>, bool) {
+        let (first, is_first) = (
+            [&pass.last_name[..], &[0]].concat(),
+            pass.round == Round::First,
+        );
+        let by_name = names.iter().filter(|it| it.end > first).flat_map(|names| {
+            let names = &(&names.start).max(&first)[..]..&names.end[..];
+            let rows = within(self.rows(), names.clone());
+            let mut rows = rows
+                .map(|(name, it)| (name, it.position, it.facts.is_deleted))
+                .peekable();
+            let removed = within(&self.removed, names).take_while(move |_| !is_first);
+            let mut removed = removed
+                .map(|(name, it)| (name, it.position, true))
+                .peekable();
+            iter::from_fn(move || {
+                removed
+                    .next_if(|it| rows.peek().is_none_or(|row| it < row))
+                    .or_else(|| rows.next())
+            })
+        });
+        let mut found = Vec::new();
+        for (visited, (name, at, is_removed)) in by_name.enumerate() {
+            let is_news = at > position && !(is_first && is_removed);
+            if visited == VISITED_MAX || is_news && found.len() == count {
+                return (found, true);
+            }
+            found.extend(is_news.then_some((at, name)));
+            name[..].clone_into(&mut pass.last_name);
+        }
+        (found, false)
+    }
+
+    /// Returns the first changes after `position`, in order, and the position up to which there are no others.
+    fn changes(&self, names: &[Range<Vec<u8>>], position: u64, count: usize) -> (Found<'_>, u64) {
         let is_wanted = |name: &[u8]| {
             let at = names.partition_point(|it| *it.end <= *name);
             names.get(at).is_some_and(|it| *it.start <= *name)
@@ -141,7 +222,7 @@ impl Index {
             let Some(change) = by_position.next() else {
                 return (found, self.position);
             };
-            if is_wanted(change.1) && is_news(&change) {
+            if is_wanted(change.1) {
                 if found.len() == count {
                     break;
                 }
@@ -154,26 +235,8 @@ impl Index {
                 all.truncate(count);
                 return (all, reached);
             };
-            all.extend(Some(own).filter(is_news));
+            all.extend(Some(own).filter(|it| it.0 > position));
         }
         (found, reached)
-    }
-}
-
-impl Cursor {
-    fn parse(text: &str) -> Option<Self> {
-        let mut numbers = text.split('-').map(|it| u64::from_str_radix(it, 16).ok());
-        let cursor = Self {
-            run: numbers.next()??,
-            position: numbers.next()??,
-            reset_at: numbers.next()??,
-        };
-        numbers.next().is_none().then_some(cursor)
-    }
-}
-
-impl fmt::Display for Cursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{:x}-{:x}", self.run, self.position, self.reset_at)
     }
 }
