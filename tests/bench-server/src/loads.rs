@@ -63,6 +63,10 @@ pub enum Work {
     AppendBesideChecks {
         streams: usize,
     },
+    /// Appends to random streams, each of which is the prefix of one live follower of changes.
+    AppendFollowed {
+        streams: usize,
+    },
     /// Sends check requests directly to the backend, bypassing the server.
     AskBackend,
     /// Appends JSON arrays to one stream.
@@ -127,6 +131,7 @@ impl Load<'_> {
             Work::AppendAndRestart { streams } => self.append_and_restart(streams).await,
             Work::AppendJoined { streams } => self.append_joined(streams).await,
             Work::AppendBesideChecks { streams } => self.append_beside_checks(streams).await,
+            Work::AppendFollowed { streams } => self.append_followed(streams).await,
             Work::AskBackend => self.ask_backend().await,
             Work::AppendBatches => self.append_batches().await,
             Work::Create { streams } => self.create(streams).await,
@@ -296,6 +301,26 @@ impl Load<'_> {
         }
         let (figures, _) = self.append(streams).await?;
         hanging.try_join_next().transpose()?.transpose()?;
+        Ok(figures)
+    }
+
+    async fn append_followed(&self, streams: usize) -> Result<Figures> {
+        // Use numbers of one length, so that no name begins with another.
+        let first = 10_usize.pow(streams.ilog10() + 1);
+        let (mut clients, mut followers) = (self.connect().await?, JoinSet::new());
+        for stream in first..first + streams {
+            clients[0].create(stream, BYTES).await?;
+            let mut follower = self.server.connect(0).await?;
+            let request = format!("GET /v1/changes?prefix=s{stream}&since=now&live=sse");
+            follower.begin(&request, None).await?;
+            followers.spawn(async move { follower.body(|_| ()).await });
+        }
+        let append = async |client: &mut Client| {
+            client.append(first + random(streams), MESSAGE).await?;
+            Ok(Some(1.0))
+        };
+        let figures = self.measure(&mut clients, append, self.wait(TIME)).await?;
+        ensure!(followers.try_join_next().is_none(), "a feed has ended");
         Ok(figures)
     }
 

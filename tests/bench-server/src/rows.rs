@@ -157,6 +157,10 @@ pub fn of_postgres(many: usize) -> Vec<Row> {
             ("the same, compared to the nats engine", Rate, RatioToSubject(1.0, Joined(1))),
             ("processor time of each in PostgreSQL or NATS, µs", NodeUs, Goal::None),
         ]),
+        row("followers", 64, Work::AppendFollowed { streams: 1000 }, &[one], &[
+            ("appends a second: 64 clients, 1,000 streams, 1,000 followers of their own prefixes", Rate, Goal::None),
+            ("processor time of each in PostgreSQL, µs", NodeUs, Goal::None),
+        ]),
         row("3-servers", 64, append(1000), &[three], &[
             ("appends a second: 64 clients, 1,000 streams, any server", Rate, Goal::None),
             ("appends a second: the same, one server for each stream", RateByName, Goal::None),
