@@ -258,6 +258,64 @@ test("a stream that is restored alone is rebuilt", async () => {
   assert.deepEqual(store.texts(), { a: "0" });
 });
 
+for (const words of [[], ["--stream", "a"]]) {
+  test(`records that a restore brings back arrive, and retention drops nothing ${words.join(" ")}`, async () => {
+    await send("PUT", "stream/a", "[0, 1]");
+    proglog("snapshot", data, `${data}-copy`);
+    await send("DELETE", "records/a?before=2");
+    await catchUp();
+    assert.deepEqual(store.texts(), { a: "" });
+    await server.stop();
+    proglog("restore", `${data}-copy`, "--dir", data, ...words);
+    await serve();
+    await catchUp();
+    await send("DELETE", "records/a?before=2");
+    await send("POST", "stream/a", "2");
+    await catchUp();
+    assert.deepEqual([store.texts(), store.dropped], [{ a: "0 1 2" }, ["a"]]);
+  });
+}
+
+test("a stream arrives whose deletion the server has shown to a read, and then lost", async () => {
+  await send("PUT", "stream/a", "0");
+  const lost = [new Response('data:{"stream":"a","status":404,"kind":"not_found","error":"gone"}\n\n')];
+  await catchUp({ fetch: async (url, init) => (`${url}`.endsWith("/follow") && lost.pop()) || fetch(url, init) });
+  assert.deepEqual([store.texts(), errors], [{ a: "0" }, []]);
+});
+
+test("a reset ends although all streams change before each page, and drops none of them", async () => {
+  for (const name of "abcdex") await send("PUT", `stream/${name}`, "0");
+  await catchUp();
+  await send("DELETE", "stream/x");
+  store.saved = undefined;
+  let pages = 0;
+  await catchUp({
+    async fetch(url, init) {
+      if (`${url}`.includes("/changes")) {
+        if (++pages > 20) stop.abort();
+        for (const name of "abcde") await send("POST", `stream/${name}`, "1");
+      }
+      return paged(2)(url, init);
+    },
+  });
+  assert.deepEqual([stop.signal.aborted, Boolean(store.saved), store.dropped], [false, true, ["x"]]);
+});
+
+test("once the feed has worked, every answer but a refusal of rights is retried", async () => {
+  await send("PUT", "stream/a", "0");
+  await assert.rejects(catchUp({ fetch: async () => new Response("", { status: 404 }) }), { kind: "Unsupported" });
+  await catchUp();
+  for (const [route, statuses] of Object.entries({ changes: [404, 400, 302, 507], follow: [404, 501] })) {
+    for (const status of statuses) {
+      const failures = [new Response("", { status })];
+      await send("POST", "stream/a", "1");
+      await catchUp({ fetch: async (url, init) => (`${url}`.includes(`/v1/${route}`) && failures.pop()) || fetch(url, init) });
+    }
+  }
+  assert.deepEqual([store.texts(), errors.length], [{ a: "0 1 1 1 1 1 1" }, 6]);
+  await assert.rejects(catchUp({ fetch: async () => new Response("", { status: 403 }) }), { kind: "Refused" });
+});
+
 test("a limit on live readers only delays the streams", async () => {
   await server.stop();
   const tokens = join(scratch.path, "tokens");
@@ -298,6 +356,14 @@ test("a damaged record and an unreadable stream are reported, and the rest arriv
   await serve();
   await catchUp();
   assert.equal(store.texts()["b"], '"first"');
+  await send("POST", "stream/a", "4");
+  await catchUp();
+  assert.deepEqual([store.texts()["a"], store.dropped], ['"first" "third" 4', []]);
+  await server.stop();
+  writeFileSync(file, readFileSync(file, "latin1").replace("sec0nd", "second"), "latin1");
+  await serve();
+  await catchUp();
+  assert.equal(store.texts()["a"], '"first" "second" "third" 4');
 });
 
 test("an expired token is renewed, lost rights drop their streams, and a refused string ends the call", async () => {

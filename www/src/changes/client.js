@@ -7,7 +7,7 @@ import { eventReader } from "../events.js";
 import { Remote, STREAM_PATH, msOf } from "../remote.js";
 import { within } from "../waiting.js";
 
-/** @typedef {{ stream: string, streamNextOffset: string, revision: string, streamClosed?: boolean, removal?: string, unreadable?: boolean }} Change */
+/** @typedef {{ stream: string, streamNextOffset: string, lowestOffset: number, revision: string, streamClosed?: boolean, removal?: string, unreadable?: boolean }} Change */
 /** @typedef {{ changes: Change[], cursor: string, reset: boolean, upToDate: boolean }} Page */
 /** @typedef {{ streamNextOffset: string, lowestOffset: number, revision: string, upToDate?: boolean, streamClosed?: boolean, frames?: string }} Chunk */
 /** @typedef {{ status: number, error: string, kind?: string, resumeOffset?: string }} Failure */
@@ -25,6 +25,8 @@ export class Client {
   #headers;
   /** Aborts the latest request when one of its steps fails. */
   #latest = new AbortController();
+  /** Whether the server has sent a page. From then on, only refused rights are final. */
+  #hasFeed = false;
 
   /**
    * @param {string | URL} url
@@ -49,10 +51,11 @@ export class Client {
   async page(prefix, since, waits) {
     const query = new URLSearchParams({ prefix, ...(since && { since }), ...(waits && { live: "long-poll" }) });
     const response = await this.#request(`changes?${query}`);
-    if (response.status === 404) throw new ProglogError("Unsupported", `${this.#url} has no feed of changes; give the root URL of a server with proglog 0.4.0 or later`);
-    if (!response.ok) throw await this.#errorOf(response);
+    if (response.status === 404 && !this.#hasFeed && !since) throw new ProglogError("Unsupported", `${this.#url} has no feed of changes; give the root URL of a server with proglog 0.4.0 or later`);
+    if (!response.ok) throw await this.#errorOf(response, Boolean(since));
     const page = await this.#step(() => response.json());
-    if (!Array.isArray(page?.changes)) throw senseless("has no changes");
+    if (!Array.isArray(page?.changes) || typeof page.cursor !== "string") throw senseless("has no changes");
+    this.#hasFeed = true;
     return page;
   }
 
@@ -77,7 +80,7 @@ export class Client {
           parse(value);
         });
         for (const event of events.splice(0)) {
-          if (event.stream === undefined) throw new Passing(`the server has ended its answer: ${event.error}`);
+          if (event?.stream === undefined) throw new Passing(`the server has ended its answer: ${event?.error}`);
           yield event;
         }
       }
@@ -130,11 +133,12 @@ export class Client {
     }
   }
 
-  /** @param {Response} response */
-  async #errorOf(response) {
+  /** @param {Response} response @param {boolean} [hasCursor] whether an earlier call has had the feed */
+  async #errorOf(response, hasCursor) {
     const { status, error } = await this.#failureOf(response);
     const message = `the server answers with ${status}: ${error}`;
-    if (isTemporary(status)) return Object.assign(new Passing(message), { waitMs: msOf(response.headers.get("retry-after")) ?? 0 });
+    const mayPass = this.#hasFeed || (hasCursor && status !== 501) ? ![401, 403].includes(status) : isTemporary(status);
+    if (mayPass) return Object.assign(new Passing(message), { waitMs: msOf(response.headers.get("retry-after")) ?? 0 });
     return new ProglogError(status === 501 ? "Unsupported" : "Refused", message);
   }
 

@@ -3,7 +3,8 @@
 // A bookmark says how far the store has a stream. The cursor only says which streams to compare with their bookmarks. It is
 // saved when no named stream is behind and no reset is under way, so after a crash the feed names all unfinished work again.
 //
-// A stream that is rewritten or removed after its naming is left alone: the feed names it again.
+// A stream that is rewritten or removed after its naming is left alone: the feed names it again. If it does not, the server
+// has lost that change, and the stream is compared with its naming once more.
 
 import { Passing } from "../answer.js";
 import { fromBase64 } from "../base64.js";
@@ -13,6 +14,7 @@ import { recordsIn, textOf } from "../replica/records.js";
 import { pause, varied } from "../waiting.js";
 
 /** @typedef {import("./client.js").Change} Change */
+/** @typedef {"more" | "again" | "done" | "outdated"} Next "again" needs another request; "outdated" is done, but not as named */
 
 /**
  * A stream that is behind.
@@ -21,6 +23,10 @@ import { pause, varied } from "../waiting.js";
  * @property {Change} change its latest naming
  * @property {string} offset where its next read begins
  * @property {string | undefined} revision of the records in the store; undefined if the store has none
+ * @property {number} lowest the stream's lowest offset when the store began to read it
+ * @property {string | undefined} damaged where the first read began that has skipped a damaged record
+ * @property {boolean} isProbing whether the next read only finds out if that record was restored
+ * @property {boolean} isRepeated whether this is the second comparison with `change`
  */
 
 /** How many streams one request reads. */
@@ -37,6 +43,8 @@ export class Follower {
   #signal;
   /** @type {Map<string, Backlog>} */
   #behind = new Map();
+  /** The namings that a read has found outdated. @type {Map<string, Change>} */
+  #outdated = new Map();
   /** The streams that the reset under way has named. @type {Set<string> | undefined} */
   #named;
   #savedCursor = "";
@@ -69,9 +77,9 @@ export class Follower {
   /** @param {boolean} isLive */
   async run(isLive) {
     let cursor = (this.#savedCursor = checkSaved(await this.#activeStore.cursor(), "cursor"));
-    for (let isUpToDate = false; isLive || !isUpToDate; ) {
+    for (let isUpToDate = false, wasUpToDate = false; ; ) {
       try {
-        const page = await this.#client.page(this.#prefix, cursor, isUpToDate);
+        const page = await this.#client.page(this.#prefix, cursor, isUpToDate && this.#outdated.size === 0);
         await this.#takePage(page);
         cursor = page.cursor;
         isUpToDate = this.#hasFailed = false;
@@ -79,6 +87,9 @@ export class Follower {
         while (backlogs.length > 0) await this.#read(backlogs.splice(0, GROUP_STREAMS));
         if (this.#behind.size === 0 && !this.#named) await this.#saveCursor(cursor);
         isUpToDate = this.#behind.size === 0 && page.upToDate;
+        // Ask for only one more page because of outdated namings: a busy stream always has one.
+        if (!isLive && (wasUpToDate ? this.#behind.size === 0 && !this.#named : isUpToDate && this.#outdated.size === 0)) return;
+        wasUpToDate ||= isUpToDate;
         if (!this.#hasFailed) this.#retryMs = 0;
         else if (page.upToDate) await this.#backOff(0);
       } catch (error) {
@@ -108,12 +119,17 @@ export class Follower {
       await this.#saveCursor("");
       this.#named = new Set();
       this.#behind.clear();
+      this.#outdated.clear();
     }
     for (const change of changes) {
       this.#named?.add(change.stream);
       await this.#compare(change);
     }
-    if (!upToDate || !this.#named) return;
+    if (!upToDate) return;
+    if (!this.#named) {
+      for (const change of this.#outdated.values()) await this.#compare(change, true);
+      return;
+    }
     // Finish the store's query before changing its tables.
     const gone = [];
     for await (const stream of await this.#activeStore.streams()) {
@@ -124,68 +140,98 @@ export class Follower {
   }
 
   /** Drops a stream's outdated data, and notes whether the stream is behind. @param {Change} change */
-  async #compare(change) {
+  async #compare(change, isRepeated = false) {
     const { stream } = change;
     this.#behind.delete(stream);
+    this.#outdated.delete(stream);
     if (change.unreadable) return this.#report("Corrupt", stream, "the server cannot read it now; its log says why");
     const bookmark = checkSaved(await this.#activeStore.bookmark(stream), "bookmark");
-    if (bookmark === bookmarkOf(change)) return;
-    const [revision, offset] = bookmark.split(" ");
-    if (offset && revision === change.revision) return void this.#behind.set(stream, { change, offset, revision });
-    if (bookmark) await this.#activeStore.drop(stream);
-    if (!change.removal) this.#behind.set(stream, { change, offset: BEGINNING, revision: undefined });
+    const [end = "", lowest = 0, damaged] = bookmark.split(" ;");
+    const [revision, offset = BEGINNING] = end.split(" ");
+    const backlog = { change, offset, revision, lowest: Number(lowest), damaged, isProbing: Boolean(damaged), isRepeated };
+    // A restore can bring back records that were removed before the store began to read.
+    if (!bookmark || revision !== change.revision || change.lowestOffset < backlog.lowest) await this.#rebuild(backlog);
+    else if (end === endOf(change) && !damaged) return;
+    if (!change.removal) this.#behind.set(stream, backlog);
+  }
+
+  /** Drops what the store has of a stream, so that it is read from its beginning. @param {Backlog} backlog */
+  async #rebuild(backlog) {
+    if (backlog.revision) await this.#activeStore.drop(backlog.change.stream);
+    Object.assign(backlog, { offset: BEGINNING, revision: undefined, damaged: undefined, isProbing: false });
   }
 
   /** Reads some streams in one request. Those that need another request stay behind. @param {Backlog[]} backlogs */
   async #read(backlogs) {
     const reading = new Map(backlogs.map((it) => [it.change.stream, it]));
-    for await (const event of this.#client.follow(backlogs.map(({ change, offset }) => ({ stream: change.stream, offset })))) {
+    const list = backlogs.map(({ change, offset, damaged, isProbing }) => ({ stream: change.stream, offset: (isProbing && damaged) || offset }));
+    for await (const event of this.#client.follow(list)) {
       const backlog = reading.get(event.stream);
       if (!backlog) continue;
-      const next = await ("status" in event ? this.#takeFailure(backlog, event) : this.#takeChunk(backlog, event));
-      if (next === "done") this.#behind.delete(event.stream);
+      const next = await (backlog.isProbing ? this.#takeProbe(backlog, event) : "status" in event ? this.#takeFailure(backlog, event) : this.#takeChunk(backlog, event));
+      if (next === "done" || next === "outdated") this.#behind.delete(event.stream);
+      if (next === "outdated" && !backlog.isRepeated) this.#outdated.set(event.stream, backlog.change);
       if (next !== "more") reading.delete(event.stream);
       if (reading.size === 0) return;
     }
   }
 
   /**
+   * Rebuilds a stream if a record that was skipped can be read now.
+   *
+   * @param {Backlog} backlog
+   * @param {import("./client.js").Chunk | import("./client.js").Failure} event
+   * @returns {Promise<Next>}
+   */
+  async #takeProbe(backlog, event) {
+    const { change, damaged, lowest } = backlog;
+    if ("status" in event && event.status >= 429 && event.kind !== "corrupt") return this.#takeFailure(backlog, event);
+    backlog.isProbing = false;
+    // After retention, the beginning is another record.
+    if (!("status" in event) && (damaged !== BEGINNING || event.lowestOffset === lowest)) await this.#rebuild(backlog);
+    return (await this.#activeStore.bookmark(change.stream))?.startsWith(`${endOf(change)} ;`) ? "done" : "again";
+  }
+
+  /**
    * @param {Backlog} backlog
    * @param {import("./client.js").Chunk} chunk
-   * @returns {Promise<"more" | "again" | "done">} "again" if the stream needs another request
+   * @returns {Promise<Next>}
    */
   async #takeChunk(backlog, chunk) {
     const { change } = backlog;
     const { revision, lowestOffset, streamClosed, frames = "" } = chunk;
-    if (backlog.revision && backlog.revision !== revision) return "done";
+    if (backlog.revision && backlog.revision !== revision) return "outdated";
     const summary = !backlog.revision && lowestOffset > 0 ? await this.#client.summary(change.stream) : undefined;
     if (summary && "status" in summary) return this.#takeFailure(backlog, summary);
     // The feed's end omits an empty record that closes the stream. Wait for that end, so that later namings equal the bookmark.
     const isClosed = Boolean(streamClosed && change.streamClosed && change.revision === revision && !summary);
     const offset = summary?.offset ?? (isClosed ? change : chunk).streamNextOffset;
-    const bookmark = bookmarkOf({ revision, streamNextOffset: offset, streamClosed: isClosed });
+    if (!backlog.revision) backlog.lowest = lowestOffset;
+    const end = endOf({ revision, streamNextOffset: offset, streamClosed: isClosed });
+    const bookmark = [end, backlog.lowest, backlog.damaged ?? []].flat().join(" ;").replace(/ ;0$/, "");
     await this.#activeStore.apply({ stream: change.stream, summary: summary?.bytes, records: summary ? [] : recordsOf(frames), isClosed, bookmark });
     Object.assign(backlog, { offset, revision });
     this.#retryMs = 0;
     if (summary) return "again";
     // Stop at the named end, or a busy stream would hold up the others.
-    return streamClosed || chunk.upToDate || (offset >= change.streamNextOffset && !change.streamClosed) ? "done" : "more";
+    if (!streamClosed && !chunk.upToDate && (offset < change.streamNextOffset || change.streamClosed)) return "more";
+    return end === endOf(change) && backlog.lowest <= change.lowestOffset ? "done" : "outdated";
   }
 
   /**
    * @param {Backlog} backlog
    * @param {import("./client.js").Failure} failure
-   * @returns {Promise<"again" | "done">}
+   * @returns {Promise<Next>}
    */
   async #takeFailure(backlog, { status, kind, error, resumeOffset }) {
     const { stream } = backlog.change;
-    if (kind === "not_found" || kind === "deleted") return "done";
+    if (kind === "not_found" || kind === "deleted") return "outdated";
     if (backlog.offset !== BEGINNING && (kind === "offset_out_of_range" || status === 410)) {
-      if (backlog.revision) await this.#activeStore.drop(stream);
-      Object.assign(backlog, { offset: BEGINNING, revision: undefined });
+      await this.#rebuild(backlog);
     } else if (kind === "corrupt") {
       this.#report("Corrupt", stream, error);
       if (!resumeOffset) return "done";
+      backlog.damaged ??= backlog.offset;
       backlog.offset = resumeOffset;
     } else {
       this.#report("Unavailable", stream, error);
@@ -200,8 +246,8 @@ export class Follower {
   }
 }
 
-/** @param {Omit<Change, "stream">} end */
-function bookmarkOf({ revision, streamNextOffset, streamClosed }) {
+/** Returns the first part of a bookmark. `lowest` and `damaged` may follow. @param {Omit<Change, "stream" | "lowestOffset">} end */
+function endOf({ revision, streamNextOffset, streamClosed }) {
   return `${revision} ${streamNextOffset}${streamClosed ? " closed" : ""}`;
 }
 

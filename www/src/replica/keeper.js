@@ -171,7 +171,7 @@ export class Keeper {
     const answer = await this.#authorized((remote) => hedged(signal, () => this.#hurry.isOn && !query.has("live"), (signal, win) => {
       return remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => win() && pieces.push(piece));
     }));
-    if ([404, 501].includes(answer.status)) {
+    if (answer.status === 501 || (answer.status === 404 && !since)) {
       throw Object.assign(failure(answer, "it has no feed of changes; `keep` needs proglog 0.4.0 with a directory or PostgreSQL"), { kind: "Unsupported" });
     }
     checked(answer);
