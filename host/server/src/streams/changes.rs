@@ -106,9 +106,7 @@ impl Streams {
             Err(error @ ServerError::Leaving(_)) => Ok(Changed::Leaving(error)),
             // Only the state of the server or its shared storage fails a page. One stream must not hold up the others.
             Err(error @ (ServerError::Busy | ServerError::Stopping)) => Err(error),
-            Err(error) if is_shared && error.log_kind() == Some(ErrorKind::Unavailable) => {
-                Err(error)
-            }
+            Err(error) if is_shared && error.log_kind().is_some_and(may_pass) => Err(error),
             Err(_) => Ok(Changed::Unreadable),
         }
     }
@@ -128,4 +126,10 @@ impl Streams {
         }
         follower
     }
+}
+
+/// Returns whether an error of shared storage can end without a change that would name its stream again.
+fn may_pass(kind: ErrorKind) -> bool {
+    use ErrorKind::{Full, Io, Locked, Unavailable};
+    matches!(kind, Unavailable | Locked | Full | Io)
 }
