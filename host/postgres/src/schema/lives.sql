@@ -10,18 +10,20 @@ DECLARE
     -- `LIFE_MAX` in host/engine. A higher life comes from damage, and must not spread to other streams.
     life_max CONSTANT bigint := 900000000000;
     by_clock bigint := least(proglog.life_by_clock(), life_max);
+    is_new_epoch boolean;
     counted bigint;
     issued bigint;
 BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('proglog.'), 5);
-    IF NOT (SELECT is_called FROM proglog.last_life) THEN
-        -- The tables are older than the sequence, or logical replication has filled them.
-        PERFORM setval('proglog.last_life', greatest(max(life), 1))
+    is_new_epoch := (SELECT last_value FROM proglog.last_life_epoch) <> epoch;
+    IF is_new_epoch OR NOT (SELECT is_called FROM proglog.last_life) THEN
+        -- The tables may be older than the sequence, or logical replication may have filled them.
+        PERFORM setval('proglog.last_life', greatest(max(life), (SELECT last_value FROM proglog.last_life)))
         FROM (SELECT life FROM proglog.streams UNION ALL SELECT life FROM proglog.removals) stored WHERE life <= life_max;
     END IF;
     counted := nextval('proglog.last_life');
     issued := greatest(counted, by_clock, CASE WHEN after <= life_max THEN after + 1 END);
-    IF (SELECT last_value FROM proglog.last_life_epoch) <> epoch THEN
+    IF is_new_epoch THEN
         -- Lost commits may have had the next lives, unless the clock has passed those.
         IF counted > by_clock THEN
             issued := issued + (random() * 1000000)::bigint;
@@ -35,6 +37,3 @@ BEGIN
 EXCEPTION WHEN SQLSTATE 'PL004' THEN
     RETURN issued;
 END $$;
-
--- Search the stored lives during the upgrade, so that no request has to.
-SELECT proglog.issue_life(last_value, 0) FROM proglog.last_life_epoch;

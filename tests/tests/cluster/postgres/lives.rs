@@ -63,6 +63,12 @@ fn a_life_exceeds_those_that_were_copied_and_leaps_over_those_that_were_lost() {
     copy.sql("ALTER SEQUENCE proglog.last_life RESTART");
     assert!(create(&server, "replicated") > removed);
 
+    // A copy that began as a snapshot has a used, but outdated sequence.
+    copy.sql("SELECT setval('proglog.last_life', 7)");
+    copy.control("stop");
+    copy.control("start");
+    assert!(create(&server, "switched") > removed);
+
     // Without a leap, each restore would be followed by the same life.
     copy.control("save");
     let lives = [(); 3].map(|()| {
