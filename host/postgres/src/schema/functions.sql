@@ -23,16 +23,20 @@ FROM proglog.logs LEFT JOIN LATERAL (
     SELECT *, xmin AS appended_xmin FROM proglog.blocks WHERE log = id AND next > logs.next ORDER BY next DESC LIMIT 1
 ) last ON true;
 
--- Whoever may read the logs may read this view, and what a dump needs since version 3.
+-- Whoever may read the logs may read this view, and what a dump needs since version 3. Likewise for writing.
 DO $$
 DECLARE
-    reader text;
+    holder text;
+    privilege text;
 BEGIN
-    FOR reader IN
-        SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_class, aclexplode(relacl)
-        WHERE oid = 'proglog.logs'::regclass AND privilege_type = 'SELECT'
+    FOR holder, privilege IN
+        SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, privilege_type FROM pg_class, aclexplode(relacl)
+        WHERE oid = 'proglog.logs'::regclass AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
     LOOP
-        EXECUTE 'GRANT SELECT ON proglog.heads, proglog.readers, proglog.last_life, proglog.last_life_epoch TO ' || reader;
+        EXECUTE format('GRANT %s ON %s TO %s', privilege, concat_ws(', ', 'proglog.readers',
+            CASE WHEN privilege = 'SELECT' THEN 'proglog.heads' END,
+            CASE WHEN privilege IN ('SELECT', 'UPDATE') THEN 'proglog.last_life, proglog.last_life_epoch' END
+        ), holder);
     END LOOP;
 END $$;
 

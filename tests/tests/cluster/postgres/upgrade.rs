@@ -127,6 +127,17 @@ fn an_upgrade_by_a_superuser_locks_no_role_out() {
 }
 
 #[test]
+fn a_role_that_writes_through_grants_still_can_after_an_upgrade() {
+    let postgres = with_version(2);
+    postgres.sql("GRANT USAGE ON SCHEMA proglog TO pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA proglog TO pg_monitor");
+    drop(serve(&postgres, "--dir shop"));
+    postgres.sql_as_superuser(
+        "SET ROLE pg_monitor; SELECT proglog.issue_life(0, 0); INSERT INTO proglog.readers VALUES (0, 0, 0);
+        UPDATE proglog.readers SET step = 1; DELETE FROM proglog.readers",
+    );
+}
+
+#[test]
 fn version_2_keeps_its_readers_totals_and_lives_and_its_programs_stop() {
     let postgres = with_version(2);
     // A program of version 2 repeats its statement with the epoch in the error's detail.
