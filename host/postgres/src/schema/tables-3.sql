@@ -3,7 +3,27 @@
 -- An old snapshot keeps all later versions of a row, and a search for its key visits them all. So a row that changes
 -- often has a rising `step` at the end of its key. A search from the highest step down meets the live version first.
 
-LOCK TABLE proglog.logs;
+-- Running servers lock `logs` and the view `heads` in either order. To avoid a deadlock, free the table if the view is in use.
+DO $$
+DECLARE
+    usual CONSTANT text := current_setting('lock_timeout');
+    has_table boolean;
+BEGIN
+    FOR attempts_left IN REVERSE 20..0 LOOP
+        BEGIN
+            has_table := false;
+            LOCK TABLE proglog.logs;
+            has_table := true;
+            SET LOCAL lock_timeout = '10ms';
+            -- This changes nothing. Unlike LOCK, it locks only the view.
+            ALTER VIEW IF EXISTS proglog.heads ALTER id DROP DEFAULT;
+            EXIT;
+        EXCEPTION WHEN lock_not_available THEN
+            IF NOT has_table OR attempts_left = 0 THEN RAISE; END IF;
+        END;
+    END LOOP;
+    PERFORM set_config('lock_timeout', usual, true);
+END $$;
 
 -- `check_epoch` stops the programs of version 2. This stops its calls that have already begun, since they name the index.
 ALTER INDEX proglog.logs_by_name RENAME TO logs_by_place;
