@@ -301,6 +301,35 @@ test("a reset ends although all streams change before each page, and drops none 
   assert.deepEqual([stop.signal.aborted, Boolean(store.saved), store.dropped], [false, true, ["x"]]);
 });
 
+test("a call ends although a read fails after the only page that is up to date", async () => {
+  await send("PUT", "stream/a", "0");
+  const failures = [new Response("", { status: 503 })];
+  let pages = 0;
+  await catchUp({
+    async fetch(url, init) {
+      if (!`${url}`.includes("/changes")) return failures.pop() ?? fetch(url, init);
+      if (++pages > 5) stop.abort();
+      return Response.json({ ...(await (await fetch(url, init)).json()), upToDate: pages === 1 });
+    },
+  });
+  assert.deepEqual([pages, store.texts()], [2, { a: "0" }]);
+});
+
+test("a follower stays live after a read that passes the named end", async () => {
+  await send("PUT", "stream/a", "0");
+  /** @type {boolean[]} */
+  const areLive = [];
+  await catchUp({
+    live: true,
+    async fetch(url, init) {
+      if (!`${url}`.includes("/changes")) await send("POST", "stream/a", "1");
+      else if (areLive.push(`${url}`.includes("live=")) === 2) stop.abort();
+      return fetch(url, init);
+    },
+  });
+  assert.deepEqual(areLive, [false, true]);
+});
+
 test("once the feed has worked, every answer but a refusal of rights is retried", async () => {
   await send("PUT", "stream/a", "0");
   await assert.rejects(catchUp({ fetch: async () => new Response("", { status: 404 }) }), { kind: "Unsupported" });

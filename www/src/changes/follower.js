@@ -77,19 +77,24 @@ export class Follower {
   /** @param {boolean} isLive */
   async run(isLive) {
     let cursor = (this.#savedCursor = checkSaved(await this.#activeStore.cursor(), "cursor"));
-    for (let isUpToDate = false, wasUpToDate = false; ; ) {
+    for (let isUpToDate = false, wasUpToDate = false, wasDone = false; ; ) {
       try {
-        const page = await this.#client.page(this.#prefix, cursor, isUpToDate && this.#outdated.size === 0);
+        // Live requests share their work on the server. The end of a long poll is soon enough for outdated namings.
+        const page = await this.#client.page(this.#prefix, cursor, isUpToDate && isLive);
         await this.#takePage(page);
         cursor = page.cursor;
+        // A busy prefix says this only once, at the end of a reset.
+        wasUpToDate ||= page.upToDate;
         isUpToDate = this.#hasFailed = false;
         const backlogs = [...this.#behind.values()];
         while (backlogs.length > 0) await this.#read(backlogs.splice(0, GROUP_STREAMS));
         if (this.#behind.size === 0 && !this.#named) await this.#saveCursor(cursor);
         isUpToDate = this.#behind.size === 0 && page.upToDate;
+        /** @type {boolean} */
+        const isDone = wasUpToDate && this.#behind.size === 0 && !this.#named;
         // Ask for only one more page because of outdated namings: a busy stream always has one.
-        if (!isLive && (wasUpToDate ? this.#behind.size === 0 && !this.#named : isUpToDate && this.#outdated.size === 0)) return;
-        wasUpToDate ||= isUpToDate;
+        if (!isLive && isDone && (wasDone || this.#outdated.size === 0)) return;
+        wasDone ||= isDone;
         if (!this.#hasFailed) this.#retryMs = 0;
         else if (page.upToDate) await this.#backOff(0);
       } catch (error) {
