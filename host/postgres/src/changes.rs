@@ -40,13 +40,21 @@ const PAGE_BYTES_MAX: u64 = 16 << 20;
 const FORGET_STEPS: usize = 16;
 
 /// Commits one witness for all pages of a server's name that wait for one.
-pub(crate) type Witnesses = Group<String, Witness>;
+pub(crate) type Witnesses = Group<String, (Witness, Origin)>;
+
+/// Where a snapshot was taken. Until it has a witness of the same origin, it is valid only there.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct Origin {
+    epoch: u64,
+    /// The last series of witnesses that the snapshot sees.
+    series: Option<u64>,
+    /// See `proglog.crash_mark`.
+    crash_mark: u64,
+}
 
 /// The result of `proglog.changed_names`.
 struct Found {
-    epoch: u64,
-    /// The last series of witnesses that `snapshot` sees.
-    series: Option<u64>,
+    origin: Origin,
     snapshot: Snapshot,
     names: Vec<Vec<u8>>,
     /// Set if the pass has more pages.
@@ -108,11 +116,12 @@ impl PostgresHome {
         Ok(())
     }
 
-    /// Commits a witness of all that was read in this epoch and series. Fails if one of them has ended.
-    fn store_witness(&self, epoch: u64, series: Option<u64>) -> Result<Witness, Fault> {
+    /// Commits a witness of all that was read at this origin. Fails if the origin has changed.
+    fn store_witness(&self, origin: Origin) -> Result<Witness, Fault> {
         const SQL: &str = "
-            SELECT server, series, xid FROM (SELECT DISTINCT unnest($2)) own (server), proglog.add_witness($1, server)";
-        let witness = self
+            SELECT server, series, xid, proglog.crash_mark()
+            FROM (SELECT DISTINCT unnest($2)) own (server), proglog.add_witness($1, server)";
+        let (witness, current) = self
             .database
             .witnesses
             .ask(self.place.path(), false, |servers| {
@@ -126,13 +135,12 @@ impl PostgresHome {
                 };
                 let witness_of = |row: &Row| {
                     let (series, xid) = (row.get("series")?, row.get("xid")?);
-                    Ok(Witness { epoch, series, xid })
+                    Ok((Witness { epoch, series, xid }, origin_of(row, epoch)?))
                 };
                 servers.iter().filter_map(row_of).map(witness_of).collect()
             })?;
         // As after a new epoch, the caller begins again at once.
-        let is_same = (witness.epoch, Some(witness.series)) == (epoch, series);
-        is_same
+        (current == origin)
             .then_some(witness)
             .ok_or(Fault::Epoch(witness.epoch))
     }
@@ -144,7 +152,7 @@ impl PostgresHome {
         count: usize,
     ) -> Result<Found, Fault> {
         const SQL: &str = "
-            SELECT next_xid, running, names, last_name, is_aging, (proglog.last_witness($2, $1, NULL)).series,
+            SELECT next_xid, running, names, last_name, is_aging, (proglog.last_witness($2, $1, NULL)).series, proglog.crash_mark(),
                 is_too_old OR ((proglog.last_witness($2, $8, $9)).xid >= $10) IS NOT TRUE AS is_unusable
             FROM proglog.check_epoch($1, false), proglog.changed_names($2, $3, $4, $5, $6, $7)";
         let seen = cursor.and_then(|it| it.progress.seen.as_ref());
@@ -169,8 +177,7 @@ impl PostgresHome {
         )?;
         let row = &rows[0];
         Ok(Found {
-            epoch,
-            series: row.get("series")?,
+            origin: origin_of(row, epoch)?,
             snapshot: snapshot_of(row)?.shortened(),
             names: row.get("names")?,
             last_name: row.get("last_name")?,
@@ -210,9 +217,9 @@ impl PostgresHome {
             Some(name) => progress.pass = Some((began, name)),
             None => progress.is_second = progress.seen.replace(began).is_none() && !is_up_to_date,
         }
-        let witness = self.store_witness(found.epoch, found.series)?;
+        let witness = self.store_witness(found.origin)?;
         Ok(Changes {
-            streams: (rows.iter().map(|it| self.change(it, found.epoch))).collect::<Result<_>>()?,
+            streams: (rows.iter().map(|it| self.change(it, found.origin.epoch))).collect::<Result<_>>()?,
             cursor: Cursor { witness, progress }.text(),
             is_reset: false,
             is_up_to_date,
@@ -267,6 +274,14 @@ fn last_page(streams: Vec<Change>, cursor: &Cursor) -> Changes {
         is_up_to_date: true,
         ends_reset: false,
     }
+}
+
+fn origin_of(row: &Row, epoch: u64) -> Result<Origin> {
+    Ok(Origin {
+        epoch,
+        series: row.get("series")?,
+        crash_mark: row.get("crash_mark")?,
+    })
 }
 
 fn snapshot_of(row: &Row) -> Result<Snapshot> {

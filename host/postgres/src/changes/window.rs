@@ -19,9 +19,9 @@ use proglog_engine::{
 };
 
 use super::{
-    PAGE_BYTES_MAX,
+    Origin, PAGE_BYTES_MAX,
     cursor::{Cursor, Progress, Snapshot, Witness},
-    last_page, snapshot_of,
+    last_page, origin_of, snapshot_of,
 };
 use crate::{fault::Fault, home::PostgresHome, pool::Lane, value::Row};
 
@@ -40,10 +40,9 @@ pub(crate) struct Window {
     recent: Mutex<Option<Recent>>,
 }
 
-/// The changes between two snapshots of one epoch and one series.
+/// The changes between two snapshots of one origin.
 struct Recent {
-    epoch: u64,
-    series: Option<u64>,
+    origin: Origin,
     first: Snapshot,
     /// The next `first`, and the number of names that were added since.
     middle: (Snapshot, usize),
@@ -73,7 +72,8 @@ impl Window {
 impl ChangeWindow for Window {
     fn poll(&self, wake: &dyn Fn(&str) -> bool) -> Result<bool> {
         const SQL: &str = "
-            SELECT next_xid, running, recent.*, series, xid, recent.names IS NOT NULL AND NOT is_too_old AS is_complete
+            SELECT next_xid, running, recent.*, series, xid, proglog.crash_mark(),
+                recent.names IS NOT NULL AND NOT is_too_old AS is_complete
             FROM proglog.check_epoch($1, false), proglog.last_witness($2, $1, NULL),
                 proglog.changed_names($2, '{}', '{}', 1, $3, $4), proglog.recent_changes($2, ended, $5) recent";
         let (pool, server) = (&self.home.database.pool, self.home.place.path());
@@ -93,14 +93,14 @@ impl ChangeWindow for Window {
             )
         })?;
         let row = &rows[0];
-        let (series, last, is_complete) = (
-            row.get("series")?,
+        let (origin, last, is_complete) = (
+            origin_of(row, epoch)?,
             snapshot_of(row)?,
             row.get("is_complete")?,
         );
-        let before = before.filter(|it| is_complete && (it.epoch, it.series) == (epoch, series));
+        let before = before.filter(|it| is_complete && it.origin == origin);
         let continues = before.is_some();
-        let mut recent = before.unwrap_or_else(|| Recent::new(epoch, series, &last));
+        let mut recent = before.unwrap_or_else(|| Recent::new(origin, &last));
         (recent.last, recent.polled) = (last, polled);
         recent.witness_xid = row.get::<Option<_>>("xid")?.unwrap_or(0);
         if continues {
@@ -135,10 +135,9 @@ impl ChangeWindow for Window {
 }
 
 impl Recent {
-    fn new(epoch: u64, series: Option<u64>, now: &Snapshot) -> Self {
+    fn new(origin: Origin, now: &Snapshot) -> Self {
         Self {
-            epoch,
-            series,
+            origin,
             first: now.clone(),
             middle: (now.clone(), 0),
             last: now.clone(),
@@ -190,7 +189,7 @@ impl Recent {
         count: usize,
     ) -> Result<Option<Changes>, Fault> {
         let Cursor { witness, progress } = cursor;
-        let is_usable = (witness.epoch, Some(witness.series)) == (self.epoch, self.series)
+        let is_usable = (witness.epoch, Some(witness.series)) == (self.origin.epoch, self.origin.series)
             && witness.xid <= self.witness_xid
             && progress.pass.is_none();
         let Some(seen) = (progress.seen.as_ref()).filter(|it| is_usable && it.covers(&self.first))
@@ -216,7 +215,7 @@ impl Recent {
             seen: Some(snapshot),
             ..Progress::default()
         };
-        let change = |name| Some(home.change(self.entries.get(name)?, self.epoch));
+        let change = |name| Some(home.change(self.entries.get(name)?, self.origin.epoch));
         let streams: Option<Result<_>> = changed.iter().map(change).collect();
         Ok((streams.transpose()?).map(|it| last_page(it, &Cursor { witness, progress })))
     }
@@ -241,7 +240,7 @@ impl Recent {
         let wanted = names.iter().cloned().chain(mem::take(&mut self.followed));
         let missing = Vec::from_iter(wanted.filter(|it| !self.entries.contains_key(it)));
         let rows = home.find_entries(&missing)?;
-        let witness = home.store_witness(self.epoch, self.series)?;
+        let witness = home.store_witness(self.origin)?;
         self.entries.extend(missing.into_iter().zip(rows));
         self.witness_xid = witness.xid;
         self.shared = Some((self.last.shortened(), witness, Instant::now()));

@@ -8,6 +8,13 @@ CREATE OR REPLACE FUNCTION proglog.own_xid() RETURNS bigint LANGUAGE sql AS $$ S
 CREATE OR REPLACE FUNCTION proglog.next_xid() RETURNS bigint LANGUAGE sql STABLE
 AS $$ SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint $$;
 
+-- Returns a number that changes with each crash recovery, which resets the statistics. After the crash of one backend the
+-- epoch stays, but transaction ids that were not flushed are issued again.
+CREATE OR REPLACE FUNCTION proglog.crash_mark() RETURNS bigint LANGUAGE plpgsql STABLE SET stats_fetch_consistency = 'none' AS $$
+BEGIN
+    RETURN coalesce(extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time()) * 1000000, 0);
+END $$;
+
 -- Returns whether a row with this `xmin` was inserted by the transaction that it names, and not by a restore.
 CREATE OR REPLACE FUNCTION proglog.is_original(row_xmin xid, named bigint) RETURNS boolean LANGUAGE sql STABLE
 AS $$ SELECT row_xmin::text::bigint = named & 4294967295 $$;

@@ -10,6 +10,7 @@ use std::{
 use proglog::Options;
 use proglog_harness::{Server, wait_until};
 use proglog_host::Mirror;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
     rewrites::{fork, two_servers},
 };
 use crate::{
-    nodes::Nodes,
+    nodes::{Nodes, signal},
     store::{Store, serve, serve_directory},
 };
 
@@ -397,6 +398,31 @@ fn a_live_follower_gets_a_reset_after_a_removal_that_cannot_be_recorded() {
     postgres.refuse_writes(&["changes", "removed_names"]);
     server.ok("DELETE /v1/stream/full", "");
     assert!(events.take(20).any(|it| it.contains(r#""reset":true"#)));
+}
+
+#[test]
+fn a_live_follower_hears_of_a_change_whose_id_is_reused_after_a_crash_of_one_process() {
+    let postgres = Postgres::start(&[]);
+    let [a, b] = &two_servers(&postgres);
+    let mut events = b.lines("/v1/changes?since=now&live=sse");
+    a.ok("PUT /v1/stream/before", "");
+    assert!(events.any(|it| it.contains("before")));
+    let writer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'";
+    let writer = postgres.sql_as_superuser(writer).parse().unwrap();
+    // Let a poll see ids that are not flushed.
+    signal(writer, Signal::STOP);
+    postgres.sql(&MANY_TRANSACTIONS.replace("70000", "100"));
+    thread::sleep(Duration::from_millis(300));
+    b.process.signal(Signal::STOP);
+    signal(writer, Signal::KILL);
+    let log = postgres.instance.directory.join("log");
+    wait_until("it has recovered", || {
+        let log = std::fs::read_to_string(&log).unwrap();
+        log.matches("ready to accept connections").count() > 1
+    });
+    wait_until("it is created", || a.status("PUT /v1/stream/reused") < 300);
+    b.process.signal(Signal::CONT);
+    assert!(events.take(12).any(|it| it.contains("reused")));
 }
 
 #[test]
