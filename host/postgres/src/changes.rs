@@ -121,24 +121,24 @@ impl PostgresHome {
         const SQL: &str = "
             SELECT server, series, xid, proglog.crash_mark()
             FROM (SELECT DISTINCT unnest($2)) own (server), proglog.add_witness($1, server)";
-        let (witness, current) = self
-            .database
-            .witnesses
-            .ask(self.place.path(), false, |servers| {
-                let (rows, epoch) =
-                    self.database
-                        .pool
-                        .call(Lane::Write, true, SQL, &[&servers.to_vec()])?;
-                let row_of = |server| {
-                    rows.iter()
-                        .find(|it| it.get("server").as_ref() == Ok(server))
-                };
-                let witness_of = |row: &Row| {
-                    let (series, xid) = (row.get("series")?, row.get("xid")?);
-                    Ok((Witness { epoch, series, xid }, origin_of(row, epoch)?))
-                };
-                servers.iter().filter_map(row_of).map(witness_of).collect()
-            })?;
+        let (witness, current) =
+            self.database
+                .witnesses
+                .ask(self.place.path(), false, |servers| {
+                    let (rows, epoch) =
+                        self.database
+                            .pool
+                            .call(Lane::Write, true, SQL, &[&servers.to_vec()])?;
+                    let row_of = |server| {
+                        rows.iter()
+                            .find(|it| it.get("server").as_ref() == Ok(server))
+                    };
+                    let witness_of = |row: &Row| {
+                        let (series, xid) = (row.get("series")?, row.get("xid")?);
+                        Ok((Witness { epoch, series, xid }, origin_of(row, epoch)?))
+                    };
+                    servers.iter().filter_map(row_of).map(witness_of).collect()
+                })?;
         // As after a new epoch, the caller begins again at once.
         (current == origin)
             .then_some(witness)
@@ -219,7 +219,8 @@ impl PostgresHome {
         }
         let witness = self.store_witness(found.origin)?;
         Ok(Changes {
-            streams: (rows.iter().map(|it| self.change(it, found.origin.epoch))).collect::<Result<_>>()?,
+            streams: (rows.iter().map(|it| self.change(it, found.origin.epoch)))
+                .collect::<Result<_>>()?,
             cursor: Cursor { witness, progress }.text(),
             is_reset: false,
             is_up_to_date,

@@ -89,7 +89,7 @@ impl Connection {
                         .connect(tls.connector.clone());
                     let (plain, why) = (plain.await, describe(&error));
                     if plain.is_ok() {
-                        WARNING.call_once(|| tracing::warn!("connected to PostgreSQL without TLS, which has failed: {why}; sslmode=require forbids that"));
+                        WARNING.call_once(|| tracing::warn!("connected to PostgreSQL without TLS, because TLS has failed ({why}); set sslmode=require to forbid that"));
                     }
                     plain.or(Err(error))
                 }

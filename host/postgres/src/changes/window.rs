@@ -189,7 +189,8 @@ impl Recent {
         count: usize,
     ) -> Result<Option<Changes>, Fault> {
         let Cursor { witness, progress } = cursor;
-        let is_usable = (witness.epoch, Some(witness.series)) == (self.origin.epoch, self.origin.series)
+        let is_usable = (witness.epoch, Some(witness.series))
+            == (self.origin.epoch, self.origin.series)
             && witness.xid <= self.witness_xid
             && progress.pass.is_none();
         let Some(seen) = (progress.seen.as_ref()).filter(|it| is_usable && it.covers(&self.first))
