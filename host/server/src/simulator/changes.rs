@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     audit::Depth,
-    client::Call,
+    client::{Answer, Call},
     clock::{DAY_MS, START_MS},
     model::{NAMES, NEXT},
     plan::{one_in, pick},
@@ -114,16 +114,17 @@ impl Simulation {
         }
     }
 
-    /// Asks for all streams while the requests that have begun are under way.
-    pub(super) fn ask_for_changes_meanwhile(&mut self) -> Checked {
-        if !self.plan.has_backend || self.is_failing() {
-            return Ok(());
+    /// Sends a request. A backend asks for all streams in the middle of it.
+    pub(super) fn ask_beside_changes(&mut self, call: &Call) -> Checked<Answer> {
+        let (server, changes) = (self.server(), Call::new("GET", "/v1/changes".to_owned()));
+        if !self.plan.has_backend {
+            return Ok(server.finish(server.begin(call)));
         }
-        let (server, call) = (self.server(), Call::new("GET", "/v1/changes".to_owned()));
-        let answer = server.finish(server.begin_after(fastrand::usize(..4), &call));
-        match answer.status == 200 || self.is_failing() {
-            true => Ok(()),
-            false => violation("the changes cannot be read", answer),
+        let begun = server.begin_both([call, &changes], fastrand::usize(..3));
+        let [answer, page] = begun.map(|it| server.finish(it));
+        match page.status == 200 || self.is_failing() {
+            true => Ok(answer),
+            false => violation("the changes cannot be read", page),
         }
     }
 

@@ -47,15 +47,9 @@ impl Simulation {
         let call = Call::new("POST", path("removed", name));
         if self.plan.has_backend && self.ask(&call).status == 200 {
             // Delete it once more, while the catalog lacks its end.
-            let deletion = self
-                .server()
-                .begin(&Call::new("DELETE", path("stream", name)));
-            self.ask_for_changes_meanwhile()?;
-            self.server().finish(deletion);
+            self.ask_beside_changes(&Call::new("DELETE", path("stream", name)))?;
         }
-        let begun = self.server().begin(&call);
-        self.ask_for_changes_meanwhile()?;
-        let answer = self.server().finish(begun);
+        let answer = self.ask_beside_changes(&call)?;
         self.note(format_args!("{call} -> {answer}"));
         if answer.status != 200 {
             return violation("a deleted stream does not come back", answer);

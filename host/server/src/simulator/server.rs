@@ -157,28 +157,33 @@ impl Server {
 
     /// Starts a request. It makes progress whenever the server runs.
     pub(super) fn begin(&self, call: &Call) -> JoinHandle<Response> {
-        self.begin_after(0, call)
+        self.runtime.spawn(self.respond(call))
     }
 
-    /// Like [`Server::begin`], but first lets each other task take this many steps.
-    pub(super) fn begin_after(&self, steps: usize, call: &Call) -> JoinHandle<Response> {
-        let mut steps = 0..steps;
-        // `yield_now` would let the others run until they are idle.
-        let delay = poll_fn(move |context| match steps.next() {
+    /// Starts two requests whose steps alternate, once the first has taken `lead` steps. [`Server::begin`] mostly lets a
+    /// request run until it waits.
+    pub(super) fn begin_both(&self, calls: [&Call; 2], lead: usize) -> [JoinHandle<Response>; 2] {
+        let ([first, second], mut lead) = (calls.map(|it| self.respond(it)), 0..lead);
+        let delay = poll_fn(move |context| match lead.next() {
             Some(_) => {
                 context.waker().wake_by_ref();
                 Poll::Pending
             }
             None => Poll::Ready(()),
         });
+        // Only tasks that are spawned within the runtime share its queue.
+        (self.runtime)
+            .block_on(async { [tokio::spawn(first), tokio::spawn(delay.then(|()| second))] })
+    }
+
+    fn respond(&self, call: &Call) -> impl Future<Output = Response> + use<> {
         let request = call.request();
         let last = request.uri().path().bytes().last().unwrap();
         let tenant = ["token:a", "user"][usize::from(last % 2)];
         let admission = admitted(tenant, 100).filter(|_| self.has_tenants);
         let app = self.app.clone();
         let response = tenant::scope(admission, async move { app.answer(request, None).await });
-        self.runtime
-            .spawn(delay.then(|()| response).map(Result::unwrap))
+        response.map(Result::unwrap)
     }
 
     /// Checks the tenants' storage accounts against their streams. If `with_logs` is set, also checks log sizes.

@@ -135,14 +135,15 @@ impl Simulation {
     /// Starts requests together, and checks that they were carried out in some order.
     pub(super) fn send(&mut self, requests: &[Request]) -> Checked<Vec<Answer>> {
         let calls: Vec<_> = (requests.iter().map(|it| it.call(self.plan.format))).collect();
-        let begun: Vec<_> = calls.iter().map(|it| self.server().begin(it)).collect();
-        if requests
-            .iter()
-            .any(|it| matches!(it.change, Change::Delete))
-        {
-            self.ask_for_changes_meanwhile()?;
-        }
-        let answers: Vec<_> = (begun.into_iter().map(|it| self.server().finish(it))).collect();
+        let answers = match requests {
+            [only] if matches!(only.change, Change::Delete) => {
+                vec![self.ask_beside_changes(&calls[0])?]
+            }
+            _ => {
+                let begun: Vec<_> = calls.iter().map(|it| self.server().begin(it)).collect();
+                (begun.into_iter().map(|it| self.server().finish(it))).collect()
+            }
+        };
         for (at, (call, answer)) in calls.iter().zip(&answers).enumerate() {
             let with = if at > 0 { "and at the same time " } else { "" };
             self.note(format_args!("{with}{call} -> {answer}"));

@@ -84,7 +84,7 @@ fn the_model_lets_a_reader_meet_a_removal_just_before_a_deletion() {
 
 #[test]
 fn a_page_of_changes_outlasts_the_deletion_of_a_stream_whose_end_is_unknown() {
-    for steps in 0..6 {
+    for lead in 0..6 {
         let mut simulation = Simulation::scripted(|_| ());
         simulation.fill(A, 1);
         let server = simulation.server();
@@ -95,9 +95,9 @@ fn a_page_of_changes_outlasts_the_deletion_of_a_stream_whose_end_is_unknown() {
                 .ask(&Call::new("POST", "/v1/removed/a".to_owned()))
                 .is_success()
         );
-        let deletion = server.begin(&text_call("DELETE", A, ""));
-        let page =
-            server.finish(server.begin_after(steps, &Call::new("GET", "/v1/changes".to_owned())));
+        let changes = Call::new("GET", "/v1/changes".to_owned());
+        let [deletion, page] = server.begin_both([&text_call("DELETE", A, ""), &changes], lead);
+        let page = server.finish(page);
         assert!(
             page.status == 200 && !page.body.contains("unreadable"),
             "{page}"
