@@ -18,8 +18,10 @@ BEGIN
     is_new_epoch := (SELECT last_value FROM proglog.last_life_epoch) <> epoch;
     IF is_new_epoch OR NOT (SELECT is_called FROM proglog.last_life) THEN
         -- The tables may be older than the sequence, or logical replication may have filled them.
-        PERFORM setval('proglog.last_life', greatest(max(life), (SELECT last_value FROM proglog.last_life)))
-        FROM (SELECT life FROM proglog.streams UNION ALL SELECT life FROM proglog.removals) stored WHERE life <= life_max;
+        PERFORM setval('proglog.last_life', greatest(
+            (SELECT last_value FROM proglog.last_life),
+            (SELECT life FROM proglog.streams WHERE life <= life_max ORDER BY life DESC LIMIT 1),
+            (SELECT max(life) FROM proglog.removals WHERE life <= life_max)));
     END IF;
     counted := nextval('proglog.last_life');
     issued := greatest(counted, by_clock, CASE WHEN after <= life_max THEN after + 1 END);

@@ -31,6 +31,7 @@ ALTER INDEX proglog.logs_by_name RENAME TO logs_by_place;
 -- See lives.sql: the last life, and the epoch in which it was issued.
 CREATE SEQUENCE proglog.last_life;
 CREATE SEQUENCE proglog.last_life_epoch MINVALUE -9223372036854775808;
+CREATE INDEX streams_by_life ON proglog.streams (life);
 
 -- See totals.sql. `updates` counts a row's versions in this step.
 ALTER TABLE proglog.totals ADD step bigint NOT NULL DEFAULT 0, ADD updates integer NOT NULL DEFAULT 0,
