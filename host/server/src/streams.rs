@@ -217,3 +217,10 @@ impl Streams {
         self.settings.clock.wall_ms()
     }
 }
+
+impl Drop for Streams {
+    /// Ends the background work of any thread that still holds the server's mode.
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
