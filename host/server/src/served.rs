@@ -115,7 +115,7 @@ pub(crate) struct ServedLog {
     sender_bytes: AtomicU64,
 }
 
-/// Who else appends to a log, and with which other logs it commits.
+/// A log's mode, with its share in the journal or in a commit group.
 pub(crate) enum Sharing {
     /// No other server appends. A stream in a directory is a member of the journal.
     Sole(Option<Membership>),

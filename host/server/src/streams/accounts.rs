@@ -34,7 +34,7 @@ const RELEASED: u64 = u64::MAX;
 /// The largest ratio of stored size to request size. Tiny messages reach it, because of the overhead per frame.
 pub(super) const GROWTH_MAX: u64 = 32;
 
-/// What a request wants to add to an account.
+/// The bytes and the stream that a request adds to an account.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted {
     pub(super) bytes: u64,

@@ -1,4 +1,4 @@
-//! What a server knows of its streams in memory, in either mode: which are loaded, claimed or damaged.
+//! Tracks the loaded, claimed and damaged streams, in either mode.
 
 pub(super) mod claims;
 pub(super) mod named;

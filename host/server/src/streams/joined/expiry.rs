@@ -1,4 +1,4 @@
-//! What happens when a stream of joined servers expires.
+//! Expires the streams of joined servers.
 //!
 //! Each [confirmation](Joined::confirm) applies the [rule](ExpiryRule) to the storage's clock. It ends an expired log with a
 //! conditional mark, which a concurrent use defeats, and then [removes](super::removal) the stream. For streams that get no

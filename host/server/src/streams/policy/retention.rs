@@ -13,7 +13,7 @@ use crate::{
     streams::{Settings, settings::segment_bytes_for},
 };
 
-/// What a new retention removes.
+/// The records that a new retention removes.
 #[derive(Serialize)]
 pub(crate) struct Forecast {
     /// The number of offsets that go at once.

@@ -1,4 +1,4 @@
-//! What a page of changes needs beyond the rows of the catalog.
+//! Loads the catalog and the streams' bounds for a page of changes.
 
 use std::{ops::Range, time::Duration};
 

@@ -1,4 +1,4 @@
-//! What happens when a stream of a single server expires.
+//! Expires the streams of a single server.
 //!
 //! Requests apply the [rule](ExpiryRule) themselves, so the stream is gone for them at once. When the catalog finds it due,
 //! a check marks it as expired, and hands it to [removal](super::removal). A stopping server only lists it for the next start.
