@@ -324,15 +324,23 @@ test("Yjs: no edit is lost to an observer that reuses an origin or destroys the 
   await becomes(() => `${ann.text}`, "abcd");
 });
 
-test("Yjs: an edit in a listener of beforeTransaction is stored with the next save", async () => {
+test("Yjs: an edit in a listener of beforeTransaction is stored at once, and two such listeners do not loop", async () => {
   const [ann, bob] = [await openDoc("before", "ann"), await openDoc("before", "bob")];
   let edits = 0;
   bob.doc.on("beforeTransaction", () => bob.doc.getMap("seen").set("count", ++edits));
   ann.text.insert(0, "a");
   await becomes(() => `${bob.text}`, "a");
-  const saved = edits;
-  await bob.provider.settled();
-  await becomes(() => ann.doc.getMap("seen").get("count"), saved);
+  await becomes(() => ann.doc.getMap("seen").get("count"), 1);
+  await bob.replica.settled();
+  assert.equal(edits, 1);
+
+  ann.doc.on("beforeTransaction", () => ann.doc.getMap("seen").set("reply", ++edits));
+  ann.text.insert(1, "b");
+  await becomes(() => edits >= 4, true);
+  for (const { replica } of [ann, bob]) await replica.settled();
+  assert.deepEqual([edits, (await removals("before")).nextOffset], [4, 4]);
+  await ann.provider.saved();
+  await becomes(() => bob.doc.getMap("seen").get("reply"), 4);
 });
 
 test("Yjs: presence reaches a newcomer, is not queued offline, and ends with its provider", async () => {

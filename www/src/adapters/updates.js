@@ -33,15 +33,20 @@ export function merge(updates) {
   return groups.length === updates.length ? updates : merge(groups.map((group) => Y.mergeUpdates(group)));
 }
 
-/** A `meta` key, set if the app made its own edits inside a transaction of {@link apply}. */
+/**
+ * A `meta` key, set if the app made its own edits inside a transaction of {@link apply}. Its value is false if that
+ * transaction applied only records with the header {@link STRAY}.
+ */
 export const HAS_EDITS = Symbol();
+/** The header of a record that has only such edits. */
+export const STRAY = { name: "yjs-stray", value: "1" };
 
 /**
  * Applies a summary and records to a document, in one transaction. Skips records that are not valid updates.
  *
  * @param {Y.Doc} doc
  * @param {{ bytes: Uint8Array } | undefined} summary
- * @param {{ value?: any, key?: string | undefined }[]} entries
+ * @param {{ value?: any, key?: string | undefined, headers?: { name: string }[] }[]} entries
  * @param {unknown} [origin]
  * @returns {Map<object, unknown>} the error for each skipped entry, and for a skipped summary
  */
@@ -59,7 +64,7 @@ export function apply(doc, summary, entries, origin) {
   };
   const applyAll = (/** @type {Y.Transaction} */ { changed, meta }) => {
     // Any changes so far are the app's own edits, made by a `beforeTransaction` listener.
-    if (changed.size > 0) meta.set(HAS_EDITS, true);
+    if (changed.size > 0) meta.set(HAS_EDITS, Boolean(summary) || entries.some(({ headers }) => headers?.[0]?.name !== STRAY.name));
     if (summary) attempt(Y.readUpdateV2, summary, summary.bytes);
     for (const entry of entries) if (entry.value || entry.key) attempt(Y.readUpdate, entry, entry.value);
   };

@@ -8,7 +8,7 @@ import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
 
 import { Presence, follows } from "./presence.js";
-import { HAS_EDITS, apply, erasure, merge, missing, summarize } from "./updates.js";
+import { HAS_EDITS, STRAY, apply, erasure, merge, missing, summarize } from "./updates.js";
 
 /** @typedef {import("proglog/replica").Entry} Entry */
 /** @typedef {import("proglog/replica").Change} Change */
@@ -80,11 +80,10 @@ export class ProglogProvider extends Connector {
   #stored = { summary: undefined, confirmed: [], pending: [] };
   /** Whether the document had content at construction, or got some from another provider during loading. */
   #hasOtherContent;
-  /**
-   * Whether the app made edits inside one of this provider's transactions. Those edits are sent with the next append,
-   * because appending them at once could loop.
-   */
+  /** Whether the app made edits inside one of this provider's transactions. They are sent with the next append. */
   #hasStrayEdits = false;
+  /** Whether stray edits start an append. Those caused by other stray edits do not, or two devices could loop for ever. */
+  #isStrayDue = false;
   /** Whether the stream may lack something that the document has. */
   #mayLack = false;
   /** Whether the replica has been offline since it was last live. */
@@ -255,6 +254,8 @@ export class ProglogProvider extends Connector {
     const isComparedLater = !local && origin !== this && !this.#replica;
     this.#hasOtherContent ||= isComparedLater;
     this.#hasStrayEdits ||= meta.has(HAS_EDITS);
+    this.#isStrayDue ||= Boolean(meta.get(HAS_EDITS));
+    if (this.#isStrayDue) this.#startAppending();
     this.doc[isComparedLater || (!local && origin === this) ? "off" : "on"]("update", this.#onUpdate);
   };
 
@@ -273,7 +274,7 @@ export class ProglogProvider extends Connector {
     if (!this.#replica) return;
     this.#appending ??= Promise.resolve().then(async () => {
       try {
-        while (this.#waiting.length > 0) await this.#appendWaiting();
+        while (this.#waiting.length > 0 || this.#isStrayDue) await this.#appendWaiting();
       } catch (error) {
         this.#fail(error);
       } finally {
@@ -284,12 +285,13 @@ export class ProglogProvider extends Connector {
 
   async #appendWaiting() {
     if (!this.#replica) return;
+    const headers = this.#waiting.length === 0 ? [STRAY] : [];
     if (this.#hasStrayEdits) this.#queueMissing();
     if (this.#waiting.length === 0) return;
     const updates = merge(this.#waiting.splice(0));
     this.#unanswered.add(updates);
     try {
-      await this.#replica.appendBatch(updates.map((value) => ({ value })));
+      await this.#replica.appendBatch(updates.map((value) => ({ value, headers })));
     } catch (error) {
       this.#waiting.unshift(...updates);
       throw error;
@@ -300,13 +302,14 @@ export class ProglogProvider extends Connector {
 
   /** @param {Change} change */
   #onChange(change) {
-    const { reset, summary, confirmed, added, pending } = change;
+    const { reset, summary, confirmed, pending } = change;
     // React's StrictMode destroys a provider before it has loaded. Still record what is stored, to avoid appending it again.
     if (this.#destroyed && reset) this.#stored = { summary, confirmed, pending };
     if (this.#destroyed) return;
     const isRedacted = (/** @type {Entry} */ { offset = 0n }) => change.redacted.some(([first, last]) => first <= offset && offset <= last);
     const erasures = reset ? this.#stored.confirmed.filter(isRedacted).map(({ value }) => ({ value: erasure(value) })) : [];
     const isNew = reset && (erasures.length > 0 || !this.#isOnlySummarized(change));
+    const entries = reset ? [...erasures, ...confirmed, ...pending] : this.#unapplied(change);
     if (reset) {
       this.#mayLack ||= isNew && (this.#stored.summary !== undefined || this.#stored.confirmed.length > 0);
       this.#stored = { summary, confirmed: [], pending };
@@ -321,8 +324,21 @@ export class ProglogProvider extends Connector {
       if (this.#bytes < this.#dueBytes) isAuthor = entry.isMine && this.#hasWritten;
       this.#bytes += RECORD_BYTES + (entry.value?.length ?? 0);
     }
-    this.#report(apply(this.doc, isNew ? summary : undefined, [...erasures, ...confirmed, ...(reset ? pending : added)], this));
+    this.#report(apply(this.doc, isNew ? summary : undefined, entries, this));
     this.#maintain(isAuthor);
+  }
+
+  /**
+   * Returns a change's new entries, without this provider's own appends and those that were applied while pending.
+   * Applying those again would call the app's `beforeTransaction` listeners after each save.
+   *
+   * @param {Change} change
+   */
+  #unapplied({ confirmed, added }) {
+    const applied = new Set(confirmed.length > 0 ? this.#stored.pending.map(({ id }) => id) : []);
+    const own = [...this.#unanswered].flat();
+    const isOwn = (/** @type {Entry} */ { value }) => own.some((it) => it.length === value?.length && it.every((byte, at) => byte === value[at]));
+    return [...confirmed.filter(({ id, isMine }) => !isMine || !applied.has(id)), ...added].filter((it) => !isOwn(it));
   }
 
   /** @param {ReturnType<typeof apply>} skipped */
@@ -389,7 +405,7 @@ export class ProglogProvider extends Connector {
   }
 
   #queueMissing() {
-    this.#hasStrayEdits = false;
+    this.#hasStrayEdits = this.#isStrayDue = false;
     const update = this.#missing();
     if (update) this.#waiting.push(update);
   }
