@@ -509,6 +509,35 @@ test("a question may follow a stop at once, and brings along a tool's result", a
   assert.deepEqual(backend.asked[1], ["a", "<tool-locate output-available>", "b"]);
 });
 
+test("a stop reaches a question that arrives after its request has failed", async () => {
+  const model = new Echo();
+  model.shut();
+  const backend = new Backend("proglog", model.generate);
+  /** @type {RequestInit | undefined} */
+  let delayed;
+  const tab = backend.open({}, { fetch: (url, init) => (init?.method === "POST" ? ((delayed = init), Promise.reject(new TypeError("fetch failed"))) : backend.fetch(url, init)) });
+  await tab.sendMessage({ text: "a" });
+  await tab.own.stop(tab.id);
+  await backend.fetch("", delayed);
+  await until(() => backend.stored.length > 0);
+  await show([backend.open()], "ready", ...backend.stored.map(textOf));
+});
+
+test("while the server is down, a stop succeeds exactly if it has reached the model", async (t) => {
+  const model = new Echo();
+  model.shut();
+  const backend = new Backend("the app", model.generate, { timeoutSeconds: 1, bypassWhenDown: true });
+  const other = backend.answers;
+  Object.defineProperty(backend, "answers", { value: backend.answers });
+  intercept(t, () => Promise.reject(new TypeError("fetch failed")));
+  const tab = backend.open({}, { follows: false });
+  void tab.sendMessage({ text: "a" });
+  await show([tab], "streaming", "a", "A");
+  await assert.rejects(other.stop(backend.who), { kind: "Unavailable" });
+  await tab.own.stop(tab.id);
+  await show([tab], "ready", "a", "A");
+});
+
 test("an approved tool without a result does not make the later questions fail", async () => {
   const parts = (/** @type {any[]} */ prompt) => (prompt.length === 1 ? [call("pay"), finish("tool-calls")] : [...say("B"), finish()]);
   const tab = new Backend("proglog", modelled(parts, { tools: { pay: anyTool(assert.fail) }, toolApproval: { pay: "user-approval" } })).open();

@@ -38,7 +38,7 @@ export class Answers {
   #bypassWhenDown;
   #ttlSeconds;
   #timeoutSeconds;
-  /** Running answers by chat, so `stop` can abort one if the server is down. @type {Map<string, { turn: string, stop: AbortController }>} */
+  /** Running answers by chat, so `stop` can abort one if the server is down. @type {Map<string, { turn: string, writer: Writer }>} */
   #running = new Map();
   #cache = new ChatCache();
 
@@ -113,7 +113,7 @@ export class Answers {
 
     const writer = new Writer(turns, grant.url ? turn : undefined);
     const response = wishes.turn ? writer.response({ ...grant, awaitsEnd: !mayBypass }) : Response.json(grant, { headers: UNCACHED });
-    const running = { turn, stop: writer.stop };
+    const running = { turn, writer };
     this.#running.set(turns.prefix, running);
     const written = Promise.all([
       writer.run(messages, (signal) => generate(signal, /** @type {Message[]} */ ([...messages])), onEnd),
@@ -147,15 +147,35 @@ export class Answers {
 
   /** Stops the chat's answer, if one is running. Returns the response to `DELETE /api/chat/ID/stream`. @param {Chat & Requested} chat */
   async stop(chat) {
-    const [turns, { turn: wanted }] = [await this.#turnsOf(chat), wishesOf(chat.request)];
+    const [turns, wishes] = [await this.#turnsOf(chat), wishesOf(chat.request)];
     const own = this.#running.get(turns.prefix);
-    if (own && (wanted ?? own.turn) === own.turn) own.stop.abort();
+    const writer = own && (wishes.turn ?? own.turn) === own.turn ? own.writer : undefined;
+    // A writer records its own stop, even after an outage.
+    const isEnough = writer?.isGenerating && (wishes.unanswered ?? own?.turn) === own?.turn;
+    writer?.stop.abort();
+    if (isEnough) turns.server = this.#server.retryingFor(this.#server.timing.heartbeatMs);
+    const stopping = this.#stopOnServer(turns, wishes);
+    await (isEnough ? stopping.catch(unlessDown) : stopping);
+    return new Response(null, { status: 204 });
+  }
+
+  /** Stops an answer through its stream, whichever instance writes it. @param {Turns} turns @param {Wishes} wishes */
+  async #stopOnServer(turns, { turn: wanted, unanswered }) {
+    if (unanswered) {
+      // If that turn still begins, its writer finds the stream closed.
+      await this.#createPieces(turns, unanswered);
+      await abort(turns.server, `${turns.prefix}/${unanswered}`);
+    }
     await turns.read();
     const { running } = turns.recorded;
     if (running && (wanted ?? running.turn) === running.turn) await turns.stop(running.turn);
     const released = turns.offset ? undefined : await releasedAnswer(turns);
     if (released) await abort(turns.server, released);
-    return new Response(null, { status: 204 });
+  }
+
+  /** Creates the stream of a turn's pieces, unless it exists. @param {Turns} turns @param {string} turn */
+  #createPieces({ server, prefix }, turn) {
+    return server.request("PUT", `stream/${prefix}/${turn}`, { body: ALIVE, headers: { "stream-ttl": `${this.#ttlSeconds}` }, allowed: [409] });
   }
 
   /** Returns a chat's messages. They lack an answer until it has ended. @param {Chat} chat */
@@ -201,11 +221,7 @@ export class Answers {
    */
   async #begin(turns, user, turn, sent, { version, drops }) {
     const [pieces, writer, last] = [`${turns.prefix}/${turn}`, crypto.randomUUID(), sent.at(-1)];
-    const [grant] = await Promise.all([
-      this.#grant(turns, user, pieces),
-      turns.read(),
-      turns.server.request("PUT", `stream/${pieces}`, { body: ALIVE, headers: { "stream-ttl": `${this.#ttlSeconds}` }, allowed: [409] }),
-    ]);
+    const [grant] = await Promise.all([this.#grant(turns, user, pieces), turns.read(), this.#createPieces(turns, turn)]);
     for (let isAlone = false; ; ) {
       const chat = await turns.chat();
       const taker = chat.turns.get(turn) ?? takerOf(chat, last, version);

@@ -11,6 +11,7 @@ import { ProglogError } from "../../error.js";
 /**
  * @typedef {object} Wishes
  * @property {string | undefined} [turn] the id that the page gives a new turn, or that of the turn to stop
+ * @property {string | undefined} [unanswered] with a stop: a turn whose request has failed for the page, but may still begin
  * @property {string | undefined} [version] the version of the chat that the page shows
  * @property {string | undefined} [follow] asks for the whole chat, and for where to follow it
  * @property {string | undefined} [has] the fingerprint of the messages that the page has loaded; see difference.js
@@ -50,7 +51,8 @@ export function wishesOf(request) {
   const find = (/** @type {RegExp} */ parameter) => parameter.exec(accept)?.[1];
   // A turn's id becomes a stream's name, so it must be longer than the names of the chat's other streams.
   const turn = find(/; ?turn=([\w-]{16,40})[;,]/);
-  return { turn, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=([^;, ]+)/) };
+  const unanswered = find(/; ?unanswered=([\w-]{16,40})[;,]/);
+  return { turn, unanswered, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=([^;, ]+)/) };
 }
 
 /** Encodes ids like the keys of a query. @param {string[]} ids */

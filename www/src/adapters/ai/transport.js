@@ -26,6 +26,8 @@ class Activity {
   tasks = new Set();
   /** The last turn that the page has read, or begun to read. @type {string | undefined} */
   turn;
+  /** The turn of the latest question, until the backend has taken it. @type {string | undefined} */
+  unanswered;
   /** The latest answer that the page has asked for. @type {Reading | undefined} */
   asked;
   /** The last answer whose reading ended by itself. @type {{ url: string, isDisconnected: boolean } | undefined} */
@@ -105,12 +107,14 @@ export class ProglogChatTransport {
     const [end, fail] = [activity.begin(abortSignal), follower?.sending(messages.at(-1))];
     // Omit the abort signal, so that the question is sent even if its component unmounts.
     const send = () => {
-      const accept = acceptOf("text/event-stream", { turn: generateId(), version: follower?.version, drops: dropsOf(failed.drops(messages)) });
+      activity.unanswered = generateId();
+      const accept = acceptOf("text/event-stream", { turn: activity.unanswered, version: follower?.version, drops: dropsOf(failed.drops(messages)) });
       const needed = follower && this.#options.onlyNewMessages ? follower.onlyNew(messages) : messages;
       return this.#backend({ accept }).sendMessages({ ...request, messages: needed, abortSignal: undefined });
     };
     const sent = Promise.all([activity.sending, activity.settled]).then(send).then((body) => reading.fromResponse(body, abortSignal));
     activity.sending = sent.then(({ grant }) => {
+      activity.unanswered = undefined;
       failed.keep(messages);
       follower?.accept(turnOf(grant), messages);
     }, (error) => {
@@ -166,16 +170,16 @@ export class ProglogChatTransport {
     if (typeof chatId !== "string") throw invalid("stop needs the chat's id; call `transport.stop(chat.id)`");
     const activity = this.#activity(chatId);
     const { asked } = activity;
-    const stopping = Promise.all([activity.sending, activity.settled]).then(() => this.#stop(chatId));
+    const stopping = Promise.all([activity.sending, activity.settled]).then(() => this.#stop(chatId, { unanswered: activity.unanswered }));
     activity.settled = stopping.catch(() => {});
     await stopping;
     // Another instance of the backend may need a heartbeat to notice.
     asked?.add({ type: "abort" });
   }
 
-  /** @param {string} chatId @param {string} [turn] stops no later turn */
-  #stop(chatId, turn) {
-    return this.#backend({ accept: acceptOf("text/plain", { turn }) }, "DELETE").reconnectToStream({ chatId });
+  /** @param {string} chatId @param {import("./protocol.js").Wishes} wishes with `turn`, no later turn is stopped */
+  #stop(chatId, wishes) {
+    return this.#backend({ accept: acceptOf("text/plain", wishes) }, "DELETE").reconnectToStream({ chatId });
   }
 
   /** @param {ChatRequest} request */
@@ -244,7 +248,7 @@ export class ProglogChatTransport {
    */
   async #retire(chatId, turn, follower) {
     while (turn && this.#activity(chatId).follower === follower) {
-      if (await this.#stop(chatId, turn).then(() => true, isLasting)) return;
+      if (await this.#stop(chatId, { turn }).then(() => true, isLasting)) return;
       await follower.rest();
     }
   }

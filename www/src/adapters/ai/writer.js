@@ -39,6 +39,11 @@ export class Writer {
     this.#turn = turn;
   }
 
+  /** Whether the model is still answering. */
+  get isGenerating() {
+    return this.#isGenerating;
+  }
+
   /** Returns a response with the grant, and then the pieces. It ends with `run`, because hosts keep a process alive for an open response. @param {object} grant */
   response(grant) {
     const body = new ReadableStream({ start: (page) => void (this.#page = page), cancel: () => (this.#page = undefined) });
