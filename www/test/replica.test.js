@@ -473,6 +473,52 @@ test("a record is not sent again if its offset is redacted, unless the history i
   }
 });
 
+test("a lost record is erased when it comes back without its source, and is redacted", async () => {
+  const replica = await open("imported", "imported");
+  await replica.appendBatch(["kept", "secret", "lost"].map((value) => ({ value })));
+  await sync(replica);
+  await ask("DELETE", "records/imported?after=0");
+  await sync(replica);
+  await ask("POST", "stream/imported", "secret");
+  await restoreAsFork("imported");
+  await ask("DELETE", "records/imported-backup?offset=1");
+  await sync(replica);
+  assert.deepEqual([(await replica.refused()).map(({ value }) => value), filesWith("imported", "secret")], [[undefined, "lost"], []]);
+});
+
+test("a refused record is erased if it had been resent, and its original comes back and is redacted", async () => {
+  const replica = await open("shut", "shut", { resend: true });
+  await replica.appendBatch([{ value: "kept" }, { value: "secret" }]);
+  await sync(replica);
+  await backUp();
+  await replica.append("never stored");
+  await ask("DELETE", "records/shut?after=0");
+  await ask("POST", "stream/shut", undefined, { "stream-closed": "true" });
+  await sync(replica);
+  assert.deepEqual((await replica.refused()).map(({ value }) => value), ["secret", "never stored"]);
+  await restore();
+  await ask("DELETE", "records/shut?offset=1");
+  await sync(replica);
+  assert.deepEqual([(await replica.refused()).map(({ value }) => value), filesWith("shut", "secret")], [[undefined, "never stored"], []]);
+});
+
+test("a redaction that a replica has seen holds although its recovery from a cut has not ended", async (t) => {
+  const replica = await open("unended", "unended", { resend: true });
+  await replica.appendBatch(["kept", "secret", "cut"].map((value) => ({ value })));
+  await sync(replica);
+  await ask("DELETE", "records/unended?after=1");
+  await ask("DELETE", "records/unended?offset=1");
+  const heal = intercept(t, (url) => (url.includes("/producers/") ? new Response("", { status: 503 }) : undefined));
+  replica.connect();
+  await until(() => /503/.test(`${replica.status.error}`));
+  await disconnect(replica);
+  const files = filesWith("unended", "secret");
+  heal();
+  await createAgain("unended");
+  await sync(replica);
+  assert.deepEqual([await messages("unended"), files], [["kept", "cut"], []]);
+});
+
 test("damage on the device: confirmed records are fetched again, and that of the outbox is reported", async () => {
   let replica = await open("damage", "damage");
   await replica.appendBatch(["one", "rotten", "three"].map((value) => ({ value })));

@@ -317,6 +317,11 @@ export class Copy {
     if (wasShortened) this.#save();
     // A device that has never pushed cannot have written any of these records.
     this.#recognize(state.sources.length > 0 ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
+    // Do not wait for `conclude`, which needs the right to append and an answer from `resend`.
+    if (isAtEnd && state.redacted?.length && this.recovery.eraseDoubted(this.#held, state.redacted)) {
+      state.epoch++;
+      this.#trim();
+    }
     return frames.subarray(end);
   }
 
@@ -372,11 +377,11 @@ export class Copy {
   /**
    * Erases the records from `suspects` that may have reached the server.
    *
-   * @param {Aside[]} suspects
+   * @param {number[][]} redacted
    * @param {Last} last
    */
-  erase(suspects, last) {
-    if (this.recovery.erase(suspects, last)) this.#trim();
+  erase(redacted, last) {
+    if (this.recovery.erase(this.suspects(redacted), last, redacted, this.state.redacted ?? [])) this.#trim();
   }
 
   /**
@@ -494,8 +499,7 @@ export class Copy {
 
   /** Returns the doubted records that the server lost, as opposed to removed on purpose. @param {Last} last */
   lost(last) {
-    const held = new Set(this.recovery.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
-    return this.recovery.lost(last, held, this.next, this.state.redacted ?? []);
+    return this.recovery.lost(last, this.#held, this.next, this.state.redacted ?? []);
   }
 
   /** Returns whether a summary or gap may hide the original of a pending copy. @param {Last} last */
@@ -548,6 +552,11 @@ export class Copy {
     const before = new Map(this.pending.map((record) => [record.id, { remaining: record.remaining, original: originalOf(record) }]));
     Object.assign(this.state, { basis, isBasisCut: false });
     this.#replace(drafts.map((draft) => ({ ...draft, remaining: 1, ...before.get(draft.id) })), this.pending);
+  }
+
+  /** The offsets of the confirmed records. Empty unless a record is doubted. */
+  get #held() {
+    return new Set(this.recovery.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
   }
 
   /** The binary parts of the state: the summary and the set-aside records. @returns {Kept[]} */
@@ -605,7 +614,11 @@ export class Copy {
    * @param {boolean} [isUncertain]
    */
   #setAside(count, reason, isUncertain = false) {
-    for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain });
+    for (const { id, frame, original } of this.#leave(count)) {
+      // A restore can bring back a lost original, which may then be redacted.
+      const sequences = original !== undefined && !isUncertain && original <= Number(this.state.resent) && { sequence: original, original };
+      this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain, ...sequences });
+    }
   }
 
   /**

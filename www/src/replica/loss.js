@@ -30,6 +30,7 @@ import { NO_BYTES } from "./records.js";
  * @property {boolean | undefined} [isMissing] whether the stream is gone from the server; undefined in the phase "unseen"
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
  * @property {boolean} [hasLost] whether the server has ever lost records of this device
+ * @property {number} [resent] the highest original sequence of a record that was resent
  * @property {string | undefined} [lastLife] the stream's latest life (generation) that this device has seen
  * @property {Last} receipt the last record that stopped being pending
  * @property {number} erased the highest sequence of a record that is no longer pending, and whose bytes are gone
@@ -73,9 +74,9 @@ export class Recovery {
     return this.#state.aside.filter(({ reason }) => !reason).sort((a, b) => Number(a.sequence) - Number(b.sequence));
   }
 
-  /** The records that were set aside as lost, and still have their bytes. */
+  /** The records that were set aside as lost, or refused when they were resent, and still have their bytes. */
   get reported() {
-    return this.#state.aside.filter(({ reason, bytes }) => reason?.kind === "Gap" && bytes.length > 0);
+    return this.#state.aside.filter(({ reason, bytes, original }) => reason && (reason.kind === "Gap" || original !== undefined) && bytes.length > 0);
   }
 
   // Phase transitions; see the diagram at the top.
@@ -128,6 +129,7 @@ export class Recovery {
     const [state, { doubted }] = [this.#state, this];
     for (const one of lost) {
       if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length === 0 ? LOST_OR_REDACTED : one.isUncertain ? MAY_HAVE_LOST : HAS_LOST };
+      else state.resent = Math.max(state.resent ?? 0, one.original ?? 0);
     }
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
@@ -151,17 +153,28 @@ export class Recovery {
    */
   lost(last, held, next, redacted) {
     this.mark(held.size < next ? this.mayHave(last.sequence, this.doubted) : []);
-    for (const one of this.doubted) {
-      const { offset = 0 } = one;
-      // A different record has this offset, so the histories diverge here and later redactions do not apply.
-      if (held.has(offset)) break;
-      if (redacted.some(([first = 0, end = 0]) => first <= offset && offset <= end)) one.bytes = NO_BYTES;
-    }
+    this.eraseDoubted(held, redacted);
     return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
       // A server that never lost records has all sequences up to its last. A loss leaves holes, so check the offset.
       const isPrefix = !this.#state.hasLost && sequence >= 0;
       return sequence > last.sequence || (!isPrefix && (offset >= next || held.has(offset)));
     });
+  }
+
+  /**
+   * Erases the doubted records whose offsets are redacted. Returns whether there were any.
+   *
+   * @param {Set<number>} held the offsets of the confirmed records, which must be up to date
+   * @param {number[][]} redacted
+   */
+  eraseDoubted(held, redacted) {
+    let isErased = false;
+    for (const one of this.doubted) {
+      // A different record has this offset, so the histories diverge here and later redactions do not apply.
+      if (held.has(one.offset ?? 0)) break;
+      if (one.bytes.length > 0 && isAmong(one, redacted)) [one.bytes, isErased] = [NO_BYTES, true];
+    }
+    return isErased;
   }
 
   /**
@@ -179,9 +192,15 @@ export class Recovery {
    *
    * @param {Aside[]} suspects
    * @param {Last} last
+   * @param {number[][]} redacted
+   * @param {number[][]} known the redactions that the device has applied before
    */
-  erase(suspects, last) {
-    const erased = suspects.filter(({ sequence = -1, original = sequence }) => Math.min(sequence, original) <= last.sequence);
+  erase(suspects, last, redacted, known) {
+    const erased = suspects.filter((one) => {
+      const { sequence = -1, original = sequence } = one;
+      // `last` is too low after an import, or without the right to append, so check the offset too.
+      return Math.min(sequence, original) <= last.sequence || (one.mayBeBack && isAmong(one, redacted) && !isAmong(one, known));
+    });
     for (const one of erased) Object.assign(one, { bytes: NO_BYTES, reason: { kind: "Gap", message: LOST_OR_REDACTED } });
     return erased.length > 0;
   }
@@ -224,4 +243,9 @@ export class Recovery {
   report(id, kind, message) {
     this.#state.aside = [...this.#state.aside.filter((one) => one.id !== id), { id, bytes: NO_BYTES, reason: { kind, message } }];
   }
+}
+
+/** Returns whether a record's former offset is in one of the ranges. @param {Aside} record @param {number[][]} ranges */
+function isAmong({ offset = -1 }, ranges) {
+  return ranges.some(([first = 0, last = 0]) => first <= offset && offset <= last);
 }

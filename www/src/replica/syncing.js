@@ -437,7 +437,7 @@ export class Syncing {
     const passed = isUnseen && (copy.pending.length > 0 || copy.recovery.isUnsure) && copy.state.source ? yield* this.#lastBelow(start) : undefined;
     const last = copy.suspects(allRedacted).length > 0 ? yield* this.#ask(true) : undefined;
     if (((passed || last) && !(yield* this.#isCurrent(revision))) || copy.state.epoch !== epoch) return false;
-    if (last) copy.erase(copy.suspects(allRedacted), last);
+    if (last) copy.erase(allRedacted, last);
     this.#last = undefined;
     const next = copy.next;
     const isShort = copy.remove({ ...removals, gaps, redacted }, passed);
