@@ -136,6 +136,8 @@ async function tryChat(t, language) {
   });
 
   await t.test("a page tells loading from empty, drops a failed question, and neither sends nor fetches old messages", async () => {
+    // A page without HTTPS lacks this.
+    await page.addInitScript("delete Crypto.prototype.subtle");
     await page.route("**/stream", (route) => route.abort());
     await page.goto(`${app.url}?chat=dropped`);
     await page.waitForSelector("text=Loading");
@@ -144,6 +146,9 @@ async function tryChat(t, language) {
     await ask(page, "my photo");
     await app.release(6);
     await shows(page, "ready", "my photo", WHOLE);
+    const { url } = await (await page.waitForResponse(async (it) => it.url().endsWith("/stream") && (await it.json().catch(() => ({}))).from === 2)).json();
+    const wholeReads = () => app.output.split(`${url}?offset=-1`).length - 1;
+    const readsBefore = wholeReads();
     await ask(page, "fail");
     await app.release(3);
     await page.click("text=Discard question");
@@ -152,6 +157,7 @@ async function tryChat(t, language) {
     await app.release(6);
     await shows(page, "ready", "my photo", WHOLE, "hi", WHOLE);
     await page.waitForResponse(async (it) => it.url().endsWith("/stream") && (await it.json().catch(() => ({}))).from === 4);
+    if (language === "Python") assert.deepEqual([readsBefore > 0, wholeReads()], [true, readsBefore]);
   });
 
   if (language === "JavaScript") {
@@ -215,6 +221,8 @@ class App {
   /** The model's open requests. @type {Set<import("node:http").ServerResponse>} */
   waiting = new Set();
   url = "";
+  /** What the backends have printed. The one in Python logs its requests. */
+  output = "";
 
   #site = createServer((asked, response) => {
     const { url = "", method, headers } = asked;
@@ -265,6 +273,7 @@ class App {
     });
     this.#copy("backend.py", {
       ...server,
+      "app = FastAPI()": "logging.basicConfig(level=logging.INFO)\napp = FastAPI()",
       "range(1, 61)": "range(1, 7)",
       "asyncio.sleep(0.3)": `http.get("${this.url}/piece", timeout=None)`,
       "TIMEOUT_SECONDS = 30": `TIMEOUT_SECONDS = ${timeoutSeconds}`,
@@ -276,7 +285,7 @@ class App {
       ? spawn(join(WWW, "../target/python/bin/python"), ["-B", "-m", "uvicorn", "backend:app", "--port", "0"], options)
       : spawn(process.execPath, ["backend.js"], options));
     let output = "";
-    for (const pipe of [backend.stdout, backend.stderr]) pipe.on("data", (data) => (output += data));
+    for (const pipe of [backend.stdout, backend.stderr]) pipe.on("data", (data) => ((output += data), (this.output += data)));
     await until(() => {
       assert.equal(backend.exitCode, null, output);
       return (this.#backendUrl = output.match(/http:\/\/127\.0\.0\.1:\d+/)?.[0] ?? "");

@@ -297,6 +297,20 @@ for (const keeper of KEEPERS) {
       }
     });
 
+    test("the header that names dropped turns stays short, whatever their ids and their number", async () => {
+      const [backend, lengths] = [choosy(), /** @type {number[]} */ ([])];
+      /** @type {typeof fetch} */
+      const measured = (url, init) => {
+        lengths.push(`${new Headers(init?.headers).get("accept")}`.length);
+        return `${init?.body}`.includes("unsent") ? Promise.reject(new TypeError("fetch failed")) : backend.fetch(url, init);
+      };
+      /** @type {Tab} */
+      const tab = backend.open({ onError: () => (tab.messages = []) }, { follows: false, fetch: measured });
+      for (const text of ["bad", ...Array(210).fill("unsent"), "b"]) await tab.sendMessage(question(text, crypto.randomUUID()));
+      await show([tab, backend.open()], "ready", "b", "A");
+      assert.deepEqual([Number(lengths[8]) <= 128, lengths.at(-1)], [true, lengths[200]]);
+    });
+
     test("failed turns stay until a page drops them, even after a reload, and no other turn is dropped", async (t) => {
       const backend = choosy();
       const first = backend.open({}, { follows: false });

@@ -1,6 +1,6 @@
 """The chat's backend in Python 3.11, for the same page. The repository's docs/ai.md says how to run it, and what it lacks."""
 
-import asyncio, hashlib, itertools, json, logging, os, re, time, urllib.parse, uuid
+import asyncio, hashlib, itertools, json, logging, os, re, time, uuid, zlib
 
 import httpx
 from fastapi import BackgroundTasks, Body, FastAPI, Header, Response
@@ -10,6 +10,8 @@ TIMEOUT_SECONDS = 30
 CLOSED = {"stream-closed": "true"}
 EXPIRING = {"stream-ttl": "3600"}
 OUTDATED = "This chat has changed in another tab or on another device. Check its latest messages, and send yours again."
+CACHED_CHATS_MAX = 100
+cache = {}  # each recent chat's revision, records and offset, oldest first
 app = FastAPI()
 http = httpx.AsyncClient(headers={"authorization": f"Bearer {os.environ['PROGLOG_TOKEN']}"}, timeout=10, trust_env=False)
 
@@ -34,36 +36,49 @@ async def proglog(method, route, body=None, headers=None, allowed=(), seconds=TI
             await asyncio.sleep(1)
 
 
-async def read(stream):  # returns the messages, and the offset after them, which is None if the stream is missing
-    messages, offset = [], "-1"
-    while (response := await proglog("GET", f"stream/{stream}?offset={offset}", allowed=[404])).is_success:
+async def read(stream, offset="-1"):  # returns the messages, and the offset after them, which is None if the stream or offset is gone
+    messages = []
+    while (response := await proglog("GET", f"stream/{stream}?offset={offset}", allowed=[404, 409, 410])).is_success:
         messages, offset = messages + response.json(), response.headers["stream-next-offset"]
         if "stream-up-to-date" in response.headers:
             return messages, offset
     return [], None
 
 
+async def read_cached(stream):  # like read, but fetches only the new records, unless some were removed
+    removals = (await proglog("GET", f"removals/{stream}", allowed=[404])).json()
+    revision = removals.get("revision"), removals.get("lowestOffset")
+    known, records, offset = cache.get(stream, (None, [], None))
+    more, offset = await read(stream, offset) if offset and known == revision else ([], None)
+    records, offset = (records + more, offset) if offset else await read(stream)
+    cache.pop(stream, None)
+    cache[stream] = revision, records, offset
+    if len(cache) > CACHED_CHATS_MAX:
+        del cache[next(iter(cache))]
+    return records, offset
+
+
 def wish(accept, name, form=r"[\w-]{16,40}"):  # the page says in Accept what it shows and drops, and what it calls a new turn
     return (found := re.search(rf"; {name}=({form})[;,]", accept, re.ASCII)) and found[1]
 
 
-def digest(text):
-    return hashlib.sha256(text.encode(errors="replace")).hexdigest()
+def checksum(text):
+    return format(zlib.crc32(text.encode(errors="replace")), "08x")
 
 
 def shared_count(messages, accept):  # returns how many of the first messages the page has, by its hashes of ever fewer
     count, *hashes = (wish(accept, "has", r"\d{1,9}-[\w-]+") or "0").split("-")
-    each = [digest(json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)) for message in messages]
+    each = [checksum(json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)) for message in messages]
     counts = [int(count) - omitted for omitted in (0, 1, 2, 4, 8, 16, 32, 128, 512)]
-    return next((n for n, theirs in zip(counts, hashes, strict=False) if digest("".join(each[:n]))[:8] == theirs), 0)
+    return next((n for n, theirs in zip(counts, hashes, strict=False) if checksum("".join(each[:n])) == theirs), 0)
 
 
 class Chat:
     def __init__(self, user, chat):  # the name is a hash, so that no id reaches another user's chat
-        self.user, self.prefix = user, "answers/" + digest(json.dumps([user, chat]))
+        self.user, self.prefix = user, "answers/" + hashlib.sha256(json.dumps([user, chat]).encode()).hexdigest()
 
     async def read(self):
-        records, self.offset = await read(f"{self.prefix}/chat")
+        records, self.offset = await read_cached(f"{self.prefix}/chat")
         self.messages, self.turns, self.running = {}, {}, None
         for record in records:
             if record["type"] == "turn":
@@ -155,8 +170,9 @@ async def ask(tasks: BackgroundTasks, id: str = Body(), messages: list[dict] = B
     turn, writer = wish(accept, "turn") or str(uuid.uuid4()), str(uuid.uuid4())
     await proglog("PUT", f"stream/{chat.prefix}/{turn}", [], EXPIRING, allowed=[409])
     granted = await chat.grant(turn)
-    failed = [urllib.parse.unquote(id) for id in (wish(accept, "drops", "[^;,]+") or "").split("&")]
+    hashes = re.findall(".{6}", wish(accept, "drops", r"\w+") or "")
     while turn not in chat.turns:
+        failed = [id for id in chat.messages if checksum(id)[:6] in hashes]
         drops = chat.dropped_by(messages, wish(accept, "version"), failed)
         if drops is None or {question["role"], chat.messages.get(question["id"], question)["role"]} != {"user"}:
             return Response(OUTDATED, 409)

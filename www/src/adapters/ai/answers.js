@@ -140,7 +140,7 @@ export class Answers {
     const place = await this.#place(turns, chat.user).catch(unlessDown);
     if (!place && this.#history === "proglog") return new Response("The chat cannot be loaded now.", { status: 503 });
     const [{ messages, version, running, failedIds }, { has }] = [await turns.chat(), wishesOf(chat.request)];
-    const from = has ? await sharedCount(messages, has) : undefined;
+    const from = has ? sharedCount(messages, has) : undefined;
     const state = { from, messages: messages.slice(from), version: place && version, running: running?.turn, failed: [...failedIds] };
     return Response.json({ ...(place ?? this.#noGrant()), ...state }, { headers: UNCACHED });
   }
@@ -226,7 +226,7 @@ export class Answers {
       const chat = await turns.chat();
       const taker = chat.turns.get(turn) ?? takerOf(chat, last, version);
       if (taker) return { grant, taker: taker.turn };
-      const change = this.#history ? changeOf(chat, sent, version, idsIn(drops)) : { drops: [], sets: [] };
+      const change = this.#history ? changeOf(chat, sent, version, idsIn(drops, chat.messages)) : { drops: [], sets: [] };
       if (!change) return { grant };
       if (isAlone) change.sets = change.sets.filter((it) => it === last || it.role !== "user");
       if (chat.running) {
@@ -257,7 +257,7 @@ export class Answers {
   async #bypass(options, sent, { drops }) {
     const turns = await this.#turnsOf(options);
     const chat = turns.history ? await turns.chat() : new Transcript();
-    const change = turns.history && changeOf(chat, sent, undefined, idsIn(drops));
+    const change = turns.history && changeOf(chat, sent, undefined, idsIn(drops, chat.messages));
     if (change) for (const record of recordsOf(chat, change, { type: "turn", turn: "" })) chat.apply(record);
     return { grant: this.#noGrant(), messages: turns.history ? change && chat.messages : sent };
   }

@@ -2,14 +2,13 @@
 
 import { isToolUIPart } from "ai";
 
-import { digest } from "../../digest.js";
+import { checksum } from "../../digest.js";
 import { isSame, progressOf, withResults } from "./transcript.js";
 
 /** @typedef {import("./transcript.js").Message} Message */
 
 /** How many of the last messages each hash omits. More hashes would exceed the 128 bytes of `Accept` that need no CORS preflight. */
 const OMITTED = [0, 1, 2, 4, 8, 16, 32, 128, 512];
-const HASH_CHARS = 8;
 /** The parts of a message that is sent only for its id. The SDK's validation refuses a question without parts. @type {Message["parts"]} */
 const NO_PARTS = [{ type: "text", text: "" }];
 
@@ -19,16 +18,15 @@ const NO_PARTS = [{ type: "text", text: "" }];
  *
  * @param {Message[]} messages
  */
-export async function fingerprintOf(messages, count = messages.length) {
-  const each = await Promise.all(messages.slice(0, count).map((it) => digest(JSON.stringify(it, withSortedKeys))));
-  const hashes = await Promise.all(OMITTED.filter((it) => it < count).map((it) => digest(each.slice(0, count - it).join(""))));
-  return [count, ...hashes.map((it) => it.slice(0, HASH_CHARS))].join("-");
+export function fingerprintOf(messages, count = messages.length) {
+  const each = messages.slice(0, count).map((it) => checksum(JSON.stringify(it, withSortedKeys)));
+  return [count, ...OMITTED.filter((it) => it < count).map((it) => checksum(each.slice(0, count - it).join("")))].join("-");
 }
 
 /** Returns how many of the first messages a page is known to have. @param {Message[]} messages @param {string} fingerprint the page's */
-export async function sharedCount(messages, fingerprint) {
+export function sharedCount(messages, fingerprint) {
   const [count, ...theirs] = fingerprint.split("-");
-  const [, ...own] = (await fingerprintOf(messages, Number(count))).split("-");
+  const [, ...own] = fingerprintOf(messages, Number(count)).split("-");
   const omitted = OMITTED[own.findIndex((hash, n) => hash === theirs[n])];
   return omitted === undefined ? 0 : Number(count) - omitted;
 }

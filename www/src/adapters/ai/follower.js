@@ -154,8 +154,7 @@ export class Follower {
     const activity = this.#activity;
     const turn = activity.isBusy ? undefined : activity.turn;
     const known = this.#chat?.messages ?? [];
-    // Browsers hash only in a secure context.
-    const body = await this.#request(signal, known.length > 0 && globalThis.crypto?.subtle ? await fingerprintOf(known) : undefined);
+    const body = await this.#request(signal, known.length > 0 ? fingerprintOf(known) : undefined);
     const text = await new Response(body?.pipeThrough(new TransformStream({ transform: (bytes, all) => (progress(), all.enqueue(bytes)) }))).text();
     signal.throwIfAborted();
     const { from = 0, messages, version, running, failed, offset, ...grant } = text.startsWith("{") ? JSON.parse(text) : /** @type {any} */ ({});

@@ -6,6 +6,7 @@
 import { DefaultChatTransport } from "ai";
 
 import { invalid } from "../../check.js";
+import { checksum } from "../../digest.js";
 import { ProglogError } from "../../error.js";
 
 /**
@@ -30,6 +31,9 @@ import { ProglogError } from "../../error.js";
 
 /** @typedef {{ headers: Headers | Record<string, unknown> }} Incoming a `Request`, or Node's `IncomingMessage` */
 
+const DROP_CHARS = 6;
+const DROPS_MAX = 200;
+
 /** The body of the response with status 409. Users see it. */
 export const OUTDATED = "This chat has changed in another tab or on another device. Check its latest messages, and send yours again.";
 
@@ -52,17 +56,22 @@ export function wishesOf(request) {
   // A turn's id becomes a stream's name, so it must be longer than the names of the chat's other streams.
   const turn = find(/; ?turn=([\w-]{16,40})[;,]/);
   const unanswered = find(/; ?unanswered=([\w-]{16,40})[;,]/);
-  return { turn, unanswered, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=([^;, ]+)/) };
+  return { turn, unanswered, version: find(/; ?version=([\w-]+)/), follow: find(/; ?follow=(1)/), has: find(/; ?has=(\d{1,9}-[\w-]+)/), drops: find(/; ?drops=(\w+)/) };
 }
 
-/** Encodes ids like the keys of a query. @param {string[]} ids */
+/**
+ * Joins short hashes of ids. Of too many, it keeps the first and the last: a long list comes from questions that never arrived.
+ *
+ * @param {string[]} ids
+ */
 export function dropsOf(ids) {
-  return ids.map(encodeURIComponent).join("&");
+  return ids.filter((_, n) => Math.min(n, ids.length - 1 - n) < DROPS_MAX / 2).map((id) => checksum(id).slice(0, DROP_CHARS)).join("");
 }
 
-/** @param {string | undefined} drops */
-export function idsIn(drops) {
-  return [...new URLSearchParams(drops).keys()];
+/** Returns the ids of the messages that `drops` names. @param {string | undefined} drops @param {{ id: string }[]} messages */
+export function idsIn(drops, messages) {
+  const hashes = new Set(drops?.match(new RegExp(`.{${DROP_CHARS}}`, "g")));
+  return drops ? messages.map(({ id }) => id).filter((id) => hashes.has(dropsOf([id]))) : [];
 }
 
 const UPGRADE = "the package `ai` in version 7.0.138 or a later 7; run `npm install ai@7`";
