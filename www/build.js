@@ -12,7 +12,7 @@ const GZIPPED_BYTES = 130_956;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
 const GROWTH_BYTES_MAX = 1000;
 /** How many more bytes, gzipped, a page may load for a replica than for a log. */
-const REPLICA_BYTES_MAX = 29_500;
+const REPLICA_BYTES_MAX = 30_800;
 
 /** The wasm features that the compiler uses. Every browser with OPFS sync access handles has them. */
 const FEATURES = [

@@ -80,6 +80,8 @@ export class Tab extends KnownOffsets {
   #connection = new AbortController();
   /** The leader's id, or empty if it is not known. */
   #leader = "";
+  /** Set while calls wait for the listener's `prepare`. @type {Promise<void> | undefined} */
+  #preparing;
   /** Whether this tab's worker has the lock. It may still be opening the log. */
   #isOwn = false;
   /** Whether this tab's worker has started. */
@@ -183,7 +185,7 @@ export class Tab extends KnownOffsets {
       const waiting = { call, args, sentTo: undefined, nextOffset: 0n, sinceMs, resolve, reject };
       this.#waiting.set(id, waiting);
       this.#wait();
-      if (this.#leader) this.#send(id, waiting);
+      if (this.#leader && !this.#preparing) this.#send(id, waiting);
     });
   }
 
@@ -511,6 +513,14 @@ export class Tab extends KnownOffsets {
     if (!this.#opening.wasOpen && !this.#opening.isInMemory) this.#worker?.postMessage({ call: "watch", args: [this.name] });
     this.#opening.wasOpen = true;
     this.#doubtWorker(this.connection);
+    this.#preparing = undefined;
+    const preparing = (this.#preparing = this.listener?.prepare?.());
+    if (preparing) void preparing.then(() => this.#preparing === preparing && this.#leader === leader && this.#resend());
+    else this.#resend();
+  }
+
+  #resend() {
+    this.#preparing = undefined;
     const unanswered = [...this.#waiting];
     this.listener?.rejoin();
     for (const [id, waiting] of unanswered) {

@@ -1,15 +1,19 @@
 // Tests a device that keeps all streams below a prefix, and its cost without a network. In Node.js, with a real server.
 
 import assert from "node:assert/strict";
-import { readdirSync, renameSync, rmSync } from "node:fs";
+import { readdirSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
+import { pathToFileURL } from "node:url";
 
+import { ProglogError } from "../src/error.js";
 import { DiskFiles } from "../src/node/files.js";
 import { openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
+import { OwnLog } from "../src/replica/logs.js";
 import { targetOf } from "../src/replica/options.js";
+import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
 import { admin, ask, backUp, damage, filesWith, intercept, messages, open, opened, restore, scratch, server, tokenFor, until } from "./replicas.js";
 
 /** @typedef {import("node:test").TestContext} TestContext */
@@ -58,6 +62,26 @@ const homeOf = (/** @type {string} */ name) => join(directoryOf(name), `${readdi
 const logsOf = (/** @type {string} */ name) => readdirSync(homeOf(name)).filter((log) => /\.(confirmed|outbox)$/.test(log)).sort();
 const goOffline = (/** @type {TestContext} */ t) => intercept(t, (_, { signal }) => (signal ? Promise.reject(new Error("no network")) : undefined));
 
+/** Version 0.4.0. @type {typeof import("../src/node/replica.js")} */
+const earlier = NEEDS_EARLIER.skip || (await import(`${pathToFileURL(extractEarlier(directoryOf("package")))}/src/node/replica.js`));
+
+/** Returns a device's notes without a network. @param {TestContext} t @param {string} name */
+async function readOffline(t, name) {
+  const goOnline = goOffline(t);
+  const device = await keeping(name);
+  const { notes } = await read(device);
+  await device.close().then(goOnline);
+  return notes;
+}
+
+/** Begins a logout that fails after some removals. @param {string} name @param {number} removals */
+async function interruptLogout(name, removals) {
+  const { storage, end } = await openStorage(homeOf(name));
+  const hub = new Hub({ ...storage, remove: (log) => (removals-- > 0 ? storage.remove(log) : Promise.reject(new Error("interrupted"))) });
+  for (const call of ["remove", "attach"]) await assert.rejects(hub.perform(call, [""], () => {}), /interrupted/);
+  await hub.close().then(end);
+}
+
 /** Calls `documents`, and returns each note as a text. @param {Device} device @param {string} [since] */
 async function read(device, since) {
   const [{ documents, ...rest }, notes] = [await device.documents({ since }), /** @type {Record<string, string>} */ ({})];
@@ -94,7 +118,7 @@ test("a new device gets every note, and a later start costs only what has change
   assert.ok(requests() <= 4 + seconds, `${requests()} requests in ${seconds} s`);
   const shown = await Promise.all(["0", "3", "59", "empty", "ä %25%3F%23", "closed", "unknown"].map((name) => offline(`all/${name}`)));
   assert.deepEqual(shown, [["text 0"], ["text 3", "more"], ["text 59"], [], ["odd"], ["last"], "not here"]);
-  assert.deepEqual(filesWith("all", "outside"), []);
+  assert.deepEqual([filesWith("all", "outside"), (await visit("all")).kept], [[], 63]);
 });
 
 for (const name of ["current", "earlier"]) {
@@ -183,26 +207,64 @@ test("the shared log drops outdated copies, and gets damaged ones again", async 
   }
 });
 
-test("a device repairs what a leader that ignores the shared log leaves behind", async (t) => {
-  await fill("mixed", 3);
+test("what version 0.4.0 removes or sees redacted is erased from the shared log, and the rest stays", NEEDS_EARLIER, async (t) => {
+  await fill("mixed", 6);
   await visit("mixed");
-  const [log, aside] = [join(homeOf("mixed"), "shared.confirmed"), directoryOf("aside")];
-  renameSync(log, aside);
+  const options = { directory: directoryOf("mixed"), token: admin };
   await ask("DELETE", "records/mixed/0?offset=0");
   await ask("POST", "stream/mixed/2", "more");
-  const redacted = await open("mixed/0", "mixed");
-  await redacted.settled();
-  await redacted.close();
-  assert.equal(await offline("mixed/1"), "not here");
-  await visit("mixed", { keep: [] });
-  rmSync(log, { recursive: true, force: true });
-  renameSync(aside, log);
-  const goOnline = goOffline(t);
-  const device = await keeping("mixed");
-  assert.deepEqual((await read(device)).notes, { 0: "", 1: "text 1", 2: "text 2" });
-  await device.close();
-  goOnline();
-  assert.deepEqual([filesWith("mixed", "text 0"), (await visit("mixed")).kept, await offline("mixed/2")], [[], 3, ["text 2", "more"]]);
+  await ask("DELETE", "stream/mixed/3");
+  const redacted = await earlier.Replica.open(urlOf("mixed/0"), options);
+  await redacted.settled().then(() => redacted.close());
+  await (await earlier.Replica.open(urlOf("mixed/1"), { ...options, online: false })).close();
+  await earlier.Replica.remove(urlOf("mixed/4"), options);
+  // Let it move the feed's cursor, and list the removed note again, but download nothing.
+  const unblock = intercept(t, (url) => (url.includes("/changes") ? undefined : Promise.reject(new Error("no network"))));
+  const device = await earlier.Device.open({ ...options, keep: urlOf("mixed/") });
+  await until(async () => (await device.replicas()).some(({ url }) => url === urlOf("mixed/4")));
+  await device.close().then(unblock);
+
+  assert.deepEqual([await offline("mixed/5"), [0, 3, 4].flatMap((n) => filesWith("mixed", `text ${n}`))], [["text 5"], []]);
+  assert.deepEqual(await readOffline(t, "mixed"), { 0: "", 1: "text 1", 2: "text 2", 5: "text 5" });
+  await visit("mixed");
+  assert.deepEqual(await readOffline(t, "mixed"), { 0: "", 1: "text 1", 2: "text 2,more", 4: "text 4", 5: "text 5" });
+});
+
+test("removing a shared note needs no free space, and a failed erasure does not bring it back", async (t) => {
+  for (let n = 0; n < 30; n++) await ask("PUT", `stream/tight/${n}`, [`text ${n};`, "x".repeat(40_000)]);
+  const { append } = OwnLog.prototype;
+  for (const [kind, failures, min, max] of /** @type {const} */ ([["StorageFull", 1, 15, 28], ["StorageFull", Infinity, 0, 0], ["Io", Infinity, 29, 29]])) {
+    assert.equal((await visit("tight")).kept, 30);
+    let left = failures;
+    const { mock } = t.mock.method(OwnLog.prototype, "append", /** @this {OwnLog} @param {Uint8Array} entries */ function (entries) {
+      if ((kind !== "Io" || Buffer.from(entries).includes("trailer")) && left-- > 0) throw new ProglogError(kind, "injected");
+      return append.call(this, entries);
+    });
+    const removal = Replica.remove(urlOf("tight/7"), { directory: directoryOf("tight") });
+    await (kind === "Io" ? assert.rejects(removal, { kind }) : removal.then(() => assert.deepEqual(filesWith("tight", "text 7;"), [])));
+    mock.restore();
+    const notes = Object.keys(await readOffline(t, "tight"));
+    assert.ok(!notes.includes("7") && notes.length >= min && notes.length <= max, `${kind}, ${failures}: ${notes}`);
+    assert.deepEqual(filesWith("tight", "text 7;"), []);
+  }
+});
+
+test("finishing a logout spares the records that version 0.4.0 has stored since", NEEDS_EARLIER, async () => {
+  for (const removals of [0, 1]) {
+    const name = `since-${removals}`;
+    await fill(name, 2);
+    await visit(name);
+    const before = await open(`${name}/0`, name, { online: false });
+    await before.append("text unsent").then(() => before.close());
+    await interruptLogout(name, removals);
+    const endedMs = Date.now();
+    await until(() => Date.now() > endedMs);
+    const options = { directory: directoryOf(name), online: false, create: true };
+    const [reader, writer] = [await earlier.Replica.open(urlOf(`${name}/0`), options), await earlier.Replica.open(urlOf(`${name}/new`), options)];
+    await writer.append("later").then(() => Promise.all([reader.close(), writer.close()]));
+    await (await open(`${name}/new`, name, { create: false })).settled();
+    assert.deepEqual([await messages(`${name}/new`), filesWith(name, "text "), filesWith(name, `${name}/0`), logsOf(name).length], [["later"], [], [], 3]);
+  }
 });
 
 test("once a logout has begun, nothing opens, and the next start finishes it", async () => {
@@ -212,16 +274,12 @@ test("once a logout has begun, nothing opens, and the next start finishes it", a
     const replica = await open("out/0", "out", { online: false });
     await replica.append("text unsent");
     await replica.close();
-    const { storage, end } = await openStorage(homeOf("out"));
-    let left = removals;
-    const hub = new Hub({ ...storage, remove: (name) => (left-- > 0 ? storage.remove(name) : Promise.reject(new Error("interrupted"))) });
-    for (const call of ["remove", "attach"]) await assert.rejects(hub.perform(call, [""], () => {}), /interrupted/);
-    await hub.close().then(end);
+    await interruptLogout("out", removals);
     assert.deepEqual([await offline("out/0"), filesWith("out", "text ")], ["not here", []]);
   }
 });
 
-test("reading a note leaves its pending records their settings", async (t) => {
+test("reading a note leaves its pending records their settings, but leaving it disconnected holds them back", async (t) => {
   const goOnline = goOffline(t);
   for (const note of ["connected", "disconnected", "open"]) {
     const replica = await open(`peek/${note}`, "peek");
@@ -233,7 +291,9 @@ test("reading a note leaves its pending records their settings", async (t) => {
   const reader = await open("peek/open", "peek", { create: false });
   await until(() => reader.status.pending === 0);
   const device = await keeping("peek");
-  await until(() => device.status.pending === 0);
+  await until(() => device.status.pending <= 1);
+  assert.deepEqual((await device.replicas()).filter(({ isConnected }) => !isConnected).map(({ url, pending }) => [url, pending]), [[urlOf("peek/disconnected"), 1]]);
+  await (await open("peek/disconnected", "peek", { create: false })).settled();
   for (const note of ["connected", "disconnected", "open"]) assert.deepEqual(await messages(`peek/${note}`), ["text"]);
 });
 
@@ -257,7 +317,7 @@ test("reading all notes opens nothing during a logout", async (t) => {
   openings.resetCalls();
   await Promise.all([call("read documents", pages[0]), hub.perform("remove", [""], () => {})]);
   await hub.close().then(end);
-  assert.deepEqual([openings.calls.map((it) => it.arguments[0]), logsOf("during")], [["~logout.confirmed"], []]);
+  assert.deepEqual([openings.calls.map((it) => it.arguments[0]).filter((log) => !log.startsWith("~")), logsOf("during")], [[], []]);
 });
 
 test("an unreadable note comes with its error, and again once it is readable", async (t) => {
@@ -287,17 +347,29 @@ test("a reader's own `create` does not replace that of pending records", async (
   }
 });
 
-test("a note that has lost its right and its entry does not stay behind", async () => {
+test("after a change of leader, a reader creates nothing until the settings of pending records are loaded", async (t) => {
+  const writer = await open("early/0", "early", { online: false, create: { ttlSeconds: 9000 } });
+  await writer.append("text").then(() => writer.close());
+  const { storage, end } = await openStorage(homeOf("early"));
+  let status = { pending: 1, error: undefined };
+  const hasTried = until(() => status.error || status.pending === 0);
+  const hub = new Hub({ ...storage, open: async (log) => (log === "catalogue.outbox" && (await hasTried), storage.open(log)) });
+  t.after(() => hub.close().then(end));
+  const wish = { id: "reader", isOnline: true, isReading: true, callbacks: ["token"], create: { "content-type": "application/json" } };
+  const post = (/** @type {any} */ { news }) => void (news.call ? hub.perform("reply", [undefined, news.call, { result: admin }], post) : (status = news.status));
+  await hub.perform("attach", [await targetOf(urlOf("early/0")), wish, "leader"], post);
+  await until(() => status.pending === 0);
+  const { headers } = await fetch(urlOf("early/0"), { method: "HEAD", headers: { authorization: `Bearer ${admin}` } });
+  assert.equal(headers.get("stream-ttl"), "9000");
+});
+
+test("a note that has lost its right under version 0.4.0 does not stay behind", NEEDS_EARLIER, async () => {
   await fill("right", 2);
   await visit("right");
-  const [log, aside, token] = [join(homeOf("right"), "shared.confirmed"), directoryOf("right-aside"), await tokenFor({ read: ["right/0"] })];
-  renameSync(log, aside);
-  await visit("right", { token });
-  rmSync(log, { recursive: true });
-  renameSync(aside, log);
-  const device = await keeping("right", { token });
-  await until(() => device.status.isUpToDate);
-  assert.deepEqual([device.status.kept, device.status.removed], [1, 1]);
+  const token = await tokenFor({ read: ["right/0"] });
+  const device = await earlier.Device.open({ directory: directoryOf("right"), keep: urlOf("right/"), token });
+  await device.settled().then(() => device.close());
+  assert.equal((await visit("right", { token })).kept, 1);
 });
 
 test("a newly shared note is kept once it has been read, or after `refresh`", async () => {
@@ -355,6 +427,25 @@ test("after a restore, a device has the server's streams again, and still sends 
   await restore();
   const { kept, removed } = await visit("reset");
   assert.deepEqual([kept, removed, filesWith("reset", '"lost"'), await messages("reset/1")], [3, 1, [], ["text 1", "unsent"]]);
+});
+
+test("records that a restore brings back after retention reach kept notes and open replicas", async (t) => {
+  for (const note of ["shared", "written"]) await ask("PUT", `stream/back/${note}`, ["a", "b"]);
+  const writer = await open("back/written", "back", { resend: true });
+  await writer.append("c").then(() => writer.settled()).then(() => writer.close());
+  await backUp();
+  await ask("DELETE", "records/back/shared?before=2");
+  await ask("DELETE", "records/back/written?before=3");
+  await visit("back");
+  await (await open("back/written", "back")).settled().then(() => opened.pop()?.close());
+  const reader = await open("back/shared", "back-reader");
+  await reader.settled();
+  assert.deepEqual([await readOffline(t, "back"), reader.shown], [{ shared: "", written: "" }, []]);
+  await restore();
+  const { refused } = await visit("back");
+  reader.connect();
+  assert.deepEqual([await readOffline(t, "back"), refused], [{ shared: "a,b", written: "a,b,c" }, 0]);
+  await until(() => `${reader.shown}` === "a,b");
 });
 
 test("a note that a restore has shortened stays behind if the feed names it again", async (t) => {

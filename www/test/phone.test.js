@@ -1,18 +1,27 @@
 // Tests what a phone does to a page, as far as Chromium can play it. webkit.test.js has the suspended tabs.
 
 import assert from "node:assert/strict";
+import { mkdirSync, readdirSync, symlinkSync } from "node:fs";
 import { join } from "node:path";
 import { after, afterEach, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
 
+import { build } from "esbuild";
+
+import { NEEDS_EARLIER, extractEarlier } from "./earlier.js";
 import { Scratch, Server } from "./program.js";
 import { Site, serve } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
 const NOTES = Number(process.env["PROGLOG_NOTES"] ?? 40);
+const NO_NETWORK = `const own = fetch; globalThis.fetch = (url, init) => (String(url).includes("/v1/") ? Promise.reject(new Error("no network")) : own(url, init))`;
 
+const WWW = fileURLToPath(new URL("..", import.meta.url));
 const scratch = new Scratch();
+/** Links to the files of `WWW`. The web server lets none of them be cached. */
+const served = join(scratch.path, "www");
 /** @type {Site} */
 let site;
 /** @type {Server} */
@@ -21,8 +30,9 @@ let server;
 let isOffline = false;
 
 before(async () => {
-  // With the closing slash, the server lets nothing be cached.
-  const web = await serve(new URL("..", import.meta.url).pathname);
+  mkdirSync(served);
+  for (const name of readdirSync(WWW)) symlinkSync(join(WWW, name), join(served, name));
+  const web = await serve(served);
   web.prependListener("request", ({ socket }) => isOffline && socket.destroy());
   site = await Site.startPlain(join(scratch.path, "profile"), web);
   server = await Server.start(join(scratch.path, "server"), ["--engine", "native", "--allow-origin", site.origin], undefined, "ignore");
@@ -149,6 +159,57 @@ test("a device that was frozen during a logout closes, and downloads nothing", a
   await becomes(() => run(page, "device.replicas().then((all) => all.length, ({ kind }) => kind)"), "Closed");
 });
 
+test("under a leader of version 0.4.0, a frozen tab goes on with its shared note, unless that was removed", NEEDS_EARLIER, async () => {
+  extractEarlier(join(served, "earlier"));
+  for (const user of ["nothing", "remove", "removeAll"]) {
+    const [url, page] = [urlOf(`${user}/1`), await newTab()];
+    await fetch(url, { method: "PUT", headers: { "content-type": "application/json" }, body: '"secret"' });
+    await run(page, `(globalThis.device = await Device.open({ user: "${user}", keep: "${urlOf(`${user}/`)}" })).settled()`);
+    await run(page, `(await open("${user}/1", { user: "${user}" }), await replica.settled(), device.close())`);
+    // Play only the events, so that the append below is made before the tab knows its leader.
+    await run(page, "document.dispatchEvent(new Event('freeze'))");
+    const old = await site.newEmptyPage();
+    await old.bringToFront();
+    await run(old, `void (globalThis.Replica = (await import("/earlier/src/replica.js")).Replica)`);
+    await run(old, `Replica.${user}?.(${user === "remove" ? `"${url}",` : ""} { user: "${user}" })`);
+    await run(old, `void (await Replica.open("${urlOf("other")}", { user: "${user}", online: false }))`);
+    const outcome = await run(page, "(document.dispatchEvent(new Event('resume')), replica.append('more').then(() => replica.settled()).then(() => shown, ({ kind }) => kind))");
+    assert.deepEqual(outcome, user === "nothing" ? ["secret", "more"] : "Closed");
+    await site.closePages();
+  }
+});
+
+test("no summary or rebase replaces a record that could not be read", async () => {
+  const contents = 'export { Doc } from "yjs"; export { ProglogProvider } from "./src/adapters/yjs.js";';
+  const replica = { alias: { "proglog/replica": "/src/replica.js" }, external: ["/src/replica.js"] };
+  await build({ stdin: { contents, resolveDir: WWW }, ...replica, bundle: true, format: "esm", tsconfigRaw: {}, outfile: join(served, "yjs.js") });
+  const [page, type] = [await newTab(), "application/octet-stream"];
+  await fetch(urlOf("unread"), { method: "PUT", headers: { "content-type": type }, body: "neither JSON nor Yjs" });
+  await run(page, `import("/yjs.js").then(({ Doc, ProglogProvider }) => (globalThis.provider = new ProglogProvider("${urlOf("unread")}", new Doc(), { presence: false })).settled())`);
+  await assert.rejects(run(page, "provider.summarize()"), /record 0 /);
+  await assert.rejects(run(page, "(await open('unread', { user: '' }), await replica.settled(), replica.summarize(() => 'nothing'))"), /record 0 is not JSON/);
+
+  const reopen = (/** @type {string} */ options) => run(page, `(replica.disconnect(), await replica.close(), open('unread', { rebase: (pending) => pending, ${options} }))`);
+  await reopen(`type: "${type}", online: false`);
+  await run(page, "replica.append(Uint8Array.of(255))");
+  await reopen("");
+  await becomes(() => run(page, "`${replica.status.error}`.includes('a pending record is not JSON')"), true);
+  await reopen(`type: "${type}"`);
+  await becomes(() => run(page, "[shown.map((bytes) => bytes[0]), replica.status.pending]"), [[110, 255], 0]);
+});
+
+test("a shared note is removed from a full storage, and does not come back", async () => {
+  for (let n = 0; n < 40; n++) await fetch(urlOf(`tight/${n}`), { method: "PUT", body: "x".repeat(50_000) });
+  const [page, options] = [await newTab(), `{ user: "tight", keep: "${urlOf("tight/")}" }`];
+  await run(page, `(globalThis.device = await Device.open(${options}), await device.settled(), device.close())`);
+  const session = await site.session(page);
+  await session.send("Storage.overrideQuotaForOrigin", { origin: site.origin, quotaSize: 1 });
+  await run(page, `Replica.remove("${urlOf("tight/7")}", { user: "tight" })`).finally(() => session.send("Storage.overrideQuotaForOrigin", { origin: site.origin }));
+  const next = await newTab(NO_NETWORK);
+  const urls = await run(next, `Array.fromAsync((await (await Device.open({ ...${options}, worker })).documents()).documents, ({ url }) => url)`);
+  assert.ok(!urls.includes(urlOf("tight/7")) && urls.length > 0);
+});
+
 test("a logout that is interrupted is finished by the next visit", async () => {
   await fetch(urlOf("torn/1"), { method: "PUT", headers: { "content-type": "application/json" }, body: '"secret"' });
   const page = await newTab(`FileSystemDirectoryHandle.prototype.removeEntry = () => new Promise(() => new BroadcastChannel("removing").postMessage(0))`);
@@ -161,7 +222,7 @@ test("a logout that is interrupted is finished by the next visit", async () => {
 });
 
 test("a note that was created without a network is sent, although it was read since", async () => {
-  const page = await newTab(`const own = fetch; globalThis.fetch = (url, init) => (String(url).includes("/v1/") ? Promise.reject(new Error("no network")) : own(url, init))`);
+  const page = await newTab(NO_NETWORK);
   await run(page, "(await open('peek'), await replica.append(1), await replica.close(), await open('peek', { create: false }), replica.close())");
   await page.close();
   await run(await newTab(), "void (await Device.open({ user: 'peek' }))");

@@ -316,7 +316,7 @@ export class ReplicaBase {
   /** Stops syncing, unless another tab has the replica open and connected. */
   disconnect() {
     this.#check();
-    Object.assign(this.#wish, { isOnline: false, isHeld: true, isReading: false });
+    Object.assign(this.#wish, { isOnline: false, isHeld: true });
     this.#attach(this.#wish);
   }
 
@@ -348,10 +348,11 @@ export class ReplicaBase {
     const wish = this.#wish;
     [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];
     let hasNewLeader = false;
-    /** @type {import("../queue.js").Listener} */
+    /** @type {import("./client.js").Listener} */
     const listener = {
       hear: (news) => this.#hear(news),
       rejoin: () => void (hasNewLeader = true),
+      isShared: () => wish.isShared,
       fail: (error) => this.#fail(error),
       end: (reason) => this.#end(reason, this.status.pending),
     };
@@ -393,9 +394,12 @@ export class ReplicaBase {
   #attach(wish, cause) {
     const client = this.#client;
     const attach = async () => {
-      // A leader of an earlier version would take a replica without its own files for removed.
-      const args = [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause === "leader" && wish.isShared ? "create" : cause];
-      return client.listeners.has(wish.id) && client.connection.call("attach", args);
+      if (!client.listeners.has(wish.id)) return;
+      const [sent, isShared] = [{ ...wish, view: wish.view && { ...wish.view } }, cause === "leader" && wish.isShared];
+      // An earlier leader takes a replica without files for removed. For a download, version 0.4.0 creates them if its
+      // catalogue has the replica. Versions before it need "create".
+      if (isShared) client.connection.call("attach", [this.#target, { ...sent, isDownload: true }, cause]).catch(() => {});
+      await client.connection.call("attach", [this.#target, sent, isShared && !client.isProbed ? "create" : cause]);
     };
     (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });

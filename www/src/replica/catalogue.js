@@ -22,13 +22,15 @@ import { textOf } from "./records.js";
  */
 
 /**
- * For keeper.js. An entry whose name ends in `FEED` is a kept prefix, and has only `cursor`, `count` and `savedMs`.
+ * For keeper.js. An entry whose name ends in `FEED` is a kept prefix, and has only the fields from `cursor` on.
  *
  * @typedef {object} Keeping
  * @property {string} [bookmark] how far the replica has its stream; set once the feed has named it
  * @property {true | undefined} [isBehind]
  * @property {"deleted" | "expired" | "unknown" | undefined} [removal]
+ * @property {number | undefined} [shareId] marks the replica's images in the shared log
  * @property {string | undefined} [cursor]
+ * @property {string | undefined} [sharedCursor] differs from `cursor` once version 0.4.0 has moved that
  * @property {number} [count] how many streams the cursor stands for
  * @property {number} [savedMs]
  */
@@ -40,14 +42,15 @@ import { textOf } from "./records.js";
  *   version?: string | undefined, type?: string | undefined, failedReads?: number }} Entry
  */
 
+/** Ends in ".outbox" so that earlier package versions also remove this log on logout. */
+export const CATALOGUE = "catalogue.outbox";
 /** Changes that are not urgent are collected for this long, then written together. */
 const SAVED_AFTER_MS = 500;
 /** The log is rewritten once it has more than `2 * entries.size + DEAD_RECORDS_MAX` records. */
 const DEAD_RECORDS_MAX = 100;
 
 export class Catalogue {
-  /** Ends in ".outbox" so that earlier package versions also remove this log on logout. */
-  name = "catalogue.outbox";
+  name = CATALOGUE;
   /** The entries by replica name. Incomplete until `load` has finished. @type {Map<string, Entry>} */
   entries = new Map();
   #files;
@@ -99,7 +102,7 @@ export class Catalogue {
    */
   note(name, fields) {
     this.entries.set(name, { ...this.entries.get(name), ...fields });
-    if (this.#isStored(name)) return;
+    if (!this.#changed.has(name) && this.#isStored(name)) return;
     this.#changed.add(name);
     // Ignore errors: the next append saves the entry again and reports any failure.
     this.#timer ??= setTimeout(() => this.save(SYNC).catch(() => {}), SAVED_AFTER_MS);
@@ -144,9 +147,12 @@ export class Catalogue {
   opened([place]) {
     const log = (this.#log = new OwnLog(/** @type {import("./logs.js").Place} */ (place)));
     if (this.#stored) return;
-    const stored = new Map();
-    for (const { key, value } of log.records(0)) if (key && ++this.#records) stored.set(key, textOf(value));
-    for (const [name, json] of stored) this.entries.set(name, { ...JSON.parse(json), ...this.entries.get(name) });
+    const [last, stored] = [new Map(), new Map()];
+    for (const { key, value } of log.records(0)) if (key && ++this.#records) last.set(key, value);
+    last.forEach((value, name) => {
+      stored.set(name, textOf(value));
+      this.entries.set(name, Object.assign(decode(stored.get(name)), this.entries.get(name)));
+    });
     this.#stored = stored;
     // Invalidate all stamps after damage: a lost record may have marked a replica as changed or disconnected.
     if (log.damage) this.#distrust();
@@ -158,7 +164,8 @@ export class Catalogue {
 
   /** @param {string} name */
   #isStored(name) {
-    return this.#stored?.get(name) === JSON.stringify(this.entries.get(name) ?? {});
+    const json = this.#stored?.get(name);
+    return json !== undefined && json === encode(this.entries.get(name));
   }
 
   #distrust() {
@@ -188,8 +195,8 @@ export class Catalogue {
   #write() {
     const [log, { entries }] = [/** @type {OwnLog} */ (this.#log), this];
     const isWhole = this.#mustRewrite || this.#records > 2 * entries.size + DEAD_RECORDS_MAX;
-    const names = isWhole ? [...entries.keys()] : [...this.#changed].filter((name) => !this.#isStored(name));
-    const records = names.map((key) => ({ key, value: JSON.stringify(entries.get(key)) }));
+    const all = Array.from(isWhole ? entries.keys() : this.#changed, (key) => ({ key, value: encode(entries.get(key)) }));
+    const records = all.filter(({ key, value }) => isWhole || value !== this.#stored?.get(key));
     log.leaveDamage();
     log.damage = undefined;
     const first = records.length > 0 ? log.append(encodeBatch(records)) : log.next;
@@ -201,4 +208,26 @@ export class Catalogue {
     this.#changed.clear();
     this.#mustRewrite = false;
   }
+}
+
+/**
+ * Stores a shared replica so that version 0.4.0 sees one that is not downloaded yet. That version then drops the entry
+ * only if it removes the replica.
+ *
+ * @param {Entry} entry
+ */
+function encode(entry = {}) {
+  const { shareId, bookmark, isBehind, removal } = entry;
+  return JSON.stringify(shareId ? { ...entry, bookmark: bookmark && "", isBehind: true, shared: { bookmark, isBehind, removal } } : entry);
+}
+
+/** @param {string} json @returns {Entry} */
+function decode(json) {
+  const entry = JSON.parse(json);
+  const { shared } = entry;
+  if (!shared) return entry;
+  delete entry.shared;
+  // Version 0.4.0 has downloaded the stream, or has heard of its removal.
+  const isOutdated = entry.bookmark || entry.removal !== shared.removal;
+  return Object.assign(entry, isOutdated ? { shareId: undefined } : { bookmark: shared.bookmark, isBehind: shared.isBehind });
 }

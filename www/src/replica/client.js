@@ -8,6 +8,7 @@ import { NETWORK, SHOWN, listen } from "../visibility.js";
 
 /** @typedef {import("./options.js").Connection} Connection */
 /** @typedef {import("./options.js").Home} Home */
+/** @typedef {import("../queue.js").Listener & { isShared?: () => boolean }} Listener */
 
 /** @type {Map<string, Promise<Client>>} */
 const clients = new Map();
@@ -30,8 +31,10 @@ export class Client {
   connection;
   /** Fields that are added to every status. @type {{ isInMemory?: true }} */
   flags;
-  /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../queue.js").Listener>} */
+  /** The page's replicas and subscribers, by their ids. @type {Map<string, Listener>} */
   listeners = new Map();
+  /** Whether the leader can tell a shared replica from a removed one. */
+  isProbed = false;
 
   /**
    * Returns the client of a hub. Call `release` when it is no longer needed.
@@ -68,6 +71,7 @@ export class Client {
     const { listeners } = this;
     connection.listener = {
       hear: (news) => listeners.get(news.id)?.hear(news),
+      prepare: () => ([...listeners.values()].some(({ isShared }) => isShared?.()) ? this.#probe() : undefined),
       rejoin: () => listeners.forEach((listener) => listener.rejoin()),
       fail: (reason) => listeners.forEach((listener) => listener.fail?.(reason)),
       end: (reason) => {
@@ -127,6 +131,17 @@ export class Client {
     if (--this.#users > 0) return;
     for (const { stalled } of this.#drains) await stalled;
     if (this.#users === 0) await (this.#closed ??= this.#close());
+  }
+
+  /** Makes a new leader load its catalogue, unless a logout has removed that. Version 0.4.0 does so only for a device. */
+  async #probe() {
+    const id = this.newId();
+    let canKeep = true;
+    this.listeners.set(id, { hear: ({ feeds, removed }) => (canKeep = Boolean(feeds ?? removed)), rejoin() {}, end() {} });
+    const isOpened = await this.connection.call("open device", [undefined, { id, isProbe: true }, true]).catch(() => false);
+    this.isProbed = isOpened && canKeep;
+    this.listeners.delete(id);
+    this.connection.call("close device", [undefined, id]).catch(() => {});
   }
 
   async #close() {

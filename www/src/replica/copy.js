@@ -176,9 +176,25 @@ export class Copy {
     return cursorOf(this.next, this.next >= this.state.lifeFrom ? this.state.life : undefined);
   }
 
-  /** Says how far this copy has the stream, like a change of `/v1/changes`. Empty if that is unknown. */
+  /** Says how far this copy has the stream, like a change of `/v1/changes`: its revision, end and start. Empty if that is unknown. */
   get bookmark() {
-    return this.state.revision ? `${this.state.revision} ${this.cursor}` : "";
+    return this.state.revision ? `${this.state.revision} ${this.cursor} ${this.#start}` : "";
+  }
+
+  /** The offset below which this copy lacks the records, or 0 if its summary has them. */
+  get #start() {
+    const { lowest, summary } = this.state;
+    return lowest > (summary?.offset ?? 0) ? lowest : 0;
+  }
+
+  /**
+   * Returns whether this copy has removed just what the server has. A restore can undo retention without changing the revision.
+   *
+   * @param {string} revision
+   * @param {number} lowestOffset
+   */
+  hasRemovals(revision, lowestOffset) {
+    return revision === this.state.revision && this.#start <= lowestOffset && lowestOffset <= this.state.lowest;
   }
 
   /** Changes with the records that a new subscriber would get. Empty if the copy has neither seen its stream nor been written to. */

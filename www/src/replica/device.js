@@ -251,7 +251,8 @@ export class DeviceBase {
       (next = read(++n))?.catch(() => {});
       for (const { url, state, frames, pending } of imagesIn(bytes)) {
         if (this.#ended) throw this.#ended;
-        const [type, summary] = [state.type ?? "application/json", summaryOf(state.summary)];
+        const type = state.type ?? "application/json";
+        const summary = summaryOf(state.summary);
         const codec = new Codec(type);
         const confirmed = codec.entries(frames, state.sources ?? []).filter(({ offset = 0n }) => !summary || offset >= summary.offset);
         const removal = removed?.find((listed) => listed?.url === url)?.removal;
@@ -284,11 +285,13 @@ export class DeviceBase {
 
   /** @param {Listed | undefined} listed @param {1 | -1} sign */
   #add(listed, sign) {
-    const [sums, { pending = 0, refused = 0, isBehind, removal }] = [this.#sums, { ...listed }];
+    if (!listed) return;
+    const { pending = 0, refused = 0, isBehind, isUnnamed, removal } = listed;
+    const sums = this.#sums;
     sums.pending += sign * pending;
     sums.refused += sign * refused;
     if (!this.#keeps(listed)) return;
-    sums[removal ? "removed" : "kept"] += sign;
+    if (removal || !isUnnamed) sums[removal ? "removed" : "kept"] += sign;
     if (isBehind) sums.behind += sign;
   }
 

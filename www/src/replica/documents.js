@@ -41,7 +41,7 @@ export class Documents {
     const present = new Set(since && Array.from(parts.keys(), (name) => name.slice(0, NAME_LENGTH)));
     const reset = !since || [...known].some((part) => !present.has(part.slice(0, NAME_LENGTH)));
     let [pages, bytes] = [/** @type {string[][]} */ ([]), Infinity];
-    const changed = [...parts].filter(([, part]) => reset || !known.has(part)).map(([name]) => ({ name, offset: shared.get(name)?.offsets.at(-1) ?? -1 }));
+    const changed = [...parts.keys()].filter((name) => reset || !known.has(`${parts.get(name)}`)).map((name) => ({ name, offset: shared.get(name)?.offsets.at(-1) ?? -1 }));
     for (const { name } of changed.sort((a, b) => a.offset - b.offset)) {
       if (bytes >= PAGE_BYTES) [pages, bytes] = [[...pages, []], 0];
       pages.at(-1)?.push(name);
@@ -75,9 +75,10 @@ export class Documents {
   /** Returns "" if a replica is not on the device yet, and undefined if only its files can tell. @param {string} name */
   #versionOf(name) {
     const { catalogue, sessions, shared } = this.#hub;
-    const [session, { version, bookmark = "", pending, stamp, isBehind } = {}] = [sessions.get(name), catalogue.entries.get(name)];
+    const session = sessions.get(name);
     if (session) return session.isUsable ? session.copy.version : undefined;
     if (shared.get(name)) return shared.get(name)?.version;
+    const { version, bookmark = "", pending, stamp, isBehind } = catalogue.entries.get(name) ?? {};
     // A leader of an earlier version updates the count and the bookmark, but not the version.
     if (version?.startsWith(`${pending} ${bookmark}`)) return version;
     return isBehind && stamp === undefined && pending === undefined ? "" : undefined;

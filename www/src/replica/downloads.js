@@ -74,6 +74,8 @@ export class Downloads {
     }
     const logs = [...this.#wanted.keys()].every((name) => shared.get(name)) ? [] : await storage.names();
     for (const log of logs) if (log.endsWith(OUTBOX)) this.#leave(log.slice(0, -OUTBOX.length));
+    await shared.admit([...this.#wanted.keys()].filter((name) => !shared.get(name)));
+    for (const wanted of this.#wanted.values()) wanted.entry = catalogue.entries.get(wanted.name) ?? {};
     // The second request is for the streams whose history has changed.
     for (let n = 0; n < 2 && this.#wanted.size > 0 && !this.#isRefused; n++) await this.#request(signal);
     if (this.#wanted.size > 0 && !this.#isRefused) throw new Passing("the server has not sent all streams");
@@ -124,7 +126,7 @@ export class Downloads {
     const { catalogue, shared, tell } = this.#hub;
     const writes = events.flatMap((event) => {
       const wanted = streams.get(event.stream);
-      return (wanted && this.#wanted.has(wanted.name) && catalogue.entries.has(wanted.name) && this.#receive(wanted, event)) || [];
+      return (wanted && this.#wanted.has(wanted.name) && catalogue.entries.get(wanted.name)?.shareId && this.#receive(wanted, event)) || [];
     });
     shared.write(writes.filter(({ name, version, erases }) => erases || version !== shared.get(name)?.version));
     for (const { name, bookmark } of writes) {
@@ -153,7 +155,7 @@ export class Downloads {
       Object.assign(copy.state, { type, epoch: epoch + 1 });
       copy.remove({ ...removals, summary: removals.summary && { ...removals.summary, bytes: fromBase64(summary) } });
     }
-    if (!(upToDate || streamClosed) || revision !== copy.state.revision || lowestOffset > copy.state.lowest || (!removals && offset !== copy.cursor)) {
+    if (!(upToDate || streamClosed) || !copy.hasRemovals(revision, lowestOffset) || (!removals && offset !== copy.cursor)) {
       wanted.offset = "-1";
       return offset === "-1" ? this.#leave(name) : undefined;
     }

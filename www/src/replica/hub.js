@@ -9,10 +9,10 @@ import { Catalogue } from "./catalogue.js";
 import { Documents } from "./documents.js";
 import { Hurry } from "./hurry.js";
 import { Link } from "./link.js";
-import { APPEND, CALL, IDLE, OpenFiles } from "./open_files.js";
+import { APPEND, CALL, IDLE, OpenFiles, isFull } from "./open_files.js";
 import { serverOf } from "./options.js";
 import { Overview } from "./overview.js";
-import { LOGOUT, markLogout, removeLogs } from "./removal.js";
+import { LOGOUT, hasRecordsAfter, logoutMs, markLogout, removeLogs, unmarkLogout } from "./removal.js";
 import { OUTBOX, REMOVED, Session } from "./session.js";
 import { SharedLog } from "./shared_log.js";
 
@@ -53,7 +53,7 @@ export class Hub {
     const [files, calls] = [new OpenFiles(storage, openMax), new Calls()];
     this.#storage = storage;
     this.#catalogue = new Catalogue(files, storage);
-    this.#shared = new SharedLog(files, storage, (name) => this.#overview.noteLost(name));
+    this.#shared = new SharedLog(files, storage, this.#catalogue, (name) => this.#overview.noteLost(name));
     const parts = { storage, files, calls, catalogue: this.#catalogue, shared: this.#shared, sessions: this.#sessions };
     this.#overview = new Overview(parts, { stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) });
     this.#documents = new Documents(parts, (name, task) => this.#withListed(name, task));
@@ -79,7 +79,7 @@ export class Hub {
       case "append":
         return this.append(args[0]);
       case "remove":
-        return (this.#removal = this.#remove(args[0]).finally(() => (this.#removal = undefined)));
+        return (this.#removal = (target ? this.#remove(target) : this.#logOut()).finally(() => (this.#removal = undefined)));
       case "reply":
         return this.#surroundings.calls.settle(first, second);
       case "leave":
@@ -134,7 +134,7 @@ export class Hub {
         // Appends saved by a closed tab may arrive while their replica is not open, so they carry their own settings.
         const wishes = [...session.replicas, ...own.slice(-1).flatMap(({ wish }) => (wish && !session.handles.has(wish.id) ? wish : []))];
         const cleared = wishes.length > 0 && copy.unsent === 0 && { create: undefined, revive: undefined, resends: false };
-        this.#catalogue.note(name, { url, stamp: "", version: undefined, type: own.at(-1)?.wish?.type, ...cleared, ...this.#settingsOf(session, wishes, true) });
+        this.#catalogue.note(name, { url, stamp: "", version: undefined, type: own.at(-1)?.wish?.type, ...cleared, ...session.creationFor(wishes), ...settingsOf(wishes) });
         await this.#catalogue.save(APPEND, name);
         // If an earlier leader already got these records confirmed, deliver them to subscribers before returning.
         await session.change(APPEND, () => copy.append(own), () => !own.some((append) => copy.isPast(append)));
@@ -243,26 +243,22 @@ export class Hub {
     // Load now, except after a change of leader: then `update` loads the replica at idle priority.
     if (cause !== "leader" && (!session.isLoaded || session.sharing.isMoving)) await session.use(CALL, () => {});
     await this.#loadSettings(session);
+    // Even without a device, erase the images of replicas that an earlier version has given files.
+    if (!this.#shared.isEmpty) this.#overview.check().catch(() => {});
   }
 
   /** Loads the settings of pending records. After an error, the next change tries again. @param {Session} session */
   async #loadSettings(session) {
-    if (!this.#catalogue.isLoaded && session.copy.pending.length > 0) await this.#catalogue.load(CALL).then(() => session.report(), () => {});
-  }
-
-  /** Returns the settings to store. @param {Session} session @param {Wish[]} wishes @param {boolean} hasPending */
-  #settingsOf(session, wishes, hasPending) {
-    // A reader must not replace settings that are not loaded yet.
-    const isKnown = this.#catalogue.isLoaded || session.copy.unsent === 0;
-    return { ...session.creationFor(wishes.filter(({ isReading }) => isKnown || !isReading)), ...settingsOf(wishes, hasPending) };
+    if (!this.#catalogue.isLoaded && session.copy.pending.length > 0) await this.#catalogue.load(CALL).then(() => session.update(session.isFailing), () => {});
   }
 
   /** @param {import("./session.js").Handle} device @param {boolean} wasAttached whether an earlier leader has had it */
   async #attachDevice(device, wasAttached) {
     const { devices } = this.#overview;
-    devices.set(device.id, device);
+    if (!device.isProbe) devices.set(device.id, device);
     // Only a logout removes the catalogue. A tab that was suspended then has not heard of it.
     const isThere = (await this.#storage.stamp(this.#catalogue.name)) !== undefined;
+    if (isThere && device.isProbe && !this.#removal) await this.#catalogue.load(CALL);
     if (!isThere && wasAttached) this.#overview.dismiss(({ id }) => id === device.id);
     if (!isThere && devices.has(device.id)) await this.#catalogue.create(CALL);
     if (devices.has(device.id)) await this.#overview.list(device);
@@ -324,7 +320,7 @@ export class Hub {
     if (session.isLoaded && replicas.length > 0) {
       void this.#loadSettings(session);
       const isSending = [...handles.values()].some(({ isClosed, isDownload }) => isClosed && !isDownload);
-      this.#catalogue.note(name, { url, ...this.#settingsOf(session, replicas, session.copy.unsent > 0), ...(isSending && { isHeld: false }) });
+      this.#catalogue.note(name, { url, ...session.creationFor(replicas), ...settingsOf(replicas), ...(isSending && { isHeld: false }) });
     }
     const version = this.#catalogue.entries.get(name)?.version;
     if (version && session.isLoaded && version !== session.copy.version) this.#catalogue.note(name, { version: undefined });
@@ -365,6 +361,7 @@ export class Hub {
     // After damage, the copy may have lost records that the feed will not name again.
     const kept = bookmark !== undefined && { bookmark: copy.bookmark, isBehind: isBehind ?? ((!copy.bookmark && copy.recovery.hasStream && !removal) || undefined) };
     this.#catalogue.note(name, { pending: copy.unsent, refused: copy.refused.length, version: sharing.isShared ? undefined : copy.version, ...kept, ...more });
+    if (sharing.isShared && !this.#shared.get(name)) this.#overview.noteLost(name);
   }
 
   /** @param {string} url of a stream */
@@ -379,52 +376,88 @@ export class Hub {
   #finishLogout() {
     const finish = async () => {
       this.#isLoggingOut ??= (await this.#storage.stamp(LOGOUT)) !== undefined;
-      if (this.#isLoggingOut) await (this.#removal ?? this.#remove(""));
+      if (this.#isLoggingOut) await (this.#removal ?? this.#logOut(await this.#writtenSinceLogout()));
     };
     return (this.#finishing ??= finish().finally(() => (this.#finishing = undefined)));
   }
 
-  /** Removes the replicas whose names start with `prefix`, even if tabs have them open. @param {string} prefix */
-  async #remove(prefix) {
-    const [catalogue, removed] = [this.#catalogue, new ProglogError(REMOVED.kind, REMOVED.message)];
-    this.#isLoggingOut = !prefix;
+  /** Returns the replicas with unsent records that a leader of an earlier version has stored after an interrupted logout. */
+  async #writtenSinceLogout() {
+    const [catalogue, sinceMs, names] = [this.#catalogue, await logoutMs(this.#storage), /** @type {string[]} */ ([])];
+    await this.#shared.clear(removedError());
+    // Ignore errors: unreadable files must not block a logout.
+    if (sinceMs && (await this.#storage.stamp(catalogue.name)) !== undefined) await catalogue.load(CALL).catch(() => {});
+    const isWritten = (/** @type {Session} */ session) => session.use(CALL, () => hasRecordsAfter(session.copy, sinceMs));
+    for (const [name, { url, stamp, pending, refused }] of sinceMs ? catalogue.entries : []) {
+      if (url && (stamp === "" || pending || refused) && (await this.#with({ name, url }, isWritten).catch(() => false))) names.push(name);
+    }
+    return names;
+  }
+
+  /** Removes all replicas. @param {string[]} [spared] is given to finish a logout that has begun */
+  async #logOut(spared) {
+    const [catalogue, storage] = [this.#catalogue, this.#storage];
+    this.#isLoggingOut = true;
     // Create the mark before any tab hears of the logout.
-    const needsMark = !prefix && !(await markLogout(this.#storage));
-    if (!prefix) this.#overview.dismiss();
-    this.#overview.forget(prefix);
-    const sessions = [...this.#sessions.values()].filter(({ name }) => name.startsWith(prefix));
+    const needsMark = spared ? (await storage.stamp(LOGOUT)) === undefined : !(await markLogout(storage));
+    const kept = spared?.length ? [...spared, catalogue.name] : [];
+    this.#overview.dismiss();
+    await this.#dismiss([...this.#sessions.keys()]);
+    await Promise.all([kept.length === 0 && catalogue.clear(removedError()), this.#shared.clear(removedError())]);
+    for (const name of catalogue.entries.keys()) if (!kept.includes(name)) catalogue.drop(name);
+    await removeLogs(storage, (log) => !kept.some((name) => log.startsWith(name)), needsMark);
+    await catalogue.save(CALL);
+    await unmarkLogout(storage);
+    this.#isLoggingOut = false;
+  }
+
+  /** Removes a replica, also from a full storage. @param {string} name */
+  async #remove(name) {
+    const [catalogue, shared] = [this.#catalogue, this.#shared];
+    const unlessFull = (/** @type {unknown} */ error) => isFull(error) || Promise.reject(error);
+    this.#overview.forget(name);
+    await this.#dismiss([name]);
+    await shared.load().catch(() => {});
+    try {
+      // Erase a known image first, because it may be older than the replica's own files.
+      if (shared.get(name)) await shared.erase(name);
+      await removeLogs(this.#storage, (log) => log.startsWith(name));
+      await catalogue.load(CALL).catch(unlessFull);
+      await shared.erase(name);
+    } finally {
+      // After a failure, a replica's own files still need their settings.
+      if ((await this.#storage.stamp(name + OUTBOX)) === undefined) shared.drop(name), catalogue.drop(name);
+      this.#overview.tell([name]);
+      this.#overview.restartFeeds();
+      // If the entry stays, the next check drops it.
+      await catalogue.save(CALL).catch(unlessFull);
+    }
+  }
+
+  /** Closes replicas for their removal, even if tabs have them open. @param {string[]} names */
+  async #dismiss(names) {
+    const sessions = names.flatMap((name) => this.#sessions.get(name) ?? []);
     for (const session of sessions) {
       session.dismiss();
       this.#sessions.delete(session.name);
     }
-    await Promise.all([...sessions.map((session) => session.close(removed)), ...this.#closing.values()]);
-    if (!prefix) await Promise.all([catalogue.clear(removed), this.#shared.clear(removed)]);
-    await removeLogs(this.#storage, prefix, needsMark);
-    this.#isLoggingOut = false;
-    await this.#shared.load();
-    this.#shared.drop(prefix);
-    try {
-      if (prefix) await catalogue.load(CALL);
-    } finally {
-      catalogue.drop(prefix);
-      this.#overview.tell([prefix]);
-      this.#overview.restartFeeds();
-    }
-    await this.#shared.save();
-    await catalogue.save(CALL);
+    await Promise.all([...sessions.map((session) => session.close(removedError())), ...this.#closing.values()]);
   }
+}
+
+function removedError() {
+  return new ProglogError(REMOVED.kind, REMOVED.message);
 }
 
 /**
  * Merges `resends` and `isHeld` of all tabs for one replica. Leaves out what none gave, so that a reader clears nothing.
  *
  * @param {(Wish & { isUndecided?: boolean })[]} wishes
- * @param {boolean} [hasPending] a replica that was opened disconnected only to read must not hold them back after its close
  * @returns {import("./catalogue.js").Settings}
  */
-function settingsOf(wishes, hasPending) {
+function settingsOf(wishes) {
   const resends = wishes.some(({ callbacks }) => callbacks?.includes("resend"));
-  const decided = wishes.filter(({ isUndecided, isHeld, isReading }) => !isUndecided && !(hasPending && isHeld && isReading));
+  const decided = wishes.filter(({ isUndecided }) => !isUndecided);
   return { ...(resends && { resends }), ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 

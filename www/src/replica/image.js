@@ -28,9 +28,10 @@ export function encodeImage({ url, state, next, frames, pending }) {
 /** Decodes consecutive images. @param {Bytes} bytes @returns {Generator<Image, void>} */
 export function* imagesIn(bytes) {
   for (let at = 0; at < bytes.length; ) {
-    const [url, state, next, ...lengths] = JSON.parse(textOf(bytes, at, (at = bytes.indexOf(NEWLINE, at) + 1)));
-    const [summary, frames, pending] = lengths.map((/** @type {number} */ length) => bytes.subarray(at, (at += length)));
-    if (state.summary) state.summary.bytes = summary.slice();
+    const [url, state, next, summaryBytes, framesBytes, pendingBytes] = JSON.parse(textOf(bytes, at, (at = bytes.indexOf(NEWLINE, at) + 1)));
+    if (state.summary) state.summary.bytes = bytes.slice(at, (at += summaryBytes));
+    const frames = bytes.subarray(at, (at += framesBytes));
+    const pending = pendingBytes > 0 ? bytes.subarray(at, (at += pendingBytes)) : NO_BYTES;
     for (const report of state.aside ?? []) report.bytes = NO_BYTES;
     yield { url, state, next, frames, pending };
   }

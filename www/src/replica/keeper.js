@@ -5,7 +5,7 @@ import { senseless } from "../answer.js";
 import { pause } from "../waiting.js";
 import { Downloads } from "./downloads.js";
 import { Hurry, hedged } from "./hurry.js";
-import { STREAMS, streamOf, targetOf } from "./options.js";
+import { STREAMS, nameOf, streamOf } from "./options.js";
 import { join, partsOf, textOf } from "./records.js";
 import { checked, failure, reasonOf } from "./syncing.js";
 import { Signer, Source } from "./tokens.js";
@@ -125,10 +125,12 @@ export class Keeper {
 
   /** @param {AbortSignal} signal */
   async #run(signal) {
-    const { catalogue, sessions, tell } = this.#hub;
+    const { catalogue, sessions, shared, tell } = this.#hub;
     const saved = catalogue.entries.get(this.name);
     // The feed would not name a stream again whose replica was removed from this device.
     let cursor = Number(saved?.count) <= this.#count ? saved?.cursor : undefined;
+    // Version 0.4.0 moves the cursor without updating the shared log.
+    if (cursor !== saved?.sharedCursor && !shared.isEmpty) cursor = undefined;
     /** The replicas that were named since a reset began. @type {Set<string> | undefined} */
     let named;
     for (let failures = 0; !signal.aborted; ) {
@@ -144,7 +146,8 @@ export class Keeper {
         if (page.upToDate && named) names.push(...this.#markUnnamed(named));
         const isNews = named || names.length > 0 || !(Date.now() - Number(catalogue.entries.get(this.name)?.savedMs) < SAVED_MS);
         if (page.upToDate) named = undefined;
-        if (isNews) catalogue.note(this.name, { cursor: named ? undefined : page.cursor, count: named ? 0 : this.#count, savedMs: Date.now() });
+        const next = named ? undefined : page.cursor;
+        if (isNews) catalogue.note(this.name, { cursor: next, sharedCursor: next, count: named ? 0 : this.#count, savedMs: Date.now() });
         const needsToken = page.upToDate && unnamed.filter((name) => this.#unnamed.delete(name)).length > 0;
         if (needsToken) this.#signer = this.#newSigner();
         [cursor, failures, this.feed] = [page.cursor, 0, { isUpToDate: page.upToDate && !needsToken && this.#unnamed.size === 0 }];
@@ -188,8 +191,7 @@ export class Keeper {
   /** Returns undefined if no URL can name the stream, because a part of its name is `.` or `..`. @param {string} stream */
   async #targetOf(stream) {
     const url = this.url.slice(0, this.url.indexOf(STREAMS)) + STREAMS + stream.split("/").map(encodeURIComponent).join("/");
-    const target = await targetOf(url).catch(() => undefined);
-    return target?.url === url && url.startsWith(this.url) ? target : undefined;
+    return url.startsWith(this.url) && !/^$|(^|\/)\.\.?(\/|$)/.test(stream) ? { url, name: await nameOf(url) } : undefined;
   }
 
   /**
@@ -214,8 +216,11 @@ export class Keeper {
     // A later naming must not clear the mark of a replica that a reset has found too long.
     const isReset = Boolean(named ?? (entry?.isBehind && this.#namings.get(name)?.isReset !== false));
     const isBehind = !covers(bookmark, change, isReset) || undefined;
-    catalogue.note(name, { url, bookmark, isBehind, removal: /** @type {any} */ (removal) });
+    // Give a new entry its `shareId` now, so that its download need not store it again.
+    catalogue.note(name, { url, bookmark, isBehind, removal: /** @type {any} */ (removal), shareId: entry || session ? entry?.shareId : shared.newId() });
     if (isBehind) this.#namings.set(name, { change, isReset, online: session?.online });
+    // Only a new connection tells a restore from a naming that retention has outdated.
+    if (bookmark && session?.online && lacksStart(bookmark, change)) session.update(true);
     if (session) this.check(session);
     return [name];
   }
@@ -239,10 +244,16 @@ export class Keeper {
  * @param {Change} change
  * @param {boolean} isReset the server may have been restored then, so a longer replica proves nothing
  */
-function covers(bookmark, { revision, streamNextOffset, streamClosed }, isReset) {
-  const [own, cursor = ""] = bookmark.split(" ");
+function covers(bookmark, change, isReset) {
+  const [{ revision, streamNextOffset, streamClosed }, [own, cursor = ""]] = [change, bookmark.split(" ")];
   if (!revision || own !== revision) return false;
+  if (lacksStart(bookmark, change)) return false;
   // The feed's end omits an empty record that closes the stream.
   const beyond = partsOf(cursor).offset - partsOf(streamNextOffset).offset;
   return cursor === streamNextOffset || (isReset ? beyond === 1 && Boolean(streamClosed) : beyond > 0);
+}
+
+/** Returns whether the server may have older records. A bookmark of version 0.4.0 has no start. @param {string} bookmark @param {Change} change */
+function lacksStart(bookmark, { lowestOffset }) {
+  return lowestOffset < Number(bookmark.split(" ")[2] ?? Infinity);
 }

@@ -216,3 +216,8 @@ export async function openOrReplace(storage, name) {
     return storage.open(name);
   }
 }
+
+/** @param {unknown} error */
+export function isFull(error) {
+  return sendError(error).kind === "StorageFull";
+}

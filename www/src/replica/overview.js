@@ -3,7 +3,6 @@
 import { ProglogError, sendError } from "../error.js";
 import { retryMs } from "../sending.js";
 import { Slots } from "../waiting.js";
-import { imagesIn } from "./image.js";
 import { Keeper } from "./keeper.js";
 import { CALL } from "./open_files.js";
 import { OUTBOX } from "./session.js";
@@ -11,9 +10,10 @@ import { OUTBOX } from "./session.js";
 /** @typedef {import("./session.js").Handle} Handle */
 
 /**
- * A replica's state, as reported to a device.
+ * A replica's state, as reported to a device. `isUnnamed` means that no feed has named its stream.
  *
- * @typedef {Omit<import("./catalogue.js").Entry, "stamp" | "bookmark" | "version"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
+ * @typedef {Pick<import("./catalogue.js").Entry, typeof LISTED[number]>
+ *   & { isOpen: boolean, isUnnamed?: boolean, error: import("../error.js").SentError | undefined }} Listed
  */
 
 /**
@@ -23,6 +23,7 @@ import { OUTBOX } from "./session.js";
  *   & { sessions: Map<string, import("./session.js").Session> }} Surroundings
  */
 
+const LISTED = /** @type {const} */ (["url", "pending", "refused", "create", "revive", "resends", "isHeld", "isBehind", "removal"]);
 /** How many replicas' files are looked at in parallel. */
 const CHECKED_AT_ONCE = 16;
 
@@ -154,12 +155,15 @@ export class Overview {
 
   /** @param {string} name @returns {Listed | undefined} */
   #listed(name) {
-    const [entry, session] = [this.#catalogue.entries.get(name), this.#sessions.get(name)];
+    const entry = this.#catalogue.entries.get(name);
     if (!entry) return undefined;
-    const { stamp, bookmark, version, ...listed } = entry;
+    const session = this.#sessions.get(name);
     if (session?.isLoaded) this.#errors.delete(name);
-    const counts = session?.isLoaded && { pending: session.copy.unsent, refused: session.copy.refused.length };
-    return { ...listed, ...counts, isOpen: Number(session?.replicas.length) > 0, error: session?.error ?? this.#errors.get(name) };
+    /** @type {any} */
+    const listed = { isOpen: Number(session?.replicas.length) > 0, error: session?.error ?? this.#errors.get(name) };
+    for (const field of LISTED) if (entry[field] !== undefined) listed[field] = entry[field];
+    if (entry.bookmark === undefined) listed.isUnnamed = true;
+    return Object.assign(listed, session?.isLoaded && { pending: session.copy.unsent, refused: session.copy.refused.length });
   }
 
   /** Updates the catalogue from the files. A crash or an earlier version may have left it out of date. */
@@ -168,7 +172,7 @@ export class Overview {
     const { shared, storage } = this.#hub;
     await Promise.all([catalogue.load(CALL), shared.load()]);
     const outboxes = (await storage.names()).filter((name) => name.endsWith(OUTBOX) && name !== catalogue.name).map((name) => name.slice(0, -OUTBOX.length));
-    await this.#checkShared(new Set(outboxes));
+    this.#checkShared(new Set(outboxes));
     const names = new Set([...catalogue.names.filter((name) => !shared.get(name)), ...outboxes]);
     const isUrgent = (/** @type {string} */ name) => Number(!catalogue.entries.get(name)?.stamp || Boolean(catalogue.entries.get(name)?.pending));
     const [slots, { signal }] = [new Slots(CHECKED_AT_ONCE), new AbortController()];
@@ -176,26 +180,18 @@ export class Overview {
   }
 
   /**
-   * Marks the replicas whose images disagree with their entries, as after a crash. A leader of an earlier version drops
-   * such entries, or gives their replicas files, and then moves the feed's cursor.
+   * Marks the replicas whose images disagree with their entries or files, after a crash or a leader of an earlier version.
    *
    * @param {Set<string>} owners the replicas that have their own files
    */
-  async #checkShared(owners) {
+  #checkShared(owners) {
     const { catalogue, shared } = this.#hub;
-    const isOdd = (/** @type {string} */ name) => owners.has(name) || catalogue.entries.get(name)?.bookmark !== shared.get(name)?.bookmark;
-    const mark = (/** @type {string} */ name) => {
-      const [bytes, entry, { bookmark = "" } = {}] = [shared.read(name), catalogue.entries.get(name), shared.get(name)];
-      for (const { url } of bytes ? imagesIn(bytes) : []) {
-        // Without a stamp, the files are opened, which erases the image.
-        catalogue.note(name, { url, isBehind: true, ...(owners.has(name) ? { stamp: "" } : (!entry || entry.bookmark !== undefined) && { bookmark }) });
-      }
-    };
-    // Only a reset of the feeds shows whether the stream of a dropped entry may still be read.
-    if (shared.names.some((name) => !catalogue.entries.has(name))) {
-      for (const [name, { cursor }] of catalogue.entries) if (cursor) catalogue.note(name, { cursor: undefined });
+    for (const [name, { shareId, bookmark }] of catalogue.entries) {
+      const image = shared.get(name);
+      // Without a stamp, the files are opened, which erases the image.
+      if (shareId && owners.has(name)) catalogue.note(name, { isBehind: true, stamp: "" });
+      else if (image && image.bookmark !== bookmark) catalogue.note(name, { isBehind: true, ...(bookmark !== undefined && { bookmark: image.bookmark }) });
     }
-    if (shared.names.some(isOdd)) await shared.use(() => shared.names.filter(isOdd).forEach(mark));
   }
 
   /** Brings a replica's entry up to date. Tries again while its outbox cannot be read. @param {string} name @param {number} failures */

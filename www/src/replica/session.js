@@ -21,9 +21,10 @@ import { Sharing } from "./sharing.js";
  * @property {boolean} [isOnline]
  * @property {boolean} [isClosed] whether the replica is closed, and only sends pending records; see drain.js
  * @property {boolean} [isDownload] whether it is closed, and only catches up
- * @property {boolean} [isReading] whether it has neither appended nor called `disconnect`
+ * @property {boolean} [isReading] whether it has not appended
  * @property {boolean} [isShared] whether it was last told that it is in the shared log; undefined in earlier versions
  * @property {import("./hub.js").Target[]} [keep] the prefixes that a device keeps
+ * @property {boolean} [isProbe] whether a device only makes the hub load its catalogue; see client.js
  * @property {string} [type] the content type that it expects
  * @property {string[]} [callbacks] the names of the callbacks that the application provided
  * @property {import("./copy.js").View} [view]
@@ -115,7 +116,10 @@ export class Session {
   creationFor(wishes) {
     const [creating, stored] = [wishes.filter(({ create }) => create), this.pendingSettings];
     const kept = stored.create && this.copy.unsent > 0 ? { ...stored, revive: creating[0]?.revive ?? stored.revive } : undefined;
-    const { create, revive } = creating.find(({ isReading, isClosed }) => !isReading && !isClosed) ?? kept ?? creating[0] ?? {};
+    const writer = creating.find(({ isReading, isClosed }) => !isReading && !isClosed);
+    // A reader waits until the settings of the unsent records are loaded.
+    const isKnown = this.#hub.catalogue.isLoaded || this.copy.pending.length === 0;
+    const { create, revive } = writer ?? kept ?? (isKnown ? creating[0] : undefined) ?? {};
     return create ? { create, revive } : {};
   }
 

@@ -5,17 +5,20 @@
 //
 // An image that may have removed records is erased after its successor is durable. The trailer lists its offset, so
 // that the next start finishes the erasure. Other outdated images stay until the log is rewritten.
+//
+// An image is valid only while the catalogue's entry has its `shareId`. So dropping the entry removes the replica, even
+// for a leader of an earlier version, which does not know this log.
 
 import { encodeBatch } from "../../frame.js";
 import { sendError } from "../error.js";
 import { OwnLog } from "./logs.js";
-import { CALL, openOrReplace } from "./open_files.js";
+import { CALL, isFull, openOrReplace } from "./open_files.js";
 import { SKIPPED, recordsIn, textOf } from "./records.js";
 
 /** @typedef {import("./records.js").Bytes} Bytes */
-/** @typedef {Pick<import("./copy.js").Copy, "bookmark" | "version">} Label */
+/** @typedef {Pick<import("./copy.js").Copy, "bookmark" | "version"> & { shareId?: number }} Label */
 /** @typedef {Label & { name: string, bytes: Bytes, erases?: boolean }} Write `erases` erases the replica's earlier images */
-/** @typedef {{ named: [name: string, bytes: number, bookmark: string, version: string][], dropped: string[], erased: number[] }} Trailer */
+/** @typedef {{ named: [name: string, bytes: number, bookmark: string, version: string, shareId: number][], dropped: string[], erased: number[] }} Trailer */
 
 /** An erasure rewrites a whole segment. */
 const SEGMENT_BYTES_MAX = 512 << 10;
@@ -31,6 +34,7 @@ export class SharedLog {
   name = "shared.confirmed";
   #files;
   #storage;
+  #catalogue;
   #onLost;
   /** @type {OwnLog} */
   #log = /** @type {any} */ (undefined);
@@ -39,6 +43,11 @@ export class SharedLog {
   #isIndexed = false;
   /** @type {Promise<void> | undefined} */
   #loaded;
+  /** Whether the images have been checked against the catalogue. */
+  #isLoaded = false;
+  /** @type {Promise<void> | undefined} */
+  #removal;
+  #lastId = Number(crypto.getRandomValues(new Uint32Array(1))[0]) >>> 3;
   #writtenBytes = 0;
   /** The replicas that the next trailer drops. @type {Set<string>} */
   #dropped = new Set();
@@ -52,26 +61,46 @@ export class SharedLog {
   /**
    * @param {import("./open_files.js").OpenFiles} files
    * @param {import("./open_files.js").Storage} storage
-   * @param {(name: string) => void} onLost is called for a replica whose image is damaged
+   * @param {import("./catalogue.js").Catalogue} catalogue
+   * @param {(name: string) => void} onLost is called for a replica whose image is damaged or evicted
    */
-  constructor(files, storage, onLost) {
+  constructor(files, storage, catalogue, onLost) {
+    this.#catalogue = catalogue;
     this.#files = files;
     this.#storage = storage;
     this.#onLost = onLost;
   }
 
-  get names() {
-    return [...this.#index.keys()];
+  get isEmpty() {
+    return this.#index.size === 0;
   }
 
   /** Describes a replica's image, if it has one. Call `load` first. @param {string} name */
   get(name) {
-    return this.#dropped.has(name) ? undefined : this.#index.get(name);
+    return !this.#isLoaded || this.#dropped.has(name) ? undefined : this.#index.get(name);
   }
 
-  /** Reads the trailers, once. Does not create the log. */
+  /** Returns a `shareId` that no earlier image of a replica has. */
+  newId() {
+    return ++this.#lastId;
+  }
+
+  /** Allows images of these replicas. Await it before writing them. @param {string[]} names */
+  async admit(names) {
+    const catalogue = this.#catalogue;
+    for (const name of names) if (catalogue.entries.has(name) && !this.#shareIdOf(name)) catalogue.note(name, { shareId: this.newId() });
+    if (names.length > 0) await catalogue.save(CALL, names.length > 1 ? undefined : names[0]);
+  }
+
+  /** Reads the trailers, once, and erases invalid images soon. Does not create the log. */
   load() {
-    const load = async () => void ((await this.#storage.stamp(this.name)) !== undefined && (await this.use(() => {})));
+    const load = async () => {
+      const isThere = (await this.#storage.stamp(this.name)) !== undefined;
+      if (isThere && !this.#isLoaded) await Promise.all([this.#catalogue.load(CALL), this.use(() => {})]);
+      for (const [name, { shareId }] of this.#index) if (shareId !== this.#shareIdOf(name)) this.#dropped.add(name);
+      this.#isLoaded = true;
+      if (isThere) this.#saveAfter(0);
+    };
     return (this.#loaded ??= load().catch((error) => ((this.#loaded = undefined), Promise.reject(error))));
   }
 
@@ -98,7 +127,7 @@ export class SharedLog {
     const offset = this.get(name)?.offsets.at(-1);
     if (offset === undefined) return undefined;
     const bytes = this.#guard(() => this.#recordAt(offset))?.value;
-    if (!bytes) this.drop(name), this.#onLost(name);
+    if (!bytes) this.#lose(name);
     return bytes;
   }
 
@@ -124,7 +153,9 @@ export class SharedLog {
     this.#guard(() => {
       if (this.#damage) this.#rewrite();
       this.#append(writes);
-      if (this.#erased.length > 0) this.#log.remove(0, [...new Set(this.#erased)].sort((a, b) => a - b).map((offset) => [offset, offset, SKIPPED]));
+      const lowest = Number(this.#log.log.lowestOffset);
+      const offsets = [...new Set(this.#erased)].filter((offset) => offset >= lowest).sort((a, b) => a - b);
+      if (this.#erased.length > 0) this.#log.remove(lowest, offsets.map((offset) => [offset, offset, SKIPPED]));
       this.#erased = [];
       let bytesMax = DEAD_BYTES_MAX;
       for (const { bytes } of this.#index.values()) bytesMax += 2 * bytes;
@@ -134,32 +165,52 @@ export class SharedLog {
 
   /** Forgets a replica, and erases its images soon. @param {string} name */
   drop(name) {
+    if (this.#isLoaded && this.#shareIdOf(name)) this.#catalogue.note(name, { shareId: undefined });
     if (!this.get(name)) return;
     this.#dropped.add(name);
     this.#saveAfter(0);
   }
 
+  /** Erases a replica's images now. In a full storage, evicts the oldest images for that, and at worst all. @param {string} name */
+  async erase(name) {
+    const isShared = () => !this.#catalogue.isLoaded || this.#shareIdOf(name) || this.#index.has(name);
+    try {
+      await this.load();
+      if (!isShared()) return;
+      this.drop(name);
+      while (await this.save().catch(async (error) => (isFull(error) && (await this.use(() => this.#evict()))) || Promise.reject(error)));
+    } catch (error) {
+      if (!isFull(error)) throw error;
+      if (!this.#isLoaded && !isShared()) return;
+      const names = [...this.#index.keys()].filter((name) => this.get(name));
+      this.#removal = this.clear(error).then(() => this.#storage.remove(this.name));
+      names.forEach(this.#onLost);
+      await this.#removal.finally(() => (this.#removal = undefined));
+    }
+  }
+
   /** Erases what is due. */
   async save() {
     this.#timer = clearTimeout(this.#timer);
-    if (this.#dropped.size + this.#erased.length > 0 || this.#damage) await this.use(() => this.write([]));
+    if (this.#isLoaded && (this.#dropped.size + this.#erased.length > 0 || this.#damage)) await this.use(() => this.write([]));
   }
 
   /** Forgets all replicas, and closes the files so that they can be removed. @param {unknown} error rejects the waiting tasks */
   async clear(error) {
     [this.#index, this.#dropped, this.#erased, this.#damage, this.#isIndexed] = [new Map(), new Set(), [], undefined, false];
-    this.#loaded = Promise.resolve();
+    [this.#loaded, this.#isLoaded] = [Promise.resolve(), true];
     await this.#files.release(this, error);
   }
 
   /** @param {import("./open_files.js").Storage} storage */
   async open(storage) {
+    if (this.#removal) await this.#removal;
     return [openOrReplace(storage, this.name)];
   }
 
   /** @param {import("./logs.js").Place[]} places */
   opened([place]) {
-    const [{ names }, next] = [this, this.#log?.next];
+    const [names, next] = [[...this.#index.keys()], this.#log?.next];
     this.#log = new OwnLog(/** @type {import("./logs.js").Place} */ (place), SEGMENT_BYTES_MAX);
     if (this.#isIndexed && this.#log.next === next) return;
     /** @type {[Trailer, number][]} */
@@ -177,6 +228,33 @@ export class SharedLog {
 
   closing() {
     this.#log?.close();
+  }
+
+  /** @param {string} name */
+  #shareIdOf(name) {
+    return this.#catalogue.entries.get(name)?.shareId;
+  }
+
+  /** @param {string} name */
+  #lose(name) {
+    this.#dropped.add(name);
+    this.#saveAfter(0);
+    this.#onLost(name);
+  }
+
+  /** The current images, oldest first. */
+  get #current() {
+    return Array.from(this.#index, ([name, one]) => ({ ...one, name, offset: Number(one.offsets.at(-1)) })).sort((a, b) => a.offset - b.offset);
+  }
+
+  /** Frees the oldest segment. Returns false if only one is left. */
+  #evict() {
+    const [{ log }, current] = [this.#log, this.#current];
+    const { lowestOffset } = log;
+    this.#guard(() => current.some(({ offset }) => offset > lowestOffset && (log.truncateBefore(BigInt(offset)), log.lowestOffset > lowestOffset)));
+    for (const { name, offset } of current) if (offset < log.lowestOffset && this.get(name)) this.#lose(name);
+    this.#guard(() => this.#log.remove(0, []));
+    return log.lowestOffset > lowestOffset;
   }
 
   /** @param {number} ms */
@@ -214,8 +292,8 @@ export class SharedLog {
   /** Updates the index. @param {Trailer} trailer @param {number} first the offset of its batch */
   #apply({ named, dropped, erased }, first) {
     for (const name of dropped) this.#index.delete(name);
-    for (const [name, bytes, bookmark, version] of named) {
-      this.#index.set(name, { bytes, bookmark, version, offsets: [...(this.#index.get(name)?.offsets ?? []), first++] });
+    for (const [name, bytes, bookmark, version, shareId] of named) {
+      this.#index.set(name, { bytes, bookmark, version, shareId, offsets: [...(this.#index.get(name)?.offsets ?? []), first++] });
       this.#writtenBytes += bytes;
     }
     if (dropped.length > 0) this.#writtenBytes += ERASURE_BYTES;
@@ -229,8 +307,9 @@ export class SharedLog {
       const batch = writes.slice(start, end);
       const dropped = [...this.#dropped, ...batch.filter(({ name, erases }) => erases && this.get(name)).map(({ name }) => name)];
       const erased = this.#erased.concat(dropped.flatMap((name) => this.#index.get(name)?.offsets ?? []));
-      /** @type {Trailer} */
-      const trailer = { named: batch.map(({ name, bytes, bookmark, version }) => [name, bytes.length, bookmark, version]), dropped, erased };
+      /** @type {Trailer["named"]} */
+      const named = batch.map(({ name, bytes, bookmark, version }) => [name, bytes.length, bookmark, version, this.#shareIdOf(name) ?? 0]);
+      const trailer = { named, dropped, erased };
       const first = this.#log.append(encodeBatch([...batch.map(({ bytes }) => ({ value: bytes })), { key: "trailer", value: JSON.stringify(trailer) }]));
       if (end === writes.length || this.#dropped.size > 0) this.#log.log.sync();
       this.#apply(trailer, first);
@@ -244,10 +323,9 @@ export class SharedLog {
     log.damage = this.#damage;
     log.leaveDamage();
     const end = log.next;
-    const current = Array.from(this.#index, ([name, one]) => ({ ...one, name, offset: Number(one.offsets.at(-1)) })).sort((a, b) => a.offset - b.offset);
     let [writes, writesBytes] = [/** @type {Write[]} */ ([]), 0];
     this.#writtenBytes = 0;
-    for (const one of current) {
+    for (const one of this.#current) {
       const bytes = this.read(one.name);
       if (bytes) writes.push({ ...one, bytes });
       if ((writesBytes += one.bytes) < SEGMENT_BYTES_MAX) continue;

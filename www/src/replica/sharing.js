@@ -48,7 +48,9 @@ export class Sharing {
     await log.load().catch(async (error) => (await hasFiles()) || Promise.reject(error));
     const isThere = log.get(name) !== undefined;
     if (isThere) this.#bytes = (await log.use(() => log.read(name))) ?? NO_BYTES;
-    this.isShared = (isThere || this.mayBegin) && !(await hasFiles()) && !this.#needsFiles;
+    const isShared = (isThere || this.mayBegin) && !(await hasFiles());
+    if (isShared && !isThere && !this.#needsFiles) await log.admit([name]);
+    this.isShared = isShared && !this.#needsFiles;
   }
 
   /** Loads the session's copy, from its own files unless it is shared. @param {import("./logs.js").Place[]} places @param {unknown} [failure] */

@@ -254,7 +254,7 @@ export class Syncing {
   #isKnown({ carried }, { frames, upToDate, streamNextOffset, revision, lowestOffset }) {
     const [{ state, next }, { life, offset }] = [this.#copy, partsOf(streamNextOffset)];
     const isEmpty = !this.#comparison && [frames, ...carried].every(({ length }) => length === 0);
-    return upToDate && isEmpty && offset === next && life === state.life && revision === state.revision && lowestOffset <= state.lowest;
+    return upToDate && isEmpty && offset === next && life === state.life && this.#copy.hasRemovals(revision, lowestOffset);
   }
 
   /** Throws if the replica is closed and uses `resend`: the application must open it to handle a loss or redaction. */
@@ -285,7 +285,7 @@ export class Syncing {
       if (common < copy.next && isLastOnly) return this.#doubt(lowestOffset, Infinity);
       if (common < copy.next) copy.diverge(common);
     }
-    if (revision !== copy.state.revision || lowestOffset > copy.state.lowest) {
+    if (!copy.hasRemovals(revision, lowestOffset)) {
       // Reconnect if frames from an earlier revision are buffered, because they may contain a removed record.
       if (feed.carried.some(({ length }) => length > 0) || !(yield* this.#remove(revision))) return false;
     }

@@ -445,7 +445,7 @@ export class Device {
       kill();
     };
     const suspend = (/** @type {boolean} */ isSuspended) => void (tab.isSuspended = isSuspended);
-    return { homeOf: async () => home, kill, close, suspend, isInformed: () => tab.inbox.length === 0 && !tab.isSuspended && !tab.isLeft && !this.isDying };
+    return { homeOf: async () => home, kill, close, suspend, isInformed: () => tab.inbox.length === 0 && !tab.isSuspended && !tab.isLeft && !tab.isPreparing && !this.isDying };
   }
 
   /** Delivers messages between the tabs and the worker, first replacing a dead worker. Returns whether there were any messages. */
@@ -523,8 +523,9 @@ export class Device {
       worker.users++;
       return { ...place, files: { directory: place.files.directory, close: () => place.files.close().finally(() => worker.users--) } };
     });
+    const remove = locked(async (/** @type {string} */ name) => (this.errno() ? Promise.reject(new Error("the removal has failed")) : storage.remove(name)));
     const { Hub, EarlierHub } = this.#package;
-    const hub = new (EarlierHub && this.#below(3) === 0 ? EarlierHub : Hub)({ open, names: locked(storage.names), stamp: locked(storage.stamp), remove: locked(storage.remove) }, 1 + this.#below(4));
+    const hub = new (EarlierHub && this.#below(3) === 0 ? EarlierHub : Hub)({ open, names: locked(storage.names), stamp: locked(storage.stamp), remove }, 1 + this.#below(4));
     /** @type {Worker} */
     const worker = (this.#worker = { hub, end, done: Promise.resolve(), users: 0, isDeposed: false });
     [this.isDying, this.isYielding, this.leader] = [false, false, "visible"];
@@ -550,6 +551,7 @@ class Tab {
   isSuspended = false;
   /** Whether the worker was replaced while this tab was suspended. */
   isLeft = false;
+  isPreparing = false;
 
   /** @param {Device} device */
   constructor(device) {
@@ -559,7 +561,7 @@ class Tab {
   /** @param {string} call @param {any[]} args */
   call(call, args) {
     const id = this.#calls++;
-    this.unsent.push({ id, call, args });
+    if (!this.isPreparing) this.unsent.push({ id, call, args });
     return new Promise((resolve, reject) => this.#waiting.set(id, { call, args, resolve, reject }));
   }
 
@@ -580,9 +582,16 @@ class Tab {
     this.isLeft = this.isSuspended;
     if (this.isLeft) return void (this.post = this.#newPost());
     if (areLastWordsHeard) this.receive();
-    [this.inbox, this.post] = [[], this.#newPost()];
+    [this.inbox, this.unsent, this.post, this.isPreparing] = [[], [], this.#newPost(), false];
+    const [{ post }, preparing] = [this, this.listener?.prepare?.()];
+    this.isPreparing = true;
+    if (preparing) void preparing.then(() => this.post === post && this.#resend());
+    else this.#resend();
+  }
+
+  #resend() {
     const unanswered = Array.from(this.#waiting, ([id, { call, args }]) => ({ id, call, args }));
-    this.unsent = [];
+    this.isPreparing = false;
     this.listener?.rejoin();
     this.unsent.push(...unanswered);
   }
