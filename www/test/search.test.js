@@ -7,6 +7,7 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
+import { extractEarlier } from "./earlier.js";
 import { startPostgres } from "./postgres.js";
 import { Run } from "./search/run.js";
 import { makeTokens } from "./search/world.js";
@@ -16,8 +17,8 @@ const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const POSTGRES_SEEDS = Number(process.env["PROGLOG_POSTGRES_SEEDS"] ?? 3);
 /** How many of `BUGS` to plant. `make test-long` plants all of them. */
 const PLANTED = Number(process.env["PROGLOG_PLANTED"] ?? 2);
-/** The directory of a released package, whose hub then takes turns with the current one. */
-const EARLIER = process.env["PROGLOG_EARLIER_PACKAGE"];
+/** With these seeds, the hub of a released package takes turns with the current one. */
+const EARLIER_SEEDS = Number(process.env["PROGLOG_EARLIER_SEEDS"] ?? 0);
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 /** A temporary directory, on tmpfs if possible so that disk syncs cost nothing. */
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
@@ -45,9 +46,17 @@ const BUGS = /** @type {const} */ ([
 after(() => rmSync(scratch, { recursive: true, force: true }));
 
 test(`five devices converge on the server's records, whatever happens, with ${SEEDS} seeds`, async () => {
-  const modules = { ...(await load(WWW)), EarlierHub: EARLIER ? (await load(EARLIER)).Hub : undefined };
+  const modules = await load(WWW);
   for (let seed = FIRST_SEED; seed < FIRST_SEED + SEEDS; seed++) await search(modules, seed);
 });
+
+if (EARLIER_SEEDS > 0) {
+  test(`they also converge if a released version leads at times, with ${EARLIER_SEEDS} seeds`, async () => {
+    const earlier = await load(process.env["PROGLOG_EARLIER_PACKAGE"] ?? extractEarlier(join(scratch, "earlier")));
+    const modules = { ...(await load(WWW)), EarlierHub: earlier.Hub };
+    for (let seed = FIRST_SEED; seed < FIRST_SEED + EARLIER_SEEDS; seed++) await search(modules, seed);
+  });
+}
 
 test(`they also converge with two servers on PostgreSQL, with ${POSTGRES_SEEDS} seeds`, async (t) => {
   const [modules, postgres] = await Promise.all([load(WWW), startPostgres()]);

@@ -29,6 +29,11 @@ export class Kept {
     for (const stream of FOREIGN) await this.#host.ask(`stream/${stream}`, { method: "PUT", headers: { "content-type": "application/json" }, body: `[${this.#text()},${this.#text()}]` });
   }
 
+  /** Returns a foreign note. */
+  pick() {
+    return `${FOREIGN[this.#below(FOREIGN.length)]}`;
+  }
+
   #text() {
     return `"foreign ${this.#count++}"`;
   }
@@ -40,7 +45,7 @@ export class Kept {
    * @param {(fault: NonNullable<import("./world.js").Device["fault"]>) => void} inject
    */
   visit(open, inject) {
-    const [stream, lot, after] = [`${FOREIGN[this.#below(FOREIGN.length)]}`, this.#below(4), this.#below(40)];
+    const [stream, lot, after] = [this.pick(), this.#below(4), this.#below(40)];
     open(stream).then(async (note) => {
       if (lot === 0) return void note.subscribe(() => {});
       inject({ after, is: lot === 1 ? "full" : "kill" });
@@ -63,7 +68,7 @@ export class Kept {
 
   /** Changes a foreign note, and says how. */
   async change() {
-    const [stream, lot, headers] = [FOREIGN[this.#below(FOREIGN.length)], this.#below(8), { "content-type": "application/json" }];
+    const [stream, lot, headers] = [this.pick(), this.#below(8), { "content-type": "application/json" }];
     const removal = [`stream/${stream}`, `records/${stream}?offset=0`, `records/${stream}?after=0`][lot];
     if (removal) return `DELETE ${removal}: ${(await this.#host.ask(removal, { method: "DELETE" })).status}`;
     await this.#host.ask(`stream/${stream}`, { method: "PUT", headers });

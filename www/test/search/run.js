@@ -7,6 +7,7 @@ import { join } from "node:path";
 import { setImmediate as tick, setTimeout as sleep } from "node:timers/promises";
 
 import { decodeFrames } from "../../frame.js";
+import { targetOf } from "../../src/replica/options.js";
 import { seeded } from "../order.js";
 import { Checks } from "./checks.js";
 import { Kept } from "./kept.js";
@@ -178,6 +179,7 @@ export class Run {
       [this.hasNotes ? 8 : 0, "another user changes a note", async () => this.story.push(`  ${await this.#kept.change()}`)],
       [this.#keepOf(page.device) ? 16 : 0, "visits a foreign note", () => this.#visit(page, device)],
       [this.#keepOf(page.device) ? 6 : 0, "reads its documents", () => void this.#kept.index(page).catch(() => {})],
+      [this.#keepOf(page.device) ? 3 : 0, "removes a foreign note", () => this.#removeNote(page)],
       [3, "hides its leader", () => (device.leader = "hidden")],
       [4, "suspends a tab", () => this.#suspend(page, device)],
       [2, "all tabs wake", () => this.#wake()],
@@ -213,6 +215,13 @@ export class Run {
       if (this.#network.isTroubled) device.fault = fault;
     });
     this.story.push(`  ${how}`);
+  }
+
+  /** @param {Page} page */
+  async #removeNote({ device }) {
+    const stream = this.#kept.pick();
+    this.story.push(`  ${stream}`);
+    this.#devices[device]?.ask("remove", (await targetOf(`http://127.0.0.1/${device}/v1/stream/${stream}`)).name).catch(() => {});
   }
 
   /** Suspends a tab in the middle of an append, often with the leader, and opens another. @param {Page} page @param {Device} device */
@@ -460,7 +469,8 @@ export class Run {
       const lack = page ? `device ${page.device} does not converge: ${state}, ${pending}, ${error}: ${page.confirmed} | ${page.pending}, not ${names} (${summary?.offset})` : await this.#unsent();
       if (!lack) return;
       assert.ok(Date.now() < untilMs && (page || ++waits < WAITS_MAX), lack);
-      this.#clock.advance(Math.min(250 * 2 ** idle, 10_000));
+      // Polls of the feeds keep `idle` low, while a request that a silent network has swallowed waits for 40 s.
+      this.#clock.advance(Math.min(250 * 2 ** idle + 500 * (waits % 10), 10_000));
       await sleep(1);
     }
   }
@@ -498,9 +508,7 @@ export class Run {
 
   /** Returns the frames and the summary in a device's files. @param {number} device */
   async #stored(device, stream = "s") {
-    const url = `http://127.0.0.1/${device}/v1/stream/${stream}`;
-    const name = Buffer.from(await crypto.subtle.digest("SHA-256", Buffer.from(url))).toString("hex").slice(0, 32);
-    return this.#devices[device]?.ask("contents", { name, url });
+    return this.#devices[device]?.ask("contents", await targetOf(`http://127.0.0.1/${device}/v1/stream/${stream}`));
   }
 
   /** Checks that each tab's records are in the order of its appends. @param {string[]} names in the server's order */
@@ -511,11 +519,19 @@ export class Run {
     }
   }
 
+  /** Logs out, and mostly kills the worker in the middle of that, and the next ones too. */
   async #checkLogout() {
     for (const name of this.#written.keys()) this.#excused.add(name);
-    for (const device of this.#devices) {
-      await this.#awaited(device.ask("remove", ""));
-      assert.deepEqual(readdirSync(device.directory), [], "a logout has left files");
+    for (const [n, device] of this.#devices.entries()) {
+      for (let call = "remove"; call; ) {
+        device.fault = { after: this.#below(readdirSync(device.directory).length + 3), is: this.#below(4) ? "kill" : "full" };
+        this.story.push(`${n}: ${call} at a logout, ${JSON.stringify(device.fault)}`);
+        call = await this.#awaited(device.ask(call, "").then(() => "", () => "look"));
+      }
+      device.fault = undefined;
+      for (let rounds = 0; rounds < 5; rounds++) await this.#round();
+      // A kill can leave the empty log with the logout's time.
+      assert.deepEqual(readdirSync(device.directory).filter((log) => !log.startsWith("~time")), [], "a logout has left files");
     }
   }
 
