@@ -165,6 +165,12 @@ pub trait JoinedHome {
         is_first: bool,
         by_clock: &dyn Fn(Life) -> Life,
     ) -> Result<Life>;
+    /// Like [`HomeBackend::stream`] for each name, but one request fetches what opening these streams needs. A missing stream
+    /// gets `None`. A storage that cannot do this fails even without names.
+    fn preload(&self, _names: &[String]) -> Result<Vec<Option<Arc<dyn HomeBackend>>>> {
+        let message = "this storage loads one stream at a time";
+        Err(crate::Error::new(crate::ErrorKind::Unsupported, message))
+    }
     /// Returns a view of this home that is pinned to one stream id. The view never creates a log, and never changes the
     /// files of a later stream of the same name.
     fn pinned(&self, id: StreamId) -> Arc<dyn HomeBackend>;

@@ -94,7 +94,9 @@ impl HomeBackend for PostgresHome {
                 .map(|it| start_of(it, file, bytes)),
             // Preload the log too, because a server opens it right after reading the configuration.
             Role::Named if file == CONFIG_FILE && self.is_joined() && self.is_stream() => {
-                let Some(mut found) = self.load()? else {
+                let unread = lock(&self.preload).unread.take();
+                let Some(mut found) = unread.map_or_else(|| self.load(), |it| Ok(Some(*it)))?
+                else {
                     return Ok(None);
                 };
                 let preload = &mut *lock(&self.preload);
@@ -232,6 +234,10 @@ impl JoinedHome for PostgresHome {
         Ok(Life(after.0.saturating_add(1).max(rows[0].get("life")?)))
     }
 
+    fn preload(&self, names: &[String]) -> Result<Vec<Option<Arc<dyn HomeBackend>>>> {
+        self.preload_streams(names)
+    }
+
     fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {
         let mut own = lock(&self.preload);
         let log = own.log.take().filter(|it| it.head.stream_id == Some(id));
@@ -241,7 +247,7 @@ impl JoinedHome for PostgresHome {
             Preload {
                 log,
                 files,
-                statements: 0,
+                ..Preload::default()
             },
         ))
     }

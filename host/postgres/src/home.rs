@@ -22,8 +22,8 @@ use crate::{
     PostgresDatabase,
     erasure::Selection,
     files::{self, Condition},
-    lookup::{File, Found, Head, Lookup, Place, SMALL_BYTES},
-    value::Row,
+    lookup::{File, Found, Head, Lookup, Place},
+    value::{Row, array},
 };
 
 const NAME_BYTES_MAX: usize = 400;
@@ -55,6 +55,8 @@ pub(crate) enum Role {
 /// that the server never sees older data after newer data.
 #[derive(Default)]
 pub(crate) struct Preload {
+    /// The result of a shared statement. The first read of the configuration moves it to `log` and `files`.
+    pub(crate) unread: Option<Box<Found>>,
     pub(crate) log: Option<Found>,
     pub(crate) files: Option<Vec<File>>,
     /// Counts the stream's statements, so that a preload is dropped if another statement ran meanwhile.
@@ -143,7 +145,7 @@ impl PostgresHome {
     /// Discards the [`Preload`]. Must be called after each statement for this log.
     pub(crate) fn drop_preload(&self) {
         let preload = &mut *lock(&self.preload);
-        (preload.log, preload.files) = (None, None);
+        (preload.unread, preload.log, preload.files) = (None, None, None);
         preload.statements += 1;
     }
 
@@ -174,11 +176,42 @@ impl PostgresHome {
 
     /// Reads the log's head. For a server's stream, also prefetches the last blocks and the start of each file.
     pub(crate) fn load(&self) -> Result<Option<Found>> {
-        let mut lookup = Lookup::default();
-        if self.is_joined() && self.is_stream() {
-            (lookup.block_bytes, lookup.file_bytes) = (SMALL_BYTES, Some(SMALL_BYTES));
+        let lookup = (self.is_joined() && self.is_stream()).then(Lookup::to_open);
+        Ok(self
+            .find(&lookup.unwrap_or_default())?
+            .filter(|it| it.head.version > 0))
+    }
+
+    /// Does the work of `JoinedHome::preload`.
+    pub(crate) fn preload_streams(
+        &self,
+        names: &[String],
+    ) -> Result<Vec<Option<Arc<dyn HomeBackend>>>> {
+        if names.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(self.find(&lookup)?.filter(|it| it.head.version > 0))
+        let lookups = array(names, |name| {
+            let (server, name) = (self.place.server.clone(), name.as_str().into());
+            (Place { server, name }, Lookup::to_open())
+        });
+        self.database.pool.note_use();
+        let found = self.database.lookups.find_all(&lookups)?;
+        let homes = found.into_iter().zip(lookups).map(|(found, (place, _))| {
+            let unread = Some(
+                found
+                    .filter(|it| !it.head.is_pending && it.head.version > 0)?
+                    .into(),
+            );
+            let home = self.with(
+                Role::Named,
+                Preload {
+                    unread,
+                    ..Preload::default()
+                },
+            );
+            Some(Arc::new(Self { place, ..home }) as _)
+        });
+        Ok(homes.collect())
     }
 
     /// Returns the log's head and its last blocks, from the preload if possible.

@@ -117,6 +117,17 @@ pub(crate) struct Lookup {
     pub(crate) file_bytes: Option<u64>,
 }
 
+impl Lookup {
+    /// Selects what a server needs to open a stream: the last blocks, and the start of each file.
+    pub(crate) fn to_open() -> Self {
+        Self {
+            block_bytes: SMALL_BYTES,
+            file_bytes: Some(SMALL_BYTES),
+            ..Self::default()
+        }
+    }
+}
+
 pub(crate) struct Found {
     pub(crate) head: Head,
     /// A time before the statement began.
@@ -147,6 +158,16 @@ impl Lookups {
 
     pub(crate) fn find(&self, place: &Place, lookup: &Lookup) -> Result<Option<Found>> {
         self.pool.retry(|| self.attempt(place, lookup))
+    }
+
+    /// Runs small lookups as one statement.
+    pub(crate) fn find_all(&self, all: &[(Place, Lookup)]) -> Result<Vec<Option<Found>>> {
+        let asked = Instant::now();
+        let rows = self.pool.retry(|| self.run(all, true))?;
+        let found = |(row, epoch)| Found::of(&row, epoch, asked);
+        rows.into_iter()
+            .map(|it| it.map(found).transpose())
+            .collect()
     }
 
     pub(crate) fn attempt(&self, place: &Place, lookup: &Lookup) -> Result<Option<Found>, Fault> {

@@ -87,11 +87,19 @@ pub(crate) async fn run_long<T: Send + 'static>(
     restore(run_as(kind, slots, erase(move || work(&abandoned))).await?)
 }
 
-async fn run_as(kind: Work, slots: &Arc<Semaphore>, work: Erased) -> Outcome<ErasedResult> {
+/// The right to use a thread: the tenant's turn, and a slot.
+pub(crate) type Permits = (Option<OwnedSemaphorePermit>, OwnedSemaphorePermit);
+
+pub(crate) async fn permits(kind: Work, slots: &Arc<Semaphore>) -> Outcome<Permits> {
     let turn = turn(kind).await?;
     let Ok(Ok(slot)) = timeout(WAIT_MAX, Arc::clone(slots).acquire_owned()).await else {
         return Err(ServerError::Busy);
     };
+    Ok((turn, slot))
+}
+
+async fn run_as(kind: Work, slots: &Arc<Semaphore>, work: Erased) -> Outcome<ErasedResult> {
+    let (turn, slot) = permits(kind, slots).await?;
     let admission = tenant::admission();
     let done = spawn_erased(Box::new(move || {
         let _slot = slot;

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     ErrorKind, Outcome, blocking,
     served::{Need, ServedLog},
-    streams::{Joined, Ownership},
+    streams::Ownership,
 };
 
 /// The state of a route's log that must be *confirmed*, that is, refreshed from the shared storage.
@@ -56,20 +56,6 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
         }
         handler(call).await
     })
-}
-
-/// Caches and opens a stream without confirming it.
-pub(super) async fn load(server: &Server, streams: Arc<Joined>, name: &str) -> Outcome<()> {
-    let name = name.to_owned();
-    let load = move || {
-        let stream = streams.read_stream(&name)?;
-        match stream.map(|it| it.log().inspect(|_, _| Ok(()))) {
-            Some(Err(error)) if error.log_kind() == Some(ErrorKind::Unavailable) => Err(error),
-            // Ignore other errors: the request will try to open the stream again.
-            _ => Ok(()),
-        }
-    };
-    blocking::run(&server.calls, load).await
 }
 
 /// Returns whether a log needs no confirmation. A single server only has to have the stream in memory.

@@ -114,7 +114,7 @@ impl<J> Queue<J> {
         !lock(&self.jobs).is_working
     }
 
-    pub(super) fn take_waiting(&self) -> Vec<J> {
+    pub(crate) fn take_waiting(&self) -> Vec<J> {
         mem::take(&mut lock(&self.jobs).waiting)
     }
 

@@ -9,6 +9,7 @@ mod create;
 mod expiry;
 mod forks;
 mod inherited_trace;
+mod loading;
 mod lookup;
 mod polling;
 mod redact;
@@ -20,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use proglog::Options;
 use proglog_engine::home::JoinedHome;
 
-use self::{cache::Cache, polling::Poller};
+use self::{cache::Cache, loading::Loader, polling::Poller};
 use super::{
     Config, Settings, Stream,
     accounts::{Accounts, Usage},
@@ -34,6 +35,7 @@ pub(crate) struct Joined {
     pub(super) registry: Arc<Registry>,
     cache: Arc<Cache>,
     groups: Arc<CommitGroups>,
+    loaders: Vec<Arc<Loader>>,
     /// The homes of failed creations that could not be deleted at once.
     leftovers: Mutex<Vec<Home>>,
     /// `None` if the storage has no changes to poll.
@@ -52,6 +54,7 @@ impl Joined {
         })?;
         Ok(Self {
             poller: storage.catalog().change_window().map(Poller::new),
+            loaders: Loader::all_for(storage),
             registry: Registry::new(home.clone()),
             settings: Settings::new(home, options, limits, Accounts::copied()),
             cache: Arc::default(),

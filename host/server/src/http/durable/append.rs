@@ -74,7 +74,7 @@ async fn append_joined(streams: Arc<Joined>, mut call: Call, body: Charged) -> O
     };
     let _pin = streams.pin(call.name());
     if let Err(NoSuchStream) = call.stream() {
-        joined::load(&call.server, Arc::clone(&streams), call.name()).await?;
+        streams.load(call.name(), &call.server.calls).await?;
     }
     if let Some(stream) = call
         .stream()

@@ -76,9 +76,10 @@ impl Joined {
 
     /// Reads and caches the stream that has this name now.
     pub(crate) fn read_stream(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
-        let Ok(home) = home_of(self.home(), name) else {
-            return Ok(None);
-        };
+        home_of(self.home(), name).map_or(Ok(None), |it| self.read_stream_in(it))
+    }
+
+    pub(super) fn read_stream_in(&self, home: Home) -> Outcome<Option<Arc<Stream>>> {
         let config = self.registry.note_damage(&home, Config::read(&home))?;
         Ok(config.map(|it| self.cache_stored(it, home)))
     }
