@@ -165,8 +165,11 @@ impl Commits {
             if is_in_doubt {
                 return self.resolve(change);
             }
-            // There may be room for this change, though not for the others in its statement.
-            if !is_alone && (answer.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Full) {
+            // A lack of room, or a damaged page, may concern only other changes in the statement.
+            if !is_alone
+                && (answer.as_ref())
+                    .is_err_and(|it| matches!(it.kind(), ErrorKind::Full | ErrorKind::Io))
+            {
                 is_alone = true;
                 continue;
             } else if let Some(stored) = change.outcome(&answer?)? {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use proglog::Offset;
 use proglog_engine::{
-    Result,
+    ErrorKind, Result,
     home::STREAMS,
     joined::Edition,
     numbers::{Cut, Era, Rewrite},
@@ -173,11 +173,16 @@ impl Lookups {
     pub(crate) fn attempt(&self, place: &Place, lookup: &Lookup) -> Result<Option<Found>, Fault> {
         let is_large = lookup.needs_block || lookup.file_bytes > Some(SMALL_BYTES);
         let asked = Instant::now();
-        let row = self
-            .group
-            .ask((place.clone(), lookup.clone()), is_large, |all| {
-                self.run(all, !is_large)
-            })?;
+        let ask = |is_alone| {
+            (self.group).ask((place.clone(), lookup.clone()), is_alone, |all| {
+                self.run(all, !is_alone)
+            })
+        };
+        let row = match ask(is_large) {
+            // The error may be due to another log in the statement.
+            Err(Fault::Final(error)) if !is_large && error.kind() == ErrorKind::Io => ask(true)?,
+            row => row?,
+        };
         Ok(row
             .map(|(row, epoch)| Found::of(&row, epoch, asked))
             .transpose()?)

@@ -124,21 +124,30 @@ DECLARE
 BEGIN
     now_ms := proglog.now_ms();
     FOREACH wanted IN ARRAY coalesce(names, '{}') LOOP
-        SELECT check_ms, head.name, id, version, used_ms, lowest = next, has_ended, removal, lowest, next, cuts, rewrites,
-            last.first, last.frames, file.config, file.checkpoint, file.summary, greatest(last.bytes, file.bytes) > part_bytes IS TRUE
-        INTO check_ms, home, id, version, used_ms, is_empty, has_ended, removal, lowest, next, cuts, rewrites,
-            first, frames, config, checkpoint, summary, is_large
-        FROM proglog.streams, LATERAL (SELECT * FROM proglog.heads WHERE id = log OFFSET 0) head LEFT JOIN LATERAL (
-            SELECT first, length(frames) AS bytes, CASE WHEN length(frames) <= part_bytes THEN frames END AS frames
-            FROM proglog.blocks WHERE log = head.id AND next = head.next OFFSET 0
-        ) last ON true, LATERAL (
-            SELECT string_agg(content, '') FILTER (WHERE name = 'stream.json') AS config,
-                string_agg(content, '') FILTER (WHERE name = 'state.json' AND length(content) <= part_bytes) AS checkpoint,
-                string_agg(substr(content, 1, 1024), '') FILTER (WHERE name = 'summary') AS summary,
-                max(length(content)) FILTER (WHERE name = 'state.json') AS bytes
-            FROM proglog.files WHERE log = head.id
-        ) file
-        WHERE streams.server = of_server AND streams.name = wanted;
+        BEGIN
+            SELECT check_ms, head.name, id, version, used_ms, lowest = next, has_ended, removal, lowest, next, cuts, rewrites,
+                last.first, last.frames, file.config, file.checkpoint, file.summary, greatest(last.bytes, file.bytes) > part_bytes IS TRUE
+            INTO check_ms, home, id, version, used_ms, is_empty, has_ended, removal, lowest, next, cuts, rewrites,
+                first, frames, config, checkpoint, summary, is_large
+            FROM proglog.streams, LATERAL (SELECT * FROM proglog.heads WHERE id = log OFFSET 0) head LEFT JOIN LATERAL (
+                SELECT first, length(frames) AS bytes, CASE WHEN length(frames) <= part_bytes THEN frames END AS frames
+                FROM proglog.blocks WHERE log = head.id AND next = head.next OFFSET 0
+            ) last ON true, LATERAL (
+                SELECT string_agg(content, '') FILTER (WHERE name = 'stream.json') AS config,
+                    string_agg(content, '') FILTER (WHERE name = 'state.json' AND length(content) <= part_bytes) AS checkpoint,
+                    string_agg(substr(content, 1, 1024), '') FILTER (WHERE name = 'summary') AS summary,
+                    max(length(content)) FILTER (WHERE name = 'state.json') AS bytes
+                FROM proglog.files WHERE log = head.id
+            ) file
+            WHERE streams.server = of_server AND streams.name = wanted;
+        EXCEPTION WHEN system_error OR internal_error THEN
+            -- One stream's damaged pages must not hide the others. The server meets the error when it opens that log.
+            SELECT check_ms, logs.name, id, logs.version, used_ms, false, has_ended, removal, content, true
+            INTO check_ms, home, id, version, used_ms, is_empty, has_ended, removal, config, is_large
+            FROM proglog.streams JOIN proglog.logs ON id = streams.log
+                LEFT JOIN proglog.files ON files.log = id AND files.name = 'stream.json'
+            WHERE streams.server = of_server AND streams.name = wanted;
+        END;
         IF NOT FOUND THEN
             removal := (SELECT removal FROM proglog.removed_names WHERE server = of_server AND name = wanted);
         END IF;

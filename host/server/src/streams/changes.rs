@@ -128,8 +128,7 @@ impl Streams {
     }
 }
 
-/// Returns whether an error of shared storage can end without a change that would name its stream again.
+/// Returns whether an error of shared storage says nothing about one stream.
 fn may_pass(kind: ErrorKind) -> bool {
-    use ErrorKind::{Full, Io, Locked, Unavailable};
-    matches!(kind, Unavailable | Locked | Full | Io)
+    matches!(kind, ErrorKind::Unavailable | ErrorKind::Locked)
 }

@@ -16,7 +16,10 @@ mod redact;
 mod removal;
 mod tidy;
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
 
 use proglog::Options;
 use proglog_engine::home::JoinedHome;
@@ -40,6 +43,8 @@ pub(crate) struct Joined {
     leftovers: Mutex<Vec<Home>>,
     /// `None` if the storage has no changes to poll.
     poller: Option<Arc<Poller>>,
+    /// The streams that the feed has called unreadable, because of an error that can end without a change.
+    unreadable: Mutex<BTreeSet<String>>,
     /// Held while `clock.json` is written.
     storing_clock: Mutex<()>,
 }
@@ -60,6 +65,7 @@ impl Joined {
             cache: Arc::default(),
             groups: Arc::new(CommitGroups::new()),
             leftovers: Mutex::default(),
+            unreadable: Mutex::default(),
             storing_clock: Mutex::default(),
         })
     }

@@ -338,6 +338,32 @@ fn a_removal_that_is_forgotten_or_cannot_be_recorded_resets_older_cursors() {
 }
 
 #[test]
+fn a_stream_with_a_lasting_error_holds_up_no_other_and_is_named_again() {
+    let postgres = Postgres::shared();
+    let servers = two_servers(&postgres);
+    let follower = &mut Follower::new(&servers[..1], "");
+    for name in ["bad", "good"] {
+        servers[1].ok(&format!("PUT /v1/stream/{name}"), "0");
+    }
+    let bad = postgres.sql("SELECT id FROM proglog.logs WHERE name = 'bad'");
+    postgres.sql(&format!(
+        "CREATE FUNCTION fail() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE data_corrupted; END $$;
+        CREATE POLICY damage ON proglog.blocks USING (log <> {bad} OR fail());
+        ALTER TABLE proglog.blocks ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    ));
+    let changes = follower.catch_up();
+    assert_eq!(changes["bad"], json!({"stream": "bad", "unreadable": true}));
+    assert_eq!(
+        changes["good"]["streamNextOffset"],
+        json!(servers[1].end("good"))
+    );
+    postgres.sql("ALTER TABLE proglog.blocks DISABLE ROW LEVEL SECURITY");
+    follower.servers = &servers[1..];
+    wait_until("it is named again", || follower.clone().names() == "bad");
+    follower.expect("bad");
+}
+
+#[test]
 fn a_token_hears_only_of_its_streams() {
     let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
     let file = directory.path().join("tokens").display().to_string();

@@ -1,5 +1,7 @@
 //! Derives a changed stream's end from what the shared storage returns, without opening its log.
 
+use std::sync::Arc;
+
 use proglog_engine::{
     catalog::{Change, End, EndParts, Entry},
     numbers::Revision,
@@ -7,10 +9,10 @@ use proglog_engine::{
 
 use super::Joined;
 use crate::{
-    Home, Outcome, ServerError,
+    ErrorKind, Home, Outcome, ServerError, lock,
     served::{Bounds, Need},
     streams::{
-        Config,
+        Config, Stream,
         metadata::{checkpoint::Checkpoint, summary},
     },
 };
@@ -53,12 +55,47 @@ fn end_of(entry: &Entry, parts: &EndParts) -> Option<End> {
 impl Joined {
     /// Reads the bounds of a stream whose end cannot be derived.
     pub(in crate::streams) fn changed_bounds(&self, name: &str) -> Outcome<Bounds> {
+        let bounds = self
+            .undeleted(name)
+            .and_then(|it| it.log().current_bounds());
+        if bounds.as_ref().is_err_and(may_last) {
+            lock(&self.unreadable).insert(name.to_owned());
+        }
+        bounds
+    }
+
+    /// Records a change of each unreadable stream that can be read again, so that all servers' followers get its end.
+    pub(super) fn name_readable_again(&self) -> Outcome<()> {
+        let names = lock(&self.unreadable).clone();
+        for name in names
+            .into_iter()
+            .take_while(|_| !self.registry.is_stopping())
+        {
+            lock(&self.unreadable).remove(&name);
+            match self
+                .undeleted(&name)
+                .and_then(|it| Ok(it.file.update(|_| ())?))
+            {
+                Ok(()) | Err(ServerError::NoSuchStream | ServerError::Deleted) => {}
+                Err(error) => {
+                    lock(&self.unreadable).insert(name);
+                    if error.log_kind() == Some(ErrorKind::Unavailable) {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn undeleted(&self, name: &str) -> Outcome<Arc<Stream>> {
         let _pin = self.pin(name);
         self.confirm(name, Need::metadata())?;
         let stream = self.registry.cached(name).filter(|it| !it.is_deleted());
-        stream
-            .ok_or(ServerError::NoSuchStream)?
-            .log()
-            .current_bounds()
+        stream.ok_or(ServerError::NoSuchStream)
     }
+}
+
+fn may_last(error: &ServerError) -> bool {
+    matches!(error.log_kind(), Some(ErrorKind::Io | ErrorKind::Full))
 }

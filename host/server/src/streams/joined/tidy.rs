@@ -47,6 +47,7 @@ impl Joined {
             unless_outage(self.confirm(name, Need::end()), name)?;
         }
         self.forget_erased_damage()?;
+        self.name_readable_again()?;
         Ok(catalog.erase_abandoned()?)
     }
 
