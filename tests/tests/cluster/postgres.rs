@@ -9,7 +9,7 @@ mod costs;
 mod guest;
 mod libpq;
 mod lives;
-mod losses;
+pub(crate) mod losses;
 mod production;
 mod relay;
 mod rented;

@@ -180,6 +180,7 @@ BEGIN
     IF NOT pg_try_advisory_xact_lock(hashtext('proglog.'), 4) THEN
         RETURN false;
     END IF;
+    PERFORM proglog.forget_owners(of_server);
     -- The last witness of a series stands for the earlier ones.
     DELETE FROM proglog.witnesses WHERE server = of_server AND xid NOT IN (
         SELECT max(xid) FROM proglog.witnesses WHERE server = of_server AND proglog.is_original(xmin, xid)

@@ -6,6 +6,7 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
     last bigint := proglog.step_end(head.id, head.lowest);
     added bigint := (SELECT added_kib FROM proglog.heads WHERE id = head.id);
+    own_life bigint;
 BEGIN
     PERFORM set_config('proglog_engine.removal', coalesce(head.removal, ''), true);
     DELETE FROM proglog.files WHERE log = head.id;
@@ -26,9 +27,12 @@ BEGIN
         DELETE FROM proglog.streams WHERE log = head.id;
     EXCEPTION WHEN disk_full OR insufficient_privilege THEN
         PERFORM set_config('proglog_engine.is_full', 'on', true);
-        DELETE FROM proglog.streams WHERE log = head.id;
+        DELETE FROM proglog.streams WHERE log = head.id RETURNING life INTO own_life;
         IF FOUND THEN
             PERFORM proglog.reset_cursors(head.server);
+            -- The lock of that call keeps other erasures out. See lives.sql for the highest life.
+            PERFORM setval('proglog.unnoted_life', own_life) FROM proglog.unnoted_life
+            WHERE own_life BETWEEN last_value AND 900000000000 AND has_sequence_privilege('proglog.unnoted_life', 'UPDATE');
         END IF;
     END;
     BEGIN

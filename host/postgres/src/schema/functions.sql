@@ -35,7 +35,7 @@ BEGIN
     LOOP
         EXECUTE format('GRANT %s ON %s TO %s', privilege, concat_ws(', ', 'proglog.readers',
             CASE WHEN privilege = 'SELECT' THEN 'proglog.heads' END,
-            CASE WHEN privilege IN ('SELECT', 'UPDATE') THEN 'proglog.last_life, proglog.last_life_epoch' END
+            CASE WHEN privilege IN ('SELECT', 'UPDATE') THEN 'proglog.last_life, proglog.last_life_epoch, proglog.unnoted_life' END
         ), holder);
     END LOOP;
 END $$;

@@ -20,6 +20,7 @@ BEGIN
         -- The tables may be older than the sequence, or logical replication may have filled them.
         PERFORM setval('proglog.last_life', greatest(
             (SELECT last_value FROM proglog.last_life),
+            (SELECT last_value FROM proglog.unnoted_life),
             (SELECT life FROM proglog.streams WHERE life <= life_max ORDER BY life DESC LIMIT 1),
             (SELECT max(life) FROM proglog.removals WHERE life <= life_max)));
     END IF;

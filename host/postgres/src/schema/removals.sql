@@ -38,6 +38,8 @@ SET enable_seqscan = off AS $$
     SELECT coalesce(max(life), 0), bool_or(was_deleted) IS TRUE FROM (
         SELECT life, deleted = hash FROM proglog.name_hash($1, $2) hash JOIN proglog.removals ON slot = hash & 16383
         UNION ALL
+        SELECT last_value, false FROM proglog.unnoted_life
+        UNION ALL
         SELECT life, NOT expires FROM proglog.streams
         WHERE server = $1 AND name = $2 AND (SELECT has_ended FROM proglog.logs WHERE id = log)
     ) removed (life, was_deleted)

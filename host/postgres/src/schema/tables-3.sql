@@ -33,9 +33,13 @@ CREATE SEQUENCE proglog.last_life;
 CREATE SEQUENCE proglog.last_life_epoch MINVALUE -9223372036854775808;
 CREATE INDEX streams_by_life ON proglog.streams (life);
 
--- See totals.sql. `updates` counts a row's versions in this step.
-ALTER TABLE proglog.totals ADD step bigint NOT NULL DEFAULT 0, ADD updates integer NOT NULL DEFAULT 0,
+-- The highest life of the streams that were erased while `removals` had no room. A sequence needs none.
+CREATE SEQUENCE proglog.unnoted_life MINVALUE 0;
+
+-- See totals.sql. `updates` counts a row's versions in this step. `shrunk_hour` is when it last lost a stream.
+ALTER TABLE proglog.totals ADD step bigint NOT NULL DEFAULT 0, ADD updates integer NOT NULL DEFAULT 0, ADD shrunk_hour bigint,
     DROP CONSTRAINT totals_pkey, ADD PRIMARY KEY (server, owner, slot, step);
+CREATE INDEX totals_by_shrinking ON proglog.totals (server, shrunk_hour) WHERE shrunk_hour IS NOT NULL;
 
 -- What appends have added to the owner's totals, beyond the size in the log's row. It is valid where `log_bytes` is.
 ALTER TABLE proglog.blocks ADD added_kib bigint;

@@ -22,6 +22,7 @@ DECLARE
     own_slot uuid := 'ffffffff-ffff-ffff-ffff-ffffffffffff';
     own_step bigint;
     own_updates integer;
+    own_hour bigint;
     place tid;
 BEGIN
     IF $2 = '' THEN
@@ -31,30 +32,21 @@ BEGIN
     END IF;
     IF ($3, $4, $5) = (0, 0, 0) THEN
         RETURN;
-    ELSIF $3 < 0 AND $2 <> '' THEN
-        IF (SELECT sum(streams) FROM proglog.shares($1, $2)) + $3 = 0 THEN
-            -- Merge the shares, so that none is left of an owner without streams.
-            WITH merged AS (
-                DELETE FROM proglog.totals WHERE server = $1 AND owner = $2
-                    AND slot = ANY (ARRAY(SELECT slot FROM proglog.totals WHERE server = $1 AND owner = $2 FOR UPDATE SKIP LOCKED))
-                RETURNING streams, forks, kib
-            )
-            INSERT INTO proglog.totals (server, owner, streams, forks, kib)
-            SELECT $1, $2, sum(streams), sum(forks), sum(kib) FROM (TABLE merged UNION ALL SELECT $3, $4, $5) parts
-            HAVING (sum(streams), sum(forks), sum(kib)) <> (0, 0, 0);
-            RETURN;
-        END IF;
+    -- A new hour takes an index entry, for which a full disk may have no room.
+    ELSIF $3 < 0 AND $2 <> '' AND current_setting('proglog_engine.is_full', true) IS DISTINCT FROM 'on' THEN
+        own_hour := proglog.now_ms() / 3600000;
     END IF;
     WHILE place IS NULL LOOP
         SELECT slot, step INTO own_slot, own_step FROM proglog.totals WHERE server = $1 AND owner = $2 AND slot < own_slot
         ORDER BY slot DESC, step DESC LIMIT 1;
         IF NOT FOUND THEN
-            INSERT INTO proglog.totals (server, owner, streams, forks, kib) VALUES ($1, $2, $3, $4, $5);
+            INSERT INTO proglog.totals (server, owner, streams, forks, kib, shrunk_hour) VALUES ($1, $2, $3, $4, $5, own_hour);
             RETURN;
         END IF;
         SELECT ctid INTO place FROM proglog.totals WHERE (server, owner, slot, step) = ($1, $2, own_slot, own_step) FOR UPDATE SKIP LOCKED;
     END LOOP;
-    UPDATE proglog.totals SET streams = streams + $3, forks = forks + $4, kib = kib + $5, updates = updates + 1
+    UPDATE proglog.totals SET streams = streams + $3, forks = forks + $4, kib = kib + $5, updates = updates + 1,
+        shrunk_hour = coalesce(own_hour, shrunk_hour)
     WHERE ctid = place RETURNING ctid, updates INTO place, own_updates;
     -- A step takes an index entry and a subtransaction, so several versions share one.
     IF own_updates >= 16 THEN
@@ -64,4 +56,27 @@ BEGIN
             -- A removal must work without space.
         END;
     END IF;
+END $$;
+
+-- Deletes the shares of some owners who have had no stream for a day. Each deletion leaves a dead slot in its owner's way,
+-- so an owner who often has no stream must keep her shares.
+CREATE OR REPLACE FUNCTION proglog.forget_owners(text) RETURNS void LANGUAGE plpgsql
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    below bigint := proglog.now_ms() / 3600000 - 24;
+    due bytea;
+    places tid[];
+    is_gone boolean;
+BEGIN
+    FOR due IN SELECT owner FROM proglog.totals WHERE server = $1 AND shrunk_hour < below ORDER BY shrunk_hour LIMIT 1000 LOOP
+        SELECT array_agg(place), (sum(streams), sum(forks), sum(kib)) = (0, 0, 0) AND max(shrunk_hour) < below INTO places, is_gone
+        FROM (SELECT ctid AS place, * FROM proglog.totals WHERE server = $1 AND owner = due FOR UPDATE SKIP LOCKED) locked;
+        IF is_gone THEN
+            DELETE FROM proglog.totals WHERE ctid = ANY (places);
+        ELSE
+            UPDATE proglog.totals SET shrunk_hour = NULL WHERE ctid = ANY (places) AND shrunk_hour + 0 < below;
+        END IF;
+    END LOOP;
+EXCEPTION WHEN disk_full OR insufficient_privilege THEN
+    -- The caller must still free its space.
 END $$;

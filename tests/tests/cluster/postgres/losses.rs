@@ -19,7 +19,7 @@ fn read_from_end(server: &Server, stream: &str) -> String {
 }
 
 /// Follows a missing stream from this cursor. Returns whether the server reports it as lost rather than deleted.
-fn is_lost(server: &Server, stream: &str, cursor: &str) -> bool {
+pub(crate) fn is_lost(server: &Server, stream: &str, cursor: &str) -> bool {
     let request = json!({"streams": {stream: cursor}}).to_string();
     let events = server.ok("POST /v1/follow", &request);
     let event = events.lines().find_map(|it| it.strip_prefix("data:"));

@@ -161,6 +161,37 @@ fn an_old_snapshot_makes_no_request_dearer() {
 }
 
 #[test]
+fn an_owner_who_often_has_no_stream_pays_no_more_and_is_forgotten_later() {
+    let Shop { postgres, .. } = &Shop::open();
+    let cycles = |count| {
+        postgres.sql(&format!(
+        "DO $$ BEGIN FOR i IN 1..{count} LOOP
+            PERFORM proglog.add_totals('shop', 'ann', 1, 0, 5), proglog.add_totals('shop', 'ann', -1, 0, -5); COMMIT;
+        END LOOP; END $$"
+    ))
+    };
+    let pages = || {
+        let read = "SELECT FROM proglog.shares('shop', 'ann')";
+        let plan = postgres.sql(&format!(
+            "{read}; EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {read}"
+        ));
+        serde_json::from_str::<Value>(&plan).unwrap()[0]["Plan"]["Shared Hit Blocks"]
+            .as_u64()
+            .unwrap()
+    };
+    postgres.sql("BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'old'");
+    cycles(1500);
+    assert!(pages() <= 10, "{}", pages());
+
+    postgres.sql("SELECT proglog.add_totals('shop', 'bob', 2, 0, 0), proglog.add_totals('shop', 'bob', -1, 0, 0)");
+    for (hours, expected) in [(20, "ann|0\nbob|1"), (5, "bob|1")] {
+        postgres.sql(&format!("UPDATE proglog.totals SET shrunk_hour = shrunk_hour - {hours}; SELECT proglog.forget_owners('shop')"));
+        let left = "SELECT encode(owner, 'escape'), streams FROM proglog.totals WHERE owner <> '' ORDER BY 1";
+        assert_eq!(postgres.sql(left), expected);
+    }
+}
+
+#[test]
 fn followers_share_their_statements_and_their_witness() {
     let shop = &Shop::open();
     shop.create("team/doc");

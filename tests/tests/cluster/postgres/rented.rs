@@ -4,7 +4,7 @@ use std::thread;
 
 use proglog_harness::{Server, wait_until};
 
-use super::Postgres;
+use super::{Postgres, losses::is_lost};
 use crate::{
     mirror::mirror,
     store::{Store, serve, serve_directory},
@@ -102,7 +102,9 @@ fn can_be_left(postgres: &Postgres, server: &Server) {
     assert_eq!(server.ask("PUT /v1/stream/new", &[], "").0, 507);
     assert_eq!(server.ask(&server.summary_request("kept"), &[], "1").0, 507);
     server.ok("GET /readyz", "");
+    let cursor = server.end("unwanted").unwrap();
     server.ok("DELETE /v1/stream/unwanted", "");
+    assert!(!is_lost(server, "unwanted", &cursor));
     assert_eq!(server.status("GET /v1/stream/unwanted"), 404);
 
     let directory = tempfile::tempdir().unwrap();
