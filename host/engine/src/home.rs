@@ -140,6 +140,10 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn watch(&self, _with_streams: bool, _wake: Wake) -> Option<Watching> {
         None
     }
+    /// Returns a life that no stream exceeds which joined servers have removed from this storage.
+    fn last_life(&self) -> Result<Life> {
+        Ok(Life(0))
+    }
     /// Returns a version of this home that several servers can share, or `None` if that is unsupported.
     fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
         None
@@ -157,14 +161,9 @@ pub trait JoinedHome {
     /// Returns a number that changes whenever joined servers take over from a single one, or the storage may have lost
     /// commits.
     fn era(&self) -> Era;
-    /// Returns a new life above `after`. One that `is_first` in its stream also exceeds those of the name's removed streams.
-    /// A storage without a counter calls `by_clock`, which returns a life of this server above the given one.
-    fn issue_life(
-        &self,
-        after: Life,
-        is_first: bool,
-        by_clock: &dyn Fn(Life) -> Life,
-    ) -> Result<Life>;
+    /// Returns a new life above `after`, and above all that were issued or removed.
+    /// A storage without a clock calls `by_clock`, which returns a life of this server above the given one.
+    fn issue_life(&self, after: Life, by_clock: &dyn Fn(Life) -> Life) -> Result<Life>;
     /// Like [`HomeBackend::stream`] for each name, but one request fetches what opening these streams needs. A missing stream
     /// gets `None`. A storage that cannot do this fails even without names.
     fn preload(&self, _names: &[String]) -> Result<Vec<Option<Arc<dyn HomeBackend>>>> {

@@ -24,8 +24,8 @@ use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
-/// The file with the highest life of the streams that joined servers have erased, as (log, file).
-const REMOVED_LIFE: (&str, &str) = ("///", "life");
+/// The file with the highest life that joined servers have issued or erased, as (log, file).
+const LAST_LIFE: (&str, &str) = ("///", "life");
 /// A dummy file, as (log, file). [`Files::confirm`] writes it to prove that a read was not stale.
 const CONFIRMATION: (&str, &str) = ("//", "read");
 /// How many changed files are read one by one before a consumer fetches the rest in bulk.
@@ -204,9 +204,9 @@ impl Files {
         Ok(last.map_or(0, |it| it.sequence))
     }
 
-    /// Returns the number in [`REMOVED_LIFE`] and that file's version, with one request. A stale leader may answer it.
-    pub(super) fn removed_life(&self) -> Result<(u64, u64)> {
-        let last = self.ask(|stream| stream.last(&all_of(REMOVED_LIFE.0)))?;
+    /// Returns the number in [`LAST_LIFE`] and that file's version, with one request. A stale leader may answer it.
+    pub(super) fn last_life(&self) -> Result<(u64, u64)> {
+        let last = self.ask(|stream| stream.last(&all_of(LAST_LIFE.0)))?;
         let life = |it: &Message| {
             let life = serde_json::from_slice(&it.payload).ok();
             life.filter(|it| *it <= LIFE_MAX.0).unwrap_or(0)
@@ -214,18 +214,20 @@ impl Files {
         Ok(last.map_or((0, 0), |it| (life(&it), it.sequence)))
     }
 
-    /// Raises the number in [`REMOVED_LIFE`] to `life`.
-    pub(super) fn raise_removed_life(&self, life: u64) -> Result<()> {
-        let (log, file) = REMOVED_LIFE;
+    /// Raises the number in [`LAST_LIFE`] to the life that `next` derives from it, and returns that life.
+    pub(super) fn raise_last_life(&self, next: impl Fn(u64) -> u64) -> Result<u64> {
+        let (log, file) = LAST_LIFE;
         // Each lost race means that another server has raised the number, so this loop ends soon.
         loop {
-            let (stored, version) = self.removed_life()?;
-            if stored >= life {
-                return Ok(());
+            let (stored, version) = self.last_life()?;
+            let life = next(stored);
+            // A life above the maximum comes from damage, and must not spread to other streams.
+            if life <= stored || life > LIFE_MAX.0 {
+                return Ok(life);
             }
             match self.write_if(log, file, life.to_string().as_bytes(), version) {
                 Err(error) if is_lost_race(&error) => {}
-                written => return written.map(drop),
+                written => return written.map(|_| life),
             }
         }
     }

@@ -58,6 +58,8 @@ struct Membership {
     index: catalog::Index,
     /// The highest life of the streams that this server has erased. A full cluster may not have stored it yet.
     removed_life: AtomicU64,
+    /// Held while a life is issued, so that only servers race for one. Has the last failure, and its time.
+    issuing: Mutex<Option<(Instant, Error)>>,
 }
 
 enum Role {
@@ -129,9 +131,9 @@ impl Joined {
 
     /// Stores [`Membership::removed_life`]. Returns `false` if the cluster is too full for that.
     fn store_removed_life(&self) -> Result<bool> {
-        match (self.files()).raise_removed_life(self.server.removed_life.load(SeqCst)) {
+        match (self.files()).raise_last_life(|_| self.server.removed_life.load(SeqCst)) {
             Err(error) if error.kind() == ErrorKind::Full => Ok(false),
-            stored => stored.map(|()| true),
+            stored => stored.map(|_| true),
         }
     }
 
@@ -352,16 +354,15 @@ impl JoinedHome for Joined {
         Era(self.server.era.get().copied().unwrap_or(0))
     }
 
-    fn issue_life(
-        &self,
-        after: Life,
-        is_first: bool,
-        by_clock: &dyn Fn(Life) -> Life,
-    ) -> Result<Life> {
-        Ok(by_clock(match is_first {
-            true => after.max(Life(self.files().removed_life()?.0)),
-            false => after,
-        }))
+    fn issue_life(&self, after: Life, by_clock: &dyn Fn(Life) -> Life) -> Result<Life> {
+        let asked = Instant::now();
+        let mut failure = lock(&self.server.issuing);
+        // Share an outage, so that each waiting thread does not add its own timeout.
+        if let Some((_, error)) = failure.as_ref().filter(|it| it.0 > asked) {
+            return Err(error.clone());
+        }
+        let issued = (self.files()).raise_last_life(|last| by_clock(after.max(Life(last))).0);
+        (issued.map(Life)).inspect_err(|it| *failure = Some((Instant::now(), it.clone())))
     }
 
     fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {

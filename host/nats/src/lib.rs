@@ -32,6 +32,7 @@ use proglog_engine::{
     Engine, Error, ErrorKind, Mode, RemoteAccess, Result, Subscription, copy, gap_error,
     home::{CONFIG_FILE, HomeBackend, STREAMS, Wake, Watching},
     lock,
+    numbers::Life,
     numbers::StreamId,
     outage::{self, OutageReporter},
     random, remote, scan, wire,
@@ -252,6 +253,10 @@ impl NatsHome {
 }
 
 impl HomeBackend for NatsHome {
+    fn last_life(&self) -> Result<Life> {
+        Ok(Life(self.files.last_life()?.0))
+    }
+
     fn warn(&self, message: &str) {
         (self.files.cluster.options.warn)(message);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proglog::{Frame, Options};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, Result,
-    catalog::Catalog,
+    catalog::{Catalog, LIFE_MAX},
     home::{CONFIG_FILE, HomeBackend, JoinedHome, Wake, Watching},
     joined::lost_race,
     lock,
@@ -199,6 +199,15 @@ impl HomeBackend for PostgresHome {
             .watch(&self.place, self.member, with_streams, wake)
     }
 
+    fn last_life(&self) -> Result<Life> {
+        const SQL: &str = "
+            SELECT greatest(issued.last_value, unnoted.last_value, (SELECT max(life) FROM proglog.removals WHERE life <= $1)) AS life
+            FROM proglog.last_life issued, proglog.unnoted_life unnoted";
+        Ok(Life(
+            self.database.read(SQL, &[&LIFE_MAX.0])?[0].get("life")?,
+        ))
+    }
+
     fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
         let mut home = self.with(Role::Named, Preload::default());
         home.member = random().max(1);
@@ -223,7 +232,7 @@ impl JoinedHome for PostgresHome {
         Era(self.database.pool.epoch())
     }
 
-    fn issue_life(&self, after: Life, _: bool, _: &dyn Fn(Life) -> Life) -> Result<Life> {
+    fn issue_life(&self, after: Life, _: &dyn Fn(Life) -> Life) -> Result<Life> {
         // A life of the clock need not be durable, because the clock moves on during a crash.
         const SQL: &str = "
             SELECT life, CASE WHEN life <= proglog.life_by_clock() THEN set_config('synchronous_commit', 'off', true) END

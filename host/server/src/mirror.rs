@@ -29,6 +29,7 @@ use crate::{
     served::{READERS_FILE, Summary},
     streams::{
         Config, METADATA_FILES,
+        clock::{self, ClockFile},
         copies::{
             backlog::{Backlog, created_streams},
             snapshot::readers_moved_back,
@@ -685,7 +686,12 @@ impl Pair {
         let files =
             files.filter(|it| it.name != summary::FILE && !(it.is_of_server && self.id.is_some()));
         for file in files.map(|it| it.name) {
-            let content = self.from.backend.read(file)?;
+            let content = match self.from.backend.read(file)? {
+                Some(it) if file == clock::FILE => {
+                    Some(ClockFile::content_for_copy(&self.from, it)?)
+                }
+                content => content,
+            };
             let content = content.filter(|it| self.files.get(file) != Some(it));
             changed.extend(content.map(|content| (file, content)));
         }

@@ -7,6 +7,7 @@ mod removed;
 mod settings;
 
 use std::{
+    collections::BTreeSet,
     fs,
     ops::Range,
     thread,
@@ -23,7 +24,8 @@ use crate::{
     mirror::{mirror, succeeds},
     nodes::{Nodes, SYNCED},
     observer::Observer,
-    store::{Store, on_each_store, serve},
+    postgres::losses::is_lost,
+    store::{Store, on_each_store, serve, serve_directory},
 };
 
 on_each_store!(plain:
@@ -35,6 +37,8 @@ on_each_store!(plain:
     a_server_without_the_earlier_parts_of_a_batch_says_that_another_may_have_them,
     a_restored_stream_refuses_the_cursors_that_it_has_lost,
     a_successor_has_a_higher_life_although_its_server_never_saw_the_stream,
+    no_two_servers_issue_the_same_life,
+    a_stream_whose_life_was_ahead_stays_deleted_after_a_move,
 );
 on_each_store!(deaf:
     a_reader_that_hears_nothing_still_gets_the_append,
@@ -396,7 +400,8 @@ fn a_restored_stream_refuses_the_cursors_that_it_has_lost(store: &dyn Store) {
     assert_eq!(b.status(&format!("GET /v1/stream/s?offset={lost}")), 409);
 }
 
-fn a_successor_has_a_higher_life_although_its_server_never_saw_the_stream(store: &dyn Store) {
+/// Starts a server named `copy`, whose stream `s` has a life far ahead of the clock.
+fn serve_ahead(store: &dyn Store) -> Server {
     let [old] = join(store, "");
     old.ok("PUT /v1/stream/s", "1");
     let directory = tempfile::tempdir().unwrap();
@@ -409,6 +414,36 @@ fn a_successor_has_a_higher_life_although_its_server_never_saw_the_stream(store:
     succeeds(mirror(store, directory.path(), "--to", "copy"));
     let a = serve(store, "--dir copy --join");
     a.ok("POST /v1/stream/s", "2");
+    a
+}
+
+fn no_two_servers_issue_the_same_life(store: &dyn Store) {
+    let servers = [serve_ahead(store), serve(store, "--dir copy --join")];
+    let create = |n: usize| {
+        servers[n % 2].ok(&format!("PUT /v1/stream/{n}"), "1");
+        servers[n % 2].end(&n.to_string()).unwrap()
+    };
+    let mut ends = Vec::from_iter((0..4).map(create));
+    assert!(ends.is_sorted(), "{ends:?}");
+    thread::scope(|scope| {
+        let creators = Vec::from_iter((4..24).map(|n| scope.spawn(move || create(n))));
+        ends.extend(creators.into_iter().map(|it| it.join().unwrap()));
+    });
+    assert_eq!(BTreeSet::from_iter(ends).len(), 24);
+}
+
+fn a_stream_whose_life_was_ahead_stays_deleted_after_a_move(store: &dyn Store) {
+    let (joined, directory) = (serve_ahead(store), tempfile::tempdir().unwrap());
+    let cursor = joined.end("s").unwrap();
+    joined.ok("DELETE /v1/stream/s", "");
+    drop(joined);
+    succeeds(mirror(store, directory.path(), "--from", "copy"));
+    assert!(!is_lost(&serve_directory(directory.path()), "s", &cursor));
+    assert!(!is_lost(&serve(store, "--dir copy"), "s", &cursor));
+}
+
+fn a_successor_has_a_higher_life_although_its_server_never_saw_the_stream(store: &dyn Store) {
+    let a = serve_ahead(store);
     let removed = a.end("s").unwrap();
     a.ok("DELETE /v1/stream/s", "");
     let b = serve(store, "--dir copy --join");
@@ -427,7 +462,7 @@ fn a_creation_takes_a_few_requests() {
     (0..100).for_each(|it| drop(first.ok(&format!("PUT /v1/stream/{it}"), "")));
     // Allow for background requests: the server polls for new stream configurations, and may read all 100.
     let background = 100 + 8 * (2 + began.elapsed().as_secs());
-    // Each creation also makes three publishes, which are not counted here.
+    // Each creation also makes four publishes, which are not counted here.
     let calls = observer.subjects().len() as u64;
     assert!(calls <= 4 * 100 + background, "{calls}");
 }

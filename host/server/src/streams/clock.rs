@@ -22,9 +22,6 @@ pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 const LEAP_MAX: u64 = 1_000_003;
-/// A joined server on NATS keeps a leap below this if its first life needs none: it may learn only later how far ahead the others
-/// were. It is small, because a copy of their storage bounds removed lives by the clock.
-const KEPT_LEAP_MAX: u64 = 1000;
 
 /// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the
 /// [`Trace`] of removed streams across restarts.
@@ -41,7 +38,7 @@ struct Readings {
     stored: Option<Times>,
     last_life: Life,
     /// Added to this run's first life number if the clock is behind the stored life numbers. Otherwise a server
-    /// restored from a snapshot would reuse the numbers that were issued after the snapshot. See also [`KEPT_LEAP_MAX`].
+    /// restored from a snapshot would reuse the numbers that were issued after the snapshot.
     leap: u64,
     /// The storage era in which `leap` was chosen. Used only by joined servers.
     era: Era,
@@ -55,6 +52,32 @@ pub(crate) struct ClockFile {
     /// `None` if the file was written by an earlier version or by joined servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) trace: Option<Trace>,
+    /// In a copy of joined servers' data, their last life if that was ahead of the clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    joined_life: Option<Life>,
+}
+
+impl ClockFile {
+    /// Returns the file's `content` for a copy of `server`, which lacks the removals that only a shared storage knows.
+    pub(crate) fn content_for_copy(server: &Home, content: Vec<u8>) -> Result<Vec<u8>> {
+        let life = server.backend.last_life()?;
+        let wall_ms = proglog::Clock::default().now_ms().unwrap_or_default();
+        match server.parse_json::<Self>(FILE, &content) {
+            Ok(mut file) if life > file.trace_at(wall_ms).forgotten_life => {
+                file.joined_life = Some(life);
+                server.seal(FILE, &file)
+            }
+            _ => Ok(content),
+        }
+    }
+
+    fn trace_at(&self, wall_ms: u64) -> Trace {
+        // Estimate when the previous server stopped: it rewrote the file every hour while it ran.
+        let stopped_ms = wall_ms.min(self.times.wall_ms.saturating_add(HOUR_MS));
+        let mut trace = (self.trace.clone()).unwrap_or_else(|| Trace::after(life_at(stopped_ms)));
+        self.joined_life.inspect(|&it| trace.add_unnamed(it));
+        trace
+    }
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -67,16 +90,17 @@ impl ServerClock {
     pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
         // Without the file, trust the current wall time. The caller may override it with `resume_from`.
         let wall_ms = wall.now_ms().unwrap_or_default();
-        let (stored, trace) = match server.read_json::<ClockFile>(FILE) {
+        let (stored, mut trace) = match server.read_json::<ClockFile>(FILE) {
             Ok(None) => (None, Trace::default()),
-            Ok(Some(ClockFile { times, trace })) => {
-                // Estimate when the previous server stopped: it rewrote the file every hour while it ran.
-                let stopped_ms = wall_ms.min(times.wall_ms.saturating_add(HOUR_MS));
-                let trace = trace.unwrap_or_else(|| Trace::after(life_at(stopped_ms)));
-                (Some(times), trace)
-            }
+            Ok(Some(file)) => (Some(file.times), file.trace_at(wall_ms)),
             Err(_) => (None, Trace::after(life_at(wall_ms))),
         };
+        // Ignore errors: the clock bounds all lives but those of a burst.
+        if !server.is_joined()
+            && let Ok(life) = server.backend.last_life()
+        {
+            trace.add_unnamed(life);
+        }
         // Trust the stored wall time once the clock is an hour past it, even if the server was stopped for that hour.
         let trusted_ms = match stored {
             Some(it) if wall_ms > it.wall_ms.saturating_add(HOUR_MS) => it.wall_ms,
@@ -147,7 +171,12 @@ impl ServerClock {
         if current.is_none() || has_changed {
             let times = current.unwrap_or(now);
             let trace = (!self.is_joined).then(|| lock(&self.trace).clone());
-            let written = server.write_json(FILE, &ClockFile { times, trace });
+            let file = ClockFile {
+                times,
+                trace,
+                joined_life: None,
+            };
+            let written = server.write_json(FILE, &file);
             written.inspect_err(|_| lock(&self.trace).is_unstored |= has_changed)?;
             lock(&self.readings).stored = Some(times);
         }
@@ -167,9 +196,6 @@ impl ServerClock {
         let readings = &mut *lock(&self.readings);
         let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
         readings.last_life = if by_time > after {
-            if self.is_joined {
-                readings.leap = leap % KEPT_LEAP_MAX;
-            }
             by_time
         } else {
             Life(after.0 + 1 + leap)
@@ -178,13 +204,8 @@ impl ServerClock {
     }
 
     /// Asks the storage of joined servers for a life. Only NATS takes it from this clock.
-    pub(super) fn life_from(
-        &self,
-        storage: &dyn JoinedHome,
-        after: Life,
-        is_first: bool,
-    ) -> Result<Life> {
-        storage.issue_life(after, is_first, &|after| {
+    pub(super) fn life_from(&self, storage: &dyn JoinedHome, after: Life) -> Result<Life> {
+        storage.issue_life(after, &|after| {
             self.note_era(storage.era());
             self.next_life(after)
         })
@@ -215,22 +236,4 @@ fn guard_from(trusted_ms: u64) -> AgeClock {
         |_| Some(trusted_ms),
         Default::default(),
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_joined_server_keeps_a_small_leap_until_it_learns_of_a_lead() {
-        const NOW_MS: u64 = LIVES_SINCE_MS + HOUR_MS;
-        let directory = tempfile::tempdir().unwrap();
-        let home = Home::directory(crate::EngineKind::Native, directory.path());
-        for (is_joined, expected) in [(true, [0, 501, 502]), (false, [0, 201, 202])] {
-            let mut clock = ServerClock::load(&home, proglog::Clock::custom(|| NOW_MS));
-            (clock.is_joined, clock.readings.get_mut().unwrap().leap) = (is_joined, 5300);
-            let lives = [0, life_at(NOW_MS).0 + 200, 0].map(|after| clock.next_life(Life(after)));
-            assert_eq!(lives.map(|it| it.0 - life_at(NOW_MS).0), expected);
-        }
-    }
 }

@@ -248,7 +248,7 @@ impl JoinedHome for MemoryHome {
         Era(self.connection.era.load(SeqCst))
     }
 
-    fn issue_life(&self, after: Life, _: bool, by_clock: &dyn Fn(Life) -> Life) -> Result<Life> {
+    fn issue_life(&self, after: Life, by_clock: &dyn Fn(Life) -> Life) -> Result<Life> {
         self.connection.commit("life", |it| {
             Ok(it.issue_life(after).unwrap_or_else(|| by_clock(after)))
         })

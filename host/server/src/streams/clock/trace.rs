@@ -15,7 +15,7 @@ const REMOVALS_MAX: usize = 1000;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(in crate::streams) struct Trace {
     /// An upper bound on the life numbers of removed streams that are not in `removals`.
-    forgotten_life: Life,
+    pub(super) forgotten_life: Life,
     /// The recent removals as `(name hash, last life, cause)`, oldest first.
     removals: VecDeque<(u64, Life, Cause)>,
     #[serde(skip)]

@@ -106,7 +106,7 @@ impl Joined {
     /// Returns a new stream's own first life. The caller must hold the lease, so that all earlier streams of the name are removed.
     fn first_life(&self, config: &Config) -> Outcome<Life> {
         let after = config.lives.latest();
-        Ok(self.settings.clock.life_from(self.storage(), after, true)?)
+        Ok(self.settings.clock.life_from(self.storage(), after)?)
     }
 
     fn fill(&self, home: &Home, draft: &Draft<'_>, source: Option<&Stream>) -> Outcome<()> {

@@ -46,7 +46,7 @@ impl ConfigFile {
                         _ => Err(error),
                     })?;
             }
-            let life = clock.life_from(storage, config.lives.latest(), false)?;
+            let life = clock.life_from(storage, config.lives.latest())?;
             config.begin_issued_life(life, log.published());
             config.binding = binding;
             self.home().write_json_if(CONFIG_FILE, &config, version)?;
