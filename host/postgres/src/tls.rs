@@ -23,7 +23,11 @@ use rustls::{
 };
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres_rustls::MakeRustlsConnect;
-use x509_cert::{Certificate, der::Decode};
+use x509_cert::{
+    Certificate,
+    der::Decode,
+    spki::{AlgorithmIdentifierOwned, ObjectIdentifier},
+};
 
 use crate::parameters::{Parameters, user_file};
 
@@ -285,7 +289,13 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        if self.unchecked.contains(&signature.scheme) {
+        // Claiming such a scheme must not avoid the check of an ordinary key.
+        let has_such_key = || {
+            let key = Certificate::from_der(certificate)
+                .map(|it| it.tbs_certificate.subject_public_key_info);
+            key.is_ok_and(|it| unchecked_scheme(&it.algorithm) == Some(signature.scheme))
+        };
+        if self.unchecked.contains(&signature.scheme) && has_such_key() {
             return Ok(HandshakeSignatureValid::assertion());
         }
         let verify = || verify_tls13_signature(message, certificate, signature, &self.algorithms);
@@ -294,5 +304,15 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         [&self.algorithms.supported_schemes(), self.unchecked].concat()
+    }
+}
+
+/// Returns the scheme of a key on P-521 (RFC 5480) or Ed448 (RFC 8410).
+fn unchecked_scheme(key: &AlgorithmIdentifierOwned) -> Option<SignatureScheme> {
+    let curve = (key.parameters.as_ref()).and_then(|it| it.decode_as::<ObjectIdentifier>().ok());
+    match &*curve.unwrap_or(key.oid).to_string() {
+        "1.3.132.0.35" => Some(SignatureScheme::ECDSA_NISTP521_SHA512),
+        "1.3.101.113" => Some(SignatureScheme::ED448),
+        _ => None,
     }
 }

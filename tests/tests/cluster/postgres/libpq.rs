@@ -249,12 +249,14 @@ fn an_unknown_curve_is_encrypted_refused_or_reported() {
     client.postgres.control("tls");
     client.postgres.control("tls_with_p521");
     client.connects_like_psql("URL?sslmode=require", "");
+    // Whatever relies on the host's key must not accept an unchecked signature.
     client.is_refused("URL?channel_binding=require", "", "P-384");
-    client.is_refused(
-        "URL?sslmode=verify-ca&sslrootcert=SOCKET/data/server.crt",
-        "",
-        "P-384",
-    );
+    client.is_refused("URL?sslmode=require", "PGCHANNELBINDING=require", "P-384");
+    client.is_refused("URL?sslrootcert=system", "", "P-384");
+    for mode in ["prefer", "require", "verify-ca", "verify-full"] {
+        let url = format!("URL?sslmode={mode}&sslrootcert=SOCKET/data/server.crt");
+        client.is_refused(&url, "", "P-384");
+    }
     let warnings = || Server::start(client.postgres.on_engine("serve --dir shop")).stop();
     assert!(!warnings().contains("without TLS"));
     client.postgres.set("ssl_ecdh_curve", "secp521r1");
