@@ -111,6 +111,11 @@ impl Shop {
         self.postgres
             .sql_as_superuser("SELECT FROM pg_stat_statements_reset()");
         work();
+        self.sum(sum, selected)
+    }
+
+    /// Like [`Shop::count`], for the work since that began.
+    fn sum(&self, sum: &str, selected: &str) -> u64 {
         let sql =
             format!("SELECT coalesce(sum({sum}), 0) FROM pg_stat_statements WHERE {selected}");
         self.postgres.sql_as_superuser(&sql).parse().unwrap()
@@ -205,10 +210,12 @@ fn followers_share_their_statements_and_their_witness() {
         ))
         .unwrap()
     };
-    let mut polled = Vec::from_iter((0..50).map(|_| page("now")));
-    let counts = [0, 1, 2, 3, 4].map(|sequence| {
-        shop.count("calls", OF_PAGES, || {
-            shop.append("team/doc", sequence..sequence + 1, true);
+    shop.append("team/doc", 0..1, true);
+    let mut polled = vec![page("now"); 50];
+    let selected = format!("{OF_STREAMS} OR {OF_PAGES}");
+    let counts = [1, 2, 3, 4, 5, 6, 7].map(|sequence| {
+        let statements = shop.count("calls", &selected, || {
+            shop.append("team/doc", sequence..sequence + 1, false);
             let end = &format!("_{:016}", sequence + 1);
             for lines in &mut followers {
                 assert!(lines.any(|it| it.contains(end)));
@@ -225,9 +232,14 @@ fn followers_share_their_statements_and_their_witness() {
                     });
                 }
             });
-        })
+        });
+        (
+            shop.sum("calls", r"query ~ 'proglog.(change|add_witness)\('"),
+            statements,
+        )
     });
-    println!("statements for 100 followers of each append: {counts:?}");
-    // One reads the stream, and one commits the witness. A round has more if it meets the renewal of idle cursors.
-    assert!(counts.iter().any(|&it| it <= 4));
+    println!("commits and statements of each append with 100 followers: {counts:?}");
+    // Idle cursors are renewed by the clock, which can add to a round.
+    let dear = counts.iter().filter(|it| it.0 > 3 || it.1 > 30);
+    assert!(dear.count() <= 2 && counts.iter().all(|it| it.0 >= 2));
 }

@@ -18,6 +18,8 @@ use crate::{Result, streams::followers::Followers};
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Well above [`PAUSE_MAX`]: followers that give up ask the storage one by one, just when it is slow.
+const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Poller {
     window: Box<dyn ChangeWindow>,
@@ -42,7 +44,7 @@ impl Joined {
             }
         }
         let _ = timeout(
-            PAUSE_MAX,
+            POLL_WAIT_MAX,
             poller.polled.subscribe().wait_for(|it| *it >= asked),
         )
         .await;
