@@ -1,7 +1,7 @@
 //! Joined servers erase a removed stream that has forks, and agree on a stream's changed settings.
 
 use proglog::Options;
-use proglog_harness::wait_until;
+use proglog_harness::{Server, wait_until};
 use proglog_host::Mode;
 
 use super::join;
@@ -14,6 +14,7 @@ on_each_store!(plain:
     a_removed_stream_with_forks_is_erased,
     a_single_server_erases_a_removed_stream_with_forks,
     all_servers_follow_changed_settings,
+    a_new_size_limit_keeps_its_bytes_and_the_newest_message,
 );
 
 fn is_empty(store: &dyn Store, stream: &str) -> bool {
@@ -94,6 +95,32 @@ fn no_row_has_a_removed_streams_records_or_summary() {
     assert_eq!([count("shared"), count("private")], [2, 2]);
     server.ok("DELETE /v1/stream/chat", "");
     assert_eq!([count("shared"), count("private")], [1, 0]);
+}
+
+fn a_new_size_limit_keeps_its_bytes_and_the_newest_message(store: &dyn Store) {
+    let [first] = join(store, "");
+    let message = format!("{:?}", "x".repeat(40_000));
+    first.ok("PUT /v1/stream/s", "");
+    (0..12).for_each(|_| drop(first.ok("POST /v1/stream/s", &message)));
+    let lowest = |server: &Server| {
+        server.json("GET /v1/info/s", "")["lowest_offset"]
+            .as_u64()
+            .unwrap()
+    };
+    for (bytes, expected) in [(410_000, 2), (100, 11)] {
+        first.ok(
+            "PATCH /v1/settings/s",
+            &format!(r#"{{"retain_bytes":{bytes}}}"#),
+        );
+        wait_until("old records are removed", || lowest(&first) >= expected);
+        assert_eq!(lowest(&first), expected);
+    }
+    drop(first);
+    let [later] = join(store, "");
+    let closed = [("stream-closed", "true")];
+    assert_eq!(later.ask("POST /v1/stream/s", &closed, "").0, 204);
+    later.ok("PATCH /v1/settings/s", r#"{"retain_bytes":99}"#);
+    assert_eq!(later.ok("GET /v1/stream/s", ""), format!("[{message}]"));
 }
 
 fn all_servers_follow_changed_settings(store: &dyn Store) {
