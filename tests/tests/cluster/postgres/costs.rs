@@ -1,5 +1,10 @@
 //! Counts the round trips and pages of requests. These counts do not depend on the machine.
 
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+};
+
 use proglog_harness::wait_until;
 
 use super::{Postgres, relay::Relay};
@@ -50,6 +55,46 @@ fn requests_take_few_round_trips() {
     assert_eq!(cost("expiring", "DELETE /v1/stream/expiring"), 5);
     let redaction = cost("plain", "DELETE /v1/records/plain?offset=1");
     assert!(redaction <= 56, "{redaction}");
+}
+
+#[test]
+fn appends_to_unloaded_streams_share_their_lookup_and_recognize_retries() {
+    let postgres = Postgres::shared();
+    let (relay, relayed) = Relay::start(&postgres);
+    let [creator, server] =
+        [&postgres, &relayed].map(|it| serve(it, "--dir shop --postgres-timeout 1h"));
+    let names = Vec::from_iter((0..48).map(|it| format!("sparse{it}")));
+    for name in &names {
+        creator.ok(&format!("PUT /v1/stream/{name}"), "");
+        assert_eq!(creator.produce(name, "p", 0, "0"), 200);
+    }
+    let sent = relay.record(|| {
+        // Hold all statements back until the requests have arrived. Every other request is a retry.
+        let held = relay.sent.lock().unwrap();
+        let sockets = Vec::from_iter(names.iter().zip([0, 1].repeat(24)).map(|(name, sequence)| {
+            let mut socket = TcpStream::connect(server.address()).unwrap();
+            let request = format!(
+                "POST /v1/stream/{name} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: application/json\r\ncontent-length: 1\r\n\
+                producer-id: p\r\nproducer-epoch: 0\r\nproducer-seq: {sequence}\r\n\r\n1"
+            );
+            socket.write_all(request.as_bytes()).unwrap();
+            assert_eq!(server.status("GET /v1/no-such-route"), 404);
+            (socket, [b"HTTP/1.1 204", b"HTTP/1.1 200"][sequence])
+        }));
+        drop(held);
+        for (mut socket, expected) in sockets {
+            let mut status = [0; 12];
+            socket.read_exact(&mut status).unwrap();
+            assert_eq!(&status, expected);
+        }
+    });
+    let lookups = sent.iter().map(|it| it.matches("sparse").count());
+    let lookups = Vec::from_iter(lookups.filter(|&it| it > 0));
+    // Each stream is read once. A server has up to four loaders, whose first statements were held.
+    assert!(
+        lookups.iter().sum::<usize>() == 48 && lookups.len() <= 16,
+        "{lookups:?}"
+    );
 }
 
 #[test]
