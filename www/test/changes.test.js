@@ -258,13 +258,31 @@ test("a stream that is restored alone is rebuilt", async () => {
   assert.deepEqual(store.texts(), { a: "0" });
 });
 
-for (const words of [[], ["--stream", "a"]]) {
-  test(`records that a restore brings back arrive, and retention drops nothing ${words.join(" ")}`, async () => {
+/** Shortens the bookmarks to those of version 0.4.0. */
+function ageBookmarks() {
+  for (const row of store.rows.values()) row.bookmark = row.bookmark.replace(/ ;.*/, "");
+}
+
+test("a bookmark of 0.4.0 continues, and keeps the records that retention has removed", async () => {
+  for (const name of "ab") await send("PUT", `stream/${name}`, "0");
+  await catchUp();
+  ageBookmarks();
+  await send("POST", "stream/a", "1");
+  await send("DELETE", "records/b?before=1");
+  await catchUp();
+  store.saved = undefined;
+  await catchUp();
+  assert.deepEqual([store.texts(), store.dropped], [{ a: "0 1", b: "0" }, []]);
+});
+
+for (const { words, isOld } of [false, true].flatMap((isOld) => [[], ["--stream", "a"]].map((words) => ({ words, isOld })))) {
+  test(`records that a restore brings back arrive${isOld ? " after 0.4.0" : ""}, and retention drops nothing ${words.join(" ")}`, async () => {
     await send("PUT", "stream/a", "[0, 1]");
     proglog("snapshot", data, `${data}-copy`);
     await send("DELETE", "records/a?before=2");
     await catchUp();
     assert.deepEqual(store.texts(), { a: "" });
+    if (isOld) ageBookmarks();
     await server.stop();
     proglog("restore", `${data}-copy`, "--dir", data, ...words);
     await serve();
@@ -283,23 +301,26 @@ test("a stream arrives whose deletion the server has shown to a read, and then l
   assert.deepEqual([store.texts(), errors], [{ a: "0" }, []]);
 });
 
-test("a reset ends although all streams change before each page, and drops none of them", async () => {
-  for (const name of "abcdex") await send("PUT", `stream/${name}`, "0");
-  await catchUp();
-  await send("DELETE", "stream/x");
-  store.saved = undefined;
-  let pages = 0;
-  await catchUp({
-    async fetch(url, init) {
-      if (`${url}`.includes("/changes")) {
-        if (++pages > 20) stop.abort();
-        for (const name of "abcde") await send("POST", `stream/${name}`, "1");
-      }
-      return paged(2)(url, init);
-    },
+for (const hasCursor of [false, true]) {
+  test(`${hasCursor ? "a call with a cursor" : "a reset"} ends although all streams change before each page, and drops none of them`, async () => {
+    for (const name of "abcdex") await send("PUT", `stream/${name}`, "0");
+    await catchUp();
+    await send("DELETE", "stream/x");
+    if (!hasCursor) store.saved = undefined;
+    let pages = 0;
+    await catchUp({
+      async fetch(url, init) {
+        if (`${url}`.includes("/changes")) {
+          if (++pages > 20) stop.abort();
+          for (const name of "abcde") await send("POST", `stream/${name}`, "1");
+        }
+        return paged(2)(url, init);
+      },
+    });
+    assert.deepEqual([stop.signal.aborted, Boolean(store.saved), store.dropped], [false, true, ["x"]]);
+    for (const text of Object.values(store.texts())) assert.match(text, /^0 1/);
   });
-  assert.deepEqual([stop.signal.aborted, Boolean(store.saved), store.dropped], [false, true, ["x"]]);
-});
+}
 
 test("a call ends although a read fails after the only page that is up to date", async () => {
   await send("PUT", "stream/a", "0");

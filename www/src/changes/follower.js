@@ -23,7 +23,7 @@ import { pause, varied } from "../waiting.js";
  * @property {Change} change its latest naming
  * @property {string} offset where its next read begins
  * @property {string | undefined} revision of the records in the store; undefined if the store has none
- * @property {number} lowest the stream's lowest offset when the store began to read it
+ * @property {number} lowest the stream's lowest offset when the store began to read it, or a later one
  * @property {string | undefined} damaged where the first read began that has skipped a damaged record
  * @property {boolean} isProbing whether the next read only finds out if that record was restored
  * @property {boolean} isRepeated whether this is the second comparison with `change`
@@ -31,6 +31,8 @@ import { pause, varied } from "../waiting.js";
 
 /** How many streams one request reads. */
 const GROUP_STREAMS = 100;
+/** How often a stream may be named before a call without `live` gives up its cursor. */
+const NAMINGS_MAX = 3;
 const RETRY_MS_MIN = 100;
 const RETRY_MS_MAX = 5000;
 const BEGINNING = "-1";
@@ -47,6 +49,8 @@ export class Follower {
   #outdated = new Map();
   /** The streams that the reset under way has named. @type {Set<string> | undefined} */
   #named;
+  /** How often each stream was named while a call without `live` was not up to date. @type {Map<string, number>} */
+  #namings = new Map();
   #savedCursor = "";
   /** The delay before the next retry, or 0 if nothing has failed since the last progress. */
   #retryMs = 0;
@@ -85,6 +89,10 @@ export class Follower {
         cursor = page.cursor;
         // A busy prefix says this only once, at the end of a reset.
         wasUpToDate ||= page.upToDate;
+        if (!isLive && !wasUpToDate && !this.#named && this.#isCircling(page)) {
+          cursor = "";
+          continue;
+        }
         isUpToDate = this.#hasFailed = false;
         const backlogs = [...this.#behind.values()];
         while (backlogs.length > 0) await this.#read(backlogs.splice(0, GROUP_STREAMS));
@@ -103,6 +111,15 @@ export class Follower {
         await this.#backOff(error.waitMs);
       }
     }
+  }
+
+  /** Counts a page's namings. Returns whether streams change too fast for anything but a reset to end. @param {import("./client.js").Page} page */
+  #isCircling({ changes }) {
+    return changes.some(({ stream }) => {
+      const count = (this.#namings.get(stream) ?? 0) + 1;
+      this.#namings.set(stream, count);
+      return count > NAMINGS_MAX;
+    });
   }
 
   /** @param {number} msMin */
@@ -151,11 +168,13 @@ export class Follower {
     this.#outdated.delete(stream);
     if (change.unreadable) return this.#report("Corrupt", stream, "the server cannot read it now; its log says why");
     const bookmark = checkSaved(await this.#activeStore.bookmark(stream), "bookmark");
-    const [end = "", lowest = 0, damaged] = bookmark.split(" ;");
+    const [end = "", lowest, damaged] = bookmark.split(" ;");
     const [revision, offset = BEGINNING] = end.split(" ");
-    const backlog = { change, offset, revision, lowest: Number(lowest), damaged, isProbing: Boolean(damaged), isRepeated };
+    const backlog = { change, offset, revision, lowest: Number(lowest ?? change.lowestOffset), damaged, isProbing: Boolean(damaged), isRepeated };
     // A restore can bring back records that were removed before the store began to read.
-    if (!bookmark || revision !== change.revision || change.lowestOffset < backlog.lowest) await this.#rebuild(backlog);
+    // Version 0.4.0 saved no `lowest`. Read its streams again after any sign of a restore, if that loses no record.
+    const mayLack = lowest ? change.lowestOffset < backlog.lowest : change.lowestOffset === 0 && (this.#named || end === endOf(change));
+    if (!bookmark || revision !== change.revision || mayLack) await this.#rebuild(backlog);
     else if (end === endOf(change) && !damaged) return;
     if (!change.removal) this.#behind.set(stream, backlog);
   }
@@ -213,7 +232,7 @@ export class Follower {
     const offset = summary?.offset ?? (isClosed ? change : chunk).streamNextOffset;
     if (!backlog.revision) backlog.lowest = lowestOffset;
     const end = endOf({ revision, streamNextOffset: offset, streamClosed: isClosed });
-    const bookmark = [end, backlog.lowest, backlog.damaged ?? []].flat().join(" ;").replace(/ ;0$/, "");
+    const bookmark = [end, backlog.lowest, backlog.damaged ?? []].flat().join(" ;");
     await this.#activeStore.apply({ stream: change.stream, summary: summary?.bytes, records: summary ? [] : recordsOf(frames), isClosed, bookmark });
     Object.assign(backlog, { offset, revision });
     this.#retryMs = 0;
@@ -251,7 +270,7 @@ export class Follower {
   }
 }
 
-/** Returns the first part of a bookmark. `lowest` and `damaged` may follow. @param {Omit<Change, "stream" | "lowestOffset">} end */
+/** Returns the first part of a bookmark. `lowest` follows, and perhaps `damaged`. @param {Omit<Change, "stream" | "lowestOffset">} end */
 function endOf({ revision, streamNextOffset, streamClosed }) {
   return `${revision} ${streamNextOffset}${streamClosed ? " closed" : ""}`;
 }
