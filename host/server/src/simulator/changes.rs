@@ -98,7 +98,7 @@ impl Simulation {
             if page["upToDate"] == true {
                 let backend = &mut self.backend;
                 (backend.unnamed.drain(..)).for_each(|it| drop(backend.copies.remove(&it)));
-                // What has changed during a reset's second pass may follow it.
+                // A reset can end before it names the changes made during its second pass, so ask again.
                 if std::mem::take(&mut backend.is_resetting) && began_earlier {
                     continue;
                 }

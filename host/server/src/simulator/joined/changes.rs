@@ -64,7 +64,8 @@ impl Database {
 
 impl MemoryHome {
     /// Works in passes, as PostgreSQL's catalog does. A cursor has a witness, the number of changes that were named (none
-    /// in a reset), and for an unfinished pass the number of changes at its beginning, and its last name.
+    /// in a reset), and for an unfinished pass the number of changes at its beginning, and its last name. It ends with `-`
+    /// in the second pass of a reset.
     pub(super) fn page_of_changes(
         &self,
         database: &Database,
@@ -76,7 +77,7 @@ impl MemoryHome {
         let progress = match since {
             Since::Now => Some((Some(now), None, "")),
             Since::Beginning => None,
-            Since::Cursor(text) => parse(database, text),
+            Since::Cursor(text) => parse(database, text.trim_end_matches('-')),
         };
         let (seen, began, after) = progress.unwrap_or_default();
         let mut changed: BTreeSet<_> = match seen {
@@ -98,16 +99,23 @@ impl MemoryHome {
             }
             None => format!("{witness}.{began_now}.."),
         };
+        let was_second =
+            progress.is_some() && matches!(since, Since::Cursor(it) if it.ends_with('-'));
+        let is_second = if is_last {
+            seen.is_none() && began.is_some()
+        } else {
+            was_second
+        };
         let change = |name: String| match self.entries(database).find(|it| it.name == name) {
             Some(entry) => Change::Stored(entry, Box::new(end_parts(&database.rows[&name]))),
             None => Change::Removed(name, None),
         };
         Changes {
             streams: changed.into_iter().take(count).map(change).collect(),
-            cursor,
+            cursor: cursor + if is_second { "-" } else { "" },
             is_reset: progress.is_none(),
             is_up_to_date: is_last && began.is_none(),
-            ends_reset: false,
+            ends_reset: was_second && is_last && began.is_some(),
         }
     }
 }

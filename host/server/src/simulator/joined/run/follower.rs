@@ -23,6 +23,7 @@ const PAGES_MAX: usize = 30;
 #[derive(Clone, Default)]
 pub(super) struct Follower {
     cursor: String,
+    is_resetting: bool,
     copies: BTreeMap<String, StreamCopy>,
 }
 
@@ -91,8 +92,11 @@ impl Run {
             return None;
         }
         next.cursor = page["cursor"].as_str().unwrap().to_owned();
+        let was_resetting = next.is_resetting || page["reset"] == true;
+        next.is_resetting = was_resetting && page["upToDate"] == false;
         *follower = next;
-        Some(changes.is_empty() && page["upToDate"] == true)
+        // A reset can end before it has named all changes.
+        Some(changes.is_empty() && page["upToDate"] == true && !was_resetting)
     }
 
     /// Returns whether the stream agrees with `change`, or `None` after a failure.
