@@ -54,11 +54,11 @@ impl Postgres {
     }
 
     pub(super) fn check_totals(&self) {
-        let kept =
-            "SELECT sum(streams), sum(forks), sum(kib) FROM proglog.totals WHERE owner <> ''";
+        let kept = "SELECT sum(streams), sum(forks), sum(kib) FROM proglog.totals WHERE owner <> ''
+            HAVING (sum(streams), sum(forks), sum(kib)) <> (0, 0, 0)";
         let summed = "SELECT sum(1), sum(is_fork::int), sum(files_kib + (
             SELECT coalesce(sum(length(frames)), 0) >> 10 FROM proglog.blocks WHERE log = id
-        )) FROM proglog.logs WHERE owner <> ''";
+        )) FROM proglog.logs WHERE owner <> '' HAVING count(*) > 0";
         assert_eq!(self.sql(kept), self.sql(summed));
     }
 }
