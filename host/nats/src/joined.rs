@@ -10,6 +10,7 @@ mod catalog;
 
 use std::{
     fmt,
+    ops::Range,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -58,9 +59,14 @@ struct Membership {
     index: catalog::Index,
     /// The highest life of the streams that this server has erased. A full cluster may not have stored it yet.
     removed_life: AtomicU64,
-    /// Held while a life is issued, so that only servers race for one. Has the last failure, and its time.
-    issuing: Mutex<Option<(Instant, Error)>>,
+    /// Locked while lives are reserved, so that only servers race for them.
+    reserved: Mutex<Option<Reserved>>,
+    /// How many threads wait for that lock.
+    lives_wanted: AtomicU64,
 }
+
+/// Unused lives or a failure, for the threads that have asked before this time.
+type Reserved = (Instant, Result<Range<u64>>);
 
 enum Role {
     /// The server's own home.
@@ -356,13 +362,24 @@ impl JoinedHome for Joined {
 
     fn issue_life(&self, after: Life, by_clock: &dyn Fn(Life) -> Life) -> Result<Life> {
         let asked = Instant::now();
-        let mut failure = lock(&self.server.issuing);
-        // Share an outage, so that each waiting thread does not add its own timeout.
-        if let Some((_, error)) = failure.as_ref().filter(|it| it.0 > asked) {
-            return Err(error.clone());
+        self.server.lives_wanted.fetch_add(1, SeqCst);
+        let mut reserved = lock(&self.server.reserved);
+        let others = self.server.lives_wanted.fetch_sub(1, SeqCst) - 1;
+        if let Some((_, lives)) = reserved.as_mut().filter(|it| it.0 > asked)
+            && let Some(life) = lives
+                .as_mut()
+                .map_err(|it| it.clone())?
+                .find(|&it| it > after.0)
+        {
+            return Ok(Life(life));
         }
-        let issued = (self.files()).raise_last_life(|last| by_clock(after.max(Life(last))).0);
-        (issued.map(Life)).inspect_err(|it| *failure = Some((Instant::now(), it.clone())))
+        let began = Instant::now();
+        let last =
+            (self.files()).raise_last_life(|last| by_clock(after.max(Life(last))).0 + others);
+        // Share an outage, so that each waiting thread does not add its own timeout.
+        let last = last.inspect_err(|it| *reserved = Some((Instant::now(), Err(it.clone()))))?;
+        *reserved = Some((began, Ok(last - others..last)));
+        Ok(Life(last))
     }
 
     fn pinned(&self, StreamId(id): StreamId) -> Arc<dyn HomeBackend> {
