@@ -319,6 +319,8 @@ impl Load<'_> {
             client.append(first + random(streams), MESSAGE).await?;
             Ok(Some(1.0))
         };
+        // The server may have closed the connections that were idle meanwhile.
+        clients = self.connect().await?;
         let figures = self.measure(&mut clients, append, self.wait(TIME)).await?;
         ensure!(followers.try_join_next().is_none(), "a feed has ended");
         Ok(figures)
