@@ -30,7 +30,7 @@ import { textOf } from "./records.js";
  * @property {"deleted" | "expired" | "unknown" | undefined} [removal]
  * @property {number | undefined} [shareId] marks the replica's images in the shared log
  * @property {string | undefined} [cursor]
- * @property {string | undefined} [sharedCursor] differs from `cursor` once version 0.4.0 has moved that
+ * @property {string | undefined} [sharedCursor] differs from `cursor` once version 0.4.0 has moved the cursor
  * @property {number} [count] how many streams the cursor stands for
  * @property {number} [savedMs]
  */

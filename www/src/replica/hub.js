@@ -394,7 +394,7 @@ export class Hub {
     return names;
   }
 
-  /** Removes all replicas. @param {string[]} [spared] is given to finish a logout that has begun */
+  /** Removes all replicas. @param {string[]} [spared] the replicas that stay; given only to finish a logout that has begun */
   async #logOut(spared) {
     const [catalogue, storage] = [this.#catalogue, this.#storage];
     this.#isLoggingOut = true;

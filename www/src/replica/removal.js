@@ -7,7 +7,7 @@ import { CONFIRMED, OUTBOX } from "./session.js";
 
 /** @typedef {import("./open_files.js").Storage} Storage */
 
-/** Sorts last, and ends like a replica's log, so that the logout of an earlier package version also removes it. */
+/** Sorts after the replicas' logs, and ends like them, so that the logout of an earlier package version also removes it. */
 export const LOGOUT = "~logout.confirmed";
 const TIME = /^~time-(\d+)/;
 
@@ -17,7 +17,7 @@ export function markLogout(storage) {
   return create(`~time-${Date.now()}${CONFIRMED}`).then(() => create(LOGOUT)).then(() => true, () => false);
 }
 
-/** @param {Storage} storage */
+/** Removes the mark before its time, without which the next start would spare nothing. @param {Storage} storage */
 export async function unmarkLogout(storage) {
   for (const name of (await storage.names()).sort()) if (name.startsWith("~")) await storage.remove(name);
 }
