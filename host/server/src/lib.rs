@@ -39,6 +39,8 @@ pub use home::{EngineKind, Home, open, open_telling};
 pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
+#[doc(hidden)]
+pub use restore::restore_with;
 pub use restore::{Restored, restore};
 #[doc(hidden)]
 pub use served::first_of_last;

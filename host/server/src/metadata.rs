@@ -29,7 +29,11 @@ use crate::{
         Config, GAPS_FILE, METADATA_FILES,
         commands::offline::accept_end,
         copies::backlog::{wait_for_files, wait_for_stream, written_streams},
-        metadata::{lost, summary},
+        metadata::{
+            lost,
+            manifest::{self, Snapshot},
+            summary,
+        },
     },
 };
 
@@ -176,6 +180,24 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     Ok(damaged)
 }
 
+/// Returns a sentence for each log that a snapshot lacks, wholly or in part.
+#[doc(hidden)]
+pub fn missing_from_snapshot(directory: &Path) -> Result<Vec<String>> {
+    Ok(manifest::lacks(&home_at(directory))?
+        .unwrap_or_default()
+        .into_values()
+        .collect())
+}
+
+/// Runs `repair` on a directory. If that is a snapshot, its manifest then has the new files, and still shows what is missing.
+#[doc(hidden)]
+pub fn with_manifest<T>(directory: &Path, repair: impl FnOnce() -> T) -> Result<T> {
+    match Snapshot::at(&home_at(directory)) {
+        Some(snapshot) => snapshot.amend(None, repair),
+        None => Ok(repair()),
+    }
+}
+
 /// Returns the damage if a stream lacks its last store, or has a file that cannot be read.
 #[must_use]
 pub fn lost_files(directory: &Path) -> Option<DamagedFile> {
@@ -258,6 +280,7 @@ pub fn is_metadata_name(name: &str) -> bool {
         GAPS_FILE,
         SIGNING_KEY_FILE,
         reserve::FILE,
+        manifest::FILE,
         crate::streams::sole::catalog::FILE,
     ]);
     let mut ends = files.filter_map(|file| name.strip_prefix(file));

@@ -35,7 +35,7 @@ use crate::{
             snapshot::readers_moved_back,
         },
         erase_copy, for_full_batches, home_of,
-        metadata::summary,
+        metadata::{manifest, summary},
     },
 };
 
@@ -191,6 +191,10 @@ impl Mirror {
             None => (self.from.check_finished()).and_then(|()| UnfinishedMark::read(&self.to))?,
         };
         let flow = round(self, &mut mark)?;
+        if !self.has_caught_up {
+            // The copy may have begun as a snapshot.
+            manifest::retire(&self.to)?;
+        }
         if flow.is_continue() {
             mark.remove()?;
             self.has_caught_up = true;

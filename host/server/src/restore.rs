@@ -12,13 +12,14 @@ use std::{
     },
 };
 
+use percent_encoding::percent_decode_str;
 use proglog::{CopyOwner, FsBackend, JournalOwner, Options};
 use proglog_engine::home::STREAMS;
 
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result, blocking,
     home::{
-        CONFIG_FILE,
+        CONFIG_FILE, directory_name,
         disk::{Disk, FileSystem, failed},
     },
     metadata::{self, is_metadata_name},
@@ -30,7 +31,7 @@ use crate::{
             snapshot::{can_link, space_freed_by, space_of},
         },
         home_of,
-        metadata::{lost, seal},
+        metadata::{lost, manifest, seal},
         sole::removal::files::RemovedFiles,
     },
 };
@@ -61,12 +62,23 @@ pub struct Restored {
 /// # Errors
 ///
 /// These leave the directory unchanged: [`ErrorKind::Locked`] if a server uses it, [`ErrorKind::Corrupt`] if the snapshot
-/// is damaged, [`ErrorKind::NotFound`] if it lacks the stream, and [`ErrorKind::InvalidArgument`]. After
+/// is damaged or incomplete, [`ErrorKind::NotFound`] if it lacks the stream, and [`ErrorKind::InvalidArgument`]. After
 /// [`ErrorKind::Io`], the directory may be refused until the call is repeated.
 pub fn restore(
     snapshot: &Path,
     server: &Path,
     stream: Option<&str>,
+    progress: &(dyn Fn(u64, u64) + Sync),
+) -> Result<Restored> {
+    restore_with(snapshot, server, stream, false, progress)
+}
+
+/// Like [`restore`]. With `may_be_incomplete`, accepts a snapshot that lacks some of what its manifest lists.
+pub fn restore_with(
+    snapshot: &Path,
+    server: &Path,
+    stream: Option<&str>,
+    may_be_incomplete: bool,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<Restored> {
     let disk: Arc<dyn Disk> = Arc::new(FileSystem(EngineKind::Native));
@@ -85,6 +97,7 @@ pub fn restore(
     let early_lock = server.exists().then(lock).transpose()?;
     from.check_finished()?;
     check_server(snapshot)?;
+    let is_whole = check_whole(&from, stream, may_be_incomplete)?;
     let one = find_stream(&from, stream)?;
     if one.is_none() {
         check_is_of_server(&*disk, snapshot, server)?;
@@ -101,6 +114,9 @@ pub fn restore(
     disk.create_root(server)?;
     let _lock = early_lock.map_or_else(lock, Ok)?;
     check_space(&*disk, &logs, server, one.is_none())?;
+    if !is_whole && one.is_none() {
+        warn_of_discarded(&from, &to)?;
+    }
     let owner = Owner::for_copy(snapshot, server);
     let own = |path: &Path| owner.as_ref().map_or(Ok(()), |it| it.take(path));
     match &one {
@@ -117,6 +133,46 @@ pub fn restore(
         streams,
         stream: one.map(|it| it.1.name),
     })
+}
+
+/// Returns whether a manifest vouches for the snapshot, or for its one `stream`.
+fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -> Result<bool> {
+    let Some(mut lacks) = manifest::lacks(snapshot)? else {
+        return Ok(false);
+    };
+    if let Some(name) = stream.and_then(directory_name) {
+        lacks.retain(|it, _| it.is_empty() || *it == name);
+    }
+    if !may_be_incomplete {
+        manifest::require_none(snapshot, &lacks)?;
+    }
+    Ok(lacks.is_empty())
+}
+
+/// Names the server's streams that the snapshot does not have.
+fn warn_of_discarded(snapshot: &Home, server: &Home) -> Result<()> {
+    let (streams, mut names) = (path_of(snapshot)?.join(STREAMS), Vec::new());
+    for home in server.streams().unwrap_or_default() {
+        let name = path_of(&home)?
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        if !home.backend.is_discarded()? && name != "lost+found" && !streams.join(&name).exists() {
+            names.push(format!(
+                "{:?}",
+                percent_decode_str(&name).decode_utf8_lossy()
+            ));
+        }
+    }
+    names.sort();
+    if !names.is_empty() {
+        let names = lost::enumerate(names.iter());
+        tracing::warn!(
+            "{snapshot} may be incomplete; discarding the streams that it does not have: {names}"
+        );
+    }
+    Ok(())
 }
 
 /// Gives a restored file or directory, with all that is in it, its owner.

@@ -90,6 +90,12 @@ fn a_copy_of_a_server_is_whose_the_original_is(engine: &str) {
         assert!(copy.join("streams/a/readers.json").exists());
         for path in below(&copy) {
             let original = site.dir.join(path.strip_prefix(&copy).unwrap());
+            // The manifest and its signs have no original.
+            let original = if original.exists() {
+                original
+            } else {
+                site.dir.join("0.store")
+            };
             assert_eq!(owner(&path), owner(&original), "{}", path.display());
         }
     }

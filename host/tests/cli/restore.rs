@@ -16,6 +16,8 @@ on_both_engines!(
     one_stream_is_put_back_and_the_replaced_one_is_kept,
     the_guides_restore_works_on_a_mount_point,
     a_snapshot_leaves_the_reserve_alone,
+    an_incomplete_snapshot_is_refused_even_after_a_repair,
+    a_snapshot_can_be_redacted_repaired_and_served,
     a_snapshot_on_another_disk_shares_what_forks_share,
     a_second_snapshot_has_the_sizes_and_times_of_the_first,
 );
@@ -113,6 +115,81 @@ fn one_stream_is_put_back_and_the_replaced_one_is_kept(engine: &str) {
         "",
     );
     assert_eq!(site.read("shop/b"), r#"["saved","later"]"#);
+}
+
+fn an_incomplete_snapshot_is_refused_even_after_a_repair(engine: &str) {
+    for (lost, named) in [
+        ("streams/shop%2fb", "\"shop/b\" is missing"),
+        ("streams/a/stream.json", "lacks stream.json"),
+        ("streams/a/0.store", "lacks the end of 0.store"),
+        ("streams.manifest", "streams.manifest is missing"),
+    ] {
+        let (mut site, snapshot) = with_snapshot(engine);
+        site.stop();
+        let path = snapshot.join(lost);
+        match lost.ends_with("store") {
+            true => fs::write(path, "").unwrap(),
+            false => fs::remove_file(&path)
+                .or_else(|_| fs::remove_dir_all(path))
+                .unwrap(),
+        }
+        for verb in ["verify", "repair"] {
+            assert_eq!(site.run(verb, &[&snapshot]).0, 1, "{verb} {lost}");
+            let (code, said) = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
+            assert!(code == 1 && said.contains(named), "{said}");
+        }
+        let (code, said) = site.run(
+            "restore",
+            &[&snapshot, &"--dir", &site.dir, &"--incomplete"],
+        );
+        assert_eq!(
+            (code, said.contains("shop/b")),
+            (0, named.contains("shop/b")),
+            "{said}"
+        );
+    }
+}
+
+fn a_snapshot_can_be_redacted_repaired_and_served(engine: &str) {
+    let (mut site, snapshot) = with_snapshot(engine);
+    site.stop();
+    assert_eq!(
+        site.run("redact", &[&snapshot.join("streams/a"), &"0"]).0,
+        0
+    );
+    flip_a_bit(&snapshot.join("streams/shop%2fb/0.store"), b"saved");
+    assert_eq!(site.run("repair", &[&snapshot]).0, 1);
+    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &site.dir]).0, 0);
+    site.dir = snapshot;
+    site.start();
+    site.ok("DELETE /v1/stream/a", "");
+    site.stop();
+    assert_eq!(site.run("verify", &[&site.dir]).0, 0);
+}
+
+#[test]
+fn the_guides_hourly_script_names_a_damaged_stream() {
+    let (site, _) = with_snapshot("native");
+    site.damage("a", "saved");
+    let script = GUIDE
+        .split("```")
+        .find(|it| it.contains("restic backup"))
+        .unwrap();
+    let script = (script.trim_start_matches("text"))
+        .replace("/var/lib/proglog", site.dir.to_str().unwrap())
+        .replace("/var/backups/", site.beside("").to_str().unwrap());
+    let stand_ins = r#"proglog() { "$0" "$@" --engine native; }; restic() { :; }; flock() { :; }"#;
+    let words = [
+        "-ec",
+        &format!("{stand_ins}{script}"),
+        env!("CARGO_BIN_EXE_proglog"),
+    ];
+    let output = Command::new("sh").args(words).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success() && said.contains("streams/a"),
+        "{output:?}"
+    );
 }
 
 #[test]

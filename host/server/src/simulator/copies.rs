@@ -20,7 +20,7 @@ use crate::{
     home::disk::Disk,
     restore::{replace_all, replace_stream},
     served::JournalLimits,
-    streams::Config,
+    streams::{Config, metadata::manifest},
 };
 
 const SNAPSHOT: &str = "/snapshot";
@@ -45,9 +45,37 @@ impl Simulation {
         }
         self.snapshot = Some(self.model().clone());
         let operations = self.disk.volume().operations - before;
+        self.cut_snapshot_short(&mut random.clone())?;
         match self.plan.fault_percent {
             0 => Ok(()),
             _ => self.interrupt_copy(random, operations),
+        }
+    }
+
+    /// Takes any one file out of the snapshot for a moment. Its manifest must show that, and nothing else.
+    fn cut_snapshot_short(&mut self, random: &mut Rng) -> Checked {
+        let lacks = || {
+            manifest::lacks(&home(&self.disk, SNAPSHOT))
+                .unwrap()
+                .map(|it| it.len())
+        };
+        let mut files = self.files_in(SNAPSHOT.as_ref());
+        if files
+            .extract_if(.., |it, _| it.ends_with(manifest::SIGN))
+            .count()
+            == 0
+        {
+            return Ok(());
+        }
+        let file = Path::new(SNAPSHOT).join(random.choice(files.keys()).unwrap());
+        let aside = file.with_file_name("aside");
+        self.disk.rename(&file, &aside).unwrap();
+        let without = lacks();
+        self.disk.rename(&aside, &file).unwrap();
+        self.disk.sync_directory(file.parent().unwrap()).unwrap();
+        match (without, lacks()) {
+            (Some(1), Some(0)) => Ok(()),
+            found => violation("a manifest is wrong", format!("{file:?}: {found:?}")),
         }
     }
 
@@ -66,6 +94,13 @@ impl Simulation {
             return violation("a power cut changes a finished snapshot", "");
         }
         let found = self.files_in(STRUCK.as_ref());
+        // A fault can keep a size or an end out of the manifest.
+        let [found, whole] = [found, whole].map(|mut files| {
+            files
+                .entry(manifest::FILE.to_owned())
+                .and_modify(Vec::clear);
+            files
+        });
         let is_refused = home(&self.disk, STRUCK).check_finished().is_err();
         let has_log = found.keys().any(|it| it.ends_with(".store"));
         if (copied.is_ok() || has_log && !is_refused) && (is_refused || found != whole) {
@@ -86,6 +121,7 @@ impl Simulation {
         let runtime = self.server().runtime();
         let _entered = runtime.enter();
         let mut copy = DirectoryCopy::within(disk, DIRECTORY.as_ref(), path.as_ref())?;
+        copy.add_manifest();
         copy.copy_log()?;
         copy.copy_streams(&|_, _| ())?;
         copy.finish()

@@ -5,6 +5,7 @@ pub(super) mod config;
 pub(super) mod files;
 pub(crate) mod gaps;
 pub(crate) mod lost;
+pub(crate) mod manifest;
 pub(super) mod revision;
 pub(crate) mod seal;
 pub(crate) mod summary;

@@ -70,6 +70,8 @@ pub(crate) struct Sole {
     spare: Mutex<Spare>,
     /// Whether [`Sole::store_precautions`] has run.
     has_precautions: AtomicBool,
+    /// Whether the directory is known to have no valid manifest of a snapshot.
+    is_manifest_retired: AtomicBool,
     /// Whether the server's directory was found replaced.
     is_replaced: AtomicBool,
     /// The number of streams that have lost all their stores.
@@ -107,6 +109,7 @@ impl Sole {
             found_unreadable: Mutex::default(),
             spare: Mutex::default(),
             has_precautions: AtomicBool::new(false),
+            is_manifest_retired: AtomicBool::new(false),
             is_replaced: AtomicBool::new(false),
             lost_logs: AtomicUsize::new(0),
         }

@@ -89,6 +89,18 @@ impl Repair {
     pub(crate) fn run(&self) -> Done {
         self.engine.require_files(&self.dir)?;
         self.engine.require_log(&self.dir)?;
+        let code = match self.dry_run || self.to.is_some() {
+            true => self.repair_all()?,
+            false => metadata::with_manifest(&self.dir, || self.repair_all())??,
+        };
+        let missing = metadata::missing_from_snapshot(&self.dir)?;
+        missing.iter().for_each(|it| note(it));
+        missing.is_empty().then_some(code).ok_or_else(|| {
+            Failure::damaged("the snapshot stays incomplete; copy it again, or use `proglog restore --incomplete`")
+        })
+    }
+
+    fn repair_all(&self) -> Done {
         let dir = self.to.as_ref().unwrap_or(&self.dir);
         let copy = self
             .to

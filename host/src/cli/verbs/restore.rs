@@ -3,7 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use proglog_host::{Restored, restore};
+use proglog_server::{Restored, restore_with};
 use serde_json::json;
 
 use super::serve::{log_format::log_to_stderr, set_file_limit};
@@ -22,7 +22,7 @@ use crate::cli::{
 /// With --stream, or the snapshot of one stream, only that stream is replaced. The server keeps the replaced stream like a
 /// deleted one.
 ///
-/// The snapshot is verified first. If it is damaged, the command changes nothing and exits with 1. After an interruption,
+/// The snapshot is verified first. If it is damaged or incomplete, the command changes nothing and exits with 1. After an interruption,
 /// the server may refuse the directory: run the command again. The restore always runs in native code.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -39,6 +39,11 @@ pub(crate) struct Restore {
     /// Restore only the stream of this name
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
+    /// Restore a snapshot although it lacks streams or files
+    ///
+    /// The server loses what the snapshot lacks. If a stream was cut off, run `proglog repair` on the snapshot first.
+    #[arg(long)]
+    incomplete: bool,
     /// Print the summary as JSON
     ///
     /// The format is {"streams":42}.
@@ -59,7 +64,13 @@ impl Restore {
         log_to_stderr(Default::default(), Default::default());
         set_file_limit(None);
         let restored = Progress::of_items("steps", |done| {
-            restore(&self.snapshot, &self.dir, self.stream.as_deref(), done)
+            restore_with(
+                &self.snapshot,
+                &self.dir,
+                self.stream.as_deref(),
+                self.incomplete,
+                done,
+            )
         });
         let Restored {
             streams, stream, ..

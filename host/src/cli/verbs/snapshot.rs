@@ -55,6 +55,7 @@ impl Snapshot {
         self.engine.require_log(&self.dir)?;
         let mut copy = begin_copy(&self.dir, &self.dest)?;
         copy.leave_out_unwritten();
+        copy.add_manifest();
         Progress::of_work(|| copy.copy_log())?;
         let CopiedStreams {
             streams, damaged, ..

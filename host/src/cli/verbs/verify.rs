@@ -50,7 +50,7 @@ pub(crate) struct Verify {
     ///
     /// The report says whether the log is sound. For each segment, it has the number of records, the state of the index
     /// and the damage. `metadata` lists damaged metadata files, and `streams` has a report for each stream. A
-    /// stream that could not be checked has an `error`.
+    /// stream that could not be checked has an `error`. `missing` names the streams and files that should be there.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -80,6 +80,8 @@ struct Verdict {
     metadata: Vec<DamagedFile>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     streams: Vec<Verdict>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<String>,
 }
 
 impl Verify {
@@ -100,12 +102,17 @@ impl Verify {
                 verdict.streams.push(stream);
             }
         }
+        verdict.missing = metadata::missing_from_snapshot(&self.dir)?;
+        verdict.sound &= verdict.missing.is_empty();
         let mut out = Vec::new();
         if self.json {
             write_json(&mut out, &verdict)?;
         } else {
             print(&mut out, &verdict)?;
             print_streams(&mut out, &verdict.streams)?;
+            for missing in &verdict.missing {
+                writeln!(out, "MISSING    {}", visible(missing.as_bytes()))?;
+            }
         }
         // Ignore a broken pipe, so that the exit code still reports damage.
         unless_closed(io::stdout().write_all(&out))?;
@@ -158,6 +165,7 @@ impl Verify {
             report,
             metadata,
             streams: Vec::new(),
+            missing: Vec::new(),
         })
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     served::Need,
     streams::{
         Changeable, Create, Expiry, ForkFrom, Listed, Ownership, Selection, SettingsChange,
-        StreamRetention, is_reserved, joined::Joined,
+        StreamRetention, is_reserved, joined::Joined, metadata::manifest,
     },
 };
 
@@ -48,6 +48,8 @@ impl DirectStreams {
                 ),
                 _ => error,
             })?;
+        // Opening the streams would turn the snapshot into a server's directory, and hide what it lacks.
+        manifest::require_none(&server, &manifest::lacks(&server)?.unwrap_or_default())?;
         // Keep the reserve that the server has stored, instead of replacing it.
         let limits = StreamLimits {
             bytes_max: None,

@@ -32,7 +32,11 @@ use crate::{
     },
     reserve::Space,
     served::READERS_FILE,
-    streams::{METADATA_FILES, sole::removal::files::complete_trace},
+    streams::{
+        METADATA_FILES, clock,
+        metadata::manifest::{self, Lacks, Snapshot},
+        sole::removal::files::complete_trace,
+    },
 };
 
 /// Up to this many streams are synced one by one. A sync of the whole file system would wait for other programs too.
@@ -43,7 +47,7 @@ const THREADS_SYNCING: usize = 32;
 /// What the copy of a small stream takes.
 const STREAM_SPACE: Space = Space {
     bytes: 16 << 10,
-    inodes: 4,
+    inodes: 5,
 };
 /// The content of the file that marks a copy as unfinished, if the destination already had files.
 const MARK: &str = "snapshot\n";
@@ -69,6 +73,7 @@ const MARK: &str = "snapshot\n";
 /// ```
 pub fn snapshot(from: &Path, to: &Path) -> Result<CopiedStreams> {
     let mut copy = DirectoryCopy::begin(from, to)?;
+    copy.add_manifest();
     copy.copy_log()?;
     let copied = copy.copy_streams(&|_, _| ())?;
     copy.finish().map(|()| copied)
@@ -105,6 +110,8 @@ pub struct DirectoryCopy {
     _admission: Option<CopyOwner>,
     lacks_streams: bool,
     may_lack_unwritten: bool,
+    /// Set if the copy gets a manifest. Has what the source lacks, if that is a snapshot too.
+    lacked: Option<Lacks>,
     shared: Box<SharedStores>,
     /// Set if the copy is on the disk of the source's server.
     room: Option<Box<Room>>,
@@ -140,6 +147,7 @@ impl DirectoryCopy {
             from: proglog::FsBackend::anchored(from),
             to: unfinished.path().to_owned(),
             unfinished: Some(unfinished),
+            lacked: manifest::lacks(&source)?,
             _admission: None,
             lacks_streams: false,
             may_lack_unwritten: false,
@@ -167,6 +175,7 @@ impl DirectoryCopy {
             from: from.to_owned(),
             to: to.to_owned(),
             unfinished: None,
+            lacked: None,
             _admission: home.admit(),
             room: Room::beside(&Home::on_disk(Arc::clone(&disk), from.to_owned()), &home)
                 .map(Box::new),
@@ -180,6 +189,23 @@ impl DirectoryCopy {
     /// [`CopiedStreams::damaged`] then has an error for each.
     pub fn leave_out_unwritten(&mut self) {
         self.may_lack_unwritten = true;
+    }
+
+    /// Gives the copy of a server a manifest, by which a restore recognizes missing parts.
+    #[doc(hidden)]
+    pub fn add_manifest(&mut self) {
+        if [STREAMS, clock::FILE]
+            .iter()
+            .any(|it| self.disk.identity(&self.from.join(it)).is_some())
+        {
+            self.lacked.get_or_insert_default();
+        }
+    }
+
+    fn write_manifest(&self) -> Result<()> {
+        let home = self.home(&self.to);
+        (Snapshot::at(&home).zip(self.lacked.clone()))
+            .map_or(Ok(()), |(it, lacked)| it.write_manifest(lacked))
     }
 
     /// Lets the copy use the reserve of the source's server. A restore must work on a disk that is nearly full.
@@ -196,6 +222,7 @@ impl DirectoryCopy {
             from,
             to: to.to_owned(),
             syncs: true,
+            has_sign: false,
             full: &Full::new(),
             shared: &SharedStores::default(),
             room: None,
@@ -253,6 +280,12 @@ impl DirectoryCopy {
         self.lacks_streams = true;
         let ((streams, mut failures), mut damaged) =
             (written_streams(&self.home(&self.from))?, Vec::new());
+        let source = self.home(&self.from);
+        damaged.extend(
+            self.lacked
+                .as_ref()
+                .and_then(|it| manifest::require_none(&source, it).err()),
+        );
         if self.may_lack_unwritten {
             let left_out = |it: Error| Error::new(it.kind(), format!("{it}; it was not copied"));
             damaged.extend(failures.drain(..).map(left_out));
@@ -278,6 +311,7 @@ impl DirectoryCopy {
             self.lacks_streams = false;
             return Ok(copied);
         };
+        self.write_manifest()?;
         self.move_to_destination()?;
         self.unfinished
             .take()
@@ -314,6 +348,7 @@ impl DirectoryCopy {
             let message = format!("{} lacks streams; copy it again", self.to.display());
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
+        self.write_manifest()?;
         match self.unfinished {
             Some(unfinished) => Ok(unfinished.finish()?),
             // Leave a mark with other content in place: the caller has set it.
@@ -342,6 +377,7 @@ impl DirectoryCopy {
             to: to.to_owned(),
             syncs,
             full,
+            has_sign: self.lacked.is_some(),
             shared: &self.shared,
             room: self.room.as_deref(),
         }

@@ -199,6 +199,15 @@ pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bo
     Ok(is_whole)
 }
 
+/// Joins the first hundred findings for a message, and counts the others.
+pub(crate) fn enumerate(mut findings: impl ExactSizeIterator<Item = impl ToString>) -> String {
+    let named = Vec::from_iter(findings.by_ref().take(100).map(|it| it.to_string())).join(", ");
+    match findings.len() {
+        0 => named,
+        others => format!("{named}, and {others} more"),
+    }
+}
+
 /// Renames a file to `FILE.damaged-N`.
 pub(crate) fn set_aside(file: &Path) -> Result<()> {
     let mut names = (1..).map(|n| format!("{}.damaged-{n}", file.display()));

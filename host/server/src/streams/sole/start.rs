@@ -5,7 +5,10 @@ use proglog_engine::home::STREAMS;
 
 use super::{Sole, catalog::Stage};
 use crate::{
-    Error, ErrorKind, Home, Mode, Result, lock, served::Unreadable, streams::registry::named::Named,
+    Error, ErrorKind, Home, Mode, Result, lock,
+    metrics::METRICS,
+    served::Unreadable,
+    streams::{metadata::manifest, registry::named::Named},
 };
 
 /// Up to this many streams are compared with the catalog before the server answers. That takes a few milliseconds.
@@ -36,6 +39,11 @@ impl Sole {
             })
         {
             return Ok(());
+        }
+        if let Ok(Some(lacks)) = manifest::lacks(self.home())
+            && let Err(error) = manifest::require_none(self.home(), &lacks)
+        {
+            METRICS.report_damage("start", &error);
         }
         *lock(&self.found_unreadable) = Some(Vec::new());
         match self.load_catalog(Stage::Compared) {

@@ -16,7 +16,7 @@ use crate::{
     Outcome, Result, ServerError, lock,
     metrics::METRICS,
     served::ServedLog,
-    streams::{Stream, checks::check_due},
+    streams::{Stream, checks::check_due, metadata::manifest},
 };
 
 /// How long a backlog, such as removed streams' files, may delay the other background work.
@@ -25,6 +25,10 @@ const STEP_MAX: Duration = Duration::from_secs(1);
 impl Sole {
     pub(in crate::streams) fn tidy(&self) {
         self.journal.iter().for_each(|it| it.tidy());
+        if !self.is_manifest_retired.load(SeqCst) {
+            self.is_manifest_retired
+                .store(manifest::retire(self.home()).is_ok(), SeqCst);
+        }
         self.continue_loading();
         let (streams, in_memory) = (self.registry.all(), self.registry.one_by_one());
         self.finish_operations(&streams);

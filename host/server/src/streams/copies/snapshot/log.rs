@@ -2,9 +2,11 @@
 
 use std::{
     collections::BTreeMap,
+    fs::File,
     io,
     path::{Path, PathBuf},
     sync::OnceLock,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use proglog::Offset;
@@ -24,7 +26,9 @@ use crate::{
         copies::backlog::is_being_created,
         metadata::{
             checkpoint::{self, Checkpoint},
-            lost, summary,
+            lost,
+            manifest::SIGN,
+            summary,
         },
     },
 };
@@ -43,6 +47,8 @@ pub(super) struct LogCopy<'a> {
     pub(super) to: PathBuf,
     /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
     pub(super) syncs: bool,
+    /// Whether a stream gets the [`SIGN`] of a manifest.
+    pub(super) has_sign: bool,
     pub(super) full: &'a Full,
     pub(super) shared: &'a SharedStores,
     pub(super) room: Option<&'a Room>,
@@ -72,6 +78,7 @@ impl LogCopy<'_> {
     pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>> {
         let created = self.disk.create_directory(&self.to);
         created.map_err(|error| self.io_error("create", &self.to, &error))?;
+        self.write_sign()?;
         let copied = self.fill_stream().or_else(|error| {
             let is_deleted =
                 || matches!(Config::read_if_whole(&self.home), Ok(Some(it)) if it.is_deleted);
@@ -94,6 +101,22 @@ impl LogCopy<'_> {
             removed.map_err(|error| self.io_error("remove", &self.to, &error))?;
         }
         copied
+    }
+
+    fn write_sign(&self) -> Result<()> {
+        if self.has_sign {
+            self.write(SIGN, &[])?;
+            let (file, time) = (
+                self.to.join(SIGN),
+                UNIX_EPOCH + Duration::from_secs(1 << 30),
+            );
+            // With a fixed time, a backup program sees no change. Ignore errors: it then copies an empty file.
+            let _ = self
+                .disk
+                .metadata(&file)
+                .map(|_| File::open(&file)?.set_modified(time));
+        }
+        Ok(())
     }
 
     fn fill_stream(&self) -> Result<Option<Option<Error>>> {

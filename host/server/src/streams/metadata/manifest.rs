@@ -1,0 +1,246 @@
+//! `streams.manifest`: what the snapshot of a server holds, so that a copy which was cut off is not taken for whole.
+//!
+//! Each stream has the empty file [`SIGN`] too, because the manifest itself may be what is missing. Without either, the
+//! snapshot is from an earlier release. A copy that a server has used is no snapshot any more.
+
+use std::{collections::BTreeMap, path::Path};
+
+use percent_encoding::percent_decode_str;
+use proglog::Offset;
+use proglog_engine::home::STREAMS;
+use serde::{Deserialize, Serialize};
+
+use super::{files::METADATA_FILES, lost};
+use crate::{
+    Error, ErrorKind, Home, Result, blocking,
+    home::disk::{Disk, failed},
+};
+
+pub(crate) const FILE: &str = "streams.manifest";
+/// Sorts first, so that most transfers send it before the stream's records.
+pub(crate) const SIGN: &str = ".in-snapshot";
+/// Files that only a server creates, also one that knows no manifest.
+const OF_SERVERS: [&str; 2] = ["streams.catalog", "streams.spare"];
+const READ_AT_ONCE: usize = 4;
+
+/// A sentence for each incomplete log, by its name in `streams/`. The empty name stands for the top directory.
+pub(crate) type Lacks = BTreeMap<String, String>;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Manifest {
+    /// Has the keys of [`Lacks`].
+    logs: BTreeMap<String, ListedLog>,
+    /// What was missing before a repair or a further copy hid that.
+    lacked: Lacks,
+    is_served: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ListedLog {
+    /// Each file's size.
+    files: BTreeMap<String, u64>,
+    /// `None` if the log could not be opened.
+    end: Option<Offset>,
+}
+
+/// A directory that may be the snapshot of a server.
+#[derive(Clone, Copy)]
+pub(crate) struct Snapshot<'a> {
+    home: &'a Home,
+    disk: &'a dyn Disk,
+    path: &'a Path,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Returns `None` for a cluster, and for a directory with a server's own files.
+    pub(crate) fn at(home: &'a Home) -> Option<Self> {
+        let (disk, path) = home.disk.as_deref().zip(home.backend.path())?;
+        let is_unused = OF_SERVERS
+            .iter()
+            .all(|it| disk.identity(&path.join(it)).is_none());
+        is_unused.then_some(Self { home, disk, path })
+    }
+
+    /// Durably lists what the directory holds now.
+    pub(crate) fn write_manifest(self, lacked: Lacks) -> Result<()> {
+        let mut names = self.streams()?;
+        names.push(String::new());
+        let logs = blocking::map(names, READ_AT_ONCE, |name| {
+            self.list(&name).map(|it| (name, it))
+        });
+        let logs = logs.into_iter().collect::<Result<_>>()?;
+        self.store(&Manifest {
+            logs,
+            lacked,
+            is_served: false,
+        })
+    }
+
+    /// Returns `None` if the directory never had a manifest.
+    fn read(self) -> Result<Option<Manifest>> {
+        let has_sign = |it: &String| {
+            self.disk
+                .identity(&self.path.join(STREAMS).join(it).join(SIGN))
+                .is_some()
+        };
+        let content = self.home.backend.read(FILE)?;
+        match content.map(|it| self.home.parse_json::<Manifest>(FILE, &it)) {
+            Some(Ok(manifest)) => return Ok(Some(manifest).filter(|it| !it.is_served)),
+            None if !self.streams()?.iter().any(has_sign) => return Ok(None),
+            _ => {}
+        }
+        let lack = format!("{FILE} is missing or damaged, so any stream may be missing");
+        Ok(Some(Manifest {
+            lacked: [(String::new(), lack)].into(),
+            ..Manifest::default()
+        }))
+    }
+
+    fn store(self, manifest: &Manifest) -> Result<()> {
+        self.home.write_json(FILE, manifest).map(drop)
+    }
+
+    /// Runs `change`, which alters the log of this name on purpose, or else any log. What was missing before stays missing.
+    pub(crate) fn amend<T>(self, name: Option<&str>, change: impl FnOnce() -> T) -> Result<T> {
+        let Some(mut manifest) = self.read()?.filter(|it| !it.logs.is_empty()) else {
+            return Ok(change());
+        };
+        let is_meant = |it: &str| name.is_none_or(|name| it == name);
+        let lacks = self.compare(&manifest, is_meant);
+        // Leave the entry of a missing stream as it is, so that the transfer can be completed.
+        let is_present = |it: &str| {
+            (self.log(it).backend.path()).is_some_and(|it| self.disk.identity(it).is_some())
+        };
+        if !lacks.is_empty() {
+            manifest
+                .lacked
+                .extend(lacks.into_iter().filter(|it| is_present(&it.0)));
+            self.store(&manifest)?;
+        }
+        let changed = change();
+        for (name, log) in manifest
+            .logs
+            .iter_mut()
+            .filter(|it| is_meant(it.0) && is_present(it.0))
+        {
+            *log = self.list(name)?;
+        }
+        self.store(&manifest).map(|()| changed)
+    }
+
+    fn compare(self, manifest: &Manifest, is_meant: impl Fn(&str) -> bool) -> Lacks {
+        let logs = manifest.logs.iter().filter(|it| is_meant(it.0));
+        let lacks = logs.filter_map(|(name, listed)| {
+            let lack = self.lack_of(&self.log(name), listed)?;
+            let sentence = match &*percent_decode_str(name).decode_utf8_lossy() {
+                "" => format!("the log at / {lack}"),
+                name => format!("stream {name:?} {lack}"),
+            };
+            Some((name.clone(), sentence))
+        });
+        lacks.collect()
+    }
+
+    fn lack_of(self, log: &Home, listed: &ListedLog) -> Option<String> {
+        let path = log.backend.path()?;
+        if self.disk.identity(path).is_none() {
+            return Some("is missing".to_owned());
+        }
+        // A file also shrinks if the library or an earlier release redacts in it.
+        let is_sound = |name: &str| match METADATA_FILES.iter().find(|it| it.name == name) {
+            Some(file) => (file.check)(log, name).is_ok(),
+            None => self.disk.inspect_log(path).is_ok_and(|it| {
+                it.next_offset().ok() >= listed.end && it.verify().is_ok_and(|it| it.is_sound())
+            }),
+        };
+        let lacking =
+            listed
+                .files
+                .iter()
+                .filter_map(|(name, &bytes)| match self.size(&path.join(name)) {
+                    None => Some(name.clone()),
+                    Some(found) => {
+                        (found < bytes && !is_sound(name)).then(|| format!("the end of {name}"))
+                    }
+                });
+        let lacking = Vec::from_iter(lacking);
+        (!lacking.is_empty()).then(|| format!("lacks {}", lacking.join(", ")))
+    }
+
+    fn list(self, name: &str) -> Result<ListedLog> {
+        let log = self.log(name);
+        let path = log.backend.path().unwrap_or(self.path);
+        let names = self
+            .disk
+            .names(path)
+            .map_err(|it| failed("read", path, &it))?;
+        let names = names.into_iter().filter(|it| lost::is_copied(it));
+        Ok(ListedLog {
+            files: names
+                .map(|it| (it.clone(), self.size(&path.join(it)).unwrap_or(0)))
+                .collect(),
+            end: self
+                .disk
+                .inspect_log(path)
+                .and_then(|it| it.next_offset())
+                .ok(),
+        })
+    }
+
+    fn size(self, file: &Path) -> Option<u64> {
+        let known = self.disk.metadata(file).map(|it| it.len());
+        known.or_else(|| Some(self.disk.read(file).ok()?.len() as u64))
+    }
+
+    fn log(self, name: &str) -> Home {
+        match name {
+            "" => self.home.clone(),
+            name => Home::of(self.home.backend.stream(name)),
+        }
+    }
+
+    fn streams(self) -> Result<Vec<String>> {
+        let name = |it: &Home| Some(it.backend.path()?.file_name()?.to_str()?.to_owned());
+        Ok(match self.disk.metadata(&self.path.join(STREAMS)) {
+            Some(found) if found.is_file() => Vec::new(),
+            _ => self.home.streams()?.iter().filter_map(name).collect(),
+        })
+    }
+}
+
+/// Returns what a snapshot lacks, or `None` if the directory has no manifest to tell that.
+pub(crate) fn lacks(home: &Home) -> Result<Option<Lacks>> {
+    let Some(snapshot) = Snapshot::at(home) else {
+        return Ok(None);
+    };
+    Ok(snapshot.read()?.map(|manifest| {
+        let mut lacks = snapshot.compare(&manifest, |_| true);
+        lacks.extend(manifest.lacked);
+        lacks
+    }))
+}
+
+/// Fails if anything is lacking.
+pub(crate) fn require_none(home: &Home, lacks: &Lacks) -> Result<()> {
+    lacks.is_empty().then_some(()).ok_or_else(|| {
+        let message = format!(
+            "the snapshot {home} is incomplete: {}; copy it again, or use `proglog restore --incomplete`",
+            lost::enumerate(lacks.values())
+        );
+        Error::new(ErrorKind::Corrupt, message)
+    })
+}
+
+/// Empties the manifest of a directory that is being served or mirrored to, if it has one. The file stays, because the signs do.
+pub(crate) fn retire(home: &Home) -> Result<()> {
+    if home.disk.is_some() && home.backend.read_start(FILE, 0)?.is_some() {
+        home.write_json(
+            FILE,
+            &Manifest {
+                is_served: true,
+                ..Manifest::default()
+            },
+        )?;
+    }
+    Ok(())
+}
