@@ -56,6 +56,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot read some streams: see the server's log"
 
+      - alert: ProglogStreamsLost
+        expr: proglog_condition{name="streams_lost"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has lost streams or files: see the server's log"
+
       - alert: ProglogDamageFound
         expr: increase(proglog_damage_found_total[1h]) > 0 or (proglog_damage_found_total > 0 unless proglog_damage_found_total offset 1h)
         labels: { severity: warning }

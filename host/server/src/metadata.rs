@@ -189,6 +189,19 @@ pub fn missing_from_snapshot(directory: &Path) -> Result<Vec<String>> {
         .collect())
 }
 
+/// Returns a sentence for each stream that has vanished from a server's directory, or has lost a file that a stream need not have.
+#[doc(hidden)]
+pub fn missing_from_server(directory: &Path) -> Result<Vec<String>> {
+    crate::streams::sole::catalog::find_losses(&home_at(directory))
+}
+
+/// Gives up what [`missing_from_server`] finds. No server may be using the directory.
+#[doc(hidden)]
+pub fn accept_losses(directory: &Path) -> Result<()> {
+    let streams = DirectStreams::open(home_at(directory))?;
+    streams.accept_losses().and(streams.close())
+}
+
 /// Runs `repair` on a directory. If that is a snapshot, its manifest then has the new files, and still shows what is missing.
 #[doc(hidden)]
 pub fn with_manifest<T>(directory: &Path, repair: impl FnOnce() -> T) -> Result<T> {

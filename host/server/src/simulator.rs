@@ -12,7 +12,7 @@
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`], [`removals`], [`changes`] | compare the two |
-//! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`losses`], [`removed`], [`operator`] | choose what happens |
+//! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`losses`], [`removed`], [`operator`], [`vanishing`] | choose what happens |
 //! | [`cases`] | scripts: sequences that the random runs reach too rarely, or never |
 //! | [`checks`] | runs of their own, with users and a backend |
 //! | [`joined`] | runs of their own, with two servers that share a storage in memory |
@@ -53,6 +53,7 @@ mod request;
 mod server;
 mod simulation;
 mod steps;
+mod vanishing;
 mod volume;
 mod warnings;
 

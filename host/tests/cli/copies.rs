@@ -222,8 +222,9 @@ fn no_reader_is_beyond_the_copied_end(engine: &str) {
         let log = proglog::Log::open(log, Options::new()).unwrap();
         log.truncate_after(proglog::Offset(0)).unwrap();
     }
-    // This file would reveal the truncation as damage.
+    // These files would reveal the truncation as damage.
     fs::remove_file(site.file("s", "state.json")).unwrap();
+    fs::remove_file(site.dir.join("streams.catalog")).unwrap();
     for (verb, flag) in VERBS {
         assert_eq!(site.run(verb, &[&site.dir, &flag, &site.beside(verb)]).0, 0);
     }

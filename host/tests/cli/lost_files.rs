@@ -15,6 +15,8 @@ on_both_engines!(
     an_empty_file_costs_one_stream,
     an_unreadable_file_costs_one_stream,
     a_stream_without_a_store_shows_in_the_health_routes,
+    vanished_streams_show_until_they_are_back_or_given_up,
+    a_vanished_file_shows_until_a_repair,
 );
 
 /// The files of the stream that `stopped` creates.
@@ -139,7 +141,7 @@ fn assert_sound(site: &Site, name: &str) {
 }
 
 fn a_missing_file_costs_one_stream(engine: &str) {
-    // An index is rebuilt. A stream can lack the others: retention removes the first store.
+    // An index is rebuilt. A stream can lack the others, so only the catalog shows their loss.
     let harmless = [
         "0.index",
         "1.index",
@@ -191,4 +193,72 @@ fn a_stream_without_a_store_shows_in_the_health_routes(engine: &str) {
     site.start();
     assert_eq!((site.append("a", "3"), site.read("a")), (204, "[3]".into()));
     assert!(site.ok("GET /healthz", "")["conditions"].is_null());
+}
+
+impl Site {
+    /// Checks that `verify` finds this many losses, and that health agrees.
+    #[track_caller]
+    fn assert_losses(&self, count: usize) {
+        let (code, said) = self.run("verify", &[&self.dir]);
+        assert_eq!(
+            (code, said.matches("MISSING").count()),
+            ((count > 0).into(), count),
+            "{said}"
+        );
+        assert_eq!(
+            self.ok("GET /healthz", "")["conditions"],
+            json!((count > 0).then_some(["streams_lost"]))
+        );
+    }
+}
+
+fn vanished_streams_show_until_they_are_back_or_given_up(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    for name in ["back", "deleted", "created", "repaired"] {
+        site.create(name, &[], "1");
+    }
+    site.stop();
+    let unmounted = site.beside("unmounted");
+    fs::rename(site.dir.join("streams"), &unmounted).unwrap();
+    site.start();
+    let changes = site.ok("GET /v1/changes", "").to_string();
+    assert_eq!(changes.matches("unreadable").count(), 4, "{changes}");
+    site.kill_and_start();
+    site.assert_losses(4);
+    assert_eq!(
+        site.run("snapshot", &[&site.dir, &site.beside("copy")]).0,
+        1
+    );
+    site.ok("DELETE /v1/stream/deleted", "");
+    site.create("created", &[], "2");
+    fs::rename(unmounted.join("back"), site.file("back", "")).unwrap();
+    assert_eq!(site.read("back"), "[1]");
+    site.assert_losses(1);
+    site.stop();
+    assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+    site.start();
+    site.assert_losses(0);
+}
+
+fn a_vanished_file_shows_until_a_repair(engine: &str) {
+    let mut site = stopped(engine);
+    for name in ["0.store", "state.json", "summary"] {
+        fs::remove_file(site.file(name, name)).unwrap();
+    }
+    // Removals on purpose, by a command and by the library.
+    assert_eq!(site.run("redact", &[&site.file("1.store", ""), &"0"]).0, 0);
+    let log = proglog::Log::open(site.file("2.store", ""), proglog::Options::new()).unwrap();
+    log.truncate_before(proglog::Offset(1)).unwrap();
+    log.close().unwrap();
+    for warnings in [1, 0] {
+        site.start();
+        site.assert_losses(3);
+        assert_eq!(
+            site.end(Signal::TERM).matches("begins at offset").count(),
+            warnings
+        );
+    }
+    assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+    site.start();
+    site.assert_losses(0);
 }

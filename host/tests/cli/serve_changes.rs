@@ -52,7 +52,10 @@ impl Feed {
                 change["streamNextOffset"].as_str(),
                 site.served().end(name).as_deref()
             );
-            assert_eq!(change["removal"].is_string(), change["revision"].is_null());
+            assert_eq!(
+                change["removal"].is_string() || change["unreadable"] == true,
+                change["revision"].is_null()
+            );
         }
         changes
     }
@@ -139,7 +142,7 @@ fn what_other_programs_do_to_many_streams_is_named() {
     site.ok("DELETE /v1/stream/docs/9", "");
     assert_eq!(site.get("docs/9").status(), 410);
     let changes = feed.expect(&site, &["docs/1", "docs/2", "docs/9"]);
-    assert_eq!(changes["docs/2"]["removal"], "unknown");
+    assert_eq!(changes["docs/2"]["unreadable"], true);
 
     append(&site, 3);
     eventually("the command's append is named", || {

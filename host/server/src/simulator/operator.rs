@@ -15,7 +15,7 @@ use super::{
 
 impl Simulation {
     /// Returns a stream that only this step will change, after making its records durable.
-    fn steady(&mut self, name: Name) -> Checked<Option<Log>> {
+    pub(super) fn steady(&mut self, name: Name) -> Checked<Option<Log>> {
         let is_steady = |it: &&Log| {
             !(it.settings.retains()
                 || it.settings.expires()

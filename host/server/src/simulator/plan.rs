@@ -66,6 +66,8 @@ pub(super) enum Action {
     /// Lets the backend handle some pages of changes.
     FollowChanges,
     SpoilCatalog,
+    /// A stream or one of its files is missing for a while.
+    Vanish,
 }
 
 /// The relative frequency of each action, in runs that include the action.
@@ -269,6 +271,7 @@ impl Plan {
         let weights = [
             (Action::FollowChanges, 12 * usize::from(self.has_backend)),
             (Action::SpoilCatalog, pick(random, &[0, 3])),
+            (Action::Vanish, 1),
         ];
         self.actions.extend(draw_actions(random, &weights));
     }

@@ -148,7 +148,7 @@ impl Server {
         self.sole().journal.clone().unwrap()
     }
 
-    fn sole(&self) -> &Sole {
+    pub(super) fn sole(&self) -> &Sole {
         match &self.streams.ownership {
             Ownership::Sole(sole) => sole,
             Ownership::Joined(_) => unreachable!("the home is a directory"),

@@ -95,6 +95,7 @@ impl Simulation {
                 self.follow_changes(random, pages)?;
             }
             Action::SpoilCatalog => self.spoil_catalog(random)?,
+            Action::Vanish => self.vanish(random, name)?,
             Action::CloseLogs => self.close_logs(),
             Action::Checkpoint => self.checkpoint(random, name)?,
             Action::BreakDirectory => self.break_directory(random)?,
@@ -104,6 +105,7 @@ impl Simulation {
             _ => self.change(random, action, name, fault)?,
         }
         self.server().check_accounts(false)?;
+        self.check_no_alarm()?;
         self.remember_streams();
         self.advance(1);
         self.serve_readers(action == Action::ServeSlowReaders)
@@ -121,6 +123,9 @@ impl Simulation {
         self.server().check_accounts(true)?;
         self.settle(None, |_, _| Depth::Records)?;
         (0..NAMES).try_for_each(|name| self.check_settings(name))?;
+        self.server().load_catalog();
+        self.check_no_alarm()?;
+        self.check_losses(0)?;
         self.check_nothing_is_set_aside()
     }
 

@@ -28,13 +28,14 @@ impl Streams {
     /// Logs the conditions that have begun or ended, and returns the active ones. Does disk I/O.
     pub(crate) fn conditions(&self) -> Vec<&'static str> {
         let logged = &mut *lock(&self.logged_conditions);
-        let (replaced, journal_failing, lost_logs) = match &self.ownership {
+        let (replaced, journal_failing, lost_logs, lost) = match &self.ownership {
             Ownership::Sole(sole) => (
                 sole.directory_replaced(),
                 sole.journal_failing(),
                 sole.lost_logs.load(Relaxed),
+                sole.streams_lost(),
             ),
-            Ownership::Joined(_) => (None, None, 0),
+            Ownership::Joined(_) => (None, None, 0, None),
         };
         let unreadable = self.registry.damaged_count() + lost_logs;
         // A cause is a message with the problem and its remedy.
@@ -43,6 +44,7 @@ impl Streams {
             (INODES_FULL, inodes_full(&self.settings)),
             (DIRECTORY_REPLACED, replaced),
             ("journal_failing", journal_failing),
+            ("streams_lost", lost),
             ("storage_failing", storage_failing(&self.registry)),
             (
                 "streams_unreadable",

@@ -26,7 +26,7 @@ use crate::cli::{
 /// the repair is interrupted, run it again.
 ///
 /// In a server's directory, this also repairs all streams and the metadata files, also if a file is missing or
-/// unreadable. If the disk cannot read the server's
+/// unreadable. It gives up the streams that have vanished. If the disk cannot read the server's
 /// journal, this gives up the unreadable appends, and writes the others to their streams.
 ///
 /// The exit code is 1 if records or metadata were lost. No other writer may have the log open. The repair always runs
@@ -83,6 +83,9 @@ struct Outcome {
     /// The streams that needed a repair.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     streams: Vec<Outcome>,
+    /// The streams and files that have vanished.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<String>,
 }
 
 impl Repair {
@@ -110,6 +113,7 @@ impl Repair {
         let mut root = self.repair(dir, false)?;
         // Report what was done even if a stream fails, and go on with the others.
         let mut failures = Vec::new();
+        root.missing = metadata::missing_from_server(dir).unwrap_or_default();
         let streams = metadata::stream_directories(dir).map_err(|it| failures.push(it.into()));
         for directory in streams.unwrap_or_default() {
             match self.repair(&directory, true) {
@@ -118,6 +122,9 @@ impl Repair {
                     failures.push(failure.while_trying(&format!("repair {}", directory.display())))
                 }
             }
+        }
+        if !self.dry_run && !root.missing.is_empty() && failures.is_empty() {
+            failures.extend(metadata::accept_losses(dir).err().map(Failure::from));
         }
         let logs = || [&root].into_iter().chain(&root.streams);
         let printed = match self.json {
@@ -146,7 +153,7 @@ impl Repair {
         copy.map(DirectoryCopy::finish).transpose()?;
         printed?;
         let has_lost = logs().any(|it| !it.repair.lost.is_empty() || !it.metadata.is_empty());
-        Ok(exit_code(has_lost))
+        Ok(exit_code(has_lost || !root.missing.is_empty()))
     }
 
     fn repair(&self, dir: &Path, is_stream: bool) -> Result<Outcome, Failure> {
@@ -186,13 +193,17 @@ impl Repair {
             is_reopened,
             metadata,
             streams: Vec::new(),
+            missing: Vec::new(),
         })
     }
 }
 
 impl Outcome {
     fn is_empty(&self) -> bool {
-        self.repair.is_empty() && self.metadata.is_empty() && !self.is_reopened
+        self.repair.is_empty()
+            && self.metadata.is_empty()
+            && !self.is_reopened
+            && self.missing.is_empty()
     }
 }
 
@@ -224,6 +235,9 @@ fn report(outcome: &Outcome, dry: bool) -> String {
                 .map_or(&*damaged.reason, |it| it.0);
             report += &format!("cause      {}\n", visible(cause.as_bytes()));
         }
+    }
+    for missing in &outcome.missing {
+        report += &format!("LOST       {}\n", visible(missing.as_bytes()));
     }
     for lost in &repair.lost {
         report += &format!("LOST       {}\n", lost_note(lost, dir));

@@ -103,6 +103,9 @@ impl Verify {
             }
         }
         verdict.missing = metadata::missing_from_snapshot(&self.dir)?;
+        verdict
+            .missing
+            .extend(metadata::missing_from_server(&self.dir)?);
         verdict.sound &= verdict.missing.is_empty();
         let mut out = Vec::new();
         if self.json {

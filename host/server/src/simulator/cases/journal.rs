@@ -90,7 +90,7 @@ fn a_stream_in_a_renamed_directory_keeps_its_messages() {
 
 #[test]
 fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
-    for seed in 0..8 {
+    let prepare = || {
         let mut simulation = Simulation::journaling();
         assert_eq!(simulation.call("PUT", "old").0, 201);
         simulation.shut_down(None).unwrap();
@@ -98,16 +98,22 @@ fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
         simulation.disk.write(config.as_ref(), b"damaged").unwrap();
         simulation.start().unwrap();
         simulation.open_journal();
-        // Measure a void entry's disk operations, to aim the fault at the sync after DELETE's lookup and rename.
-        let before = simulation.disk.volume().operations;
-        simulation.server().runtime().block_on(async {
-            simulation.server().journal().void(&["c"]).unwrap();
-        });
-        let operations = simulation.disk.volume().operations - before;
-        let fault = DiskFault::Once(Fault::Error);
-        simulation.disk.volume().plan(operations + 2, fault);
-        assert_eq!(simulation.call("DELETE", "").0, 500);
-        assert_eq!(simulation.disk.identity(STREAM.as_ref()), None);
+        simulation
+    };
+    // Returns the server if the fault has struck the sync after DELETE's rename.
+    let delete = |operations| {
+        let simulation = prepare();
+        simulation
+            .disk
+            .volume()
+            .plan(operations, DiskFault::Once(Fault::Error));
+        (simulation.call("DELETE", "").0 == 500
+            && simulation.disk.identity(STREAM.as_ref()).is_none())
+        .then_some(simulation)
+    };
+    let operations = (0..100).find(|&it| delete(it).is_some()).unwrap();
+    for seed in 0..8 {
+        let mut simulation = delete(operations).unwrap();
         assert_eq!(simulation.call("PUT", "new").0, 201);
         simulation.restart_after_power_cut(seed);
         assert_eq!(simulation.call("GET", ""), (200, "new".to_owned()));

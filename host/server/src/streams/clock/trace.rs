@@ -59,6 +59,17 @@ impl Trace {
         }
     }
 
+    /// Returns whether a stream of this name was removed in this life or a later one.
+    pub(in crate::streams) fn has(&self, name: &str, life: Life) -> bool {
+        let name = hash(name);
+        self.removals.iter().any(|it| it.0 == name && it.1 >= life)
+    }
+
+    /// Returns whether the stored trace may lack the name of a removed stream.
+    pub(in crate::streams) fn may_lack_names(&self) -> bool {
+        self.is_unstored || self.forgotten_life > Life(0)
+    }
+
     pub(in crate::streams) fn last_life(&self) -> Life {
         (self.removals.iter()).fold(self.forgotten_life, |last, it| last.max(it.1))
     }

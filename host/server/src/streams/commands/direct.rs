@@ -200,6 +200,14 @@ impl DirectStreams {
         Ok(json!(Changeable::of(&stream)))
     }
 
+    /// Gives up the streams and files that have vanished from a directory.
+    pub fn accept_losses(&self) -> Result<()> {
+        match &self.streams.ownership {
+            Ownership::Sole(sole) => plain(sole.accept_losses()),
+            Ownership::Joined(_) => Ok(()),
+        }
+    }
+
     /// Erases the records of all removed streams of this name.
     pub fn erase_removed(&self, name: &str) -> Result<()> {
         plain(self.streams.erase_kept(name))

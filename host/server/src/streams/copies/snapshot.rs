@@ -34,8 +34,11 @@ use crate::{
     served::READERS_FILE,
     streams::{
         METADATA_FILES, clock,
-        metadata::manifest::{self, Lacks, Snapshot},
-        sole::removal::files::complete_trace,
+        metadata::{
+            lost,
+            manifest::{self, Lacks, Snapshot},
+        },
+        sole::{catalog::find_losses, removal::files::complete_trace},
     },
 };
 
@@ -286,6 +289,7 @@ impl DirectoryCopy {
                 .as_ref()
                 .and_then(|it| manifest::require_none(&source, it).err()),
         );
+        damaged.extend(find_losses(&source)?.iter().map(|it| lost::vanished(it)));
         if self.may_lack_unwritten {
             let left_out = |it: Error| Error::new(it.kind(), format!("{it}; it was not copied"));
             damaged.extend(failures.drain(..).map(left_out));

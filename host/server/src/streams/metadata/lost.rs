@@ -3,12 +3,14 @@
 //! The server, `verify`, `repair` and `snapshot` share these checks, so that they agree on what is damage.
 
 use std::{
+    collections::HashSet,
     fs, io,
     ops::Range,
     path::{Path, PathBuf},
 };
 
 use proglog::{Offset, Options};
+use proglog_engine::numbers::StreamId;
 
 use super::{
     checkpoint::{self, Checkpoint},
@@ -16,7 +18,10 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
-    home::disk::{Disk, failed},
+    home::{
+        REMOVED,
+        disk::{Disk, failed},
+    },
     streams::{Config, METADATA_FILES},
 };
 
@@ -33,6 +38,27 @@ fn base_of(name: &str, suffix: &str) -> Option<Offset> {
 
 pub(in crate::streams) fn last_base(names: &[String], suffix: &str) -> Option<Offset> {
     names.iter().filter_map(|it| base_of(it, suffix)).max()
+}
+
+pub(in crate::streams) fn first_base(names: &[String]) -> Option<Offset> {
+    names.iter().filter_map(|it| base_of(it, STORE)).min()
+}
+
+/// Returns the ids of the streams among these homes that were removed on purpose.
+pub(in crate::streams) fn removed_ids(homes: &[Home]) -> HashSet<StreamId> {
+    let id = |home: &Home| {
+        let name = home.backend.path()?.file_name()?.to_str()?;
+        u64::from_str_radix(name.strip_prefix(REMOVED)?.get(..16)?, 16).ok()
+    };
+    homes.iter().filter_map(id).map(StreamId).collect()
+}
+
+/// Returns the error for a loss that only the catalog shows.
+pub(in crate::streams) fn vanished(loss: &str) -> Error {
+    let message = format!(
+        "{loss}; put the files back, restore a backup, or accept the loss with `proglog delete` or `proglog repair`"
+    );
+    Error::new(ErrorKind::Corrupt, message)
 }
 
 /// Returns whether a file is the store of a sealed segment. `names` are those in its directory.

@@ -3,10 +3,13 @@
 //! The streams' own files are the truth. A request finds its stream by name without the catalog, and each start compares
 //! the two (`comparison.rs`). Only a stream's last use is nowhere else. If that may be outdated, it becomes the present.
 
+mod audit;
 mod changes;
 mod comparison;
 mod file;
 mod index;
+mod inventory;
+mod losses;
 mod marks;
 mod row;
 mod time;
@@ -25,10 +28,10 @@ use proglog_engine::{
     numbers::{Life, LogId, LogVersion, StreamId},
 };
 
-pub(crate) use self::file::FILE;
 pub use self::marks::mark_changed;
+pub(crate) use self::{audit::find_losses, file::FILE};
 pub(in crate::streams) use self::{comparison::Comparison, file::Occasion, row::Row};
-use self::{file::Stored, index::Index, row::Update, time::Time};
+use self::{file::Stored, index::Index, inventory::Inventory, row::Update, time::Time};
 use crate::{
     Home, Result, lock,
     served::Resting,
@@ -66,6 +69,10 @@ struct CatalogState {
     stage: Stage,
     /// Whether the file had all forks, and no other program has served the streams since it was written.
     had_forks: bool,
+    /// Whether the last run stopped with the present beginning of every stream in its inventory.
+    had_beginnings: bool,
+    /// The name after which the next patrol begins.
+    patrolled: String,
     /// The names of streams of unknown size, by their owners, as of the last search.
     unmeasured: HashMap<Arc<str>, Vec<String>>,
     index: Index,
@@ -121,6 +128,8 @@ impl OwnCatalog {
             state: Mutex::new(CatalogState {
                 stage: Stage::Unread,
                 had_forks: false,
+                had_beginnings: false,
+                patrolled: String::new(),
                 unmeasured: HashMap::new(),
                 index: Index::default(),
                 time: Time::new(clock),
@@ -266,8 +275,9 @@ impl OwnCatalog {
         &self,
         stream: &Arc<Stream>,
         is_settled: bool,
-        stamp: Option<u64>,
+        (stamp, inventory): (Option<u64>, Option<Inventory>),
     ) {
+        inventory.inspect(|&it| self.revise(&stream.config.name, |_| it));
         let state = &mut *lock(&self.state);
         state.update(stream);
         // Leave an old stamp to the comparison, which must see whether another program has used the stream.
@@ -310,6 +320,7 @@ impl OwnCatalog {
 
     /// Hides a stream from lists until it can be loaded.
     pub(in crate::streams) fn note_damage(&self, name: &str) {
+        self.revise(name, Inventory::without_beginning);
         self.change(name, |state| {
             state
                 .index

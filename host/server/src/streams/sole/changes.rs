@@ -6,7 +6,7 @@ use proglog_engine::catalog::{Catalog, Changes, Since};
 use tokio::time::Instant;
 
 use super::{Sole, catalog::Stage};
-use crate::{ErrorKind, Outcome, ServerError, served::Bounds};
+use crate::{ErrorKind, Outcome, ServerError, served::Bounds, streams::metadata::lost};
 
 /// How long a page waits for the comparison after a start. It is not up to date until that has ended.
 const COMPARING_MAX: Duration = Duration::from_secs(2);
@@ -40,6 +40,14 @@ impl Sole {
             }
             Ok(bounds)
         });
+        let is_listed = || self.catalog.with_row(name, |it| !it.facts.is_deleted) == Some(true);
+        // Only the catalog can tell a removal from a loss.
+        if matches!(found, Err(ServerError::NoSuchStream))
+            && self.registry.cached(name).is_none()
+            && is_listed()
+        {
+            return Err(lost::vanished(&format!("stream {name:?} has no files")).into());
+        }
         found.inspect_err(|error| match error {
             ServerError::NoSuchStream | ServerError::Deleted => {}
             _ if error.log_kind() == Some(ErrorKind::Corrupt) => {}

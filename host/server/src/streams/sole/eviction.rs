@@ -15,6 +15,7 @@ impl Sole {
         // Close the log first: the next request could not open it otherwise.
         log.inspect(|it| it.close_if_unused());
         let stamp = self.final_stamp(stream);
+        let files = (stamp, self.final_inventory(stream, stamp.is_some()));
         let mut named = self.registry.named();
         if !named.has(stream) || !stream.is_unreferenced() {
             return false;
@@ -22,7 +23,7 @@ impl Sole {
         let Some(is_settled) = stream.is_settled_at_rest().filter(|_| !stream.must_stay()) else {
             return false;
         };
-        self.catalog.release(stream, is_settled, stamp);
+        self.catalog.release(stream, is_settled, files);
         named.remove(&stream.config.name);
         drop(named);
         // Ignore errors: the storage has all that was acknowledged.

@@ -39,8 +39,12 @@ impl Checker for Sole {
         let _loaded = self.load_stream(name)?;
         self.load(name, false)?;
         let Some(stream) = self.registry.cached(name) else {
-            // Loading has dropped the stream's row, unless the server is stopping.
-            return Ok(PAUSE_MIN);
+            // Loading has dropped the stream's row, unless the stream is lost or the server is stopping.
+            return Ok(if self.catalog.is_lost(name) {
+                Duration::MAX
+            } else {
+                PAUSE_MIN
+            });
         };
         self.try_to_finish_redaction(&stream)?;
         if self.is_expired(&stream) {

@@ -79,6 +79,15 @@ impl Sole {
 
     /// Returns a stream, and reads its configuration if it is not in memory. Corrects the catalog by that.
     pub(super) fn load_stream(&self, name: &str) -> Result<Option<Arc<Stream>>> {
+        self.load_or(name, || self.note_absence(name))
+    }
+
+    /// Calls `on_absence` if the stream has no files. No stream can be registered during that call.
+    pub(super) fn load_or(
+        &self,
+        name: &str,
+        on_absence: impl FnOnce(),
+    ) -> Result<Option<Arc<Stream>>> {
         let Ok(home) = home_of(self.home(), name) else {
             return Ok(self.registry.cached(name));
         };
@@ -100,6 +109,13 @@ impl Sole {
                     .inspect(|&it| _ = self.catalog.compare(name, it));
             }
             let read = self.read_config(name, &home);
+            // Look before the log is opened, which could hide a loss.
+            if let Ok(Some(config)) = &read
+                && !config.is_deleted
+                && self.catalog.with_row(name, |it| it.id) == Some(config.id)
+            {
+                self.examine(name, &home);
+            }
             let mut named = self.registry.named();
             if named.ticket(name) != ticket {
                 continue;
@@ -112,7 +128,7 @@ impl Sole {
                     .inspect_err(|_| self.catalog.note_damage(name))?,
             };
             let Some(config) = config else {
-                self.catalog.remove(name, None);
+                on_absence();
                 return Ok(None);
             };
             let stream = self.stored_stream(config, home, Origin::Files);

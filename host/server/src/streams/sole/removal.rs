@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::{Sole, catalog::Stage};
 use crate::{
-    ErrorKind, Outcome, Result, ServerError, blocking, lock,
+    ErrorKind, Home, Outcome, Result, ServerError, blocking, lock,
     served::{Cursor, Queue, Worker, submit},
     streams::{
         Stream,
@@ -102,21 +102,40 @@ impl Sole {
                 Ok(has_begun.then_some(stream))
             }
             (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
-                let home = home_of(self.home(), name)?;
-                // A damaged stream's life numbers are unknown, so use a new one as an upper bound.
-                let life = self.settings.clock.next_life(Life(0));
-                lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
-                self.with_space(|| {
-                    self.void_entries(&[name])?;
-                    self.removed_files.add(&home, None, self.wall_ms())?;
-                    Ok(self.removed_files.sync()?)
-                })?;
-                self.unregister(name, Cause::Deleted);
-                lock(&self.registry.damaged).remove(&home.to_string());
-                Ok(None)
+                self.delete_unreadable(name).map(|()| None)
+            }
+            (Err(ServerError::NoSuchStream), None) if self.catalog.is_lost(name) => {
+                self.delete_unreadable(name).map(|()| None)
             }
             (Err(error), _) => Err(error),
         }
+    }
+
+    /// Deletes a stream that is damaged or lost.
+    fn delete_unreadable(&self, name: &str) -> Outcome<()> {
+        let home = home_of(self.home(), name)?;
+        // A damaged stream's life numbers are unknown, so use a new one as an upper bound.
+        let life = self.settings.clock.next_life(Life(0));
+        lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
+        self.with_space(|| {
+            // No directory will have the stream's id.
+            self.store_trace();
+            self.void_entries(&[name])?;
+            if self.lacks_directory(&home) && !self.removed_files.is_in_doubt() {
+                return Ok(());
+            }
+            self.removed_files.add(&home, None, self.wall_ms())?;
+            Ok(self.removed_files.sync()?)
+        })?;
+        self.unregister(name, Cause::Deleted);
+        lock(&self.registry.damaged).remove(&home.to_string());
+        self.store_catalog();
+        Ok(())
+    }
+
+    fn lacks_directory(&self, home: &Home) -> bool {
+        (self.home().disk.as_ref().zip(home.backend.path()))
+            .is_some_and(|(disk, path)| matches!(disk.exists(path), Ok(false)))
     }
 
     /// Removes a stream whose name the caller has claimed.
@@ -212,6 +231,10 @@ impl Sole {
         if streams.is_empty() {
             return Vec::new();
         }
+        // A stream that only the journal had leaves no directory as evidence.
+        if streams.iter().any(|it| it.file.may_lack_log.load(SeqCst)) {
+            self.store_trace();
+        }
         let names = Vec::from_iter(streams.iter().map(|it| &*it.config.name));
         let (mut shared, now_ms) = (self.void_entries(&names), self.wall_ms());
         let mut results = Vec::new();
@@ -257,6 +280,10 @@ impl Sole {
                 removed_life: stream.id_and_life().1,
                 removal: Some(self.cause_of(&stream)),
             },
+            None if self.catalog.is_lost(name) => Absence {
+                removed_life: Life(0),
+                removal: None,
+            },
             None => lock(&self.settings.clock.trace).absence(name),
         })
     }
@@ -269,6 +296,10 @@ impl Sole {
         if lock(&self.settings.clock.trace).is_unstored {
             // Ignore errors: the next call tries again.
             let _ = self.settings.clock.store(self.home());
+        }
+        // The trace forgets names, and the row of a forgotten one would look like a loss.
+        if lock(&self.settings.clock.trace).may_lack_names() {
+            self.store_catalog();
         }
     }
 

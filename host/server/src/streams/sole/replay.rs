@@ -27,6 +27,8 @@ impl Sole {
                 let why = format!("{error}; the stream was deleted, and the next start removes it");
                 journal.keep_deletion(self.hold_back(&home, journal.member(id, &name), why));
                 count += 1;
+            } else {
+                self.catalog.remove(&name, None);
             }
         }
         let mut logs = Vec::from_iter(replay.logs);

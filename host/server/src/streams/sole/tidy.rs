@@ -47,6 +47,7 @@ impl Sole {
                 stream.awake_log().inspect(|it| it.close_if_unused());
             }
         }
+        self.patrol();
         self.registry.named().shrink();
         if had_streams || self.has_any() || self.settings.needs_clock_file() {
             self.store_precautions();
@@ -145,7 +146,14 @@ impl Sole {
     pub(super) fn close_logs(&self) -> Result<()> {
         let emptied = self.journal.iter().try_for_each(|it| it.close());
         self.settings.is_closed.store(true, SeqCst);
-        let release = |it: &Arc<Stream>| self.catalog.release(it, false, self.final_stamp(it));
+        let release = |it: &Arc<Stream>| {
+            let stamp = self.final_stamp(it);
+            self.catalog.release(
+                it,
+                false,
+                (stamp, self.final_inventory(it, stamp.is_some())),
+            );
+        };
         emptied.and(self.registry.close_logs(release))
     }
 

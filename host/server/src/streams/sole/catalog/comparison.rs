@@ -10,7 +10,7 @@ use std::{
 
 use percent_encoding::percent_decode_str;
 
-use super::{Row, Stage, Update, index::text};
+use super::{Inventory, Row, Stage, Update, index::text};
 use crate::{
     Error, ErrorKind, Home, Result, blocking,
     home::{CONFIG_FILE, directory_name},
@@ -56,6 +56,10 @@ impl Sole {
                         Some((self.compare(&name, &home).err()?, home))
                     })?;
                 }
+            }
+            // Store losses at once: after a kill, the catalog would count as outdated.
+            if self.catalog.stage() > before && self.streams_lost().is_some() {
+                self.store_catalog();
             }
             // Until now, a deleted stream has stayed in its place, in case it has forks.
             if self.catalog.stage() > before
@@ -121,7 +125,7 @@ impl Sole {
         self.catalog.stage() >= self.catalog.stage_of_forks()
     }
 
-    /// Adds the streams that the catalog lacks, and drops those that are gone. Returns the names of the others.
+    /// Adds the streams that the catalog lacks, and judges those that are gone. Returns the names of the others.
     fn list_streams(&self) -> Result<Vec<Arc<[u8]>>> {
         // Take the names before the listing, so that a new stream does not look as if it were gone.
         let mut names = Vec::from_iter(lock(&self.catalog.state).index.rows().keys().cloned());
@@ -147,17 +151,24 @@ impl Sole {
         let mut unknown = Vec::from_iter(unknown.into_values());
         unknown.sort_unstable();
         let unknown = Vec::from_iter(unknown.into_iter().map(|it: usize| homes[it].clone()));
+        let removed = lost::removed_ids(&homes);
         drop(homes);
+        // A restore has replaced these streams by earlier states.
+        for name in self.catalog.select(|row, _| removed.contains(&row.id)) {
+            self.catalog.revise(&name, |_| Inventory::default());
+        }
         self.for_each(unknown, |home| Some((self.adopt(&home).err()?, home)))?;
         let unfinished = self.catalog.select(|row, index| {
             row.facts.is_unfinished
                 || row.facts.is_deleted && index.forks_of(row.id).next().is_none()
         });
-        // Loading drops the row of a stream that is gone, and puts one with unfinished work where `tidy` sees it.
+        // Loading puts a stream with unfinished work where `tidy` sees it.
         let loaded = gone.iter().map(|it| text(it)).chain(unfinished);
         let loaded = loaded.chain(self.held_back.keys().cloned());
         self.for_each(loaded.collect(), |name| {
-            let error = self.load_stream(&name).err()?;
+            let error = self
+                .load_or(&name, || self.judge_absence(&name, &removed))
+                .err()?;
             self.catalog.note_damage(&name);
             Some((error, home_of(self.home(), &name).ok()?))
         })?;
@@ -245,6 +256,12 @@ impl Sole {
                 .inspect(|it| _ = self.evict(it));
         }
         if stamp.is_some_and(|it| !self.catalog.compare(name, it)) {
+            if self.catalog.with_row(name, |it| {
+                it.inventory.first.is_none() || it.inventory.lost != 0
+            }) == Some(true)
+            {
+                self.examine(name, home);
+            }
             return Ok(true);
         }
         let was_cached = self.registry.cached(name).is_some();

@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use super::{
-    CatalogState, OwnCatalog, Stage,
+    CatalogState, Inventory, OwnCatalog, Stage,
     index::{Index, Name, RemovedRow},
     row::Row,
     time::{Readings, Run},
@@ -49,6 +49,9 @@ struct Batch<'a> {
     #[serde(borrow)]
     templates: Vec<&'a RawValue>,
     rows: Vec<StoredRow<'a>>,
+    /// One for each row. Version 0.4.0 writes none, so a row that it has changed expects no files.
+    #[serde(default)]
+    inventories: Vec<Inventory>,
     removed: Vec<(Cow<'a, str>, RemovedRow)>,
     summary: Option<Summary>,
 }
@@ -75,6 +78,9 @@ struct Summary {
     is_clean: bool,
     /// Whether the rows have all forks.
     has_forks: bool,
+    /// Whether the inventories have every removal of old segments.
+    #[serde(default)]
+    has_beginnings: bool,
     /// The file has every change up to this position, or a row that the comparison will find changed.
     position: u64,
     horizon: u64,
@@ -152,6 +158,12 @@ impl OwnCatalog {
         (!expired.is_empty()).then_some(|| Seal::renew(&self.server, expired).map(drop))
     }
 
+    /// Reads the file for a program that will not write it.
+    pub(super) fn peek(&self) {
+        lock(&self.stored).found_seal = Seal::read(&self.server).1;
+        self.read();
+    }
+
     /// Reads the file, as far as it is sound.
     pub(super) fn read(&self) {
         let stored = &mut *lock(&self.stored);
@@ -201,14 +213,17 @@ impl OwnCatalog {
 
     fn add_rows(&self, index: &mut Index, batch: Batch<'_>) {
         let facts = Vec::from_iter(batch.templates.iter().map(|it| index.facts(it.get())));
+        let mut inventories = batch.inventories.into_iter();
         for (name, position, id, life, template, end, bytes, used_ms, check_ms, stamp) in batch.rows
         {
+            let inventory = inventories.next().unwrap_or_default();
             let Some(facts) = facts.get(template) else {
                 continue;
             };
             let mut row = Row::new(id, Arc::clone(facts));
             (row.position, row.life, row.stamp) = (position, life, stamp);
             (row.used_ms, row.stored_use_ms) = (used_ms, used_ms);
+            row.inventory = inventory;
             row.check_ms = check_ms.unwrap_or(u64::MAX);
             row.end =
                 end.filter(|_| stamp != 0)
@@ -362,6 +377,7 @@ impl OwnCatalog {
             readings: last.0,
             is_clean: last.1,
             has_forks: state.had_forks || state.stage == Stage::Compared,
+            has_beginnings: stored.is_closed && state.stage == Stage::Compared,
             position: state.index.position,
             horizon: state.index.horizon,
             uses_known_from_ms: state.time.uses_known_from_ms,
@@ -410,6 +426,7 @@ fn batch(index: &Index, names: &[Name], summary: Option<Summary>) -> serde_json:
                 .templates
                 .push(serde_json::from_str(&row.facts.template)?);
         }
+        batch.inventories.push(row.inventory);
         batch.rows.push((
             own_name,
             row.position,
@@ -430,6 +447,10 @@ impl CatalogState {
     /// Begins this run with the rows from the file, and applies what has happened meanwhile.
     fn resume(&mut self, last: Option<Summary>, is_current: bool) {
         self.had_forks = is_current && last.as_ref().is_some_and(|it| it.has_forks);
+        self.had_beginnings = is_current && last.as_ref().is_some_and(|it| it.has_beginnings);
+        if !self.had_forks {
+            self.index.distrust_inventories();
+        }
         let stored_position = last.as_ref().map_or(0, |it| it.position);
         self.time.resume(
             last.as_ref().map(|it| (it.readings, it.is_clean)),

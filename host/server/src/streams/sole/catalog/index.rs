@@ -29,6 +29,8 @@ pub(in crate::streams) struct Index {
     /// Each fork, with the id of its source.
     by_source: BTreeSet<(StreamId, Name)>,
     facts: HashMap<Arc<str>, Arc<Facts>>,
+    /// The streams that have vanished, or lost a file.
+    pub(super) lost: BTreeSet<Name>,
     /// The names whose rows or removals the file lacks.
     pub(super) unstored: BTreeSet<Name>,
     /// The position of the last change. Positions follow the time, so that a cursor does not count others' changes.
@@ -94,6 +96,7 @@ impl Index {
         self.by_position.insert(row.position, Arc::clone(&name));
         set_key(&mut self.by_check, &name, None, check_of(&row));
         set_key(&mut self.by_source, &name, None, source_of(&row));
+        self.lost.extend(has_loss(&row).then(|| Arc::clone(&name)));
         self.rows.insert(Arc::clone(&name), Box::new(row));
         name
     }
@@ -132,6 +135,7 @@ impl Index {
             self.by_position.remove(&removed.position);
         }
         let (name, row) = self.rows.remove_entry(name.as_bytes())?;
+        self.lost.remove(&name);
         self.by_position.remove(&row.position);
         check_of(&row).inspect(|&it| _ = self.by_check.remove(&(it, Arc::clone(&name))));
         source_of(&row).inspect(|&it| _ = self.by_source.remove(&(it, name)));
@@ -152,6 +156,10 @@ impl Index {
             return;
         };
         let update = edit(row);
+        match has_loss(row) {
+            true => self.lost.insert(Arc::clone(&name)),
+            false => self.lost.remove(&name),
+        };
         set_key(&mut self.by_check, &name, check, check_of(row));
         set_key(&mut self.by_source, &name, source, source_of(row));
         if update >= Update::Name {
@@ -168,6 +176,16 @@ impl Index {
     /// Takes back the rounding of last uses that would lie in the future.
     pub(super) fn limit_uses(&mut self, now_ms: u64) {
         (self.rows.values_mut()).for_each(|it| it.used_ms = it.used_ms.min(now_ms));
+    }
+
+    /// Reduces the inventories to their losses, because another program may have removed files on purpose.
+    pub(super) fn distrust_inventories(&mut self) {
+        for (name, row) in &mut self.rows {
+            if row.inventory != row.inventory.only_losses() {
+                row.inventory = row.inventory.only_losses();
+                self.unstored.insert(Arc::clone(name));
+            }
+        }
     }
 
     fn next_position(&self) -> u64 {
@@ -216,6 +234,10 @@ fn set_key<K: Copy + Ord>(
         old.inspect(|&it| _ = order.remove(&(it, Arc::clone(name))));
         order.extend(new.map(|it| (it, Arc::clone(name))));
     }
+}
+
+fn has_loss(row: &Row) -> bool {
+    row.inventory.lost != 0 && !row.facts.is_deleted
 }
 
 fn check_of(row: &Row) -> Option<u64> {

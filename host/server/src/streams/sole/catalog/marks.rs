@@ -4,7 +4,7 @@ use std::path::Path;
 
 use proglog_engine::home::STREAMS;
 
-use super::{FILE, Stage};
+use super::{FILE, Inventory, Stage};
 use crate::{
     EngineKind, Home,
     home::disk::{Disk, FileSystem},
@@ -36,6 +36,12 @@ pub fn mark_changed(directory: &Path) {
     }
 }
 
+/// Returns whether a command has changed the stream in `directory`, or is doing so.
+pub(super) fn is_marked(disk: &dyn Disk, directory: &Path) -> bool {
+    let place = directory.ancestors().nth(2).zip(directory.file_name());
+    place.is_some_and(|(server, name)| disk.identity(&server.join(DIRECTORY).join(name)).is_some())
+}
+
 impl Sole {
     /// Compares the marked streams with the catalog, unless their commands are still running.
     pub(in crate::streams) fn compare_marked(&self) -> Option<()> {
@@ -55,6 +61,8 @@ impl Sole {
             let log = name
                 .as_ref()
                 .and_then(|it| self.registry.cached(it)?.awake_log().cloned());
+            name.iter()
+                .for_each(|it| self.catalog.revise(it, Inventory::without_removable));
             // If this server has the log open, it has seen the change.
             let name = name.filter(|_| log.as_ref().is_none_or(|it| !it.is_open()));
             let guard = name.as_ref().map(|_| disk.lock_log(home.backend.path()?));

@@ -12,7 +12,7 @@ use proglog_engine::{
     numbers::{Life, StreamId},
 };
 
-use super::{CatalogState, Event, Stage};
+use super::{CatalogState, Event, Inventory, Stage, inventory::STREAM};
 use crate::streams::{
     Config, OwnerKey, Stream, accounts::Usage, config_file::Unreported, policy::use_step,
     stream::end_of,
@@ -34,6 +34,7 @@ pub(in crate::streams) struct Row {
     pub(super) check_ms: u64,
     /// A hash of the sizes and times of the stream's files. 0 while this server is changing them.
     pub(in crate::streams) stamp: u64,
+    pub(super) inventory: Inventory,
     /// The stream, while it is in memory.
     pub(super) stream: Weak<Stream>,
     /// Whether the stream has begun a life in this run.
@@ -101,6 +102,7 @@ impl Row {
             stored_use_ms: 0,
             check_ms: u64::MAX,
             stamp: 0,
+            inventory: Inventory::default(),
             stream: Weak::new(),
             is_settled: false,
             is_taken: false,
@@ -186,6 +188,15 @@ impl CatalogState {
         if is_changed || !self.index.get(name).is_some_and(is_same) {
             let mut row = Row::new(config.id, facts);
             row.life = config.lives.latest();
+            let is_continued = !is_changed || stream.is_replayed.load(SeqCst);
+            if let Some(old) = self
+                .index
+                .get(name)
+                .filter(|it| it.id == row.id && is_continued)
+            {
+                row.inventory = old.inventory;
+                row.inventory.lost &= !STREAM;
+            }
             // A replay is no use, or a server that keeps crashing would keep its streams for ever.
             let is_known = |it: &&Row| (it.id, it.facts.ttl) == (row.id, row.facts.ttl);
             let known = self

@@ -1,0 +1,91 @@
+//! Finds a directory's losses for a command, without writing. Its server may be running.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+};
+
+use proglog::{Clock, JournalOwner};
+
+use super::{FILE, Inventory, OwnCatalog, index::text, marks::is_marked};
+use crate::{
+    Home, Result,
+    home::disk::Disk,
+    lock,
+    streams::{Config, clock::ServerClock, home_of, metadata::lost::removed_ids},
+};
+
+/// Returns a sentence for each stream that has vanished or lost a file.
+pub(crate) fn find_losses(server: &Home) -> Result<Vec<String>> {
+    let place = server.disk.as_deref().zip(server.backend.path());
+    let Some((disk, _)) = place.filter(|(disk, path)| disk.identity(&path.join(FILE)).is_some())
+    else {
+        return Ok(Vec::new());
+    };
+    let mut losses = find_once(disk, server)?;
+    if !losses.is_empty() {
+        // Look twice: the server may have been removing a stream.
+        losses = &losses & &find_once(disk, server)?;
+    }
+    Ok(Vec::from_iter(losses))
+}
+
+fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<String>> {
+    let clock = || ServerClock::load(server, Clock::default());
+    let catalog = OwnCatalog::new(
+        server.clone(),
+        Arc::new(clock()),
+        Arc::default(),
+        Arc::default(),
+    );
+    catalog.peek();
+    let journal = server.backend.stream(JournalOwner::DIRECTORY);
+    let has_journal = journal.path().is_some_and(|it| disk.identity(it).is_some());
+    let (state, mut suspects, mut places) = (lock(&catalog.state), Vec::new(), HashSet::new());
+    for (name, row) in state
+        .index
+        .rows()
+        .iter()
+        .filter(|it| !it.1.facts.is_deleted)
+    {
+        let (name, mut before) = (text(name), row.inventory);
+        let home = home_of(server, &name)?;
+        let Some(path) = home.backend.path() else {
+            continue;
+        };
+        // A stream that has never been at rest may be only in the journal.
+        let must_exist = before.lacks_stream()
+            || state.had_forks && (!has_journal || before != Inventory::default());
+        if is_marked(disk, path) {
+            before = before.without_removable();
+        } else if !state.had_beginnings {
+            before = before.without_beginning();
+        }
+        let is_gone = || {
+            matches!(disk.exists(path), Ok(false)) || disk.names(path).is_ok_and(|it| it.is_empty())
+        };
+        let is_same = || matches!(Config::read_if_whole(&home), Ok(Some(it)) if it.id == row.id && !it.is_deleted);
+        let loss = match before.renewed(disk, &home) {
+            Some(now) => now.loss(&name).filter(|_| is_same()),
+            None => before
+                .without_stream()
+                .loss(&name)
+                .filter(|_| must_exist && is_gone()),
+        };
+        suspects.extend(loss.map(|it| (name, row, it)));
+        places.insert(home.to_string());
+    }
+    if suspects.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    // List before reading the trace: the server stores that before it deletes a directory.
+    let (homes, clock) = (server.streams()?, clock());
+    let mut explained = removed_ids(&homes);
+    // A server also serves a directory that was renamed.
+    let strays = homes.iter().filter(|it| !places.contains(&it.to_string()));
+    explained.extend(strays.filter_map(|it| Some(Config::read_if_whole(it).ok()??.id)));
+    suspects.retain(|(name, row, _)| {
+        !explained.contains(&row.id) && !lock(&clock.trace).has(name, row.life)
+    });
+    Ok(suspects.into_iter().map(|it| it.2).collect())
+}

@@ -1,0 +1,252 @@
+//! Notices the streams and files that vanish without a removal, and remembers them until they are back or given up.
+//!
+//! The catalog is stored late, so it may have the row of a stream that was removed on purpose. The stream's renamed directory or the
+//! trace shows that, and [`Sole::store_trace`] stores the catalog before such a directory is deleted.
+
+use std::{
+    collections::HashSet,
+    mem,
+    ops::Bound::{Excluded, Unbounded},
+    sync::atomic::Ordering::SeqCst,
+};
+
+use proglog_engine::numbers::StreamId;
+
+use super::{
+    Inventory, Occasion, OwnCatalog, Stage, Update, index::text, inventory::STREAM,
+    marks::is_marked,
+};
+use crate::{
+    Home, Outcome, lock,
+    metrics::METRICS,
+    streams::{Stream, home_of, metadata::lost, sole::Sole},
+};
+
+/// How many streams one round of the background work examines.
+const PATROLLED_MAX: usize = 256;
+/// Further losses are only counted, so that a missing disk does not flood the log.
+const LOGGED_MAX: usize = 100;
+
+impl OwnCatalog {
+    /// Returns whether a whole stream has vanished.
+    pub(in crate::streams) fn is_lost(&self, name: &str) -> bool {
+        lock(&self.state)
+            .index
+            .get(name)
+            .is_some_and(|it| it.inventory.lacks_stream())
+    }
+
+    /// Replaces a row's inventory, and reports new losses.
+    pub(in crate::streams) fn revise(
+        &self,
+        name: &str,
+        revise: impl FnOnce(Inventory) -> Inventory,
+    ) {
+        let index = &mut lock(&self.state).index;
+        let is_logged = index.lost.len() < LOGGED_MAX;
+        index.edit(name, |row| {
+            let now = revise(row.inventory);
+            let before = mem::replace(&mut row.inventory, now);
+            if let Some(loss) = now
+                .loss(name)
+                .filter(|_| is_logged && now.lost & !before.lost != 0)
+            {
+                METRICS.report_damage("catalog", &lost::vanished(&loss));
+            }
+            if before == now {
+                Update::None
+            } else {
+                Update::Store
+            }
+        });
+    }
+}
+
+impl Sole {
+    /// Returns the cause of the condition `streams_lost`.
+    pub(crate) fn streams_lost(&self) -> Option<String> {
+        let index = &lock(&self.catalog.state).index;
+        let name = text(index.lost.first()?);
+        let (count, first) = (index.lost.len(), index.get(&name)?.inventory.loss(&name)?);
+        Some(
+            lost::vanished(&format!(
+                "files of {count} of the streams are missing, which `proglog verify` lists: {first}"
+            ))
+            .to_string(),
+        )
+    }
+
+    /// Handles a name without a stream. Until the streams are listed, a removal cannot be told from a loss.
+    pub(in crate::streams) fn note_absence(&self, name: &str) {
+        if self.home().disk.is_none() || self.catalog.stage() >= Stage::Listed {
+            self.judge_absence(name, &HashSet::new());
+        }
+    }
+
+    /// Drops the row of a stream without files, or marks it as lost. `removed` has the ids of the renamed directories.
+    /// The caller must hold `Registry::named`.
+    pub(super) fn judge_absence(&self, name: &str, removed: &HashSet<StreamId>) {
+        let state = lock(&self.catalog.state);
+        let is_current = state.had_forks || state.stage == Stage::Compared;
+        let row = state.index.get(name).filter(|it| {
+            self.home().disk.is_some() && !it.facts.is_deleted && !removed.contains(&it.id)
+        });
+        let known = row.map(|it| (it.life, it.inventory.lacks_stream()));
+        drop(state);
+        match known.filter(|it| !lock(&self.settings.clock.trace).has(name, it.0)) {
+            Some((_, was_lost)) if was_lost || is_current => {
+                self.catalog.revise(name, Inventory::without_stream);
+                // Followers of changes keep their copy of an unreadable stream.
+                self.catalog.change(name, |state| {
+                    state.index.edit(name, |row| {
+                        row.usage = None;
+                        match mem::replace(&mut row.is_damaged, true) {
+                            true => Update::None,
+                            false => row.forget_files(),
+                        }
+                    });
+                });
+            }
+            unexplained => {
+                if unexplained.is_some() {
+                    tracing::warn!(
+                        "stream {name:?} is gone; unless another program has removed it, restore it from a backup"
+                    );
+                }
+                self.catalog.remove(name, None);
+            }
+        }
+    }
+
+    /// Compares the files of a stream that is not in memory with its inventory. Returns `false` if there are none to compare.
+    pub(in crate::streams) fn examine(&self, name: &str, home: &Home) -> bool {
+        let ticket = self.registry.named().ticket(name);
+        let state = lock(&self.catalog.state);
+        let row = state
+            .index
+            .get(name)
+            .filter(|it| state.stage >= Stage::Listed && !it.facts.is_deleted);
+        let (Some(row), Some((disk, path))) =
+            (row, self.home().disk.as_deref().zip(home.backend.path()))
+        else {
+            return true;
+        };
+        let (stored, may_be_unsynced) = (row.inventory, row.stamp == 0);
+        let mut before = match state.had_beginnings || state.stage == Stage::Compared {
+            true => stored,
+            false => stored.without_beginning(),
+        };
+        drop(state);
+        let mut found = before.renewed(disk, home);
+        if found != Some(stored) && is_marked(disk, path) {
+            before = before.without_removable();
+            found = before.renewed(disk, home).map(Inventory::without_removable);
+        }
+        // Expect no file that a power cut could still take.
+        let is_new = |it: &Inventory| {
+            it.has_state && !before.has_state || it.beside_summary != before.beside_summary
+        };
+        found.take_if(|it| may_be_unsynced && is_new(it) && disk.sync_directory(path).is_err());
+        let named = self.registry.named();
+        if named.ticket(name) == ticket && !named.contains_key(name) {
+            let now = found.unwrap_or(before);
+            if let Some((old, new)) = before.first.zip(now.first).filter(|it| it.0 < it.1) {
+                tracing::warn!(
+                    "stream {name:?} begins at offset {new} instead of {old}; unless another program has removed those records, restore it from a backup"
+                );
+            }
+            self.catalog.revise(name, |_| now);
+        }
+        found.is_some() && !stored.lacks_stream()
+    }
+
+    /// Returns the inventory of a stream that leaves memory, if it needs a new one. `is_stamped` says that its files are final.
+    pub(in crate::streams) fn final_inventory(
+        &self,
+        stream: &Stream,
+        is_stamped: bool,
+    ) -> Option<Inventory> {
+        let (before, stamp) = self
+            .catalog
+            .with_row(&stream.config.name, |it| (it.inventory, it.stamp))?;
+        let is_untouched = stamp != 0 && !stream.file.was_opened.load(SeqCst);
+        if is_untouched && before.first.is_some() {
+            return None;
+        }
+        let (before, disk) = (before.without_beginning(), self.home().disk.as_deref()?);
+        let is_final = (is_stamped || is_untouched)
+            && !stream.is_leaving()
+            && self.catalog.stage() >= Stage::Listed;
+        Some(
+            is_final
+                .then(|| before.renewed(disk, stream.file.home()))
+                .flatten()
+                .unwrap_or(before),
+        )
+    }
+
+    /// Examines the next few streams, so that a loss and a return show without a request.
+    pub(in crate::streams) fn patrol(&self) {
+        if self.home().disk.is_none()
+            || self.catalog.stage() < Stage::Compared
+            || self.home().backend.check_in_charge().is_err()
+        {
+            return;
+        }
+        let mut state = lock(&self.catalog.state);
+        let after = mem::take(&mut state.patrolled);
+        let rows = state
+            .index
+            .rows()
+            .range::<[u8], _>((Excluded(after.as_bytes()), Unbounded));
+        let names = Vec::from_iter(rows.take(PATROLLED_MAX).map(|it| text(it.0)));
+        state.patrolled = names.get(PATROLLED_MAX - 1).cloned().unwrap_or_default();
+        drop(state);
+        for name in names.iter().take_while(|_| !self.registry.is_stopping()) {
+            if let Some(stream) = self.registry.cached(name) {
+                self.examine_loaded(&stream);
+            } else if self.damage_of(name).is_none()
+                && home_of(self.home(), name).is_ok_and(|it| !self.examine(name, &it))
+            {
+                // Ignore errors: the load notes any damage.
+                let _ = self.load_stream(name);
+            }
+        }
+    }
+
+    /// Notes whether a stream in memory has its directory. Its files may be changing.
+    fn examine_loaded(&self, stream: &Stream) -> Option<()> {
+        let path = stream
+            .file
+            .home()
+            .backend
+            .path()
+            .filter(|_| !stream.file.may_lack_log.load(SeqCst))?;
+        let exists = self.home().disk.as_ref()?.exists(path).ok()?;
+        if !exists {
+            self.home().backend.check_in_charge().ok()?;
+        }
+        self.catalog.revise(&stream.config.name, |it| {
+            match exists || stream.is_leaving() {
+                true => Inventory {
+                    lost: it.lost & !STREAM,
+                    ..it
+                },
+                false => it.without_stream(),
+            }
+        });
+        Some(())
+    }
+
+    /// Gives up all that is lost. For a program that has no requests.
+    pub(in crate::streams) fn accept_losses(&self) -> Outcome<()> {
+        self.load_catalog(Stage::Compared)?;
+        for name in self.catalog.select(|row, _| row.inventory.lost != 0) {
+            match self.catalog.is_lost(&name) {
+                true => self.catalog.remove(&name, None),
+                false => self.catalog.revise(&name, |_| Inventory::default()),
+            }
+        }
+        Ok(self.catalog.store(Occasion::Routine)?)
+    }
+}
