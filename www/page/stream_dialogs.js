@@ -79,11 +79,20 @@ export function askToDelete(name, signal, onDone) {
  */
 export function askToRedact(name, offset, signal, onDone) {
   const consequence = "It is erased for good from this stream, its forks and its replicas. The other records keep their offsets. "
-    + "A summary that may contain the record is deleted too, so download it first.";
+    + "A summary that may contain the record is deleted too.";
   const dialog = confirmation("Redact", `record ${offset}`, consequence);
+  let keepsState = true;
   ask(dialog, signal, async () => {
     /** @type {{ copies_left?: boolean, copies_in?: string[], summary_withdrawn?: boolean, history_gone?: boolean }} */
-    const answer = await requestJson(`${pathOf("records", name)}?offset=${offset}`, { method: "DELETE" });
+    const answer = await requestJson(`${pathOf("records", name)}?offset=${offset}&keep_state=${keepsState}`, { method: "DELETE" }).catch((error) => {
+      if (error.status === 409) {
+        keepsState = false;
+        find(dialog, "[type=submit]").textContent = "Redact, and lose the summary";
+        // A repeated key press must not confirm this.
+        control(dialog, "cancel").focus();
+      }
+      throw error;
+    });
     const where = answer.copies_in?.length ? `in ${answer.copies_in.map(nameText).join(", ")}` : "in a snapshot or another stream";
     const sentences = [
       `Redacted record ${offset}.`,

@@ -43,7 +43,7 @@ pub use crate::streams::{
         direct::DirectStreams,
         offline::{
             check_not_closed, exchange_positions, export_effects, import_effects, keep_senders,
-            last_sent, stream_home, takes_only_json,
+            last_sent, stream_home, takes_only_json, would_lose_state,
         },
         online::Remover,
     },

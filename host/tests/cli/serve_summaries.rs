@@ -130,3 +130,38 @@ fn a_copy_between_streams_directories_has_the_summary() {
     assert_eq!(summary(&site, "copy").as_deref(), Some("sum"));
     assert_eq!(site.read("copy"), "[2]");
 }
+
+#[test]
+fn a_redaction_can_keep_the_only_copy_of_a_state() {
+    let site = Site::new("native", &[]);
+    let summarize = |name: &str, more: &str, state: &str| {
+        let removals = site.ok(&format!("GET /v1/removals/{name}"), "");
+        let (offset, revision) = (crate::served::at(2), removals["revision"].as_str().unwrap());
+        site.ok(
+            &format!("PUT /v1/summary/{name}?offset={offset}&revision={revision}{more}"),
+            state,
+        );
+    };
+    site.create("s", &[], "[1,2]");
+    summarize("s", "", "3");
+    site.fork("f", "s");
+    for name in ["s", "f"] {
+        let (code, said) = site.run("redact", &[&site.url("s"), &"0", &"--keep-state"]);
+        assert!(
+            code != 0 && said.contains(&format!("summary of {name:?}")),
+            "{said}"
+        );
+        assert_eq!(site.ok(&format!("GET /v1/summary/{name}"), ""), 3);
+        summarize(name, "&without=0", "2");
+    }
+    site.ok("DELETE /v1/records/s?offset=0&keep_state=true", "");
+    for name in ["s", "f"] {
+        assert_eq!(site.ok(&format!("GET /v1/summary/{name}"), ""), 2);
+        assert_eq!(
+            site.ok(&format!("GET /v1/removals/{name}"), "")["redacted"].to_string(),
+            "[[0,0]]"
+        );
+    }
+    assert_eq!(site.run("redact", &[&site.url("s"), &"1"]).0, 0);
+    assert_eq!(site.send("GET /v1/summary/f", &[], "").status(), 404);
+}

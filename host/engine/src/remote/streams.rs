@@ -250,6 +250,12 @@ impl RemoteStream {
         (self.connection).json(Method::DELETE, "records", &format!("?offset={offset}"), &[])
     }
 
+    /// Like [`RemoteStream::redact`], but fails with [`ErrorKind::Conflict`] rather than withdraw a summary whose records are gone.
+    pub fn redact_keeping_state(&self, offset: Offset) -> Result<Copies> {
+        let query = format!("?offset={offset}&keep_state=true");
+        (self.connection).json(Method::DELETE, "records", &query, &[])
+    }
+
     /// Erases the records of all removed streams of this name.
     pub fn erase_removed(&self) -> Result<()> {
         self.connection.change(Method::DELETE, "removed", &[])

@@ -236,20 +236,24 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
         let mut query = call.query()?;
         let mut offset = |name| query.offset(name);
         let offsets = (offset("before")?, offset("after")?, offset("offset")?);
-        query.end().map(|()| offsets)
+        let keeps_state = offsets.2.is_some() && query.flag("keep_state")?;
+        query.end().map(|()| (offsets, keeps_state))
     };
     let (streams, visible) = (call.server.streams()?.clone(), call.visibility());
     let asked = (call.log(), parse(&call));
-    let ((log, stream), offsets) = match asked {
-        (Err(error @ (NoSuchStream | Deleted | Leaving(_))), Ok((None, None, Some(offset)))) => {
+    let ((log, stream), (offsets, keeps_state)) = match asked {
+        (
+            Err(error @ (NoSuchStream | Deleted | Leaving(_))),
+            Ok(((None, None, Some(offset)), keeps_state)),
+        ) => {
             let kept = call.with_claim(Streams::last_kept).await?.ok_or(error)?;
-            return json(&streams.redact(kept, offset, visible).await?);
+            return json(&streams.redact(kept, offset, keeps_state, visible).await?);
         }
         (found, offsets) => (found?, offsets?),
     };
     let redacted = match (offsets, stream) {
         ((None, None, Some(offset)), Some(stream)) => {
-            Some(streams.redact(stream, offset, visible).await?)
+            Some(streams.redact(stream, offset, keeps_state, visible).await?)
         }
         _ => None,
     };

@@ -45,6 +45,8 @@ pub(crate) struct Summary {
     /// `None` if the summary is too damaged to read its offset.
     pub(crate) offset: Option<Offset>,
     pub(crate) bytes: u64,
+    /// A record that an administrator has left out, so that its redaction keeps the summary.
+    pub(crate) without: Option<Offset>,
 }
 
 impl Summary {

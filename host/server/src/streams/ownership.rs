@@ -146,16 +146,25 @@ impl Streams {
 
     /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. Withdraws
     /// their summaries that may contain it. The stream's source and the source's other forks keep their copies. The result
-    /// names only streams that `visible` accepts.
+    /// names only streams that `visible` accepts. With `keeps_state`, fails instead if such a summary is the only copy of its state.
     pub(crate) async fn redact(
         &self,
         stream: Arc<Stream>,
         offset: Offset,
+        keeps_state: bool,
         visible: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Outcome<Copies> {
         match &self.ownership {
-            Ownership::Sole(sole) => Arc::clone(sole).redact(stream, offset, visible).await,
-            Ownership::Joined(joined) => Arc::clone(joined).redact(stream, offset, visible).await,
+            Ownership::Sole(sole) => {
+                Arc::clone(sole)
+                    .redact(stream, offset, keeps_state, visible)
+                    .await
+            }
+            Ownership::Joined(joined) => {
+                Arc::clone(joined)
+                    .redact(stream, offset, keeps_state, visible)
+                    .await
+            }
         }
     }
 

@@ -12,7 +12,9 @@ use self::{
     intent::{is_unreadable, of_another_stream, warn_of_copy},
 };
 use super::{Stream, metadata::summary};
-use crate::{Copies, Engine, ErrorKind, Outcome, Result, served::Change, sound::is_damaged};
+use crate::{
+    Copies, Engine, ErrorKind, Outcome, Result, ServerError, served::Change, sound::is_damaged,
+};
 
 /// How a server reads and redacts a record in one stream.
 pub(super) trait Redactor {
@@ -106,6 +108,31 @@ impl<'a> Redaction<'a> {
         Ok(!self.dependents.is_empty())
     }
 
+    /// Fails if the redaction would withdraw a summary whose records are gone.
+    pub(super) fn check_state_stays(&self) -> Outcome<()> {
+        let (offset, mut names) = (self.offset, Vec::new());
+        let reached = self.family.members[..1]
+            .iter()
+            .chain(self.dependents.iter().map(|it| it.0));
+        for stream in reached.filter(|it| !it.is_deleted()) {
+            if is_summarized(stream, offset)? && stream.log().current_bounds()?.lowest > Offset(0) {
+                let name = &stream.config.name;
+                names.push(if (self.visible)(name) {
+                    format!("{name:?}")
+                } else {
+                    "a fork".to_owned()
+                });
+            }
+        }
+        names.is_empty().then_some(()).ok_or_else(|| {
+            let message = format!(
+                "this would delete the summary of {}, the only copy of the removed records' state; first store a corrected one with without={offset}",
+                names.join(" and of ")
+            );
+            ServerError::protocol(409, "conflict", message)
+        })
+    }
+
     pub(super) fn redact_dependents(&mut self) -> Outcome<()> {
         for (member, copy) in self.dependents.drain(..) {
             match (self.family.server).redact_in(
@@ -152,10 +179,11 @@ fn may_have_value(stream: &Stream, offset: Offset) -> Outcome<bool> {
     if stream.is_erased() {
         return Ok(false);
     }
-    Ok(is_summarized(stream, offset)?
-        || stream
-            .log()
-            .inspect(|engine, _| Ok(is_damaged(engine, offset)?))?)
+    stream.log().inspect(|engine, bounds| {
+        // A corrected summary counts too: forks and replicas may still have the record.
+        let is_covered = offset < bounds.next && bounds.summary.is_some_and(|it| it.covers(offset));
+        Ok(is_covered && !summary::is_redacted(engine, offset) || is_damaged(engine, offset)?)
+    })
 }
 
 /// Returns whether a stream's summary may contain its record at this offset.

@@ -27,6 +27,8 @@ pub(crate) struct Summarize {
     /// The revision in which these records were read.
     pub(crate) revision: Option<Revision>,
     pub(crate) keeps_history: bool,
+    /// See [`Summary::without`].
+    pub(crate) without: Option<Offset>,
     /// Set if the backend's check did not accept the request. Returned if the request is otherwise valid.
     pub(crate) objection: Option<ServerError>,
 }
@@ -79,7 +81,7 @@ impl Stream {
         bytes: &[u8],
     ) -> Outcome<(Summary, Cursor)> {
         let (log, offset) = (self.log(), request.end.offset);
-        let (summary, content) = encode(self.file.home(), offset, bytes)?;
+        let (summary, content) = encode(self.file.home(), offset, bytes, request.without)?;
         let alone = log.pause_maintenance();
         // Sync first, so that a crash cannot lose records that the summary covers.
         log.flush()?;
@@ -121,6 +123,7 @@ impl Stream {
                 objection: None,
                 revision: Some(bounds.revision),
                 keeps_history: true,
+                without: None,
             };
             self.store_summary(&request, bytes)?;
         }

@@ -1,18 +1,22 @@
 //! `proglog redact`
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    io::{self, IsTerminal},
+    path::PathBuf,
+    process::ExitCode,
+};
 
 use clap::Args;
 use proglog::Offset;
 use proglog_engine::home::{CONFIG_FILE, STREAMS};
 use proglog_host::{
-    Copies, ErrorKind,
-    metadata::{Removal, has_summary, remove_records},
+    Copies, Error, ErrorKind,
+    metadata::{Removal, has_summary, remove_records, would_lose_state},
 };
 use serde_json::json;
 
 use crate::cli::{
-    failure::Done,
+    failure::{Done, Failure},
     open::{engine::EngineArgs, streams::NamedStream},
     options::parse_offset,
     output::{note, print_result},
@@ -24,8 +28,8 @@ use crate::cli::{
 /// Afterwards, no file of the log contains the record's bytes. The record's offset becomes a gap; all other offsets
 /// stay the same. The command rewrites the record's segment, so it needs free disk space for one segment.
 ///
-/// A stream loses its summary if that may contain the record. Download the summary first, and store a corrected one
-/// afterwards. To find the offset, use `proglog tail --offsets`.
+/// A stream loses its summary if that may contain the record. If the summarized records are gone, the command asks first on a
+/// terminal. To keep the summary, store a corrected one beforehand. To find the offset, use `proglog tail --offsets`.
 ///
 /// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. Redact it in
 /// every snapshot, even if the command warns of none. With a server's URL, the stream's forks are redacted too, and a
@@ -42,6 +46,9 @@ pub(crate) struct Redact {
     /// Offset of the record
     #[arg(value_parser = parse_offset)]
     offset: Offset,
+    /// Fail rather than delete a summary whose records are gone
+    #[arg(long)]
+    keep_state: bool,
     /// Print the summary as JSON
     ///
     /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, `copies_in` lists those
@@ -55,21 +62,36 @@ pub(crate) struct Redact {
 
 impl Redact {
     pub(crate) fn run(&self) -> Done {
-        if let Err(failure) = self.engine.require_log(&self.dir) {
-            // A removed stream cannot be opened, but its server may still keep it.
-            let url = url_in(&self.dir).filter(|_| failure.is_of_missing_stream());
-            let Some(Ok(NamedStream::Remote(stream))) = url.map(|it| self.engine.stream(it)) else {
-                return Err(failure);
-            };
-            return self.print(&stream.redact(self.offset)?);
+        let found = self.engine.require_log(&self.dir);
+        // A removed stream cannot be opened, but its server may still keep it.
+        let url = url_in(&self.dir).filter(|_| {
+            found
+                .as_ref()
+                .map_or_else(Failure::is_of_missing_stream, |_| self.is_careful())
+        });
+        if let Some(Ok(NamedStream::Remote(stream))) = url.map(|it| self.engine.stream(it)) {
+            return self.print(&self.with_consent(|keeps_state| match keeps_state {
+                true => stream.redact_keeping_state(self.offset),
+                false => stream.redact(self.offset),
+            })?);
         }
+        found?;
         if let Some(remover) = self.engine.remover(&self.dir)? {
-            return self.print(&remover.redact(self.offset)?);
+            return self.print(
+                &self.with_consent(|keeps_state| remover.redact_with(self.offset, keeps_state))?,
+            );
         }
         let log = self.engine.open_to_remove(&self.dir)?;
         let record = log.read(self.offset).ok();
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
         let had_summary = has_summary(&self.dir);
+        self.with_consent(|keeps_state| {
+            let message = "this would delete the stream's summary, the only copy of the removed records' state; first store a corrected one";
+            match keeps_state && had_summary && would_lose_state(&self.dir, &*log, self.offset)? {
+                true => Err(Error::new(ErrorKind::Conflict, message)),
+                false => Ok(()),
+            }
+        })?;
         let redacted = remove_records(&self.dir, &*log, Removal::At(self.offset), || {
             let is_withdrawn = had_summary && !has_summary(&self.dir);
             let is_gone = |kind| matches!(kind, ErrorKind::Gap | ErrorKind::OffsetOutOfRange);
@@ -93,6 +115,33 @@ impl Redact {
             );
         }
         self.print(&copies)
+    }
+
+    fn is_careful(&self) -> bool {
+        self.keep_state || !self.json && io::stdin().is_terminal() && io::stderr().is_terminal()
+    }
+
+    /// Calls `redact` with whether it must keep the state. If it cannot, asks on the terminal, and calls it again.
+    fn with_consent<T>(&self, redact: impl Fn(bool) -> Result<T, Error>) -> Result<T, Failure> {
+        let error = match redact(self.is_careful()) {
+            Err(error) if self.is_careful() && !self.keep_state => error,
+            redacted => return Ok(redacted?),
+        };
+        match error.kind() {
+            // Servers up to 0.4.0 do not know the demand.
+            _ if error.status() == Some(400) => {}
+            ErrorKind::Conflict => {
+                note(&error.to_string());
+                note("redact anyway, and lose that state? [y/N]");
+                let mut answer = String::new();
+                io::stdin().read_line(&mut answer)?;
+                if !matches!(&*answer.trim().to_lowercase(), "y" | "yes") {
+                    return Err(Error::new(ErrorKind::Conflict, "nothing was redacted").into());
+                }
+            }
+            _ => return Err(error.into()),
+        }
+        Ok(redact(false)?)
     }
 
     /// Returns whether the log is a stream in a server's directory. The snapshot of a single stream has no forks.

@@ -15,6 +15,7 @@ use serde::Serialize;
 use super::{add_next, cursor_text, parse_cursor};
 use crate::{
     Outcome, ServerError,
+    access::Right,
     budget::{BUDGET, Charged},
     http::{
         BYTES,
@@ -174,6 +175,10 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
     let body = call.records_body().await?;
     let mut query = call.query()?;
     let [offset, revision, history] = ["offset", "revision", "history"].map(|it| query.take(it));
+    let without = query.offset("without")?;
+    if without.is_some() {
+        call.require(Right::Admin, call.log_name())?;
+    }
     query.end()?;
     let Some((offset, revision)) = offset.zip(revision) else {
         return Err(ServerError::invalid(
@@ -190,6 +195,7 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
         end: parse_cursor(&offset)?,
         revision: u64::from_str_radix(&revision, 16).ok().map(Revision),
         keeps_history: history.is_some(),
+        without,
         objection: None,
     };
     let stream = call.stream()?;

@@ -129,6 +129,13 @@ fn remove_in<T>(
     Ok(removed)
 }
 
+/// Returns whether a redaction in this directory would withdraw a summary whose records are gone.
+pub fn would_lose_state(directory: &Path, log: &dyn Engine, offset: Offset) -> Result<bool> {
+    let home = Home::directory(EngineKind::Native, directory);
+    Ok(log.lowest_offset()? > Offset(0)
+        && summary::describe(&home)?.is_some_and(|it| summary::may_contain(&it, log, offset)))
+}
+
 /// Updates the metadata of a log that has become shorter, and begins a new life.
 pub(in crate::streams) fn note_cut(home: &Home, log: &dyn Engine) -> Result<()> {
     let next = log.next_offset()?;
@@ -219,7 +226,7 @@ pub fn import_effects(home: &Home, log: &dyn Engine, json: &str) -> Result<bool>
         && summary::describe(home)?.is_none_or(|it| it.offset < Some(offset))
         && (log.lowest_offset()?..=log.next_offset()?).contains(&offset)
     {
-        let (_, content) = summary::encode(home, offset, &bytes)?;
+        let (_, content) = summary::encode(home, offset, &bytes, None)?;
         home.backend.write(summary::FILE, &content)?;
     }
     Ok(true)

@@ -7,7 +7,7 @@ use proglog::{Compacted, Compaction, Offset, Options};
 
 use super::direct::{join_servers, plain};
 use crate::{
-    Copies, Engine, Home, Mode, Result, ServerError, Streams,
+    Copies, Engine, Error, ErrorKind, Home, Mode, Result, ServerError, Streams,
     home::until_won,
     served::{Change, Need, ServedLog},
     streams::{Config, CopiedState, Ownership, Stream, adopt_effects, joined::Joined},
@@ -55,8 +55,22 @@ impl Remover {
     }
 
     pub fn redact(&self, offset: Offset) -> Result<Copies> {
+        self.redact_with(offset, false)
+    }
+
+    /// With `keeps_state`, fails with [`ErrorKind::Conflict`] rather than withdraw a summary whose records are gone.
+    pub fn redact_with(&self, offset: Offset, keeps_state: bool) -> Result<Copies> {
         match &self.stream {
-            Some(stream) => plain(self.joined.redact_alone(stream, offset, |_| true)),
+            Some(stream) => plain(
+                self.joined
+                    .redact_alone(stream, offset, keeps_state, |_| true),
+            )
+            .map_err(|error| match error.kind() {
+                ErrorKind::Refused if keeps_state => {
+                    Error::new(ErrorKind::Conflict, error.to_string())
+                }
+                _ => error,
+            }),
             None => self.mutate(Change::Redact(offset), |it| it.redact_and_list(offset)),
         }
     }

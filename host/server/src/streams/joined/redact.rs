@@ -31,6 +31,7 @@ impl Joined {
         self: Arc<Self>,
         stream: Arc<Stream>,
         offset: Offset,
+        keeps_state: bool,
         visible: impl Fn(&str) -> bool + Send + 'static,
     ) -> Outcome<Copies> {
         if !self.home().backend.can_rewrite() {
@@ -43,7 +44,7 @@ impl Joined {
         );
         log.call(move |_| {
             let _claim = claim;
-            self.redact_alone(&stream, offset, visible)
+            self.redact_alone(&stream, offset, keeps_state, visible)
         })
         .await
     }
@@ -53,6 +54,7 @@ impl Joined {
         &self,
         stream: &Arc<Stream>,
         offset: Offset,
+        keeps_state: bool,
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
         let (copies, done) = until_won(|| -> Outcome<_> {
@@ -68,6 +70,9 @@ impl Joined {
                 .map_err(of_another_stream)?;
             let mut redaction = Redaction::begin(Family::new(self, &family), offset, &visible)?;
             redaction.find_copies(|_| true)?;
+            if keeps_state {
+                redaction.check_state_stays()?;
+            }
             // Always store the intent, because another server may create a fork at any time.
             if !replace_intent(stream, None, Some(&current_intent(stream, offset)?))? {
                 return Err(lost_race().into());

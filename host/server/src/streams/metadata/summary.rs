@@ -24,6 +24,8 @@ struct Heading {
     offset: Offset,
     bytes: u64,
     sha256: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    without: Option<Offset>,
 }
 
 /// Parses the file or a prefix of it into the summary's metadata, the expected SHA-256, and the application's bytes.
@@ -37,6 +39,7 @@ pub(in crate::streams) fn parse<'a>(
         id: line.id,
         offset: Some(line.offset),
         bytes: line.bytes,
+        without: line.without,
     };
     match line.version {
         VERSION => Ok((summary, line.sha256, parts.next().unwrap_or_default())),
@@ -50,6 +53,7 @@ pub(crate) fn describe(home: &Home) -> Result<Option<Summary>> {
         id: u64::MAX,
         offset: None,
         bytes: 0,
+        without: None,
     };
     let start = home.backend.read_start(FILE, LINE_BYTES_MAX)?;
     Ok(start.map(|it| parse(home, &it).map_or(DAMAGED, |it| it.0)))
@@ -76,6 +80,7 @@ pub(in crate::streams) fn encode(
     home: &Home,
     offset: Offset,
     bytes: &[u8],
+    without: Option<Offset>,
 ) -> Result<(Summary, Vec<u8>)> {
     let line = Heading {
         version: VERSION,
@@ -83,6 +88,7 @@ pub(in crate::streams) fn encode(
         offset,
         bytes: bytes.len() as u64,
         sha256: sha256(bytes),
+        without,
     };
     let json = home.seal(FILE, &line)?;
     Ok((parse(home, &json)?.0, [&json, &b"\n"[..], bytes].concat()))
@@ -91,7 +97,7 @@ pub(in crate::streams) fn encode(
 /// Returns whether a summary may contain the record at `offset`. Never true for a redacted record: the redaction
 /// withdrew any older summary, and newer summaries were made without the record.
 pub(in crate::streams) fn may_contain(summary: &Summary, log: &dyn Engine, offset: Offset) -> bool {
-    summary.covers(offset) && !is_redacted(log, offset)
+    summary.covers(offset) && summary.without != Some(offset) && !is_redacted(log, offset)
 }
 
 pub(in crate::streams) fn is_redacted(log: &dyn Engine, offset: Offset) -> bool {

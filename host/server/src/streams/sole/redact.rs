@@ -37,6 +37,7 @@ impl Sole {
         self: Arc<Self>,
         stream: Arc<Stream>,
         offset: Offset,
+        keeps_state: bool,
         visible: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Outcome<Copies> {
         let (log, visible) = (stream.log(), Arc::new(visible));
@@ -65,7 +66,8 @@ impl Sole {
                 if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
                     this.finish_in_family(&family).map_err(of_another_stream)?;
                 }
-                this.redact_in_family(&family, offset, &*visible).map(Ok)
+                this.redact_in_family(&family, offset, keeps_state, &*visible)
+                    .map(Ok)
             };
             match log.call(redact).await? {
                 Ok(copies) => return Ok(copies),
@@ -137,6 +139,7 @@ impl Sole {
         &self,
         members: &[Arc<Stream>],
         offset: Offset,
+        keeps_state: bool,
         visible: &dyn Fn(&str) -> bool,
     ) -> Outcome<Copies> {
         let (stream, family) = (&members[0], Family::new(self, members));
@@ -147,7 +150,11 @@ impl Sole {
         // Any unreadable stream may be a fork that still has a copy.
         let mut are_left = self.registry.damaged_count() > 0;
         let is_resumed = redaction.is_resumed;
-        if redaction.find_copies(|it| is_resumed && family.is_dependent(it))? {
+        let has_dependents = redaction.find_copies(|it| is_resumed && family.is_dependent(it))?;
+        if keeps_state {
+            redaction.check_state_stays()?;
+        }
+        if has_dependents {
             if redaction.record.is_some() && self.home().disk.is_some() {
                 (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
             }
