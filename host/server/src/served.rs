@@ -65,7 +65,7 @@ pub(crate) use self::{
     redacted::{OffsetRange, Redacted},
     request::{Judged, Messages, Posted},
     resting::Resting,
-    tail::Tail,
+    tail::{TAIL_FILE, Tail},
     verdict::Verdict,
     writer::flush,
 };

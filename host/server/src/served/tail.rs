@@ -7,6 +7,9 @@ use proglog_engine::outage::describe_offsets;
 
 use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS};
 
+/// The frames of a deleted stream that its stores could not take.
+pub(crate) const TAIL_FILE: &str = "tail.new";
+
 /// The newest frames of a log, and its newest description.
 #[derive(Clone, Default)]
 pub(crate) struct Tail {
@@ -26,6 +29,22 @@ pub(super) struct Piece {
 }
 
 impl Tail {
+    /// Reads the [`TAIL_FILE`] in `home`, as far as it is sound.
+    pub(crate) fn read_saved(home: &Home) -> Result<Option<Self>> {
+        Ok(home.backend.read(TAIL_FILE)?.map(|content| {
+            let records = Vec::from_iter(Frames::new(content).map_while(Result::ok));
+            let batches = records.chunk_by(|a, b| a.batch_last() == b.batch_last());
+            let pieces = batches.map(|batch| Piece {
+                offsets: batch[0].offset()..batch[0].batch_last().next(),
+                frames: batch.iter().flat_map(Record::frame).copied().collect(),
+            });
+            Self {
+                pieces: pieces.collect(),
+                ..Self::default()
+            }
+        }))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.description.is_none() && self.pieces.is_empty()
     }

@@ -24,6 +24,7 @@ use crate::{
     },
     lock,
     metrics::METRICS,
+    served::TAIL_FILE,
 };
 
 /// The `stream.json` of a stream that is being served.
@@ -247,6 +248,10 @@ impl ConfigFile {
             return Ok(());
         };
         let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
+        // A deletion that has not happened may have left a copy of records, which a cut or a redaction would miss.
+        for name in names.iter().filter(|it| it.starts_with(TAIL_FILE)) {
+            self.home().backend.remove(name)?;
+        }
         let is_lost = last_base(&names, STORE).is_none() && !self.may_lack_log.load(SeqCst);
         let was_lost = self.is_log_lost.swap(is_lost, SeqCst);
         let is_cut = self.with(|it| it.cutting.is_some());

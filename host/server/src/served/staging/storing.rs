@@ -16,7 +16,7 @@ use crate::{
     home::disk::{Disk, failed},
     lock,
     served::{
-        ServedLog,
+        ServedLog, TAIL_FILE,
         policy::NoPolicy,
         writer::{Files, Writer, Written},
     },
@@ -196,24 +196,36 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Stores the tail of a log that is being deleted, so that its journal entries can be voided. If the tail cannot be
-    /// stored and `may_be_dropped` is set, records the deletion in the journal instead.
+    /// Stores the tail of a log that is being deleted, so that its journal entries can be voided. If its stores cannot take
+    /// the tail and `may_be_dropped` is set, saves it in [`TAIL_FILE`], and records the deletion in the journal instead.
     pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
-        let Some(member) = self.member().filter(|_| self.has_tail()) else {
+        let Some((member, home, path)) = self.journaled().filter(|_| self.has_tail()) else {
             return Ok(());
         };
         if !may_be_dropped {
             return self.ready(writer).map(drop);
         }
-        // On a full disk, drop the tail: storing it could use up the spare space that the removal needs.
-        if member.journal.is_out_of_space() || self.ready(writer).is_err() {
-            member.journal.delete(self, member)?;
-            writer.staging = None;
-            // The files lack the dropped tail, so stop serving reads from them.
-            self.drop_engine(writer);
-            writer.policy = Box::new(NoPolicy);
-            self.unpublish(writer);
+        // On a full disk, write nothing: the tail could use up the spare space that the removal needs.
+        let journal = &member.journal;
+        if !journal.is_out_of_space() && self.ready(writer).is_ok() {
+            return Ok(());
+        }
+        let has_files = || !matches!(journal.disk.exists(&path.join(CONFIG_FILE)), Ok(false));
+        let is_saved = !journal.is_out_of_space() && has_files();
+        if is_saved {
+            let frames = self.view.borrow().tail.joined();
+            home.backend.write(TAIL_FILE, &frames)?;
+        }
+        journal.delete(self, member)?;
+        writer.staging = None;
+        // The files lack the dropped tail, so stop serving reads from them.
+        self.drop_engine(writer);
+        writer.policy = Box::new(NoPolicy);
+        self.unpublish(writer);
+        if !is_saved {
+            // Keep the rest from being brought back. Ignore errors: a full disk loses its removed streams soon.
+            let _ = home.backend.remove(CONFIG_FILE);
         }
         Ok(())
     }

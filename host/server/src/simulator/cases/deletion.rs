@@ -1,11 +1,11 @@
 //! Deleted streams, their readers, and the streams that take their names.
 
-use super::{A, B, FULL, text_call};
+use super::{A, B, ERROR, FULL, at_each_operation, text_call};
 use crate::{
     home::{REMOVED, disk::Disk},
     simulator::{
         client::Call, clock::SECOND_MS, damage::directory, faults::Outage, model::NEXT, plan::Plan,
-        request::Change, simulation::Simulation,
+        request::Change, simulation::Simulation, volume::DiskFault,
     },
 };
 
@@ -104,4 +104,47 @@ fn a_page_of_changes_outlasts_the_deletion_of_a_stream_whose_end_is_unknown() {
         );
         assert_eq!(server.finish(deletion).status, 204);
     }
+}
+
+/// Starts a server whose journal has the last message of `a`.
+fn with_tail() -> Simulation {
+    let mut simulation = Simulation::journaling();
+    assert_eq!(simulation.call("PUT", "one ").0, 201);
+    simulation.empty_journal().unwrap();
+    assert_eq!(simulation.call("POST", "two").0, 204);
+    simulation
+}
+
+fn undelete_after_restart(simulation: &mut Simulation) -> (u16, String) {
+    simulation.restart_without_unsynced();
+    simulation.ask(&Call::new("POST", "/v1/removed/a".to_owned()));
+    simulation.call("GET", "")
+}
+
+#[test]
+fn a_stream_that_is_deleted_while_its_files_fail_comes_back_whole() {
+    let delete = |simulation: &mut Simulation| simulation.call("DELETE", "").0;
+    at_each_operation(ERROR, with_tail, delete, |simulation, status| {
+        assert_eq!(undelete_after_restart(simulation).1, "one two");
+        status == 204
+    });
+    let mut simulation = with_tail();
+    simulation.disk.volume().broken = Some(directory(A));
+    assert_eq!(delete(&mut simulation), 500);
+    assert_eq!(undelete_after_restart(&mut simulation).1, "one two");
+}
+
+#[test]
+fn a_stream_that_is_deleted_on_a_full_disk_does_not_come_back_in_part() {
+    let prepare = || {
+        let simulation = with_tail();
+        simulation.disk.volume().strike(FULL);
+        simulation
+    };
+    let delete = |simulation: &mut Simulation| drop(simulation.call("DELETE", ""));
+    at_each_operation(DiskFault::Crash, prepare, delete, |simulation, ()| {
+        let (status, body) = undelete_after_restart(simulation);
+        assert!(status == 404 || body == "one two", "{body}");
+        status == 404
+    });
 }

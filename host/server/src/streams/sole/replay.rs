@@ -7,8 +7,10 @@ use proglog_engine::numbers::StreamId;
 
 use super::{READ_AT_ONCE, Sole};
 use crate::{
-    Error, ErrorKind, Home, Result, blocking, lock,
-    served::{Membership, ReplayedLog, ServedLog, Unreadable},
+    Error, ErrorKind, Home, Result, blocking,
+    home::CONFIG_FILE,
+    lock,
+    served::{Membership, ReplayedLog, ServedLog, TAIL_FILE, Unreadable},
     streams::{Config, Stream, home_of, stream::Origin},
 };
 
@@ -76,6 +78,11 @@ impl Sole {
         let config = Config::read_if_whole(home)?;
         if config.as_ref().is_none_or(|it| it.id == id) {
             (config.iter()).for_each(|it| self.settings.clock.note_life(it.lives.latest()));
+            if config.is_some() && home.backend.read_start(TAIL_FILE, 0)?.is_none() {
+                // The stream must not be brought back without its tail. Ignore errors: an earlier release also dropped the
+                // tail if the directory could not be written.
+                let _ = home.backend.remove(CONFIG_FILE);
+            }
             self.removed_files
                 .add(home, config.as_ref(), self.wall_ms())?;
         }

@@ -4,12 +4,13 @@
 
 use std::sync::{Arc, PoisonError, atomic::Ordering::SeqCst};
 
+use proglog::Offset;
 use serde::Serialize;
 
 use super::files::{Held, RemovedStream};
 use crate::{
     Error, ErrorKind, Home, Outcome, ServerError,
-    served::ServedLog,
+    served::{ServedLog, TAIL_FILE, Tail},
     streams::{
         Config, Stream,
         accounts::{Usage, stored_bytes},
@@ -223,6 +224,9 @@ impl Sole {
             return Ok(None);
         };
         let home = self.removed_files.home_of(removed);
+        if home.backend.read_start(TAIL_FILE, 0)?.is_some() {
+            self.hold(Some(removed))?;
+        }
         Ok(Config::read(&home)?.map(|it| self.new_stream(it, home, Origin::Files, (None, None))))
     }
 
@@ -246,11 +250,18 @@ impl Sole {
         Ok(self.find(name))
     }
 
+    /// Holds the files of a removed stream, and completes its log.
     fn hold(&self, removed: Option<RemovedStream>) -> Outcome<(Held<'_>, Config)> {
         let held = removed
             .and_then(|it| self.removed_files.hold(it))
             .ok_or_else(not_kept)?;
         let config = Config::read(&held.home)?.ok_or_else(not_kept)?;
+        if let Some(tail) = Tail::read_saved(&held.home)? {
+            let log = self.settings.open(&held.home, &config, Offset(0))?;
+            tail.store(&*log, &held.home)?;
+            log.close()?;
+            held.home.backend.remove(TAIL_FILE)?;
+        }
         Ok((held, config))
     }
 }
