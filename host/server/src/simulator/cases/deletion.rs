@@ -148,3 +148,17 @@ fn a_stream_that_is_deleted_on_a_full_disk_does_not_come_back_in_part() {
         status == 404
     });
 }
+
+#[test]
+fn a_stream_that_a_client_has_found_expired_stays_so_after_a_kill() {
+    for method in ["GET", "HEAD", "POST", "DELETE"] {
+        for mut simulation in [Simulation::scripted(|_| ()), Simulation::journaling()] {
+            let create = text_call("PUT", A, "old").header("stream-ttl", Some(2));
+            assert_eq!(simulation.ask(&create).status, 201);
+            simulation.advance(3 * SECOND_MS);
+            assert_eq!(simulation.call(method, "new").0, 404);
+            simulation.restart_without_unsynced();
+            assert_eq!(simulation.call("GET", "").0, 404, "{method}");
+        }
+    }
+}

@@ -1,7 +1,7 @@
 //! Expires the streams of a single server.
 //!
-//! Requests apply the [rule](ExpiryRule) themselves, so the stream is gone for them at once. When the catalog finds it due,
-//! a check marks it as expired, and hands it to [removal](super::removal). A stopping server only lists it for the next start.
+//! Requests apply the [rule](ExpiryRule) themselves, and [remove](super::removal) a stream whose time to live is over before
+//! they answer. A check removes the others when the catalog finds them due. A stopping server only lists them for the next start.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,8 +36,10 @@ impl Checker for Sole {
 
     fn check_stream(&self, name: &str) -> Outcome<Duration> {
         // This reference prevents an eviction.
-        let _loaded = self.load_stream(name)?;
-        self.load(name, false)?;
+        let loaded = self.load_stream(name)?;
+        if let Some(stream) = loaded.as_ref().filter(|it| self.is_ending(it)) {
+            self.load_forks_of(stream)?;
+        }
         let Some(stream) = self.registry.cached(name) else {
             // Loading has dropped the stream's row, unless the stream is lost or the server is stopping.
             return Ok(if self.catalog.is_lost(name) {
@@ -108,6 +110,15 @@ impl Sole {
             && !self.is_ending(stream)
     }
 
+    /// Makes an expiry durable before a client learns of it. The caller must have claimed the stream's name.
+    pub(super) fn remove_if_expired(&self, stream: &Arc<Stream>) {
+        if self.registry.is_named(stream) && !stream.is_leaving() && self.is_expired(stream) {
+            stream.expire();
+            // Ignore errors: a read must work on a failing disk, and the background work tries again.
+            let _ = self.with_space(|| self.remove(stream));
+        }
+    }
+
     /// Removes those of the streams that have expired or are being deleted.
     pub(super) fn remove_ended(&self, streams: &[Arc<Stream>]) {
         let ended = Vec::from_iter(streams.iter().filter(|it| self.is_ending(it)).cloned());
@@ -134,5 +145,12 @@ impl Sole {
                 .filter(has_expired)
                 .for_each(|it| self.catalog.expire(&it.name));
         }
+    }
+}
+
+impl Stream {
+    /// Returns whether a kill would bring the stream back, if it had expired.
+    pub(super) fn may_get_grace(&self) -> bool {
+        !self.is_leaving() && self.file.with(|it| it.expiry.ttl_seconds.is_some())
     }
 }

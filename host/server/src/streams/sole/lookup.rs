@@ -56,7 +56,7 @@ impl Sole {
             let may_exist = self.home().disk.is_some() || self.catalog.may_have(name);
             return may_exist && self.damage_of(name).is_none();
         };
-        self.is_ending(&stream) && !self.has_known_fork(&stream)
+        self.is_ending(&stream) && (!self.has_known_fork(&stream) || stream.may_get_grace())
             || is_use && self.must_store_use(&stream)
     }
 
@@ -68,6 +68,11 @@ impl Sole {
         if self.is_ending(&stream) {
             // The answer depends on whether it has forks.
             self.load_forks_of(&stream)?;
+            if stream.may_get_grace()
+                && let Some(_claim) = self.registry.claims.try_claim(&[name])
+            {
+                self.remove_if_expired(&stream);
+            }
         } else if is_use && self.must_store_use(&stream) {
             stream.log().touch();
             self.catalog.note_use(&stream);

@@ -107,7 +107,10 @@ impl Sole {
             (Err(ServerError::NoSuchStream), None) if self.catalog.is_lost(name) => {
                 self.delete_unreadable(name).map(|()| None)
             }
-            (Err(error), _) => Err(error),
+            (Err(error), found) => {
+                found.inspect(|it| self.remove_if_expired(it));
+                Err(error)
+            }
         }
     }
 
