@@ -67,6 +67,8 @@ pub(crate) struct Stream {
     pub(super) is_leaving: AtomicBool,
     /// Whether this server has seen that an [erased](Config::is_erased) stream has no other file than `stream.json`.
     pub(super) is_empty: AtomicBool,
+    /// The server's uptime at which to try the [waiting redactions](Config::waiting_redactions) again.
+    pub(super) retry_seconds: AtomicU64,
     /// Forces the stream to count as expired, regardless of its settings and the clock.
     is_marked_expired: AtomicBool,
     pub(super) settings: Arc<Settings>,
@@ -119,6 +121,7 @@ impl Stream {
             file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind, usage)),
             is_leaving: AtomicBool::new(config.is_deleted),
             is_empty: AtomicBool::new(false),
+            retry_seconds: AtomicU64::new(0),
             is_marked_expired: AtomicBool::new(false),
             settings: Arc::clone(settings),
             gaps: Mutex::default(),

@@ -118,3 +118,40 @@ fn a_redaction_in_a_fork_without_its_source_opens_only_relatives() {
     assert_eq!(answer.json()["copies_in"][0], "a");
     assert!(!simulation.server().has_in_memory("other"));
 }
+
+#[test]
+fn a_resumed_redaction_reaches_a_repaired_fork_and_spares_later_summaries() {
+    let prepare = || {
+        let mut simulation = with_fork();
+        simulation.tidy_server();
+        simulation
+    };
+    let redact = |simulation: &mut Simulation| drop(simulation.attempt(A, Change::Redact(1)));
+    at_each_operation(DiskFault::Crash, prepare, redact, |simulation, ()| {
+        simulation.end_process();
+        let file = directory(B).join(CONFIG_FILE);
+        let sound = simulation.disk.read(&file).unwrap();
+        simulation.disk.write(&file, b"damaged").unwrap();
+        simulation.start().unwrap();
+        let source = simulation.call("GET", "").1;
+        let removals = simulation
+            .ask(&Call::new("GET", path("removals", A)))
+            .json();
+        let query = format!(
+            "?offset=0_3&revision={}",
+            removals["revision"].as_str().unwrap()
+        );
+        let summary = Call::new("PUT", path("summary", A) + &query).body("state".to_owned());
+        assert!(simulation.ask(&summary).is_success());
+        simulation.restart_without_unsynced();
+        simulation.end_process();
+        simulation.disk.write(&file, &sound).unwrap();
+        simulation.start().unwrap();
+        assert_eq!(simulation.ask(&text_call("GET", B, "")).body, source);
+        assert_eq!(
+            simulation.ask(&Call::new("GET", path("summary", A))).body,
+            "state"
+        );
+        source.len() < 3 * crate::simulator::log::VALUE_BYTES
+    });
+}

@@ -110,7 +110,7 @@ impl Joined {
     ) -> Outcome<()> {
         let mut search = || {
             let members = self.load_family(stream, intent.offset)?;
-            Family::new(self, &members).redact_copies(intent, &mut done)
+            Family::new(self, &members).redact_copies(intent, &mut done, &mut Default::default())
         };
         // Repeat until no copy is found: a member may have been forked just before its copy was redacted.
         while until_won(&mut search)? {}

@@ -1,6 +1,6 @@
 //! `stream.json`: a stream's settings, its lives (generations of offsets), and its unfinished operations.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use proglog::{Offset, Options, Retention};
 use proglog_engine::{
@@ -64,6 +64,9 @@ pub(crate) struct Config {
     /// The record that is being redacted in the stream and its forks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::streams) redacting: Option<Box<Intent>>,
+    /// The resumed redactions that wait for the repair of some forks, each with the ids of those.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(in crate::streams) waiting_redactions: Vec<(Intent, BTreeSet<StreamId>)>,
     /// On joined servers, identifies the log and storage era of the latest life. A mismatch starts a new life.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::streams) binding: Option<Binding>,
@@ -292,6 +295,10 @@ impl Config {
             fork.sub_offset.min(1)
         };
         fork.offset..fork.offset.plus(messages)
+    }
+
+    pub(in crate::streams) fn has_unfinished_redaction(&self) -> bool {
+        self.redacting.is_some() || !self.waiting_redactions.is_empty()
     }
 
     pub(crate) fn is_json(&self) -> bool {

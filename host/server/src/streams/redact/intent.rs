@@ -1,6 +1,9 @@
 //! A redaction's *intent*: a note in `stream.json` by which any server finishes the redaction after a failure or a crash.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+};
 
 use proglog::{Offset, Record};
 use proglog_engine::numbers::StreamId;
@@ -22,11 +25,12 @@ use crate::{
 const SUMMARY: &str = "summary";
 
 impl Family<'_> {
-    /// Searches the family once. Returns whether any member still had the record.
+    /// Searches the family once. Returns whether any member still had the record. Adds those that are `damaged`.
     pub(in crate::streams) fn redact_copies(
         &self,
         intent: &Intent,
         done: &mut HashSet<StreamId>,
+        damaged: &mut BTreeSet<StreamId>,
     ) -> Outcome<bool> {
         let (stream, offset, mut has_found) = (&self.members[0], intent.offset, false);
         // Match copies by life number only if no cut removed the record: a cut gives its offset a new life.
@@ -55,6 +59,12 @@ impl Family<'_> {
                 }
                 Ok(())
             });
+            if redacted
+                .as_ref()
+                .is_err_and(|it| it.log_kind() == Some(ErrorKind::Corrupt))
+            {
+                damaged.insert(member.config.id);
+            }
             unless_unreadable(redacted, &member.config.name, offset)?;
             done.insert(member.config.id);
         }

@@ -53,7 +53,7 @@ impl Stream {
     fn must_stay(&self) -> bool {
         let is_emptied = self.is_deleted() && self.is_empty.load(SeqCst);
         (self.is_leaving() || self.is_marked_expired()) && !is_emptied
-            || self.file.with(|it| it.redacting.is_some())
+            || self.file.with(|it| it.has_unfinished_redaction())
             || self.file.may_differ()
             || self.file.is_log_lost.load(SeqCst)
             || !self.is_in_place()

@@ -2,10 +2,10 @@
 //! kept files of removed relatives.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeSet, HashSet},
     fs, iter,
     path::PathBuf,
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
 };
 
 use proglog::{Offset, Record};
@@ -31,6 +31,9 @@ use crate::{
         registry::claims::Claim,
     },
 };
+
+/// How often a redaction looks whether a damaged fork was repaired.
+const RETRY_SECONDS: u64 = 60;
 
 impl Sole {
     pub(in crate::streams) async fn redact(
@@ -148,7 +151,8 @@ impl Sole {
         // forward, because reading it has stored the stream's tail.
         self.journal.iter().try_for_each(|it| it.checkpoint())?;
         // Any unreadable stream may be a fork that still has a copy.
-        let mut are_left = self.registry.damaged_count() > 0;
+        let mut are_left =
+            self.registry.damaged_count() > 0 || !self.unreadable_forks(stream).is_empty();
         let is_resumed = redaction.is_resumed;
         let has_dependents = redaction.find_copies(|it| is_resumed && family.is_dependent(it))?;
         if keeps_state {
@@ -193,7 +197,11 @@ impl Sole {
 
     /// Finishes a redaction that has reached only some of the streams. Does nothing while a request has claimed one of them.
     pub(super) fn try_to_finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
-        if stream.file.get().redacting.is_none() || self.catalog.stage() < Stage::Compared {
+        let (config, now_seconds) = (stream.current(), self.settings.clock.uptime().as_secs());
+        let is_due = config.redacting.is_some()
+            || !config.waiting_redactions.is_empty()
+                && stream.retry_seconds.load(SeqCst) <= now_seconds;
+        if !is_due || self.catalog.stage() < Stage::Compared {
             return Ok(());
         }
         let _none_returns = (self.redacting.read()).unwrap_or_else(PoisonError::into_inner);
@@ -203,7 +211,13 @@ impl Sole {
             .map(|it| self.claim_family(stream, it))
             .transpose()?
         {
-            Some(Ok(family)) => self.finish_in_family(&family),
+            Some(Ok(family)) => {
+                stream
+                    .retry_seconds
+                    .store(now_seconds + RETRY_SECONDS, SeqCst);
+                self.retry_waiting(&family)
+                    .and(self.finish_in_family(&family))
+            }
             _ => Ok(()),
         }
     }
@@ -218,15 +232,66 @@ impl Sole {
         if self.registry.damaged_count() > 0 {
             tracing::warn!(
                 "stream {:?}: the resumed redaction of record {offset} cannot reach unreadable streams; if one is a \
-                 fork, repair it and redact the record there",
+                 fork, repair it, and check that the record is gone there",
                 stream.config.name
             );
         }
         let record = self.record_at(stream, offset).ok().flatten();
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
         self.delete_removed_relatives(family, offset, record.as_ref());
-        Family::new(self, family).redact_copies(&intent, &mut HashSet::new())?;
-        set_intent(stream, None)
+        let mut damaged = self.unreadable_forks(stream);
+        Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
+        let waiting = (!damaged.is_empty()).then_some((*intent, damaged));
+        Ok(stream.file.update(|it| {
+            it.redacting = None;
+            it.waiting_redactions.extend(waiting.clone());
+        })?)
+    }
+
+    /// Continues the redactions of `family[0]` in the forks that were damaged. Leaves the other streams alone, because their
+    /// summaries are newer than the redaction.
+    fn retry_waiting(&self, family: &[Arc<Stream>]) -> Outcome<()> {
+        let (before, mut waiting) = (family[0].current(), Vec::new());
+        for (intent, forks) in &before.waiting_redactions {
+            let is_awaited = |it: &Arc<Stream>| forks.contains(&it.config.id);
+            // A damaged fork can still be forked.
+            let has_inherited = |it: &Arc<Stream>| {
+                it.lineage(|name| self.find(name)).any(|it| is_awaited(&it))
+                    && !matches!(self.record_at(it, intent.offset), Ok(None))
+            };
+            let others = family
+                .iter()
+                .filter(|it| !is_awaited(it) && !has_inherited(it));
+            let mut done = others.map(|it| it.config.id).collect();
+            let mut damaged = forks & &self.unreadable_forks(&family[0]);
+            Family::new(self, family).redact_copies(intent, &mut done, &mut damaged)?;
+            waiting.extend((!damaged.is_empty()).then(|| (intent.clone(), damaged)));
+        }
+        if waiting != before.waiting_redactions {
+            family[0]
+                .file
+                .update(|it| it.waiting_redactions.clone_from(&waiting))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the descendants of a stream whose configurations cannot be read, and all that descend from those.
+    fn unreadable_forks(&self, stream: &Stream) -> BTreeSet<StreamId> {
+        let first = stream.config.id;
+        let (mut sources, mut seen, mut found) =
+            (vec![first], HashSet::from([first]), BTreeSet::new());
+        while let Some(source) = sources.pop() {
+            for name in self.catalog.forks_of(source) {
+                let row = self.catalog.with_row(&name, |it| (it.id, it.is_damaged));
+                if let Some((id, is_damaged)) = row.filter(|it| seen.insert(it.0)) {
+                    sources.push(id);
+                    if is_damaged || found.contains(&source) {
+                        found.insert(id);
+                    }
+                }
+            }
+        }
+        found
     }
 }
 

@@ -81,7 +81,8 @@ impl Facts {
             expires_ms: config.expiry.at_ms(),
             age: config.retention.of_log().age_max,
             is_deleted: config.is_deleted,
-            is_unfinished: config.is_deleted && !config.is_erased || config.redacting.is_some(),
+            is_unfinished: config.is_deleted && !config.is_erased
+                || config.has_unfinished_redaction(),
             was_repaired: config.was_repaired,
             source: config.fork.map(|it| (it.from, it.id)),
             owner: config.owner,
