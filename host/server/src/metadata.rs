@@ -42,8 +42,8 @@ pub use crate::streams::{
     commands::{
         direct::DirectStreams,
         offline::{
-            check_not_closed, exchange_positions, export_effects, import_effects, keep_senders,
-            last_sent, stream_home, takes_only_json, would_lose_state,
+            check_not_closed, exchange_positions, export_effects, import_effects, is_left_out,
+            keep_senders, last_sent, stream_home, takes_only_json, would_lose_state,
         },
         online::Remover,
     },

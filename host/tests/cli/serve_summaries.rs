@@ -13,6 +13,7 @@ use crate::{
 };
 
 on_both_engines!(
+    a_redaction_can_keep_the_only_copy_of_a_state,
     copies_of_a_stream_have_its_summary,
     removals_in_a_streams_directory_withdraw_its_summary,
 );
@@ -131,9 +132,8 @@ fn a_copy_between_streams_directories_has_the_summary() {
     assert_eq!(site.read("copy"), "[2]");
 }
 
-#[test]
-fn a_redaction_can_keep_the_only_copy_of_a_state() {
-    let site = Site::new("native", &[]);
+fn a_redaction_can_keep_the_only_copy_of_a_state(engine: &str) {
+    let site = Site::new(engine, &[]);
     let summarize = |name: &str, more: &str, state: &str| {
         let removals = site.ok(&format!("GET /v1/removals/{name}"), "");
         let (offset, revision) = (crate::served::at(2), removals["revision"].as_str().unwrap());
@@ -154,6 +154,18 @@ fn a_redaction_can_keep_the_only_copy_of_a_state() {
         assert_eq!(site.ok(&format!("GET /v1/summary/{name}"), ""), 3);
         summarize(name, "&without=0", "2");
     }
+    let copy = site.beside("copy");
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 0);
+    for (offset, is_corrected) in [("1", false), ("0", true)] {
+        let (code, said) = site.run(
+            "redact",
+            &[&copy.join("streams/s"), &offset, &"--keep-state"],
+        );
+        assert!(
+            (code == 0) == is_corrected && copy.join("streams/s/summary").exists(),
+            "{said}"
+        );
+    }
     site.ok("DELETE /v1/records/s?offset=0&keep_state=true", "");
     for name in ["s", "f"] {
         assert_eq!(site.ok(&format!("GET /v1/summary/{name}"), ""), 2);
@@ -162,6 +174,20 @@ fn a_redaction_can_keep_the_only_copy_of_a_state() {
             "[[0,0]]"
         );
     }
+    for (typed, status) in [("", 200), ("y", 404)]
+        .into_iter()
+        .filter(|_| cfg!(target_os = "linux"))
+    {
+        let mut terminal = std::process::Command::new("sh");
+        terminal.args([
+            "-c",
+            r#"echo "$0" | script -qc "'$1' redact $2 1" /dev/null"#,
+        ]);
+        terminal.args([typed, env!("CARGO_BIN_EXE_proglog"), &site.url("f")]);
+        let shown = String::from_utf8(terminal.output().unwrap().stdout).unwrap();
+        assert!(shown.contains("[y/N]"), "{shown}");
+        assert_eq!(site.send("GET /v1/summary/f", &[], "").status(), status);
+    }
     assert_eq!(site.run("redact", &[&site.url("s"), &"1"]).0, 0);
-    assert_eq!(site.send("GET /v1/summary/f", &[], "").status(), 404);
+    assert_eq!(site.send("GET /v1/summary/s", &[], "").status(), 404);
 }

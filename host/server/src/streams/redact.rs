@@ -11,7 +11,7 @@ use self::{
     family::Family,
     intent::{is_unreadable, of_another_stream, warn_of_copy},
 };
-use super::{Stream, metadata::summary};
+use super::{Stream, metadata::summary, summarize::SummaryKeeper};
 use crate::{
     Copies, Engine, ErrorKind, Outcome, Result, ServerError, served::Change, sound::is_damaged,
 };
@@ -55,6 +55,7 @@ pub(super) struct Redaction<'a> {
     dependents: Vec<(&'a Arc<Stream>, Option<Record>)>,
     /// The members that keep a copy, or may do so.
     holders: Vec<&'a Arc<Stream>>,
+    keepers: Vec<SummaryKeeper<'a>>,
     copies: Copies,
 }
 
@@ -82,6 +83,7 @@ impl<'a> Redaction<'a> {
             is_resumed: stream.file.get().redacting.is_some(),
             dependents: Vec::new(),
             holders: Vec::new(),
+            keepers: Vec::new(),
             copies: Copies::default(),
         })
     }
@@ -109,12 +111,13 @@ impl<'a> Redaction<'a> {
     }
 
     /// Fails if the redaction would withdraw a summary whose records are gone.
-    pub(super) fn check_state_stays(&self) -> Outcome<()> {
+    pub(super) fn check_state_stays(&mut self) -> Outcome<()> {
         let (offset, mut names) = (self.offset, Vec::new());
         let reached = self.family.members[..1]
             .iter()
             .chain(self.dependents.iter().map(|it| it.0));
         for stream in reached.filter(|it| !it.is_deleted()) {
+            self.keepers.push(SummaryKeeper::new(stream));
             if is_summarized(stream, offset)? && stream.log().current_bounds()?.lowest > Offset(0) {
                 let name = &stream.config.name;
                 names.push(if (self.visible)(name) {

@@ -6,7 +6,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -69,6 +69,8 @@ pub(crate) struct Stream {
     pub(super) is_empty: AtomicBool,
     /// The server's uptime at which to try the [waiting redactions](Config::waiting_redactions) again.
     pub(super) retry_seconds: AtomicU64,
+    /// How many running redactions have promised to keep the stream's state. They would withdraw a new summary.
+    pub(super) summary_keepers: AtomicU32,
     /// Forces the stream to count as expired, regardless of its settings and the clock.
     is_marked_expired: AtomicBool,
     pub(super) settings: Arc<Settings>,
@@ -122,6 +124,7 @@ impl Stream {
             is_leaving: AtomicBool::new(config.is_deleted),
             is_empty: AtomicBool::new(false),
             retry_seconds: AtomicU64::new(0),
+            summary_keepers: AtomicU32::new(0),
             is_marked_expired: AtomicBool::new(false),
             settings: Arc::clone(settings),
             gaps: Mutex::default(),

@@ -1,6 +1,6 @@
 //! Stores, reads and withdraws the [summary](super::metadata::summary) of a served stream.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, MutexGuard, atomic::Ordering::SeqCst};
 
 use proglog::Offset;
 use proglog_engine::{
@@ -31,6 +31,24 @@ pub(crate) struct Summarize {
     pub(crate) without: Option<Offset>,
     /// Set if the backend's check did not accept the request. Returned if the request is otherwise valid.
     pub(crate) objection: Option<ServerError>,
+}
+
+/// Keeps this server from storing a summary of a stream, until it is dropped.
+pub(super) struct SummaryKeeper<'a>(&'a Stream);
+
+impl<'a> SummaryKeeper<'a> {
+    /// Waits for a summary that is being stored.
+    pub(super) fn new(stream: &'a Stream) -> Self {
+        let _alone = stream.borrow_log().pause_maintenance();
+        stream.summary_keepers.fetch_add(1, SeqCst);
+        Self(stream)
+    }
+}
+
+impl Drop for SummaryKeeper<'_> {
+    fn drop(&mut self) {
+        self.0.summary_keepers.fetch_sub(1, SeqCst);
+    }
 }
 
 impl Stream {
@@ -83,6 +101,9 @@ impl Stream {
         let (log, offset) = (self.log(), request.end.offset);
         let (summary, content) = encode(self.file.home(), offset, bytes, request.without)?;
         let alone = log.pause_maintenance();
+        if self.summary_keepers.load(SeqCst) > 0 {
+            return Err(ServerError::Busy);
+        }
         // Sync first, so that a crash cannot lose records that the summary covers.
         log.flush()?;
         let cursor = until_won(|| -> Outcome<_> {

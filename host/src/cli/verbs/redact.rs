@@ -11,7 +11,7 @@ use proglog::Offset;
 use proglog_engine::home::{CONFIG_FILE, STREAMS};
 use proglog_host::{
     Copies, Error, ErrorKind,
-    metadata::{Removal, has_summary, remove_records, would_lose_state},
+    metadata::{Removal, has_summary, is_left_out, remove_records, would_lose_state},
 };
 use serde_json::json;
 
@@ -94,10 +94,12 @@ impl Redact {
         })?;
         let redacted = remove_records(&self.dir, &*log, Removal::At(self.offset), || {
             let is_withdrawn = had_summary && !has_summary(&self.dir);
+            let is_summary_clean =
+                is_withdrawn || had_summary && is_left_out(&self.dir, self.offset)?;
             let is_gone = |kind| matches!(kind, ErrorKind::Gap | ErrorKind::OffsetOutOfRange);
             let mut copies = match log.redact_and_list(self.offset) {
-                // The record was already removed from the log, so withdrawing the summary completed the redaction.
-                Err(error) if is_withdrawn && is_gone(error.kind()) => Copies::default(),
+                // The record was already removed from the log, so only the summary could have it.
+                Err(error) if is_summary_clean && is_gone(error.kind()) => Copies::default(),
                 copies => copies?,
             };
             copies.is_summary_withdrawn |= is_withdrawn;

@@ -89,7 +89,9 @@ fn remove_in<T>(
             Removal::At(offset) => offset < end && summary::may_contain(it, log, offset),
             _ => false,
         });
-        if let (Removal::At(offset), Some(_)) = (removal, &summary) {
+        if let Removal::At(offset) = removal
+            && (summary.is_some() || is_left_out(directory, offset)?)
+        {
             checkpoint.note_redaction(log, offset)?;
         }
         let is_revised = matches!(removal, Removal::At(_) | Removal::Outdated);
@@ -127,6 +129,12 @@ fn remove_in<T>(
         note_cut(&home, log)?;
     }
     Ok(removed)
+}
+
+/// Returns whether the summary in this directory was corrected for the redaction of this record.
+pub fn is_left_out(directory: &Path, offset: Offset) -> Result<bool> {
+    let summary = summary::describe(&Home::directory(EngineKind::Native, directory))?;
+    Ok(summary.is_some_and(|it| it.without == Some(offset) && it.covers(offset)))
 }
 
 /// Returns whether a redaction in this directory would withdraw a summary whose records are gone.
