@@ -9,6 +9,7 @@ use crate::{
 };
 
 on_both_engines!(
+    a_new_retention_does_not_empty_a_stream_that_is_at_its_storage_limit,
     a_new_retention_removes_records_and_keeps_a_repeated_put_working,
     a_changed_expiry_counts_and_refuses_the_old_put,
     defaults_fill_in_what_a_client_leaves_out,
@@ -220,4 +221,25 @@ fn only_an_administrator_changes_settings_or_sees_removed_streams() {
     );
     assert_eq!(ask(&ada, "GET /v1/settings/bob/here", "").0, 200);
     assert_eq!(served.status("GET /v1/removed"), 401);
+}
+
+fn a_new_retention_does_not_empty_a_stream_that_is_at_its_storage_limit(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("s", &[], "");
+    let message = format!("\"{}\"", "x".repeat(40_000));
+    (0..12).for_each(|_| assert_eq!(site.append("s", &message), 204));
+    site.stop();
+    site.start_with(&[("PROGLOG_STREAM_BYTES_MAX", "500000")]);
+    assert_ne!(site.append("s", &message), 204);
+    site.ok("PATCH /v1/settings/s", r#"{"retain_bytes":400000}"#);
+    let kept = Vec::from_iter((13..30).map(|next| {
+        assert_eq!(site.append("s", &message), 204);
+        next - site.ok("GET /v1/info/s", "")["lowest_offset"]
+            .as_u64()
+            .unwrap()
+    }));
+    assert!(
+        kept.iter().min() >= Some(&8) && kept.last() <= Some(&12),
+        "{kept:?}"
+    );
 }

@@ -18,7 +18,7 @@ use proglog_engine::numbers::{Revision, Rewrite};
 pub(super) use self::joined::{as_race, use_step};
 use self::{
     joined::Following,
-    retention::{first_spared, oversized, retain},
+    retention::{first_spared, has_earlier_segment, oversized, retain},
 };
 use super::{
     Settings,
@@ -127,7 +127,7 @@ impl StreamPolicy {
         }
     }
 
-    /// Fails if the disk is full, or if the stream cannot fit another `bytes` bytes even after enforcing retention.
+    /// Fails if the disk is full, or if the stream or its owner cannot fit another `bytes` bytes even after enforcing retention.
     fn make_space(&mut self, engine: &dyn Engine, bytes: u64) -> Outcome<()> {
         if self.is_disk_full {
             return Err(ServerError::DiskFull);
@@ -153,6 +153,12 @@ impl StreamPolicy {
         let needs_removal = |this: &Self| {
             this.exceeds(&retention) && !fits(this, 0) && fits(this, this.record_bytes())
         };
+        // A stream that had always had its retention would have room now. The excess ends when that segment goes.
+        if needs_removal(self)
+            && has_earlier_segment(&self.settings, engine, &self.config, &retention)?
+        {
+            return Ok(());
+        }
         // Give up the spared records rather than refuse the append.
         if needs_removal(self) {
             self.retain_from(engine, &retention, Offset(u64::MAX))?;
@@ -162,6 +168,7 @@ impl StreamPolicy {
             self.remove_all(engine)?;
         }
         self.check_size(bytes)
+            .and_then(|()| self.check_owner(bytes))
     }
 
     /// Returns the retention by which records may be removed. Another server may have just changed it.
@@ -466,9 +473,8 @@ impl Policy for StreamPolicy {
                 None if self.check_size(bytes).is_err() || self.must_retain_for_owner(bytes) => {
                     return Err(ServerError::Busy);
                 }
-                None => {}
+                None => self.check_owner(bytes)?,
             }
-            self.check_owner(bytes)?;
         }
         Ok(None)
     }

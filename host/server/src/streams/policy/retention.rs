@@ -10,7 +10,7 @@ use super::joined::as_race;
 use crate::{
     Engine, Outcome, Result,
     served::{Bounds, Change, Policy},
-    streams::{Settings, settings::segment_bytes_for},
+    streams::{Config, Settings, settings::segment_bytes_for},
 };
 
 /// The records that a new retention removes.
@@ -67,6 +67,34 @@ pub(super) fn oversized(
             .map_or(it.store_bytes, |it| it.position)
     };
     Ok(last.filter(|it| filled(it) >= segment_bytes_for(bytes_max)))
+}
+
+/// Returns whether `retention` spares a segment from before the stream got its size limit. A large last batch makes a segment
+/// oversized too, but that batch begins within the usual size.
+pub(super) fn has_earlier_segment(
+    settings: &Settings,
+    engine: &dyn Engine,
+    config: &Config,
+    retention: &Retention,
+) -> Result<bool> {
+    let limit = config
+        .retention
+        .retain_bytes
+        .filter(|_| config.created_retention.is_some());
+    let Some((limit, segment)) = limit.zip(oversized(settings, engine, retention)?) else {
+        return Ok(false);
+    };
+    let (mut low, mut high) = (segment.base.0, segment.next.0.saturating_sub(1));
+    while low < high {
+        let middle = low.midpoint(high);
+        match engine.read(Offset(middle)) {
+            Ok(record) if record.batch_last().next() >= segment.next => high = middle,
+            _ => low = middle + 1,
+        }
+    }
+    Ok(engine
+        .locate(Offset(low))
+        .is_ok_and(|it| it.position >= segment_bytes_for(limit)))
 }
 
 /// Returns the first offset that a size limit must keep, in a log whose messages end at `end`.
