@@ -239,3 +239,17 @@ fn tail_follows_through_a_cut_while_it_catches_up() {
     let (code, told) = site.run("tail", &[&url, &"--follow", &"--from=5"]);
     assert_eq!(code, 3, "{told}");
 }
+
+#[test]
+fn an_import_says_that_it_continues_after_a_closure() {
+    let mut site = Site::new("native", &[]);
+    site.create("closed", &[("stream-closed", "true")], "1");
+    site.fork("fork", "closed");
+    assert_eq!(site.append("fork", "2"), 204);
+    site.create("copy", &[], "");
+    site.stop();
+    let file = site.beside("export");
+    assert_eq!(site.run("export", &[&site.file("fork", ""), &file]).0, 0);
+    let (code, said) = site.run("import", &[&site.file("copy", ""), &file, &"--append"]);
+    assert!(code == 0 && said.contains("open again"), "{said}");
+}

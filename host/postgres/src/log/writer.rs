@@ -57,8 +57,8 @@ pub(super) struct Writer {
     is_mark_conditional: bool,
     /// The last `Edition::history` for which [`PostgresLog::check_life`] passed. Only used outside a server.
     checked_history: Option<History>,
-    /// The log's end when it was opened.
-    opened_at: Offset,
+    /// The log's end when it was opened, or after this writer's last frames.
+    own_end: Offset,
 }
 
 type Sent = (Arc<Change>, Option<Result<Stored>>);
@@ -78,7 +78,7 @@ impl Writer {
             is_confirmed: false,
             is_mark_conditional: false,
             checked_history: None,
-            opened_at: base.next,
+            own_end: base.next,
         }
     }
 
@@ -107,18 +107,18 @@ impl Writer {
             false => &Sequencer::new(log.options.clone()),
         };
         let (offsets, frames) = sequencer.encode(batch, options, next, latest_ms)?;
-        if !log.is_joined && !options.copied && !frames.is_empty() {
+        if !log.is_joined && !frames.is_empty() {
             self.check_still_open(log)?;
         }
         self.buffer(log, frames.checked_from(next)?)?;
         Ok(offsets)
     }
 
-    /// Fails if a server has closed the stream since this writer opened it. Ignores older closing records, which a fork
-    /// may have inherited.
+    /// Fails if a server has closed the stream since this writer opened it. Ignores older and copied closing records,
+    /// which a fork may have inherited.
     fn check_still_open(&self, log: &PostgresLog) -> Result<()> {
         let Head { lowest, next, .. } = self.base;
-        if !log.home.is_stream() || [self.opened_at, lowest].contains(&next) {
+        if !log.home.is_stream() || [self.own_end, lowest].contains(&next) {
             return Ok(());
         }
         match log.read(Offset(next.0 - 1)) {
@@ -182,6 +182,9 @@ impl Writer {
             // Start a new generation to signal the loss, unless the race was lost: then the caller knows of it.
             seen.generation += u64::from(!self.has_lost);
         })?;
+        if !change.blocks.is_empty() {
+            self.own_end = head.next;
+        }
         let has_changed = head.version != self.base.version;
         (self.base, self.is_confirmed, self.losses) = (head, true, 0);
         if log.is_joined {

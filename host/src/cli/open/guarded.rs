@@ -6,8 +6,8 @@ use proglog::{AppendOptions, GapCause, NewRecord, Offset, Record};
 use proglog_engine::{Subscription, forward, lock, wire::CLOSED_HEADER};
 use proglog_host::{Engine, Home, Result, metadata::check_not_closed};
 
-/// A stream that refuses writes once it is closed. The engine's own check is not enough: it ignores imported records,
-/// and it relies on the record that closed the stream, which may have been removed.
+/// A stream that refuses writes once it is closed. The engine's own check is not enough: it relies on
+/// the record that closed the stream, which may have been removed.
 pub(super) struct GuardedStream {
     log: Box<dyn Engine>,
     home: Home,

@@ -9,7 +9,7 @@ mod summary;
 use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
-use proglog_engine::wire::check_json;
+use proglog_engine::wire::{CLOSED_HEADER, check_json};
 use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
 
 pub(super) use self::args::Import;
@@ -63,6 +63,7 @@ impl Import {
             gap: None,
             left_out: None,
             is_after_gap: false,
+            is_after_closure: false,
             next: Offset(0),
             summary: Summary::default(),
             unsynced_bytes: 0,
@@ -303,6 +304,18 @@ impl Importer<'_> {
         }
         self.end_gap()?;
         self.check_value(&record.fields.value)?;
+        let closes = record
+            .fields
+            .headers
+            .iter()
+            .any(|it| it.name == CLOSED_HEADER);
+        if std::mem::replace(&mut self.is_after_closure, closes) && self.is_stream_without_server()
+        {
+            self.progress.note(&format!(
+                "record {} follows one that closed its stream, as in a fork, so this stream is open again",
+                record.offset
+            ));
+        }
         let is_last = record.batch_remaining == 0;
         self.batch_bytes += record.bytes();
         self.batch.push(record);
@@ -318,6 +331,11 @@ impl Importer<'_> {
             self.append_batch(Cut::No)?;
         }
         Ok(())
+    }
+
+    fn is_stream_without_server(&self) -> bool {
+        let Import { dir, engine, .. } = self.import;
+        dir.join("stream.json").exists() || engine.is_stream_in_cluster(dir)
     }
 
     /// Refuses invalid JSON for a JSON stream, as its server would.

@@ -43,6 +43,8 @@ pub(super) struct Importer<'a> {
     /// Whether the current batch follows a gap of the exported log. If so, the batch's first records may have been
     /// removed.
     pub(super) is_after_gap: bool,
+    /// Whether the last new record closes a stream.
+    pub(super) is_after_closure: bool,
     /// The log's next offset.
     pub(super) next: Offset,
     pub(super) summary: Summary,
