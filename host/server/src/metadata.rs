@@ -96,8 +96,8 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
 pub fn written_directories(server: &Path) -> Result<(Vec<PathBuf>, Vec<Error>)> {
     let (mut directories, mut unwritten) = (Vec::new(), Vec::new());
     if server.join(STREAMS).is_dir() {
-        let homes;
-        (homes, unwritten) = written_streams(&home_at(server))?;
+        let (homes, errors) = written_streams(&home_at(server))?;
+        unwritten.extend(errors.into_values());
         for home in homes {
             let has_log =
                 Config::of_log(&home).map_or(true, |it| it.is_some_and(|it| !it.is_erased));
@@ -192,7 +192,8 @@ pub fn missing_from_snapshot(directory: &Path) -> Result<Vec<String>> {
 /// Returns a sentence for each stream that has vanished from a server's directory, or has lost a file that a stream need not have.
 #[doc(hidden)]
 pub fn missing_from_server(directory: &Path) -> Result<Vec<String>> {
-    crate::streams::sole::catalog::find_losses(&home_at(directory))
+    let losses = crate::streams::sole::catalog::find_losses(&home_at(directory))?;
+    Ok(losses.into_iter().map(|it| it.sentence).collect())
 }
 
 /// Gives up what [`missing_from_server`] finds. No server may be using the directory.

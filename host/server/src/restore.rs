@@ -32,7 +32,7 @@ use crate::{
         },
         home_of,
         metadata::{lost, manifest, seal},
-        sole::removal::files::RemovedFiles,
+        sole::{catalog, removal::files::RemovedFiles},
     },
 };
 
@@ -237,11 +237,13 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
     seal::unlist_expired(to, config.id)?;
     let removed_files = RemovedFiles::new(to.clone());
     let now_ms = proglog::Clock::default().now_ms().unwrap_or_default();
-    removed_files.add(
-        &home,
-        Config::read_if_whole(&home).ok().flatten().as_ref(),
-        now_ms,
-    )?;
+    let replaced = Config::read_if_whole(&home).ok().flatten();
+    removed_files.add(&home, replaced.as_ref(), now_ms)?;
+    if replaced.is_none() && to.backend.read_start(catalog::FILE, 0)?.is_some() {
+        // Only a removed directory with the stream's id tells the catalog to expect other files.
+        to.backend.create_directory(&path_of(&home)?)?;
+        removed_files.add(&home, Some(config), now_ms)?;
+    }
     removed_files.sync()?;
     home.backend.finish(config.id)?;
     to.remove_mark()

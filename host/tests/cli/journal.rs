@@ -583,7 +583,11 @@ fn assert_only_one_stream_is_carried(Frozen { site, old, new }: &Frozen) {
             "{code:?}: {error}"
         );
     }
-    assert_eq!(site.run("verify", &[&copy]).0, 0);
+    let (code, said) = site.run("verify", &[&copy]);
+    assert!(
+        code == 1 && said.contains(&format!("{old:?} could not be copied")),
+        "{said}"
+    );
     assert_eq!(stored(&copy, new), ["fresh", "later"]);
     assert!(!copy.join("streams").join(old).exists());
     assert_eq!(site.run("tail", &[&site.file(new, "")]).0, 0);

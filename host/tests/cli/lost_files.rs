@@ -17,6 +17,8 @@ on_both_engines!(
     a_stream_without_a_store_shows_in_the_health_routes,
     vanished_streams_show_until_they_are_back_or_given_up,
     a_vanished_file_shows_until_a_repair,
+    a_stream_in_use_shows_its_vanished_file,
+    a_stream_that_was_brought_back_does_not_vanish_unseen,
 );
 
 /// The files of the stream that `stopped` creates.
@@ -229,6 +231,14 @@ fn vanished_streams_show_until_they_are_back_or_given_up(engine: &str) {
         site.run("snapshot", &[&site.dir, &site.beside("copy")]).0,
         1
     );
+    let (code, said) = site.run(
+        "restore",
+        &[&site.beside("copy"), &"--dir", &site.beside("new")],
+    );
+    assert!(
+        code == 1 && said.contains(r#""back" could not be copied"#),
+        "{said}"
+    );
     site.ok("DELETE /v1/stream/deleted", "");
     site.create("created", &[], "2");
     fs::rename(unmounted.join("back"), site.file("back", "")).unwrap();
@@ -261,4 +271,54 @@ fn a_vanished_file_shows_until_a_repair(engine: &str) {
     assert_eq!(site.run("repair", &[&site.dir]).0, 1);
     site.start();
     site.assert_losses(0);
+}
+
+fn a_stream_in_use_shows_its_vanished_file(engine: &str) {
+    let mut site = stopped(engine);
+    fs::remove_file(site.file("2.store", "2.store")).unwrap();
+    site.start();
+    // The log goes on without its last segment, and begins another of that name.
+    assert_eq!(
+        site.append("2.store", &format!("\"{}\"", "x".repeat(900))),
+        204
+    );
+    for name in ["0.store", "1.store", "summary", "readers.json"] {
+        site.ok(&format!("GET /v1/info/{name}"), "");
+        fs::remove_file(site.file(name, name)).unwrap();
+    }
+    fs::remove_file(site.file("0.store", "0.index")).unwrap();
+    site.stop();
+    site.start();
+    site.assert_losses(5);
+}
+
+fn a_stream_that_was_brought_back_does_not_vanish_unseen(engine: &str) {
+    let (mut site, names) = (
+        Site::new(engine, &[]),
+        ["undeleted", "restored", "replaced", "found"],
+    );
+    names.iter().for_each(|it| site.create(it, &[], "1"));
+    let copy = site.beside("copy");
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 0);
+    site.ok("DELETE /v1/stream/undeleted", "");
+    site.ok("POST /v1/removed/undeleted", "");
+    site.ok("DELETE /v1/stream/restored", "");
+    site.ok("PUT /v1/readers/r/found", r#"{"offset":1}"#);
+    site.stop();
+    fs::remove_dir_all(site.file("found", "")).unwrap();
+    for name in &names[1..] {
+        assert_eq!(
+            site.run("restore", &[&copy, &"--dir", &site.dir, &"--stream", name])
+                .0,
+            0
+        );
+    }
+    site.start();
+    site.assert_losses(0);
+    site.stop();
+    names
+        .iter()
+        .for_each(|it| fs::remove_dir_all(site.file(it, "")).unwrap());
+    site.start();
+    site.assert_losses(4);
 }

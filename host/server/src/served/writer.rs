@@ -239,6 +239,23 @@ impl ServedLog {
         }
     }
 
+    /// Calls `look` while no removal is under way, except those that make room for an append. Returns `None` instead of waiting.
+    pub(crate) fn between_changes<T>(&self, look: impl FnOnce() -> Option<T>) -> Option<T> {
+        let _alone = self.maintenance.try_lock().ok()?;
+        look()
+    }
+
+    /// Calls `look` while the log's files match its published bounds. Returns `None` instead of waiting, and if the log has failed.
+    pub(crate) fn between_commits<T>(&self, look: impl FnOnce() -> Option<T>) -> Option<T> {
+        let writer = self
+            .writer
+            .try_lock()
+            .ok()
+            .filter(|it| it.failure.is_none())?;
+        self.publish(&writer).ok()?;
+        look()
+    }
+
     pub(crate) fn needs_compaction(&self) -> bool {
         (lock(&self.writer).policy.files()).is_ok_and(|it| it.needs_compaction())
     }

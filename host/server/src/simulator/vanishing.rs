@@ -1,65 +1,104 @@
 //! Takes a stream or a file away behind the server's back. Each loss must be reported, and no removal on purpose.
 
+use std::path::Path;
+
 use fastrand::Rng;
 
 use super::{
     client::Call,
     damage::directory,
-    plan::pick,
-    request::{Name, path},
+    plan::one_in,
+    request::{Name, letter},
     server::{DIRECTORY, home},
     simulation::{Checked, Simulation, violation},
 };
-use crate::{home::disk::Disk, streams::sole::catalog::find_losses};
+use crate::{
+    home::{CONFIG_FILE, disk::Disk},
+    streams::{metadata::lost::is_copied, sole::catalog::find_losses},
+};
 
 impl Simulation {
     pub(super) fn vanish(&mut self, random: &mut Rng, name: Name) -> Checked {
         // A deleted source does not wait for a fork that is lost.
-        let Some(log) = self.steady(name)?.filter(|it| it.source.is_none()) else {
+        let has_deleted = self
+            .model()
+            .logs
+            .iter()
+            .flatten()
+            .any(|it| it.is_deleted || it.settings.expires());
+        let Some(log) = self
+            .steady(name)?
+            .filter(|it| it.source.is_none() || !has_deleted)
+        else {
             return Ok(());
         };
-        let info = self.ask(&Call::new("GET", path("info", name))).json();
         self.server().load_catalog();
         self.shut_down(None)?;
         let stream = directory(name);
         let mut names = self.disk.names(&stream).unwrap();
-        let first = format!("{}.store", log.lowest);
-        let has_second = info["segments"].as_array().unwrap().len() > 1;
-        let is_repaired = names.iter().any(|it| it.contains(".damaged-"));
-        match pick(random, &["", "state.json", "summary", &first]) {
-            "" => {}
-            one => names.retain(|it| {
-                it == one
-                    && !is_repaired
-                    && (one != first || has_second)
-                    && (one != "summary" || log.summary.is_some())
-            }),
-        }
-        if !names.is_empty() {
-            self.note(format_args!("{names:?} vanish from {stream:?}, and return"));
-            let files = Vec::from_iter(
-                names
-                    .iter()
-                    .map(|it| stream.join(it))
-                    .map(|it| (self.disk.read(&it).unwrap(), it)),
-            );
-            files
-                .iter()
-                .for_each(|it| self.disk.remove_file(&it.1).unwrap());
+        let is_whole = one_in(random, 3) || names.iter().any(|it| it.contains(".damaged-"));
+        if !is_whole {
+            // An index is rebuilt. A summary beyond the log's bounds, and an empty stream without settings, count as leftovers.
+            names.retain(|it| match &**it {
+                "summary" => log.summary.is_some(),
+                CONFIG_FILE => !log.slots.is_empty(),
+                _ => is_copied(it) && !it.ends_with(".index"),
+            });
+            names = Vec::from_iter(random.choice(names));
+        } else if random.bool() {
             self.start()?;
-            self.server().load_catalog();
-            if self.check_no_alarm().is_ok() {
-                return violation("a loss raises no alarm", "");
-            }
-            self.check_losses(1)?;
-            self.shut_down(None)?;
-            files
-                .iter()
-                .for_each(|it| self.disk.write(&it.1, &it.0).unwrap());
-            self.disk.sync_directory(&stream).unwrap();
+            self.tidy_server();
+            self.end_process();
         }
+        self.note(format_args!("{names:?} vanish from {stream:?}, and return"));
+        let files = names.iter().map(|it| stream.join(it));
+        let files = Vec::from_iter(files.filter_map(|it| Some((self.disk.read(&it).ok()?, it))));
+        match is_whole {
+            true => self.disk.remove_directory(&stream).unwrap(),
+            false => self.disk.remove_file(&files[0].1).unwrap(),
+        }
+        self.start()?;
+        self.server().load_catalog();
+        self.check_alarm(name, &stream, is_whole)?;
+        self.shut_down(None)?;
+        self.disk.create_directory(&stream).unwrap();
+        files
+            .iter()
+            .for_each(|it| self.disk.write(&it.1, &it.0).unwrap());
+        stream
+            .ancestors()
+            .take(2)
+            .for_each(|it| self.disk.sync_directory(it).unwrap());
         self.needs_tidy = true;
         self.start_and_settle(|log| log.synced)
+    }
+
+    fn check_alarm(&mut self, name: Name, stream: &Path, is_whole: bool) -> Checked {
+        let names = self.disk.names(stream).unwrap_or_default();
+        let is_readable = [CONFIG_FILE, ".store"]
+            .iter()
+            .all(|end| names.iter().any(|it| it.ends_with(end)));
+        let is_lost = is_whole || is_readable;
+        let health = self.ask(&Call::new("GET", "/healthz".to_owned()));
+        if health.status != 200
+            || !health.body.contains(if is_lost {
+                "streams_lost"
+            } else {
+                "streams_unreadable"
+            })
+        {
+            return violation("a loss raises no alarm", health);
+        }
+        if is_whole {
+            let page = self.ask(&Call::new(
+                "GET",
+                format!("/v1/changes?prefix={}", letter(name)),
+            ));
+            if !page.body.contains("unreadable") {
+                return violation("a follower drops a lost stream", page);
+            }
+        }
+        self.check_losses(is_lost.into())
     }
 
     pub(super) fn check_no_alarm(&self) -> Checked {

@@ -42,6 +42,8 @@ pub(super) struct ConfigFile {
     pub(super) may_lack_log: AtomicBool,
     /// Whether the stream had no store when that was last checked.
     pub(super) is_log_lost: AtomicBool,
+    /// Whether the log was opened for writing without its last store.
+    pub(super) has_lost_end: AtomicBool,
     /// Whether the log has been opened for writing, which may have changed its files.
     pub(super) was_opened: AtomicBool,
     /// Queues the stream for a catalog that follows its changes.
@@ -79,6 +81,7 @@ impl ConfigFile {
             is_log_lost: AtomicBool::new(false),
             is_behind: AtomicBool::new(is_behind),
             open_inode: AtomicU64::new(0),
+            has_lost_end: AtomicBool::new(false),
             was_opened: AtomicBool::new(false),
             enqueue: OnceLock::new(),
             unreported: AtomicU8::new(0),
@@ -242,10 +245,10 @@ impl ConfigFile {
     }
 
     /// Fails if the stream has lost all its stores, because opening its log would begin a new one. Reports the loss
-    /// of the last store, whose index the opening removes.
-    pub(super) fn check_stores(&self, disk: Option<&dyn Disk>) -> Result<()> {
+    /// of the last store, whose index the opening removes, and returns `false` then.
+    pub(super) fn check_stores(&self, disk: Option<&dyn Disk>) -> Result<bool> {
         let Some((disk, path)) = disk.zip(self.home().backend.path()) else {
-            return Ok(());
+            return Ok(true);
         };
         let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
         // A deletion that has not happened may have left a copy of records, which a cut or a redaction would miss.
@@ -263,9 +266,9 @@ impl ConfigFile {
             }
             Some(error) if !is_cut && last_base(&names, STORE).is_some() => {
                 METRICS.report_damage("stream", &error);
-                Ok(())
+                Ok(false)
             }
-            _ => Ok(()),
+            _ => Ok(true),
         }
     }
 

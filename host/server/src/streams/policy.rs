@@ -629,7 +629,8 @@ impl StreamFiles for StreamPolicy {
         }
         self.file.check_in_place()?;
         self.file.catch_up()?;
-        self.check_stores()?;
+        let has_end = self.file.check_stores(self.settings.home.disk.as_deref())?;
+        self.file.has_lost_end.fetch_or(!has_end, Relaxed);
         let engine = (self.settings).open(self.file.home(), &self.config, Offset(0))?;
         self.file.set_open(true);
         self.file.was_opened.store(true, Relaxed);
@@ -664,7 +665,10 @@ impl StreamFiles for StreamPolicy {
     }
 
     fn check_stores(&self) -> Outcome<()> {
-        Ok(self.file.check_stores(self.settings.home.disk.as_deref())?)
+        Ok(self
+            .file
+            .check_stores(self.settings.home.disk.as_deref())
+            .map(drop)?)
     }
 
     fn set_reading(&self, is_open: bool) {

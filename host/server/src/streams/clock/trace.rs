@@ -65,6 +65,18 @@ impl Trace {
         self.removals.iter().any(|it| it.0 == name && it.1 >= life)
     }
 
+    /// Takes the name out of the removals that a stream has outlasted, so that they do not explain its loss.
+    pub(in crate::streams) fn note_return(&mut self, name: &str, life: Life) {
+        let name = hash(name);
+        for removal in self
+            .removals
+            .iter_mut()
+            .filter(|it| it.0 == name && it.1 >= life)
+        {
+            (removal.0, self.is_unstored) = (0, true);
+        }
+    }
+
     /// Returns whether the stored trace may lack the name of a removed stream.
     pub(in crate::streams) fn may_lack_names(&self) -> bool {
         self.is_unstored || self.forgotten_life > Life(0)

@@ -2,7 +2,7 @@
 
 use std::{
     cell::LazyCell,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     sync::OnceLock,
@@ -191,13 +191,13 @@ impl Backlog {
     }
 }
 
-/// Waits for a server's [`Backlog`]. Returns the streams whose files are complete, and an error for each other one.
-pub(crate) fn written_streams(server: &Home) -> Result<(Vec<Home>, Vec<Error>)> {
-    let (mut errors, mut unwritten) = (Vec::new(), BTreeSet::new());
+/// Waits for a server's [`Backlog`]. Returns the streams whose files are complete, and an error for each other name.
+pub(crate) fn written_streams(server: &Home) -> Result<(Vec<Home>, BTreeMap<String, Error>)> {
+    let (mut errors, mut unwritten) = (BTreeMap::new(), BTreeSet::new());
     if let Some(backlog) = server.backend.path().map_or(Ok(None), Backlog::of_server)? {
         backlog.wait_for_checkpoint(|| true)?;
         for name in backlog.carried()? {
-            errors.push(backlog.not_written(&name));
+            errors.insert(name.clone(), backlog.not_written(&name));
             unwritten.extend(crate::streams::home_of(server, &name).map(|it| it.to_string()));
         }
     }

@@ -27,7 +27,7 @@ use super::backlog::{check_server, wait_for_stream, written_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::{
-        SharedStores,
+        SharedStores, directory_name,
         disk::{Disk, FileSystem, failed},
     },
     reserve::Space,
@@ -281,18 +281,30 @@ impl DirectoryCopy {
     /// [damage](CopiedStreams::damaged), the others are still copied, and the destination stays marked as unfinished.
     pub fn copy_streams(&mut self, progress: &(dyn Fn(u64, u64) + Sync)) -> Result<CopiedStreams> {
         self.lacks_streams = true;
-        let ((streams, mut failures), mut damaged) =
-            (written_streams(&self.home(&self.from))?, Vec::new());
-        let source = self.home(&self.from);
+        let (source, mut damaged) = (self.home(&self.from), Vec::new());
+        let (streams, unwritten) = written_streams(&source)?;
+        let (mut left_out, mut failures): (Vec<_>, Vec<_>) = unwritten.into_iter().unzip();
         damaged.extend(
             self.lacked
                 .as_ref()
                 .and_then(|it| manifest::require_none(&source, it).err()),
         );
-        damaged.extend(find_losses(&source)?.iter().map(|it| lost::vanished(it)));
+        for loss in find_losses(&source)? {
+            damaged.push(lost::vanished(&loss.sentence));
+            left_out.extend(loss.is_whole_stream.then_some(loss.name));
+        }
+        // A restore must not silently discard these streams, which the server may have again by then.
+        if let Some(lacked) = &mut self.lacked {
+            lacked.extend(left_out.iter().filter_map(|name| {
+                Some((
+                    directory_name(name)?,
+                    format!("stream {name:?} could not be copied from its server"),
+                ))
+            }));
+        }
         if self.may_lack_unwritten {
-            let left_out = |it: Error| Error::new(it.kind(), format!("{it}; it was not copied"));
-            damaged.extend(failures.drain(..).map(left_out));
+            let explain = |it: Error| Error::new(it.kind(), format!("{it}; it was not copied"));
+            damaged.extend(failures.drain(..).map(explain));
         }
         self.check_room(&Vec::from_iter(
             streams.iter().filter_map(|it| it.backend.path()),

@@ -3,7 +3,7 @@
 //! The server, `verify`, `repair` and `snapshot` share these checks, so that they agree on what is damage.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fs, io,
     ops::Range,
     path::{Path, PathBuf},
@@ -44,13 +44,30 @@ pub(in crate::streams) fn first_base(names: &[String]) -> Option<Offset> {
     names.iter().filter_map(|it| base_of(it, STORE)).min()
 }
 
-/// Returns the ids of the streams among these homes that were removed on purpose.
-pub(in crate::streams) fn removed_ids(homes: &[Home]) -> HashSet<StreamId> {
-    let id = |home: &Home| {
+/// Returns the highest base of an index without a store.
+pub(in crate::streams) fn last_lone_index(names: &[String]) -> Option<Offset> {
+    let stores = HashSet::<_>::from_iter(names.iter().filter_map(|it| base_of(it, STORE)));
+    let indexes = names.iter().filter_map(|it| base_of(it, INDEX));
+    indexes.filter(|it| !stores.contains(it)).max()
+}
+
+/// For each stream that was removed or replaced on purpose, a hash of the names of its removed directories.
+pub(in crate::streams) type Removals = HashMap<StreamId, u32>;
+
+pub(in crate::streams) fn removals(homes: &[Home]) -> Removals {
+    let parse = |home: &Home| {
         let name = home.backend.path()?.file_name()?.to_str()?;
-        u64::from_str_radix(name.strip_prefix(REMOVED)?.get(..16)?, 16).ok()
+        let id = u64::from_str_radix(name.strip_prefix(REMOVED)?.get(..16)?, 16).ok()?;
+        Some((
+            StreamId(id),
+            u32::try_from(crate::hash(name.as_bytes()) >> 32).ok()?,
+        ))
     };
-    homes.iter().filter_map(id).map(StreamId).collect()
+    let mut removals = Removals::new();
+    for (id, hash) in homes.iter().filter_map(parse) {
+        *removals.entry(id).or_default() ^= hash;
+    }
+    removals
 }
 
 /// Returns the error for a loss that only the catalog shows.
@@ -72,7 +89,7 @@ pub(crate) fn is_of_segment(name: &str) -> bool {
 }
 
 /// Returns whether a copy of a log has the file with this name.
-pub(in crate::streams) fn is_copied(name: &str) -> bool {
+pub(crate) fn is_copied(name: &str) -> bool {
     is_of_segment(name) || METADATA_FILES.iter().any(|it| it.name == name)
 }
 

@@ -6,7 +6,7 @@ use proglog_engine::catalog::Removal;
 
 use super::{Sole, catalog::Occasion};
 use crate::{
-    Error, ErrorKind, Home, Outcome, Result, ServerError,
+    Error, ErrorKind, Home, Outcome, Result, ServerError, lock,
     streams::{Config, Stream, home_of, registry::named::Named, stream::Origin},
 };
 
@@ -198,6 +198,10 @@ impl Sole {
     }
 
     pub(super) fn register_in(&self, named: &mut Named, stream: &Arc<Stream>, is_changed: bool) {
+        if !stream.is_new && !stream.is_leaving() {
+            lock(&self.settings.clock.trace)
+                .note_return(&stream.config.name, stream.id_and_life().1);
+        }
         named.insert(stream);
         self.catalog.add(stream, is_changed);
     }

@@ -12,11 +12,18 @@ use crate::{
     Home, Result,
     home::disk::Disk,
     lock,
-    streams::{Config, clock::ServerClock, home_of, metadata::lost::removed_ids},
+    streams::{Config, clock::ServerClock, home_of, metadata::lost::removals},
 };
 
-/// Returns a sentence for each stream that has vanished or lost a file.
-pub(crate) fn find_losses(server: &Home) -> Result<Vec<String>> {
+/// A stream that has vanished or lost a file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Loss {
+    pub(crate) name: String,
+    pub(crate) is_whole_stream: bool,
+    pub(crate) sentence: String,
+}
+
+pub(crate) fn find_losses(server: &Home) -> Result<Vec<Loss>> {
     let place = server.disk.as_deref().zip(server.backend.path());
     let Some((disk, _)) = place.filter(|(disk, path)| disk.identity(&path.join(FILE)).is_some())
     else {
@@ -30,7 +37,7 @@ pub(crate) fn find_losses(server: &Home) -> Result<Vec<String>> {
     Ok(Vec::from_iter(losses))
 }
 
-fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<String>> {
+fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
     let clock = || ServerClock::load(server, Clock::default());
     let catalog = OwnCatalog::new(
         server.clone(),
@@ -65,14 +72,23 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<String>> {
             matches!(disk.exists(path), Ok(false)) || disk.names(path).is_ok_and(|it| it.is_empty())
         };
         let is_same = || matches!(Config::read_if_whole(&home), Ok(Some(it)) if it.id == row.id && !it.is_deleted);
-        let loss = match before.renewed(disk, &home) {
-            Some(now) => now.loss(&name).filter(|_| is_same()),
-            None => before
-                .without_stream()
-                .loss(&name)
-                .filter(|_| must_exist && is_gone()),
+        let now = match before.renewed(disk, &home) {
+            Some(now) => (now.lost != 0 && is_same()).then_some(now),
+            None => (must_exist && is_gone()).then(|| before.without_stream()),
         };
-        suspects.extend(loss.map(|it| (name, row, it)));
+        if let Some(now) = now
+            && let Some(sentence) = now.loss(&name)
+        {
+            let is_whole_stream = now.lacks_stream();
+            suspects.push((
+                row,
+                Loss {
+                    name,
+                    is_whole_stream,
+                    sentence,
+                },
+            ));
+        }
         places.insert(home.to_string());
     }
     if suspects.is_empty() {
@@ -80,12 +96,15 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<String>> {
     }
     // List before reading the trace: the server stores that before it deletes a directory.
     let (homes, clock) = (server.streams()?, clock());
-    let mut explained = removed_ids(&homes);
+    let removals = removals(&homes);
     // A server also serves a directory that was renamed.
     let strays = homes.iter().filter(|it| !places.contains(&it.to_string()));
-    explained.extend(strays.filter_map(|it| Some(Config::read_if_whole(it).ok()??.id)));
-    suspects.retain(|(name, row, _)| {
-        !explained.contains(&row.id) && !lock(&clock.trace).has(name, row.life)
+    let renamed =
+        HashSet::<_>::from_iter(strays.filter_map(|it| Some(Config::read_if_whole(it).ok()??.id)));
+    suspects.retain(|(row, loss)| {
+        !row.is_among(&removals)
+            && !renamed.contains(&row.id)
+            && !lock(&clock.trace).has(&loss.name, row.life)
     });
-    Ok(suspects.into_iter().map(|it| it.2).collect())
+    Ok(suspects.into_iter().map(|it| it.1).collect())
 }

@@ -151,12 +151,8 @@ impl Sole {
         let mut unknown = Vec::from_iter(unknown.into_values());
         unknown.sort_unstable();
         let unknown = Vec::from_iter(unknown.into_iter().map(|it: usize| homes[it].clone()));
-        let removed = lost::removed_ids(&homes);
+        let removed = lost::removals(&homes);
         drop(homes);
-        // A restore has replaced these streams by earlier states.
-        for name in self.catalog.select(|row, _| removed.contains(&row.id)) {
-            self.catalog.revise(&name, |_| Inventory::default());
-        }
         self.for_each(unknown, |home| Some((self.adopt(&home).err()?, home)))?;
         let unfinished = self.catalog.select(|row, index| {
             row.facts.is_unfinished
@@ -172,6 +168,12 @@ impl Sole {
             self.catalog.note_damage(&name);
             Some((error, home_of(self.home(), &name).ok()?))
         })?;
+        // A restore has replaced these streams by earlier states.
+        for name in self.catalog.select(|row, _| row.is_among(&removed)) {
+            if let Some(Some(&hash)) = self.catalog.with_row(&name, |it| removed.get(&it.id)) {
+                self.catalog.revise(&name, |_| Inventory::after(hash));
+            }
+        }
         lock(&self.catalog.state).stage = Stage::Listed;
         Ok(names)
     }

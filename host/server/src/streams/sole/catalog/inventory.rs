@@ -1,4 +1,4 @@
-//! The files that a stream had when it was last at rest, and those that have vanished since.
+//! The files that a stream had when the server last looked, and those that have vanished since.
 //!
 //! An inventory may be outdated, as after a kill. So a file counts as lost only if no removal on purpose leaves the directory as it is.
 
@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Home,
     home::{CONFIG_FILE, disk::Disk},
+    positions,
+    served::{Bounds, READERS_FILE},
     streams::{
         Config,
         metadata::{checkpoint, lost, summary},
@@ -15,23 +17,33 @@ use crate::{
 };
 
 /// The bits of [`Inventory::lost`].
-pub(super) const STREAM: u8 = 1;
-const BEGINNING: u8 = 2;
-const STATE: u8 = 4;
+const STREAM: u8 = 1;
+const SEGMENT: u8 = 2;
+/// The last segment was missing when the log was opened, so its offsets may be in use again.
+const END: u8 = 4;
 const SUMMARY: u8 = 8;
+/// The bits of the files that only a repair removes.
+const LASTING: [(u8, &str); 3] = [
+    (16, checkpoint::FILE),
+    (32, READERS_FILE),
+    (64, positions::FILE),
+];
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub(in crate::streams) struct Inventory {
-    /// The base of the first segment.
+    /// The base of the first segment, or of the lost one. `None` if no segment is expected.
     pub(super) first: Option<Offset>,
-    pub(super) has_state: bool,
+    /// The bits of the [`LASTING`] files that the stream has.
+    lasting: u8,
     /// The stamp of the other files, or 0 without a summary. Whatever withdraws a summary first changes one of them.
-    pub(super) beside_summary: u32,
+    beside_summary: u32,
+    /// The [hash](lost::removals) of the removed directories that have the stream's id although it exists, as after a restore.
+    pub(super) removals: u32,
     pub(super) lost: u8,
 }
 
-type Stored = (Option<Offset>, bool, u32, u8);
+type Stored = (Option<Offset>, u8, u32, u32, u8);
 
 impl Inventory {
     /// Returns the present inventory of the stream in `home`, or `None` if its directory has no stream or cannot be read.
@@ -48,26 +60,29 @@ impl Inventory {
         };
         // A repair keeps a copy of the file that it removes.
         let lacks = |file: &str| {
-            !has(file)
-                && !names
-                    .iter()
-                    .any(|it| it.starts_with(&format!("{file}.damaged-")))
+            let copy = format!("{file}.damaged-");
+            !has(file) && !names.iter().any(|it| it.starts_with(&copy))
         };
         let was_lost = |part| self.lost & part != 0;
+        // A removal takes the index too, unless it is interrupted.
+        let lone_index = lost::last_lone_index(&names);
+        let missing = self.first.and_then(|base| {
+            let is_gone = was_lost(SEGMENT) && !has(&format!("{base}{}", lost::STORE));
+            is_gone
+                .then_some(base)
+                .or(lone_index.filter(|&it| it >= base || was_lost(SEGMENT) && it > first))
+        });
         let mut now = Self {
-            first: Some(first),
-            has_state: has(checkpoint::FILE),
-            ..Self::default()
+            first: missing.or((lone_index < Some(first)).then_some(first)),
+            lost: self.lost & END | missing.map_or(0, |_| SEGMENT),
+            ..self.emptied()
         };
-        // A removal takes the index too.
-        if self
-            .first
-            .is_some_and(|it| it < first && (was_lost(BEGINNING) || has(&format!("{it}.index"))))
-        {
-            (now.first, now.lost) = (self.first, BEGINNING);
-        }
-        if (self.has_state || was_lost(STATE)) && lacks(checkpoint::FILE) {
-            now.lost |= STATE;
+        for (bit, file) in LASTING {
+            if has(file) {
+                now.lasting |= bit;
+            } else if (self.lasting | self.lost) & bit != 0 && lacks(file) {
+                now.lost |= bit;
+            }
         }
         if has(summary::FILE) {
             // An interrupted removal or cut may still withdraw the summary.
@@ -84,27 +99,71 @@ impl Inventory {
         Some(now)
     }
 
-    /// Stops expecting the first segment, which may have been removed on purpose.
+    /// Returns whether this inventory expects a file that `before` did not.
+    pub(super) fn exceeds(self, before: Self) -> bool {
+        self.lasting & !before.lasting != 0
+            || ![0, before.beside_summary].contains(&self.beside_summary)
+    }
+
+    pub(super) fn has_summary(self) -> bool {
+        self.beside_summary != 0
+    }
+
+    /// Makes [`Inventory::renewed`] count a missing first segment as lost, even if it looks removed.
+    pub(super) fn requiring_beginning(self) -> Self {
+        Self {
+            lost: self.lost | SEGMENT,
+            ..self
+        }
+    }
+
+    /// Makes [`Inventory::renewed`] require the files that a log in memory relies on.
+    pub(super) fn requiring(self, bounds: &Bounds) -> Self {
+        Self {
+            first: self.without_beginning().first.or(Some(bounds.lowest)),
+            beside_summary: 0,
+            lost: self.lost | SEGMENT | bounds.summary.as_ref().map_or(0, |_| SUMMARY),
+            ..self
+        }
+    }
+
+    /// Stops expecting the segments, which may have been removed on purpose.
     pub(super) fn without_beginning(self) -> Self {
         Self {
-            first: self.first.filter(|_| self.lost & BEGINNING != 0),
+            first: self.first.filter(|_| self.lost & SEGMENT != 0),
+            ..self
+        }
+    }
+
+    pub(super) fn without_summary(self) -> Self {
+        Self {
+            beside_summary: 0,
             ..self
         }
     }
 
     /// Stops expecting whatever a command can remove.
     pub(super) fn without_removable(self) -> Self {
-        Self {
-            beside_summary: 0,
-            ..self.without_beginning()
-        }
+        self.without_summary().without_beginning()
     }
 
     /// Stops expecting anything but what is known to be lost.
     pub(super) fn only_losses(self) -> Self {
         Self {
-            has_state: false,
+            lasting: 0,
             ..self.without_removable()
+        }
+    }
+
+    /// Stops expecting anything, and gives up what is lost.
+    pub(super) fn emptied(self) -> Self {
+        Self::after(self.removals)
+    }
+
+    pub(super) fn after(removals: u32) -> Self {
+        Self {
+            removals,
+            ..Self::default()
         }
     }
 
@@ -115,36 +174,53 @@ impl Inventory {
         }
     }
 
+    pub(super) fn with_stream(self) -> Self {
+        Self {
+            lost: self.lost & !STREAM,
+            ..self
+        }
+    }
+
+    pub(super) fn without_end(self) -> Self {
+        Self {
+            lost: self.lost | END,
+            ..self
+        }
+    }
+
     pub(super) fn lacks_stream(self) -> bool {
         self.lost & STREAM != 0
     }
 
     /// Describes the losses of the stream with this name, if it has any.
     pub(super) fn loss(self, name: &str) -> Option<String> {
+        if self.lost == 0 || self.lacks_stream() {
+            return self
+                .lacks_stream()
+                .then(|| format!("stream {name:?} has vanished"));
+        }
+        let store = format!("{}{}", self.first.unwrap_or_default(), lost::STORE);
         let parts = [
-            (BEGINNING, "first segment"),
-            (STATE, checkpoint::FILE),
+            (SEGMENT, &*store),
+            (END, "last records"),
             (SUMMARY, summary::FILE),
         ];
-        let parts = Vec::from_iter(
-            parts
-                .iter()
-                .filter(|it| self.lost & it.0 != 0)
-                .map(|it| it.1),
-        );
-        (self.lost != 0).then(|| match self.lacks_stream() {
-            true => format!("stream {name:?} has vanished"),
-            false => format!("stream {name:?} has lost its {}", parts.join(" and ")),
-        })
+        let lost = parts
+            .into_iter()
+            .chain(LASTING)
+            .filter(|it| self.lost & it.0 != 0);
+        let lost = Vec::from_iter(lost.map(|it| it.1)).join(" and ");
+        Some(format!("stream {name:?} has lost its {lost}"))
     }
 }
 
 impl From<Stored> for Inventory {
-    fn from((first, has_state, beside_summary, lost): Stored) -> Self {
+    fn from((first, lasting, beside_summary, removals, lost): Stored) -> Self {
         Self {
             first,
-            has_state,
+            lasting,
             beside_summary,
+            removals,
             lost,
         }
     }
@@ -152,6 +228,12 @@ impl From<Stored> for Inventory {
 
 impl From<Inventory> for Stored {
     fn from(it: Inventory) -> Self {
-        (it.first, it.has_state, it.beside_summary, it.lost)
+        (
+            it.first,
+            it.lasting,
+            it.beside_summary,
+            it.removals,
+            it.lost,
+        )
     }
 }

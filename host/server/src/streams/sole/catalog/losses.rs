@@ -4,26 +4,27 @@
 //! trace shows that, and [`Sole::store_trace`] stores the catalog before such a directory is deleted.
 
 use std::{
-    collections::HashSet,
     mem,
     ops::Bound::{Excluded, Unbounded},
     sync::atomic::Ordering::SeqCst,
+    time::Duration,
 };
 
-use proglog_engine::numbers::StreamId;
-
-use super::{
-    Inventory, Occasion, OwnCatalog, Stage, Update, index::text, inventory::STREAM,
-    marks::is_marked,
-};
+use super::{Inventory, Occasion, OwnCatalog, Stage, Update, index::text, marks::is_marked};
 use crate::{
     Home, Outcome, lock,
     metrics::METRICS,
-    streams::{Stream, home_of, metadata::lost, sole::Sole},
+    streams::{
+        Stream, home_of,
+        metadata::lost::{self, Removals},
+        sole::Sole,
+    },
 };
 
 /// How many streams one round of the background work examines.
 const PATROLLED_MAX: usize = 256;
+/// A stream counts as busy for this long after a request.
+const QUIET: Duration = Duration::from_secs(5);
 /// Further losses are only counted, so that a missing disk does not flood the log.
 const LOGGED_MAX: usize = 100;
 
@@ -79,17 +80,16 @@ impl Sole {
     /// Handles a name without a stream. Until the streams are listed, a removal cannot be told from a loss.
     pub(in crate::streams) fn note_absence(&self, name: &str) {
         if self.home().disk.is_none() || self.catalog.stage() >= Stage::Listed {
-            self.judge_absence(name, &HashSet::new());
+            self.judge_absence(name, &Removals::new());
         }
     }
 
-    /// Drops the row of a stream without files, or marks it as lost. `removed` has the ids of the renamed directories.
-    /// The caller must hold `Registry::named`.
-    pub(super) fn judge_absence(&self, name: &str, removed: &HashSet<StreamId>) {
+    /// Drops the row of a stream without files, or marks it as lost. The caller must hold `Registry::named`.
+    pub(super) fn judge_absence(&self, name: &str, removed: &Removals) {
         let state = lock(&self.catalog.state);
         let is_current = state.had_forks || state.stage == Stage::Compared;
         let row = state.index.get(name).filter(|it| {
-            self.home().disk.is_some() && !it.facts.is_deleted && !removed.contains(&it.id)
+            self.home().disk.is_some() && !it.facts.is_deleted && !it.is_among(removed)
         });
         let known = row.map(|it| (it.life, it.inventory.lacks_stream()));
         drop(state);
@@ -132,27 +132,39 @@ impl Sole {
             return true;
         };
         let (stored, may_be_unsynced) = (row.inventory, row.stamp == 0);
-        let mut before = match state.had_beginnings || state.stage == Stage::Compared {
-            true => stored,
-            false => stored.without_beginning(),
-        };
+        let is_running = state.stage == Stage::Compared;
+        let is_current = state.had_beginnings || is_running;
+        let trims_itself = row.facts.has_retention;
         drop(state);
-        let mut found = before.renewed(disk, home);
+        let mut before = if is_current {
+            stored
+        } else {
+            stored.without_beginning()
+        };
+        // Only while the server was stopped may the library have removed old segments.
+        let required = if is_running {
+            before.requiring_beginning()
+        } else {
+            before
+        };
+        let mut found = required.renewed(disk, home);
         if found != Some(stored) && is_marked(disk, path) {
             before = before.without_removable();
             found = before.renewed(disk, home).map(Inventory::without_removable);
         }
         // Expect no file that a power cut could still take.
-        let is_new = |it: &Inventory| {
-            it.has_state && !before.has_state || it.beside_summary != before.beside_summary
-        };
-        found.take_if(|it| may_be_unsynced && is_new(it) && disk.sync_directory(path).is_err());
+        found.take_if(|it| {
+            may_be_unsynced && it.exceeds(before) && disk.sync_directory(path).is_err()
+        });
         let named = self.registry.named();
         if named.ticket(name) == ticket && !named.contains_key(name) {
             let now = found.unwrap_or(before);
-            if let Some((old, new)) = before.first.zip(now.first).filter(|it| it.0 < it.1) {
+            if let Some((old, new)) = stored.first.zip(now.first).filter(|it| it.0 < it.1)
+                && now.lost == 0
+                && (is_current || !trims_itself && !now.has_summary())
+            {
                 tracing::warn!(
-                    "stream {name:?} begins at offset {new} instead of {old}; unless another program has removed those records, restore it from a backup"
+                    "stream {name:?} begins at offset {new} instead of {old}; unless those records were removed on purpose, restore it from a backup"
                 );
             }
             self.catalog.revise(name, |_| now);
@@ -166,6 +178,12 @@ impl Sole {
         stream: &Stream,
         is_stamped: bool,
     ) -> Option<Inventory> {
+        if let Some((_, now)) = self
+            .examine_log(stream)
+            .filter(|(before, now)| now.lost != before.lost)
+        {
+            self.catalog.revise(&stream.config.name, |_| now);
+        }
         let (before, stamp) = self
             .catalog
             .with_row(&stream.config.name, |it| (it.inventory, it.stamp))?;
@@ -214,7 +232,7 @@ impl Sole {
         }
     }
 
-    /// Notes whether a stream in memory has its directory. Its files may be changing.
+    /// Notes whether a stream in memory has its directory, and its files.
     fn examine_loaded(&self, stream: &Stream) -> Option<()> {
         let path = stream
             .file
@@ -222,20 +240,71 @@ impl Sole {
             .backend
             .path()
             .filter(|_| !stream.file.may_lack_log.load(SeqCst))?;
-        let exists = self.home().disk.as_ref()?.exists(path).ok()?;
+        let disk = self.home().disk.as_ref()?;
+        let exists = disk.exists(path).ok()?;
         if !exists {
             self.home().backend.check_in_charge().ok()?;
         }
         self.catalog.revise(&stream.config.name, |it| {
             match exists || stream.is_leaving() {
-                true => Inventory {
-                    lost: it.lost & !STREAM,
-                    ..it
-                },
+                true => it.with_stream(),
                 false => it.without_stream(),
             }
         });
+        let (before, mut now) = self.examine_log(stream)?;
+        // The next append would outdate the stamp beside the summary.
+        if now.exceeds(before) && stream.unused_for() < Some(QUIET) {
+            now = now.without_summary();
+        }
+        // Expect no file that a power cut could still take.
+        if now.exceeds(before) {
+            disk.sync_directory(path).ok()?;
+        }
+        self.catalog.revise(&stream.config.name, |it| {
+            if stream.is_leaving() { it } else { now }
+        });
         Some(())
+    }
+
+    /// Returns the last and the present inventory of a stream in memory, unless its files are being changed.
+    fn examine_log(&self, stream: &Stream) -> Option<(Inventory, Inventory)> {
+        let (name, file, home) = (&stream.config.name, &stream.file, stream.file.home());
+        let (disk, path) = self.home().disk.as_deref().zip(home.backend.path())?;
+        if self.catalog.stage() < Stage::Listed
+            || stream.is_leaving()
+            || file.may_lack_log.load(SeqCst)
+        {
+            return None;
+        }
+        if file.has_lost_end.swap(false, SeqCst) {
+            self.catalog.revise(name, Inventory::without_end);
+        }
+        let (log, before) = (
+            stream.awake_log()?,
+            self.catalog.with_row(name, |it| it.inventory)?,
+        );
+        // Only a recovery clears away what an interrupted cut has left.
+        let is_recovered = before.first.is_some() || file.was_opened.load(SeqCst);
+        let look = || {
+            let is_steady = is_recovered && file.with(|it| it.cutting.is_none());
+            before
+                .requiring(&log.known_bounds().filter(|_| is_steady)?)
+                .renewed(disk, home)
+        };
+        let look_again = || {
+            if lost::has_no_store(disk, path) {
+                file.check_stores(Some(disk)).ok()?;
+            }
+            look()
+                .filter(|_| !is_marked(disk, path) && self.home().backend.check_in_charge().is_ok())
+        };
+        // Hold appends up only to confirm a loss.
+        let now = log.between_changes(|| {
+            look()
+                .filter(|it| it.lost & !before.lost == 0)
+                .or_else(|| log.between_commits(look_again))
+        })?;
+        Some((before, now))
     }
 
     /// Gives up all that is lost. For a program that has no requests.
@@ -244,7 +313,7 @@ impl Sole {
         for name in self.catalog.select(|row, _| row.inventory.lost != 0) {
             match self.catalog.is_lost(&name) {
                 true => self.catalog.remove(&name, None),
-                false => self.catalog.revise(&name, |_| Inventory::default()),
+                false => self.catalog.revise(&name, Inventory::emptied),
             }
         }
         Ok(self.catalog.store(Occasion::Routine)?)

@@ -12,10 +12,10 @@ use proglog_engine::{
     numbers::{Life, StreamId},
 };
 
-use super::{CatalogState, Event, Inventory, Stage, inventory::STREAM};
+use super::{CatalogState, Event, Inventory, Stage};
 use crate::streams::{
-    Config, OwnerKey, Stream, accounts::Usage, config_file::Unreported, policy::use_step,
-    stream::end_of,
+    Config, OwnerKey, Stream, accounts::Usage, config_file::Unreported, metadata::lost::Removals,
+    policy::use_step, stream::end_of,
 };
 
 pub(in crate::streams) struct Row {
@@ -56,6 +56,8 @@ pub(in crate::streams) struct Facts {
     pub(in crate::streams) expires_ms: Option<u64>,
     /// The age at which retention removes records.
     pub(in crate::streams) age: Option<Duration>,
+    /// Whether the stream removes old records by itself.
+    pub(super) has_retention: bool,
     pub(in crate::streams) is_deleted: bool,
     /// Whether a redaction must be finished, or the records of a deleted stream must be erased.
     pub(super) is_unfinished: bool,
@@ -80,6 +82,7 @@ impl Facts {
             ttl: config.expiry.ttl_seconds.map(Duration::from_secs),
             expires_ms: config.expiry.at_ms(),
             age: config.retention.of_log().age_max,
+            has_retention: config.retention != Default::default(),
             is_deleted: config.is_deleted,
             is_unfinished: config.is_deleted && !config.is_erased
                 || config.has_unfinished_redaction(),
@@ -117,6 +120,13 @@ impl Row {
         (self.id, self.life) == (config.id, config.lives.latest())
             && *self.facts.template == *template
             && !self.is_damaged
+    }
+
+    /// Returns whether the stream was removed or replaced since its inventory was made.
+    pub(super) fn is_among(&self, removals: &Removals) -> bool {
+        removals
+            .get(&self.id)
+            .is_some_and(|&it| it != self.inventory.removals)
     }
 
     pub(super) fn set_stamp(&mut self, stamp: u64) -> Update {
@@ -195,8 +205,7 @@ impl CatalogState {
                 .get(name)
                 .filter(|it| it.id == row.id && is_continued)
             {
-                row.inventory = old.inventory;
-                row.inventory.lost &= !STREAM;
+                row.inventory = old.inventory.with_stream();
             }
             // A replay is no use, or a server that keeps crashing would keep its streams for ever.
             let is_known = |it: &&Row| (it.id, it.facts.ttl) == (row.id, row.facts.ttl);

@@ -184,6 +184,7 @@ impl Sole {
         self.settings.clock.note_life(config.lives.latest());
         let stream = self.new_stream(config, home, Origin::Files, (usage, None));
         self.register(&stream);
+        self.store_trace();
         self.store_catalog();
         stream
     }
