@@ -29,11 +29,7 @@ use crate::{
         Config, GAPS_FILE, METADATA_FILES,
         commands::offline::accept_end,
         copies::backlog::{wait_for_files, wait_for_stream, written_streams},
-        metadata::{
-            lost,
-            manifest::{self, Snapshot},
-            summary,
-        },
+        metadata::{lost, manifest, summary},
     },
 };
 
@@ -206,10 +202,7 @@ pub fn accept_losses(directory: &Path) -> Result<()> {
 /// Runs `repair` on a directory. If that is a snapshot, its manifest then has the new files, and still shows what is missing.
 #[doc(hidden)]
 pub fn with_manifest<T>(directory: &Path, repair: impl FnOnce() -> T) -> Result<T> {
-    match Snapshot::at(&home_at(directory)) {
-        Some(snapshot) => snapshot.amend(None, repair),
-        None => Ok(repair()),
-    }
+    manifest::amend(directory, true, repair)
 }
 
 /// Returns the damage if a stream lacks its last store, or has a file that cannot be read.
@@ -295,6 +288,7 @@ pub fn is_metadata_name(name: &str) -> bool {
         SIGNING_KEY_FILE,
         reserve::FILE,
         manifest::FILE,
+        manifest::SIGN,
         crate::streams::sole::catalog::FILE,
     ]);
     let mut ends = files.filter_map(|file| name.strip_prefix(file));

@@ -417,3 +417,23 @@ fn a_second_snapshot_has_the_sizes_and_times_of_the_first(engine: &str) {
     let store = |files: &[(String, usize, _)]| files.iter().find(|it| it.0 == "0.store").unwrap().2;
     assert!(store(&describe("third")) > store(&first));
 }
+
+#[test]
+fn no_command_takes_a_part_of_a_snapshot_for_the_whole() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    let assert_refused = |from: &std::path::Path, named: &str| {
+        let (code, said) = site.run("restore", &[&from, &"--dir", &site.dir]);
+        assert!(code == 1 && said.contains(named), "{said}");
+    };
+    let (code, said) = site.run("delete", &[&snapshot.join("streams/shop%2fb")]);
+    assert_eq!((code, site.run("verify", &[&snapshot]).0), (0, 0), "{said}");
+    for file in ["0.store", "0.index"] {
+        fs::write(snapshot.join("streams/a").join(file), "").unwrap();
+    }
+    assert_refused(&snapshot, "the end of 0.store");
+    assert_refused(&snapshot.join("streams/a"), "the end of 0.store");
+    fs::remove_dir_all(snapshot.join("streams")).unwrap();
+    fs::remove_file(snapshot.join("streams.manifest")).unwrap();
+    assert_refused(&snapshot, "streams.manifest is missing");
+}

@@ -14,7 +14,8 @@ use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs:
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Names that a copy of a log or server directory can contain besides segment files, each with an optional `.suffix`.
-const COPIED: [&str; 10] = [
+const COPIED: [&str; 11] = [
+    ".in-snapshot",
     "proglog.lock",
     "proglog.unfinished",
     "streams",

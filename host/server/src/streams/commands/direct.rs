@@ -23,6 +23,8 @@ use crate::{
 pub struct DirectStreams {
     server: Home,
     streams: Streams,
+    /// Set for a snapshot. Dropped after `streams`.
+    _snapshot: Option<manifest::Relisting>,
     /// The lock of a directory.
     _lock: Option<Guard>,
 }
@@ -36,6 +38,7 @@ impl DirectStreams {
             return Ok(Self {
                 server,
                 streams,
+                _snapshot: None,
                 _lock: None,
             });
         };
@@ -48,8 +51,11 @@ impl DirectStreams {
                 ),
                 _ => error,
             })?;
-        // Opening the streams would turn the snapshot into a server's directory, and hide what it lacks.
-        manifest::require_none(&server, &manifest::lacks(&server)?.unwrap_or_default())?;
+        // A new manifest would hide what a snapshot lacks.
+        let is_whole = manifest::lacks(&server)?.map(|it| manifest::require_none(&server, &it));
+        let snapshot = is_whole
+            .transpose()?
+            .map(|()| manifest::Relisting(server.clone()));
         // Keep the reserve that the server has stored, instead of replacing it.
         let limits = StreamLimits {
             bytes_max: None,
@@ -63,6 +69,7 @@ impl DirectStreams {
         Ok(Self {
             server,
             streams,
+            _snapshot: snapshot,
             _lock: Some(lock),
         })
     }

@@ -3,7 +3,7 @@
 use std::{ops::Range, path::Path};
 
 use proglog::{Clock, Offset, Options, ProducerLast};
-use proglog_engine::home::{STREAMS, closed_stream};
+use proglog_engine::home::closed_stream;
 
 use crate::{
     Engine, EngineKind, ErrorKind, Home, Mode, Result,
@@ -17,8 +17,7 @@ use crate::{
         clock::{self, ServerClock},
         metadata::{
             checkpoint::{self, Checkpoint},
-            manifest::{self, Snapshot},
-            summary,
+            manifest, summary,
         },
     },
 };
@@ -53,21 +52,9 @@ pub fn remove_records<T>(
     if !directory.is_dir() {
         return remove();
     }
-    let path = directory.canonicalize().unwrap_or_default();
-    let (top, name) = match path
-        .parent()
-        .filter(|it| it.ends_with(STREAMS))
-        .and_then(Path::parent)
-    {
-        Some(top) => (top, path.file_name().unwrap_or_default().to_string_lossy()),
-        None => (directory, "".into()),
-    };
-    let change = || remove_in(directory, log, removal, remove);
-    let home = Home::directory(EngineKind::Native, top);
-    match Snapshot::at(&home).filter(|_| top.join(manifest::FILE).exists()) {
-        Some(snapshot) => snapshot.amend(Some(&name), change)?,
-        None => change(),
-    }
+    manifest::amend(directory, false, || {
+        remove_in(directory, log, removal, remove)
+    })?
 }
 
 fn remove_in<T>(

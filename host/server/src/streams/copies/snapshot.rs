@@ -27,7 +27,7 @@ use super::backlog::{check_server, wait_for_stream, written_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::{
-        SharedStores, directory_name,
+        CONFIG_FILE, SharedStores, directory_name,
         disk::{Disk, FileSystem, failed},
     },
     reserve::Space,
@@ -150,7 +150,8 @@ impl DirectoryCopy {
             from: proglog::FsBackend::anchored(from),
             to: unfinished.path().to_owned(),
             unfinished: Some(unfinished),
-            lacked: manifest::lacks(&source)?,
+            lacked: manifest::lacks(&source)?
+                .filter(|it| !it.is_empty() || !from.join(CONFIG_FILE).exists()),
             _admission: None,
             lacks_streams: false,
             may_lack_unwritten: false,

@@ -1,7 +1,7 @@
 //! `streams.manifest`: what the snapshot of a server holds, so that a copy which was cut off is not taken for whole.
 //!
-//! Each stream has the empty file [`SIGN`] too, because the manifest itself may be what is missing. Without either, the
-//! snapshot is from an earlier release. A copy that a server has used is no snapshot any more.
+//! The directory and each stream have the empty file [`SIGN`] too, because the manifest itself may be missing. Without
+//! either, the snapshot is from an earlier release. A copy that a server has used is no snapshot any more.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -10,10 +10,13 @@ use proglog::Offset;
 use proglog_engine::home::STREAMS;
 use serde::{Deserialize, Serialize};
 
-use super::{files::METADATA_FILES, lost};
+use super::{checkpoint, files::METADATA_FILES, lost, summary};
 use crate::{
-    Error, ErrorKind, Home, Result, blocking,
-    home::disk::{Disk, failed},
+    EngineKind, Error, ErrorKind, Home, Result, blocking, hash,
+    home::{
+        CONFIG_FILE,
+        disk::{Disk, failed},
+    },
 };
 
 pub(crate) const FILE: &str = "streams.manifest";
@@ -41,6 +44,8 @@ struct ListedLog {
     files: BTreeMap<String, u64>,
     /// `None` if the log could not be opened.
     end: Option<Offset>,
+    /// The hash of `state.json`, which a redaction changes before it withdraws the summary.
+    state: Option<u64>,
 }
 
 /// A directory that may be the snapshot of a server.
@@ -64,6 +69,7 @@ impl<'a> Snapshot<'a> {
     /// Durably lists what the directory holds now.
     pub(crate) fn write_manifest(self, lacked: Lacks) -> Result<()> {
         let mut names = self.streams()?;
+        names.retain(|it| !matches!(self.log(it).backend.is_discarded(), Ok(true)));
         names.push(String::new());
         let logs = blocking::map(names, READ_AT_ONCE, |name| {
             self.list(&name).map(|it| (name, it))
@@ -78,15 +84,13 @@ impl<'a> Snapshot<'a> {
 
     /// Returns `None` if the directory never had a manifest.
     fn read(self) -> Result<Option<Manifest>> {
-        let has_sign = |it: &String| {
-            self.disk
-                .identity(&self.path.join(STREAMS).join(it).join(SIGN))
-                .is_some()
-        };
+        let has_sign = |name: &str| self.has(&self.log(name), SIGN);
         let content = self.home.backend.read(FILE)?;
         match content.map(|it| self.home.parse_json::<Manifest>(FILE, &it)) {
             Some(Ok(manifest)) => return Ok(Some(manifest).filter(|it| !it.is_served)),
-            None if !self.streams()?.iter().any(has_sign) => return Ok(None),
+            None if !has_sign("") && !self.streams()?.iter().any(|it| has_sign(it)) => {
+                return Ok(None);
+            }
             _ => {}
         }
         let lack = format!("{FILE} is missing or damaged, so any stream may be missing");
@@ -96,12 +100,18 @@ impl<'a> Snapshot<'a> {
         }))
     }
 
+    fn has(self, log: &Home, file: &str) -> bool {
+        log.backend
+            .path()
+            .is_some_and(|it| self.disk.identity(&it.join(file)).is_some())
+    }
+
     fn store(self, manifest: &Manifest) -> Result<()> {
         self.home.write_json(FILE, manifest).map(drop)
     }
 
     /// Runs `change`, which alters the log of this name on purpose, or else any log. What was missing before stays missing.
-    pub(crate) fn amend<T>(self, name: Option<&str>, change: impl FnOnce() -> T) -> Result<T> {
+    fn amend<T>(self, name: Option<&str>, change: impl FnOnce() -> T) -> Result<T> {
         let Some(mut manifest) = self.read()?.filter(|it| !it.logs.is_empty()) else {
             return Ok(change());
         };
@@ -158,6 +168,11 @@ impl<'a> Snapshot<'a> {
                 .files
                 .iter()
                 .filter_map(|(name, &bytes)| match self.size(&path.join(name)) {
+                    None if name == summary::FILE
+                        && state_of(log).is_some_and(|it| Some(it) != listed.state) =>
+                    {
+                        None
+                    }
                     None => Some(name.clone()),
                     Some(found) => {
                         (found < bytes && !is_sound(name)).then(|| format!("the end of {name}"))
@@ -176,6 +191,10 @@ impl<'a> Snapshot<'a> {
             .map_err(|it| failed("read", path, &it))?;
         let names = names.into_iter().filter(|it| lost::is_copied(it));
         Ok(ListedLog {
+            state: self
+                .has(&log, summary::FILE)
+                .then(|| state_of(&log))
+                .flatten(),
             files: names
                 .map(|it| (it.clone(), self.size(&path.join(it)).unwrap_or(0)))
                 .collect(),
@@ -208,14 +227,76 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// Returns what a snapshot lacks, or `None` if the directory has no manifest to tell that.
+fn state_of(log: &Home) -> Option<u64> {
+    Some(hash(&log.backend.read(checkpoint::FILE).ok()??))
+}
+
+/// Returns the directory around a stream's, and the stream's name in it. `None` unless that directory may have a manifest.
+fn around(directory: &Path) -> Option<(Home, String)> {
+    let path = directory.canonicalize().ok()?;
+    let top = path.parent().filter(|it| it.ends_with(STREAMS))?.parent()?;
+    let name = path.file_name()?.to_str()?.to_owned();
+    (top.join(FILE).exists() || path.join(SIGN).exists())
+        .then(|| (Home::directory(EngineKind::Native, top), name))
+}
+
+/// Runs `change` on a stream's directory or a top directory, and `with_streams` on those below it. If that is in a snapshot, the manifest
+/// then has the new files, and still shows what was missing.
+pub(crate) fn amend<T>(
+    directory: &Path,
+    with_streams: bool,
+    change: impl FnOnce() -> T,
+) -> Result<T> {
+    let (top, name) = match around(directory) {
+        Some((top, name)) => (top, Some(name)),
+        None => (
+            Home::directory(EngineKind::Native, directory),
+            (!with_streams).then(String::new),
+        ),
+    };
+    match Snapshot::at(&top).filter(|it| it.has(&top, FILE)) {
+        Some(snapshot) => snapshot.amend(name.as_deref(), change),
+        None => Ok(change()),
+    }
+}
+
+/// Makes a whole snapshot one again when it is dropped, after a command has acted as its server.
+pub(crate) struct Relisting(pub(crate) Home);
+
+impl Drop for Relisting {
+    fn drop(&mut self) {
+        let Self(home) = self;
+        let removed = home
+            .backend
+            .set_aside(0)
+            .and_then(|()| OF_SERVERS.iter().try_for_each(|it| home.backend.remove(it)));
+        let list = |()| Snapshot::at(home).map_or(Ok(()), |it| it.write_manifest(Lacks::new()));
+        if let Err(error) = removed.and_then(list) {
+            tracing::warn!("{FILE} in {home} may be outdated: {error}");
+        }
+    }
+}
+
+/// Returns what a snapshot or one of its streams lacks, or `None` if the directory has no manifest to tell that.
 pub(crate) fn lacks(home: &Home) -> Result<Option<Lacks>> {
-    let Some(snapshot) = Snapshot::at(home) else {
+    let (top, name) = home.backend.path().and_then(around).unzip();
+    let Some(snapshot) = Snapshot::at(top.as_ref().unwrap_or(home)) else {
         return Ok(None);
     };
+    // A stream that was taken out of its snapshot still has its sign.
+    if top.is_none() && snapshot.has(home, CONFIG_FILE) && !snapshot.has(home, FILE) {
+        return Ok(None);
+    }
+    let is_meant = |it: &str| name.as_ref().is_none_or(|name| it == name);
     Ok(snapshot.read()?.map(|manifest| {
-        let mut lacks = snapshot.compare(&manifest, |_| true);
-        lacks.extend(manifest.lacked);
+        let mut lacks = snapshot.compare(&manifest, is_meant);
+        let is_lost = manifest.logs.is_empty();
+        lacks.extend(
+            manifest
+                .lacked
+                .into_iter()
+                .filter(|it| is_lost || is_meant(&it.0)),
+        );
         lacks
     }))
 }
@@ -231,9 +312,10 @@ pub(crate) fn require_none(home: &Home, lacks: &Lacks) -> Result<()> {
     })
 }
 
-/// Empties the manifest of a directory that is being served or mirrored to, if it has one. The file stays, because the signs do.
+/// Empties the manifest of a snapshot that is being served or mirrored to. The file stays, because the signs do.
 pub(crate) fn retire(home: &Home) -> Result<()> {
-    if home.disk.is_some() && home.backend.read_start(FILE, 0)?.is_some() {
+    let has = |file| home.backend.read_start(file, 0).map(|it| it.is_some());
+    if home.disk.is_some() && (has(FILE)? || has(SIGN)?) {
         home.write_json(
             FILE,
             &Manifest {

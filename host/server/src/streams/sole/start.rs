@@ -28,6 +28,11 @@ impl Sole {
         if count > 0 {
             tracing::info!("replayed the journal for {count} of the streams");
         }
+        if let Ok(Some(lacks)) = manifest::lacks(self.home())
+            && let Err(error) = manifest::require_none(self.home(), &lacks)
+        {
+            METRICS.report_damage("start", &error);
+        }
         let (clock, place) = (
             &self.settings.clock,
             self.home().disk.as_ref().zip(self.home().backend.path()),
@@ -39,11 +44,6 @@ impl Sole {
             })
         {
             return Ok(());
-        }
-        if let Ok(Some(lacks)) = manifest::lacks(self.home())
-            && let Err(error) = manifest::require_none(self.home(), &lacks)
-        {
-            METRICS.report_damage("start", &error);
         }
         *lock(&self.found_unreadable) = Some(Vec::new());
         match self.load_catalog(Stage::Compared) {

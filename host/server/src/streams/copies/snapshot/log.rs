@@ -47,7 +47,7 @@ pub(super) struct LogCopy<'a> {
     pub(super) to: PathBuf,
     /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
     pub(super) syncs: bool,
-    /// Whether a stream gets the [`SIGN`] of a manifest.
+    /// Whether the copy gets the [`SIGN`] of a manifest.
     pub(super) has_sign: bool,
     pub(super) full: &'a Full,
     pub(super) shared: &'a SharedStores,
@@ -65,6 +65,7 @@ pub(super) struct Metadata {
 impl LogCopy<'_> {
     /// Copies the log to its existing directory.
     pub(super) fn copy(&self) -> Result<()> {
+        self.write_sign()?;
         for _ in 0..ATTEMPTS {
             if self.attempt(self.metadata()?)?.is_some() {
                 return Ok(());
