@@ -434,6 +434,25 @@ test("a pasted token opens what it allows until it ends", async () => {
   assert.deepEqual(complaintsBut(401), []);
 });
 
+test("a redaction asks again before it deletes the only copy of a state", async () => {
+  await startServer(NATIVE);
+  await send("PUT", "stream/doc", "[1]");
+  for (const query of ["offset=0_1", "offset=0_2&history=keep"]) {
+    const { revision } = await (await fetch(`${server.url}v1/removals/doc`)).json();
+    await send("PUT", `summary/doc?${query}&revision=${revision}`, "state");
+    await send("POST", "stream/doc", "[2]");
+  }
+  await newTab("#/streams/doc?record=1");
+  await button("Redact").click();
+  await dialog().getByRole("button", { name: "Redact" }).click();
+  await dialog().getByText("the only copy").waitFor();
+  await send("GET", "summary/doc");
+  await dialog().getByRole("button", { name: "Redact, and lose the summary" }).click();
+  await said(region("Record 1"), "Redacted record 1.");
+  assert.equal((await fetch(`${server.url}v1/summary/doc`)).status, 404);
+  assert.deepEqual(complaintsBut(409, 404, 410), []);
+});
+
 test("the browser's own login works, also with a token for some streams", async () => {
   const { args, team } = makeTokens();
   await startServer(args, { httpCredentials: { username: "anyone", password: team } });

@@ -200,6 +200,11 @@ fn a_writer_stops_when_a_server_closes_its_stream() {
     let append = || log.append_batch(&[NewRecord::new("1")]);
     append().unwrap();
     server.ask("POST /v1/stream/s", &[("stream-closed", "true")], "");
+    let imported = log.append_batch_with(
+        &[NewRecord::new("1")],
+        proglog::AppendOptions::new().copied(),
+    );
+    assert_eq!(imported.unwrap_err().kind(), ErrorKind::Refused);
     assert_eq!(append().unwrap_err().kind(), ErrorKind::Refused);
     assert_eq!(server.ask("POST /v1/stream/s", &[], "2").0, 409);
 }
