@@ -243,7 +243,9 @@ fn vanished_streams_show_until_they_are_back_or_given_up(engine: &str) {
     site.create("created", &[], "2");
     fs::rename(unmounted.join("back"), site.file("back", "")).unwrap();
     assert_eq!(site.read("back"), "[1]");
-    site.assert_losses(1);
+    site.stop();
+    site.start();
+    site.assert_losses(2);
     site.stop();
     assert_eq!(site.run("repair", &[&site.dir]).0, 1);
     site.start();
@@ -275,13 +277,20 @@ fn a_vanished_file_shows_until_a_repair(engine: &str) {
 
 fn a_stream_in_use_shows_its_vanished_file(engine: &str) {
     let mut site = stopped(engine);
-    fs::remove_file(site.file("2.store", "2.store")).unwrap();
+    for (name, file) in [
+        ("2.store", "2.store"),
+        ("2.index", "2.store"),
+        ("2.index", "2.index"),
+        ("state.json", "state.json"),
+    ] {
+        fs::remove_file(site.file(name, file)).unwrap();
+    }
     site.start();
-    // The log goes on without its last segment, and begins another of that name.
-    assert_eq!(
-        site.append("2.store", &format!("\"{}\"", "x".repeat(900))),
-        204
-    );
+    // Each log goes on, and writes a new file in place of the lost one.
+    for name in ["2.store", "2.index", "state.json"] {
+        site.ok(&format!("GET /v1/info/{name}"), "");
+        assert_eq!(site.append(name, &format!("{:?}", "x".repeat(900))), 204);
+    }
     for name in ["0.store", "1.store", "summary", "readers.json"] {
         site.ok(&format!("GET /v1/info/{name}"), "");
         fs::remove_file(site.file(name, name)).unwrap();
@@ -289,7 +298,7 @@ fn a_stream_in_use_shows_its_vanished_file(engine: &str) {
     fs::remove_file(site.file("0.store", "0.index")).unwrap();
     site.stop();
     site.start();
-    site.assert_losses(5);
+    site.assert_losses(7);
 }
 
 fn a_stream_that_was_brought_back_does_not_vanish_unseen(engine: &str) {

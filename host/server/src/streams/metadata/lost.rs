@@ -73,7 +73,7 @@ pub(in crate::streams) fn removals(homes: &[Home]) -> Removals {
 /// Returns the error for a loss that only the catalog shows.
 pub(in crate::streams) fn vanished(loss: &str) -> Error {
     let message = format!(
-        "{loss}; put the files back, restore a backup, or accept the loss with `proglog delete` or `proglog repair`"
+        "{loss}; put the files back, restore a backup, or accept the loss with `proglog repair`"
     );
     Error::new(ErrorKind::Corrupt, message)
 }

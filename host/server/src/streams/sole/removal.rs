@@ -295,11 +295,12 @@ impl Sole {
     /// streams: until this write, those directories are the only durable evidence of the removals.
     pub(in crate::streams) fn store_trace(&self) {
         // Lock first, in order to wait for a write that another thread has begun.
-        let _alone = lock(&self.spare);
+        let alone = lock(&self.spare);
         if lock(&self.settings.clock.trace).is_unstored {
             // Ignore errors: the next call tries again.
             let _ = self.settings.clock.store(self.home());
         }
+        drop(alone);
         // The trace forgets names, and the row of a forgotten one would look like a loss.
         if lock(&self.settings.clock.trace).may_lack_names() {
             self.store_catalog();

@@ -10,7 +10,7 @@ use std::{
 
 use percent_encoding::percent_decode_str;
 
-use super::{Inventory, Row, Stage, Update, index::text};
+use super::{Row, Stage, Update, index::text};
 use crate::{
     Error, ErrorKind, Home, Result, blocking,
     home::{CONFIG_FILE, directory_name},
@@ -170,9 +170,7 @@ impl Sole {
         })?;
         // A restore has replaced these streams by earlier states.
         for name in self.catalog.select(|row, _| row.is_among(&removed)) {
-            if let Some(Some(&hash)) = self.catalog.with_row(&name, |it| removed.get(&it.id)) {
-                self.catalog.revise(&name, |_| Inventory::after(hash));
-            }
+            self.note_replaced(&name, &removed);
         }
         lock(&self.catalog.state).stage = Stage::Listed;
         Ok(names)

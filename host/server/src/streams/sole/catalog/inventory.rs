@@ -17,17 +17,25 @@ use crate::{
 };
 
 /// The bits of [`Inventory::lost`].
-const STREAM: u8 = 1;
-const SEGMENT: u8 = 2;
+const STREAM: u16 = 1;
+const SEGMENT: u16 = 2;
 /// The last segment was missing when the log was opened, so its offsets may be in use again.
-const END: u8 = 4;
-const SUMMARY: u8 = 8;
+const END: u16 = 4;
+const SUMMARY: u16 = 8;
 /// The bits of the files that only a repair removes.
-const LASTING: [(u8, &str); 3] = [
+const LASTING: [(u16, &str); 3] = [
     (16, checkpoint::FILE),
     (32, READERS_FILE),
     (64, positions::FILE),
 ];
+/// The log ends before records that its metadata covers.
+const SHORT: u16 = 128;
+/// A client has created the stream again after it had vanished.
+const PREDECESSOR: u16 = 256;
+/// The server has written one of the [`LASTING`] files without its lost content.
+const METADATA: u16 = 512;
+/// The losses that the files no longer show.
+const COVERED: u16 = END | PREDECESSOR | METADATA;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
@@ -35,15 +43,15 @@ pub(in crate::streams) struct Inventory {
     /// The base of the first segment, or of the lost one. `None` if no segment is expected.
     pub(super) first: Option<Offset>,
     /// The bits of the [`LASTING`] files that the stream has.
-    lasting: u8,
+    lasting: u16,
     /// The stamp of the other files, or 0 without a summary. Whatever withdraws a summary first changes one of them.
     beside_summary: u32,
     /// The [hash](lost::removals) of the removed directories that have the stream's id although it exists, as after a restore.
     pub(super) removals: u32,
-    pub(super) lost: u8,
+    pub(super) lost: u16,
 }
 
-type Stored = (Option<Offset>, u8, u32, u32, u8);
+type Stored = (Option<Offset>, u16, u32, u32, u16);
 
 impl Inventory {
     /// Returns the present inventory of the stream in `home`, or `None` if its directory has no stream or cannot be read.
@@ -74,9 +82,12 @@ impl Inventory {
         });
         let mut now = Self {
             first: missing.or((lone_index < Some(first)).then_some(first)),
-            lost: self.lost & END | missing.map_or(0, |_| SEGMENT),
+            lost: self.lost & COVERED | missing.map_or(0, |_| SEGMENT),
             ..self.emptied()
         };
+        if was_lost(SHORT) && missing.is_none() && lost::lost_end(disk, home).is_some() {
+            now.lost |= SHORT;
+        }
         for (bit, file) in LASTING {
             if has(file) {
                 now.lasting |= bit;
@@ -117,11 +128,38 @@ impl Inventory {
         }
     }
 
+    /// Makes [`Inventory::renewed`] open the log, to check its end.
+    pub(super) fn requiring_end(self) -> Self {
+        Self {
+            lost: self.lost | SHORT,
+            ..self
+        }
+    }
+
+    /// Keeps the losses of `before` that the server's own writes have covered.
+    pub(super) fn after_writes(mut self, before: Self) -> Self {
+        if before.lost & self.lasting != 0 {
+            self.lost |= METADATA;
+        }
+        if before.lost & !self.lost & SHORT != 0 {
+            self.lost |= END;
+        }
+        self
+    }
+
+    /// Returns the inventory of a new stream that takes this one's name. Clients create streams by themselves, so that accepts no loss.
+    pub(super) fn of_successor(self) -> Self {
+        let lost = if self.lacks_stream() { PREDECESSOR } else { 0 };
+        Self {
+            lost,
+            ..Self::default()
+        }
+    }
+
     /// Makes [`Inventory::renewed`] require the files that a log in memory relies on.
     pub(super) fn requiring(self, bounds: &Bounds) -> Self {
         Self {
             first: self.without_beginning().first.or(Some(bounds.lowest)),
-            beside_summary: 0,
             lost: self.lost | SEGMENT | bounds.summary.as_ref().map_or(0, |_| SUMMARY),
             ..self
         }
@@ -202,7 +240,9 @@ impl Inventory {
         let store = format!("{}{}", self.first.unwrap_or_default(), lost::STORE);
         let parts = [
             (SEGMENT, &*store),
-            (END, "last records"),
+            (END | SHORT, "last records"),
+            (PREDECESSOR, "records from before it was created again"),
+            (METADATA, "earlier metadata"),
             (SUMMARY, summary::FILE),
         ];
         let lost = parts

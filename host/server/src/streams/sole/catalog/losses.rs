@@ -131,7 +131,7 @@ impl Sole {
         else {
             return true;
         };
-        let (stored, may_be_unsynced) = (row.inventory, row.stamp == 0);
+        let (stored, has_changed) = (row.inventory, row.stamp == 0);
         let is_running = state.stage == Stage::Compared;
         let is_current = state.had_beginnings || is_running;
         let trims_itself = row.facts.has_retention;
@@ -142,10 +142,10 @@ impl Sole {
             stored.without_beginning()
         };
         // Only while the server was stopped may the library have removed old segments.
-        let required = if is_running {
-            before.requiring_beginning()
-        } else {
-            before
+        let required = match is_running {
+            true => before.requiring_beginning(),
+            false if is_current && has_changed => before.requiring_end(),
+            false => before,
         };
         let mut found = required.renewed(disk, home);
         if found != Some(stored) && is_marked(disk, path) {
@@ -153,9 +153,7 @@ impl Sole {
             found = before.renewed(disk, home).map(Inventory::without_removable);
         }
         // Expect no file that a power cut could still take.
-        found.take_if(|it| {
-            may_be_unsynced && it.exceeds(before) && disk.sync_directory(path).is_err()
-        });
+        found.take_if(|it| has_changed && it.exceeds(before) && disk.sync_directory(path).is_err());
         let named = self.registry.named();
         if named.ticket(name) == ticket && !named.contains_key(name) {
             let now = found.unwrap_or(before);
@@ -304,7 +302,22 @@ impl Sole {
                 .filter(|it| it.lost & !before.lost == 0)
                 .or_else(|| log.between_commits(look_again))
         })?;
-        Some((before, now))
+        let has_written = file.was_opened.load(SeqCst);
+        Some((
+            before,
+            if has_written {
+                now.after_writes(before)
+            } else {
+                now
+            },
+        ))
+    }
+
+    /// Keeps these removed directories from explaining a later loss of a stream that exists.
+    pub(in crate::streams) fn note_replaced(&self, name: &str, removed: &Removals) {
+        if let Some(Some(&hash)) = self.catalog.with_row(name, |it| removed.get(&it.id)) {
+            self.catalog.revise(name, |_| Inventory::after(hash));
+        }
     }
 
     /// Gives up all that is lost. For a program that has no requests.

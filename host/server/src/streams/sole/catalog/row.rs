@@ -206,6 +206,8 @@ impl CatalogState {
                 .filter(|it| it.id == row.id && is_continued)
             {
                 row.inventory = old.inventory.with_stream();
+            } else if let Some(old) = self.index.get(name).filter(|_| stream.is_new) {
+                row.inventory = old.inventory.of_successor();
             }
             // A replay is no use, or a server that keeps crashing would keep its streams for ever.
             let is_known = |it: &&Row| (it.id, it.facts.ttl) == (row.id, row.facts.ttl);

@@ -14,6 +14,7 @@ use crate::{
     streams::{
         Config, Stream,
         accounts::{Usage, stored_bytes},
+        metadata::lost,
         sole::Sole,
         stream::Origin,
     },
@@ -184,6 +185,9 @@ impl Sole {
         self.settings.clock.note_life(config.lives.latest());
         let stream = self.new_stream(config, home, Origin::Files, (usage, None));
         self.register(&stream);
+        let others = self.removed_files.named(&stream.config.name).into_iter();
+        let others = Vec::from_iter(others.map(|it| self.removed_files.home_of(it)));
+        self.note_replaced(&stream.config.name, &lost::removals(&others));
         self.store_trace();
         self.store_catalog();
         stream
