@@ -29,20 +29,30 @@ pub(super) struct Piece {
 }
 
 impl Tail {
-    /// Reads the [`TAIL_FILE`] in `home`, as far as it is sound.
-    pub(crate) fn read_saved(home: &Home) -> Result<Option<Self>> {
-        Ok(home.backend.read(TAIL_FILE)?.map(|content| {
-            let records = Vec::from_iter(Frames::new(content).map_while(Result::ok));
-            let batches = records.chunk_by(|a, b| a.batch_last() == b.batch_last());
-            let pieces = batches.map(|batch| Piece {
-                offsets: batch[0].offset()..batch[0].batch_last().next(),
-                frames: batch.iter().flat_map(Record::frame).copied().collect(),
-            });
-            Self {
-                pieces: pieces.collect(),
-                ..Self::default()
-            }
-        }))
+    /// Moves the records of the [`TAIL_FILE`] in `home`, if there is one, to the log.
+    pub(crate) fn store_saved(engine: &dyn Engine, home: &Home) -> Result<()> {
+        let Some(content) = home
+            .backend
+            .path()
+            .map_or(Ok(None), |_| home.backend.read(TAIL_FILE))?
+        else {
+            return Ok(());
+        };
+        let records = Frames::new(content).collect::<Result<Vec<_>, _>>();
+        let records = records.map_err(|it| {
+            Error::new(ErrorKind::Corrupt, format!("{TAIL_FILE} in {home} is damaged ({it}); remove it to give up the stream's last records"))
+        })?;
+        let batches = records.chunk_by(|a, b| a.batch_last() == b.batch_last());
+        let pieces = batches.map(|batch| Piece {
+            offsets: batch[0].offset()..batch[0].batch_last().next(),
+            frames: batch.iter().flat_map(Record::frame).copied().collect(),
+        });
+        let tail = Self {
+            pieces: pieces.collect(),
+            ..Self::default()
+        };
+        tail.store(engine, home)?;
+        home.backend.remove(TAIL_FILE)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

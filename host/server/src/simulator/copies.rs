@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     DirectoryCopy, Result,
-    home::disk::Disk,
+    home::{CONFIG_FILE, disk::Disk},
     restore::{replace_all, replace_stream},
     served::JournalLimits,
     streams::{Config, metadata::manifest},
@@ -52,7 +52,7 @@ impl Simulation {
         }
     }
 
-    /// Takes any one file out of the snapshot for a moment. Its manifest must show that, and nothing else.
+    /// Takes any one file, or its end, out of the snapshot for a moment. Its manifest must show that, and nothing else.
     fn cut_snapshot_short(&mut self, random: &mut Rng) -> Checked {
         let lacks = || {
             manifest::lacks(&home(&self.disk, SNAPSHOT))
@@ -60,16 +60,19 @@ impl Simulation {
                 .map(|it| it.len())
         };
         let mut files = self.files_in(SNAPSHOT.as_ref());
-        if files
-            .extract_if(.., |it, _| it.ends_with(manifest::SIGN))
-            .count()
-            == 0
-        {
+        if !files.keys().any(|it| it.ends_with(CONFIG_FILE)) {
             return Ok(());
         }
+        files.retain(|it, _| !it.ends_with(manifest::SIGN));
         let file = Path::new(SNAPSHOT).join(random.choice(files.keys()).unwrap());
         let aside = file.with_file_name("aside");
         self.disk.rename(&file, &aside).unwrap();
+        let content = self.disk.read(&aside).unwrap();
+        if random.bool() && !content.is_empty() && file.extension() != Some("index".as_ref()) {
+            self.disk
+                .write(&file, &content[..random.usize(..content.len().div_ceil(2))])
+                .unwrap();
+        }
         let without = lacks();
         self.disk.rename(&aside, &file).unwrap();
         self.disk.sync_directory(file.parent().unwrap()).unwrap();

@@ -251,8 +251,11 @@ impl ConfigFile {
             return Ok(true);
         };
         let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
-        // A deletion that has not happened may have left a copy of records, which a cut or a redaction would miss.
-        for name in names.iter().filter(|it| it.starts_with(TAIL_FILE)) {
+        // An interrupted deletion may have left a temporary copy of records, which a redaction would miss.
+        for name in names
+            .iter()
+            .filter(|it| it.strip_suffix(".new") == Some(TAIL_FILE))
+        {
             self.home().backend.remove(name)?;
         }
         let is_lost = last_base(&names, STORE).is_none() && !self.may_lack_log.load(SeqCst);

@@ -632,6 +632,7 @@ impl StreamFiles for StreamPolicy {
         let has_end = self.file.check_stores(self.settings.home.disk.as_deref())?;
         self.file.has_lost_end.fetch_or(!has_end, Relaxed);
         let engine = (self.settings).open(self.file.home(), &self.config, Offset(0))?;
+        Tail::store_saved(&*engine, self.file.home())?;
         self.file.set_open(true);
         self.file.was_opened.store(true, Relaxed);
         self.file.may_lack_log.store(false, Relaxed);

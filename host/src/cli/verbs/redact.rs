@@ -131,17 +131,17 @@ impl Redact {
         };
         match error.kind() {
             // Servers up to 0.4.0 do not know the demand.
-            _ if error.status() == Some(400) => {}
-            ErrorKind::Conflict => {
-                note(&error.to_string());
-                note("redact anyway, and lose that state? [y/N]");
-                let mut answer = String::new();
-                io::stdin().read_line(&mut answer)?;
-                if !matches!(&*answer.trim().to_lowercase(), "y" | "yes") {
-                    return Err(Error::new(ErrorKind::Conflict, "nothing was redacted").into());
-                }
-            }
+            _ if error.status() == Some(400) => note(
+                "this server cannot tell whether that would delete a summary, the only copy of removed records' state",
+            ),
+            ErrorKind::Conflict => note(&error.to_string()),
             _ => return Err(error.into()),
+        }
+        note("redact anyway, and lose that state? [y/N]");
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer)?;
+        if !matches!(&*answer.trim().to_lowercase(), "y" | "yes") {
+            return Err(Error::new(ErrorKind::Conflict, "nothing was redacted").into());
         }
         Ok(redact(false)?)
     }

@@ -51,11 +51,7 @@ impl DirectStreams {
                 ),
                 _ => error,
             })?;
-        // A new manifest would hide what a snapshot lacks.
-        let is_whole = manifest::lacks(&server)?.map(|it| manifest::require_none(&server, &it));
-        let snapshot = is_whole
-            .transpose()?
-            .map(|()| manifest::Relisting(server.clone()));
+        let snapshot = manifest::lacks(&server)?.map(|it| manifest::Relisting(server.clone(), it));
         // Keep the reserve that the server has stored, instead of replacing it.
         let limits = StreamLimits {
             bytes_max: None,

@@ -260,17 +260,17 @@ pub(crate) fn amend<T>(
     }
 }
 
-/// Makes a whole snapshot one again when it is dropped, after a command has acted as its server.
-pub(crate) struct Relisting(pub(crate) Home);
+/// Renews a snapshot's manifest when it is dropped, after a command has acted as its server. What it lacked stays missing.
+pub(crate) struct Relisting(pub(crate) Home, pub(crate) Lacks);
 
 impl Drop for Relisting {
     fn drop(&mut self) {
-        let Self(home) = self;
+        let Self(home, lacks) = self;
         let removed = home
             .backend
             .set_aside(0)
             .and_then(|()| OF_SERVERS.iter().try_for_each(|it| home.backend.remove(it)));
-        let list = |()| Snapshot::at(home).map_or(Ok(()), |it| it.write_manifest(Lacks::new()));
+        let list = |()| Snapshot::at(home).map_or(Ok(()), |it| it.write_manifest(lacks.clone()));
         if let Err(error) = removed.and_then(list) {
             tracing::warn!("{FILE} in {home} may be outdated: {error}");
         }

@@ -177,7 +177,13 @@ impl Sole {
 
     /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
     fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
-        let source = create.source(|it| self.load(it, false).and_then(|()| self.get(it)))?;
+        let source = create.source(|name| {
+            self.load(name, false)?;
+            self.registry
+                .cached(name)
+                .inspect(|it| self.remove_if_expired(it));
+            self.get(name)
+        })?;
         let mut draft = Draft::new(&self.settings, name, create, source.as_deref())?;
         self.make_room_to_create()?;
         let usage = draft.reserve()?;

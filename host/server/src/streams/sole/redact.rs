@@ -169,7 +169,10 @@ impl Sole {
         are_left |= !self.delete_removed_relatives(members, offset, record);
         are_left |= members.iter().any(|it| has_set_aside(it, record));
         let copies = redaction.finish(are_left)?;
-        if stream.file.get().redacting.is_some() {
+        if is_resumed && copies.are_left {
+            // Ignore errors: the background work tries again.
+            let _ = self.finish_in_family(members);
+        } else if stream.file.get().redacting.is_some() {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = set_intent(stream, None);
         }

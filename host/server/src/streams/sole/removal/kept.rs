@@ -229,9 +229,6 @@ impl Sole {
             return Ok(None);
         };
         let home = self.removed_files.home_of(removed);
-        if home.backend.read_start(TAIL_FILE, 0)?.is_some() {
-            self.hold(Some(removed))?;
-        }
         Ok(Config::read(&home)?.map(|it| self.new_stream(it, home, Origin::Files, (None, None))))
     }
 
@@ -261,11 +258,10 @@ impl Sole {
             .and_then(|it| self.removed_files.hold(it))
             .ok_or_else(not_kept)?;
         let config = Config::read(&held.home)?.ok_or_else(not_kept)?;
-        if let Some(tail) = Tail::read_saved(&held.home)? {
+        if held.home.backend.read_start(TAIL_FILE, 0)?.is_some() {
             let log = self.settings.open(&held.home, &config, Offset(0))?;
-            tail.store(&*log, &held.home)?;
+            Tail::store_saved(&*log, &held.home)?;
             log.close()?;
-            held.home.backend.remove(TAIL_FILE)?;
         }
         Ok((held, config))
     }
