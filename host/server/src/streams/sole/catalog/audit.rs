@@ -98,7 +98,9 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
     let (homes, clock) = (server.streams()?, clock());
     let removals = removals(&homes);
     // A server also serves a directory that was renamed.
-    let strays = homes.iter().filter(|it| !places.contains(&it.to_string()));
+    let strays = homes.iter().filter(|it| {
+        !places.contains(&it.to_string()) && matches!(it.backend.is_discarded(), Ok(false))
+    });
     let renamed =
         HashSet::<_>::from_iter(strays.filter_map(|it| Some(Config::read_if_whole(it).ok()??.id)));
     suspects.retain(|(row, loss)| {

@@ -256,9 +256,10 @@ impl Sole {
                 .inspect(|it| _ = self.evict(it));
         }
         if stamp.is_some_and(|it| !self.catalog.compare(name, it)) {
-            if self.catalog.with_row(name, |it| {
-                it.inventory.first.is_none() || it.inventory.lost != 0
-            }) == Some(true)
+            if self
+                .catalog
+                .with_row(name, |it| !it.inventory.is_shown_by_stamp())
+                == Some(true)
             {
                 self.examine(name, home);
             }

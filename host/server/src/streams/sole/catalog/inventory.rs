@@ -116,6 +116,11 @@ impl Inventory {
             || ![0, before.beside_summary].contains(&self.beside_summary)
     }
 
+    /// Returns whether the inventory is right if its row's stamp is. That covers only the first of the [`LASTING`] files.
+    pub(super) fn is_shown_by_stamp(self) -> bool {
+        self.first.is_some() && self.lost == 0 && self.lasting <= LASTING[0].0
+    }
+
     pub(super) fn has_summary(self) -> bool {
         self.beside_summary != 0
     }
