@@ -200,9 +200,10 @@ impl HomeBackend for PostgresHome {
     }
 
     fn last_life(&self) -> Result<Life> {
+        // The view also answers a role that may read only the tables.
         const SQL: &str = "
-            SELECT greatest(issued.last_value, unnoted.last_value, (SELECT max(life) FROM proglog.removals WHERE life <= $1)) AS life
-            FROM proglog.last_life issued, proglog.unnoted_life unnoted";
+            SELECT coalesce(greatest(max(last_value), (SELECT max(life) FROM proglog.removals WHERE life <= $1)), 0) AS life
+            FROM pg_sequences WHERE schemaname = 'proglog' AND sequencename IN ('last_life', 'unnoted_life')";
         Ok(Life(
             self.database.read(SQL, &[&LIFE_MAX.0])?[0].get("life")?,
         ))

@@ -22,6 +22,8 @@ pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 const LEAP_MAX: u64 = 1_000_003;
+/// Joined servers on NATS leap by less than this unless they are far ahead of the clock. All inherit a leap, so restarts would add them up.
+const SMALL_LEAP_MAX: u64 = 1000;
 
 /// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the
 /// [`Trace`] of removed streams across restarts.
@@ -197,6 +199,8 @@ impl ServerClock {
         let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
         readings.last_life = if by_time > after {
             by_time
+        } else if self.is_joined && after.0 - by_time.0 < 10 * SMALL_LEAP_MAX {
+            Life(after.0 + 1 + leap % SMALL_LEAP_MAX)
         } else {
             Life(after.0 + 1 + leap)
         };
@@ -236,4 +240,22 @@ fn guard_from(trusted_ms: u64) -> AgeClock {
         |_| Some(trusted_ms),
         Default::default(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_joined_server_leaps_little_for_a_small_lead() {
+        const NOW_MS: u64 = LIVES_SINCE_MS + HOUR_MS;
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::directory(crate::EngineKind::Native, directory.path());
+        for (is_joined, lead, leap) in [(true, 0, 300), (true, 50_000, 5300), (false, 0, 5300)] {
+            let mut clock = ServerClock::load(&home, proglog::Clock::custom(|| NOW_MS));
+            (clock.is_joined, clock.readings.get_mut().unwrap().leap) = (is_joined, 5300);
+            let after = life_at(NOW_MS).0 + lead;
+            assert_eq!(clock.next_life(Life(after)), Life(after + 1 + leap));
+        }
+    }
 }
