@@ -33,6 +33,8 @@ import { pause, varied } from "../waiting.js";
 const GROUP_STREAMS = 100;
 /** How often a stream may be named before a call without `live` gives up its cursor. */
 const NAMINGS_MAX = 3;
+/** Likewise, how many streams may be named. A prefix can also be busy with new ones. */
+const NAMED_MAX = 10_000;
 const RETRY_MS_MIN = 100;
 const RETRY_MS_MAX = 5000;
 const BEGINNING = "-1";
@@ -118,7 +120,7 @@ export class Follower {
     return changes.some(({ stream }) => {
       const count = (this.#namings.get(stream) ?? 0) + 1;
       this.#namings.set(stream, count);
-      return count > NAMINGS_MAX;
+      return count > NAMINGS_MAX || this.#namings.size > NAMED_MAX;
     });
   }
 

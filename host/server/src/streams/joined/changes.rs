@@ -9,10 +9,12 @@ use proglog_engine::{
 
 use super::Joined;
 use crate::{
-    ErrorKind, Home, Outcome, ServerError, lock,
+    ErrorKind, Home, Outcome, Result, ServerError,
+    home::CONFIG_FILE,
+    lock,
     served::{Bounds, Need},
     streams::{
-        Config, Stream,
+        Config, Stream, home_of,
         metadata::{checkpoint::Checkpoint, summary},
     },
 };
@@ -74,6 +76,7 @@ impl Joined {
             lock(&self.unreadable).remove(&name);
             match self
                 .undeleted(&name)
+                .and_then(|it| it.log().current_bounds().map(|_| it))
                 .and_then(|it| Ok(it.file.update(|_| ())?))
             {
                 Ok(()) | Err(ServerError::NoSuchStream | ServerError::Deleted) => {}
@@ -86,6 +89,16 @@ impl Joined {
             }
         }
         Ok(())
+    }
+
+    /// Records a change of each stream that is still unreadable, so that the next server to name it takes it over.
+    pub(super) fn hand_over_unreadable(&self) -> Result<()> {
+        let names = std::mem::take(&mut *lock(&self.unreadable));
+        names.iter().try_for_each(|name| {
+            let home = home_of(self.home(), name)?;
+            let (version, content) = (home.version()?, home.backend.read(CONFIG_FILE)?);
+            content.map_or(Ok(()), |it| home.write_if(CONFIG_FILE, &it, version))
+        })
     }
 
     fn undeleted(&self, name: &str) -> Outcome<Arc<Stream>> {

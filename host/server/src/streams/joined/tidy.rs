@@ -91,6 +91,11 @@ impl Joined {
     }
 
     pub(in crate::streams) fn close(&self) -> Result<()> {
+        if let Err(error) = self.hand_over_unreadable() {
+            tracing::warn!(
+                "{error}; once the unreadable streams are repaired, followers of changes must drop their cursors"
+            );
+        }
         self.settings.is_closed.store(true, SeqCst);
         self.registry.close_logs(|_| ())
     }
