@@ -27,9 +27,14 @@ export async function logoutMs(storage) {
   return (await storage.names()).reduce((ms, name) => Math.max(ms, Number(TIME.exec(name)?.[1] ?? 0)), 0);
 }
 
-/** Returns whether a pending or refused record was appended after a time. @param {import("./copy.js").Copy} copy @param {number} ms */
+/**
+ * Returns whether a pending or refused record was appended after a time. One from the future predates a change of the clock.
+ *
+ * @param {import("./copy.js").Copy} copy
+ * @param {number} ms
+ */
 export function hasRecordsAfter({ pending, state }, ms) {
-  return [...pending, ...state.aside.flatMap(({ bytes }) => recordsIn(bytes))].some(({ timestampMs = 0 }) => timestampMs > ms);
+  return [...pending, ...state.aside.flatMap(({ bytes }) => recordsIn(bytes))].some(({ timestampMs = 0 }) => timestampMs > ms && timestampMs <= Date.now());
 }
 
 /**
