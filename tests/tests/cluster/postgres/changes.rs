@@ -339,6 +339,15 @@ fn a_removal_that_is_forgotten_or_cannot_be_recorded_resets_older_cursors() {
 
 #[test]
 fn a_stream_with_a_lasting_error_holds_up_no_other_and_is_named_again() {
+    name_again_after_error(false);
+}
+
+#[test]
+fn an_unreadable_stream_is_named_again_although_its_server_has_stopped() {
+    name_again_after_error(true);
+}
+
+fn name_again_after_error(stops: bool) {
     let postgres = Postgres::shared();
     let servers = two_servers(&postgres);
     let follower = &mut Follower::new(&servers[..1], "");
@@ -357,8 +366,14 @@ fn a_stream_with_a_lasting_error_holds_up_no_other_and_is_named_again() {
         changes["good"]["streamNextOffset"],
         json!(servers[1].end("good"))
     );
-    postgres.sql("ALTER TABLE proglog.blocks DISABLE ROW LEVEL SECURITY");
     follower.servers = &servers[1..];
+    if stops {
+        servers[0].process.signal(rustix::process::Signal::TERM);
+        wait_until("it is handed over", || {
+            follower.catch_up().contains_key("bad")
+        });
+    }
+    postgres.sql("ALTER TABLE proglog.blocks DISABLE ROW LEVEL SECURITY");
     wait_until("it is named again", || follower.clone().names() == "bad");
     follower.expect("bad");
 }
