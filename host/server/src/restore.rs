@@ -114,8 +114,8 @@ pub fn restore_with(
     disk.create_root(server)?;
     let _lock = early_lock.map_or_else(lock, Ok)?;
     check_space(&*disk, &logs, server, one.is_none())?;
-    if !is_whole && one.is_none() {
-        warn_of_discarded(&from, &to)?;
+    if one.is_none() {
+        warn_of_discarded(&from, &to, is_whole)?;
     }
     let owner = Owner::for_copy(snapshot, server);
     let own = |path: &Path| owner.as_ref().map_or(Ok(()), |it| it.take(path));
@@ -150,7 +150,7 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
 }
 
 /// Names the server's streams that the snapshot does not have.
-fn warn_of_discarded(snapshot: &Home, server: &Home) -> Result<()> {
+fn warn_of_discarded(snapshot: &Home, server: &Home, is_whole: bool) -> Result<()> {
     let (streams, mut names) = (path_of(snapshot)?.join(STREAMS), Vec::new());
     for home in server.streams().unwrap_or_default() {
         let name = path_of(&home)?
@@ -168,9 +168,12 @@ fn warn_of_discarded(snapshot: &Home, server: &Home) -> Result<()> {
     names.sort();
     if !names.is_empty() {
         let names = lost::enumerate(names.iter());
-        tracing::warn!(
-            "{snapshot} may be incomplete; discarding the streams that it does not have: {names}"
-        );
+        let doubt = if is_whole {
+            ""
+        } else {
+            ", which may be incomplete"
+        };
+        tracing::warn!("discarding the streams that are not in {snapshot}{doubt}: {names}");
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use crate::{
 };
 
 on_both_engines!(
+    a_segment_that_vanishes_with_its_index_shows_after_a_kill,
     a_missing_file_costs_one_stream,
     an_empty_file_costs_one_stream,
     an_unreadable_file_costs_one_stream,
@@ -121,7 +122,17 @@ fn each_costs_one_stream(engine: &str, damage: fn(&Path), harmless: &[&str]) {
         let (code, said) = site.run("repair", &[&site.dir]);
         assert_eq!(code, 1, "{said}");
         let (code, said) = site.run("verify", &[&site.dir]);
-        assert_eq!(code, 0, "{said}");
+        // A snapshot goes on saying that its server had lost a summary.
+        let is_incomplete = said.contains(r#""summary" could not be copied"#);
+        assert_eq!(
+            is_incomplete,
+            site.dir.ends_with("snapshot") && harmless.contains(&"summary"),
+            "{said}"
+        );
+        assert!(
+            code == i32::from(is_incomplete) && !said.contains("DAMAGED"),
+            "{said}"
+        );
         site.start();
         FILES.iter().for_each(|it| assert_sound(&site, it));
         assert_eq!(site.end(Signal::TERM).matches("proglog repair").count(), 0);
@@ -330,4 +341,18 @@ fn a_stream_that_was_brought_back_does_not_vanish_unseen(engine: &str) {
         .for_each(|it| fs::remove_dir_all(site.file(it, "")).unwrap());
     site.start();
     site.assert_losses(4);
+}
+
+fn a_segment_that_vanishes_with_its_index_shows_after_a_kill(engine: &str) {
+    let mut site = stopped(engine);
+    site.start();
+    // A cursor makes the server store its catalog.
+    site.ok("GET /v1/changes", "");
+    site.end(Signal::KILL);
+    for name in ["1.store", "2.store"] {
+        fs::remove_file(site.file(name, name)).unwrap();
+        fs::remove_file(site.file(name, name).with_extension("index")).unwrap();
+    }
+    site.start();
+    site.assert_losses(2);
 }

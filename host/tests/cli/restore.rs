@@ -73,7 +73,10 @@ fn everything_is_put_back_and_the_journal_is_discarded(engine: &str) {
         .iter()
         .for_each(|it| fs::write(it, "{}").unwrap());
     let said = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
-    assert_eq!(said, (0, "restored the log at / and 2 streams\n".into()));
+    assert!(
+        said.0 == 0 && said.1.starts_with("restored the log at / and 2 streams\n"),
+        "{said:?}"
+    );
     assert_eq!([key.exists(), notes.exists()], [false, true]);
     site.start();
     assert_eq!(

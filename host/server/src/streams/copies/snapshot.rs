@@ -292,14 +292,14 @@ impl DirectoryCopy {
         );
         for loss in find_losses(&source)? {
             damaged.push(lost::vanished(&loss.sentence));
-            left_out.extend(loss.is_whole_stream.then_some(loss.name));
+            left_out.extend(loss.is_hidden.then_some(loss.name));
         }
         // A restore must not silently discard these streams, which the server may have again by then.
         if let Some(lacked) = &mut self.lacked {
             lacked.extend(left_out.iter().filter_map(|name| {
                 Some((
                     directory_name(name)?,
-                    format!("stream {name:?} could not be copied from its server"),
+                    format!("stream {name:?} could not be copied whole from its server"),
                 ))
             }));
         }

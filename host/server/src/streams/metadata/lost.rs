@@ -22,7 +22,8 @@ use crate::{
         REMOVED,
         disk::{Disk, failed},
     },
-    streams::{Config, METADATA_FILES},
+    sound::is_damaged,
+    streams::{Config, METADATA_FILES, settings::ENTRY_BYTES},
 };
 
 const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
@@ -73,7 +74,7 @@ pub(in crate::streams) fn removals(homes: &[Home]) -> Removals {
 /// Returns the error for a loss that only the catalog shows.
 pub(in crate::streams) fn vanished(loss: &str) -> Error {
     let message = format!(
-        "{loss}; put the files back, restore a backup, or accept the loss with `proglog repair`"
+        "{loss}; put the files back, restore a backup, or stop the server and accept the loss with `proglog repair`"
     );
     Error::new(ErrorKind::Corrupt, message)
 }
@@ -194,6 +195,17 @@ pub(crate) fn lost_end(disk: &dyn Disk, home: &Home) -> Option<Error> {
         .ok()?;
     // A cut changes the configuration before it begins, and when it ends.
     (next < end && config() == Some(before)).then(|| short_log(&(next..end)))
+}
+
+/// Returns whether a segment of the log has neither index entries nor records up to the next segment.
+pub(in crate::streams) fn has_hole(disk: &dyn Disk, path: &Path) -> Option<bool> {
+    let log = disk.inspect_log(path).ok()?;
+    Some(log.segments().ok()?.windows(2).any(|pair| {
+        let (base, next) = (pair[0].base, pair[1].base);
+        let index = disk.metadata(&path.join(format!("{base}{INDEX}")));
+        index.is_some_and(|it| it.len() / ENTRY_BYTES < next.since(base))
+            && is_damaged(&*log, Offset(next.0 - 1)) == Ok(true)
+    }))
 }
 
 /// Makes a stream's files usable, as far as a repair of its log cannot. Restores their owner's access, sets aside

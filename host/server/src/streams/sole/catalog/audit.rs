@@ -19,7 +19,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Loss {
     pub(crate) name: String,
-    pub(crate) is_whole_stream: bool,
+    /// Whether a copy of the directory would not show the loss.
+    pub(crate) is_hidden: bool,
     pub(crate) sentence: String,
 }
 
@@ -79,12 +80,12 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
         if let Some(now) = now
             && let Some(sentence) = now.loss(&name)
         {
-            let is_whole_stream = now.lacks_stream();
+            let is_hidden = now.lacks_state();
             suspects.push((
                 row,
                 Loss {
                     name,
-                    is_whole_stream,
+                    is_hidden,
                     sentence,
                 },
             ));

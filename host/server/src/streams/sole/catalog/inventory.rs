@@ -34,6 +34,8 @@ const SHORT: u16 = 128;
 const PREDECESSOR: u16 = 256;
 /// The server has written one of the [`LASTING`] files without its lost content.
 const METADATA: u16 = 512;
+/// A segment between two others is gone with its index.
+const HOLE: u16 = 1024;
 /// The losses that the files no longer show.
 const COVERED: u16 = END | PREDECESSOR | METADATA;
 
@@ -42,6 +44,8 @@ const COVERED: u16 = END | PREDECESSOR | METADATA;
 pub(in crate::streams) struct Inventory {
     /// The base of the first segment, or of the lost one. `None` if no segment is expected.
     pub(super) first: Option<Offset>,
+    /// The number of stores. If it falls, the log is opened to see whether that was a loss.
+    stores: u32,
     /// The bits of the [`LASTING`] files that the stream has.
     lasting: u16,
     /// The stamp of the other files, or 0 without a summary. Whatever withdraws a summary first changes one of them.
@@ -51,7 +55,7 @@ pub(in crate::streams) struct Inventory {
     pub(super) lost: u16,
 }
 
-type Stored = (Option<Offset>, u16, u32, u32, u16);
+type Stored = (Option<Offset>, u32, u16, u32, u32, u16);
 
 impl Inventory {
     /// Returns the present inventory of the stream in `home`, or `None` if its directory has no stream or cannot be read.
@@ -83,9 +87,16 @@ impl Inventory {
         let mut now = Self {
             first: missing.or((lone_index < Some(first)).then_some(first)),
             lost: self.lost & COVERED | missing.map_or(0, |_| SEGMENT),
+            stores: u32::try_from(names.iter().filter(|it| it.ends_with(lost::STORE)).count())
+                .ok()?,
             ..self.emptied()
         };
-        if was_lost(SHORT) && missing.is_none() && lost::lost_end(disk, home).is_some() {
+        let has_fewer = now.stores < self.stores && self.first.is_none_or(|it| it == first);
+        let must_check = |part| missing.is_none() && (has_fewer || was_lost(part));
+        if must_check(HOLE) && lost::has_hole(disk, path) == Some(true) {
+            now.lost |= HOLE;
+        }
+        if must_check(SHORT) && lost::lost_end(disk, home).is_some() {
             now.lost |= SHORT;
         }
         for (bit, file) in LASTING {
@@ -235,6 +246,11 @@ impl Inventory {
         self.lost & STREAM != 0
     }
 
+    /// Returns whether a stream's state is lost although its remaining files look whole.
+    pub(super) fn lacks_state(self) -> bool {
+        self.lost & (STREAM | PREDECESSOR | SUMMARY) != 0
+    }
+
     /// Describes the losses of the stream with this name, if it has any.
     pub(super) fn loss(self, name: &str) -> Option<String> {
         if self.lost == 0 || self.lacks_stream() {
@@ -245,6 +261,7 @@ impl Inventory {
         let store = format!("{}{}", self.first.unwrap_or_default(), lost::STORE);
         let parts = [
             (SEGMENT, &*store),
+            (HOLE, "records between two segments"),
             (END | SHORT, "last records"),
             (PREDECESSOR, "records from before it was created again"),
             (METADATA, "earlier metadata"),
@@ -260,9 +277,10 @@ impl Inventory {
 }
 
 impl From<Stored> for Inventory {
-    fn from((first, lasting, beside_summary, removals, lost): Stored) -> Self {
+    fn from((first, stores, lasting, beside_summary, removals, lost): Stored) -> Self {
         Self {
             first,
+            stores,
             lasting,
             beside_summary,
             removals,
@@ -275,6 +293,7 @@ impl From<Inventory> for Stored {
     fn from(it: Inventory) -> Self {
         (
             it.first,
+            it.stores,
             it.lasting,
             it.beside_summary,
             it.removals,

@@ -12,7 +12,9 @@ use std::{
 
 use super::{Inventory, Occasion, OwnCatalog, Stage, Update, index::text, marks::is_marked};
 use crate::{
-    Home, Outcome, lock,
+    Home, Outcome,
+    home::CONFIG_FILE,
+    lock,
     metrics::METRICS,
     streams::{
         Stream, home_of,
@@ -230,7 +232,7 @@ impl Sole {
         }
     }
 
-    /// Notes whether a stream in memory has its directory, and its files.
+    /// Notes whether a stream in memory has its files.
     fn examine_loaded(&self, stream: &Stream) -> Option<()> {
         let path = stream
             .file
@@ -239,7 +241,7 @@ impl Sole {
             .path()
             .filter(|_| !stream.file.may_lack_log.load(SeqCst))?;
         let disk = self.home().disk.as_ref()?;
-        let exists = disk.exists(path).ok()?;
+        let exists = disk.exists(&path.join(CONFIG_FILE)).ok()?;
         if !exists {
             self.home().backend.check_in_charge().ok()?;
         }
