@@ -129,7 +129,7 @@ impl<'a> Redaction<'a> {
         }
         names.is_empty().then_some(()).ok_or_else(|| {
             let message = format!(
-                "this would delete the summary of {}, the only copy of the removed records' state; first store a corrected one with without={offset}",
+                "this would delete the summary of {}, the only copy of the removed records' state; first store a corrected one with PUT /v1/summary/NAME?…&without={offset}",
                 names.join(" and of ")
             );
             ServerError::protocol(409, "conflict", message)

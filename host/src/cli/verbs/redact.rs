@@ -29,7 +29,8 @@ use crate::cli::{
 /// stay the same. The command rewrites the record's segment, so it needs free disk space for one segment.
 ///
 /// A stream loses its summary if that may contain the record. If the summarized records are gone, the command asks first on a
-/// terminal. To keep the summary, store a corrected one beforehand. To find the offset, use `proglog tail --offsets`.
+/// terminal. To keep the summary, first store a corrected one with `without=OFFSET` in the query.
+/// To find the offset, use `proglog tail --offsets`.
 ///
 /// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. Redact it in
 /// every snapshot, even if the command warns of none. With a server's URL, the stream's forks are redacted too, and a

@@ -99,7 +99,7 @@ impl Repair {
         let missing = metadata::missing_from_snapshot(&self.dir)?;
         missing.iter().for_each(|it| note(it));
         missing.is_empty().then_some(code).ok_or_else(|| {
-            Failure::damaged("the snapshot stays incomplete; copy it again, or use `proglog restore --incomplete`")
+            Failure::damaged("the snapshot stays incomplete; copy it again, use an older one, or accept the loss with `proglog restore --incomplete`")
         })
     }
 
@@ -245,7 +245,13 @@ fn report(outcome: &Outcome, dry: bool) -> String {
     for other in &repair.set_aside {
         report += &format!("set aside  {}\n", set_aside_note(other, dir));
     }
-    let lost = count(repair.offsets_lost(), "record");
+    let mut lost = count(repair.offsets_lost(), "record");
+    if !outcome.missing.is_empty() {
+        lost = format!(
+            "files of {} and {lost} at /",
+            count(outcome.missing.len() as u64, "stream")
+        );
+    }
     let segments = count(
         (repair.rewritten.len() + repair.made.len()) as u64,
         "segment",

@@ -85,7 +85,7 @@ impl Snapshot {
         damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
             let streams = count(damaged.len() as u64, "stream");
             Err(Failure::damaged(format!(
-                "{first}; the copy is whole, except for the damage in {streams}"
+                "{first}; the copy lacks all or part of {streams}, and has everything else"
             )))
         })
     }

@@ -194,7 +194,7 @@ pub(in crate::http) async fn store(mut call: Call) -> Outcome<Response> {
     let mut request = Summarize {
         end: parse_cursor(&offset)?,
         revision: u64::from_str_radix(&revision, 16).ok().map(Revision),
-        keeps_history: history.is_some(),
+        keeps_history: history.is_some() || without.is_some(),
         without,
         objection: None,
     };

@@ -305,7 +305,7 @@ pub(crate) fn lacks(home: &Home) -> Result<Option<Lacks>> {
 pub(crate) fn require_none(home: &Home, lacks: &Lacks) -> Result<()> {
     lacks.is_empty().then_some(()).ok_or_else(|| {
         let message = format!(
-            "the snapshot {home} is incomplete: {}; copy it again, or use `proglog restore --incomplete`",
+            "the snapshot {home} is incomplete: {}; copy it again, use an older one, or accept the loss with `proglog restore --incomplete`",
             lost::enumerate(lacks.values())
         );
         Error::new(ErrorKind::Corrupt, message)
