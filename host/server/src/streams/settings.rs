@@ -3,7 +3,7 @@
 use std::{
     num::NonZero,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
@@ -14,7 +14,8 @@ use super::{
     accounts::Accounts, clock::ServerClock, followers::Followers, metadata::config::Config,
 };
 use crate::{
-    Engine, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, reserve::Reserve,
+    Engine, ErrorKind, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, lock,
+    reserve::Reserve,
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
@@ -43,6 +44,8 @@ pub(super) struct Settings {
     pub(super) followers: Arc<Followers>,
     pub(super) clock: Arc<ServerClock>,
     pub(super) is_closed: AtomicBool,
+    /// Held while the server has a log's lock only to see whether a command has ended.
+    pub(super) probing: Mutex<()>,
     /// An estimate of the largest `state.json` that a removal may have to write.
     pub(super) state_bytes_max: AtomicU64,
 }
@@ -60,6 +63,7 @@ impl Settings {
             accounts: Arc::new(accounts),
             followers: Arc::default(),
             is_closed: AtomicBool::new(false),
+            probing: Mutex::default(),
             state_bytes_max: AtomicU64::new(0),
             home,
             options,
@@ -79,12 +83,21 @@ impl Settings {
         config: &Config,
         initial_offset: Offset,
     ) -> Result<Box<dyn Engine>> {
-        let (name, options) = (config.name.clone(), self.options_of(config));
-        home.open_telling(
-            Mode::Write,
-            options.initial_offset(initial_offset),
-            move |what| tracing::warn!("stream {name:?}: {what}"),
-        )
+        let open = || {
+            let (name, options) = (config.name.clone(), self.options_of(config));
+            home.open_telling(
+                Mode::Write,
+                options.initial_offset(initial_offset),
+                move |what| tracing::warn!("stream {name:?}: {what}"),
+            )
+        };
+        match open() {
+            Err(error) if error.kind() == ErrorKind::Locked && home.backend.path().is_some() => {
+                let _no_probe = lock(&self.probing);
+                open()
+            }
+            opened => opened,
+        }
     }
 
     /// Fails if `bytes` exceeds the size limit per stream.

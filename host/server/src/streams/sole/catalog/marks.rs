@@ -8,6 +8,7 @@ use super::{FILE, Inventory, Stage};
 use crate::{
     EngineKind, Home,
     home::disk::{Disk, FileSystem},
+    lock,
     streams::{Config, sole::Sole},
 };
 
@@ -65,13 +66,14 @@ impl Sole {
                 .for_each(|it| self.catalog.revise(it, Inventory::without_removable));
             // If this server has the log open, it has seen the change.
             let name = name.filter(|_| log.as_ref().is_none_or(|it| !it.is_open()));
+            let probing = lock(&self.settings.probing);
             let guard = name.as_ref().map(|_| disk.lock_log(home.backend.path()?));
             if guard.as_ref().is_some_and(Option::is_none)
                 || disk.remove_file(&marks.join(&mark)).is_err()
             {
                 continue;
             }
-            drop(guard);
+            drop((guard, probing));
             if let Some(name) = name {
                 log.inspect(|it| it.forget_if_closed());
                 let compared = self.compare(&name, &home);
