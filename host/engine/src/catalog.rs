@@ -64,6 +64,10 @@ pub trait Catalog: Sync {
     /// Schedules the next check of each entry from [`Catalog::take_due`]. A delay of `None` means never. Skips a stream
     /// whose configuration has changed since its entry was read.
     fn postpone(&self, checked: &[(Entry, Option<Duration>)]) -> Result<()>;
+    /// Records a change of a stream without reading its log, so that followers hear of it again.
+    fn name_again(&self, _name: &str) -> Result<()> {
+        Ok(())
+    }
     /// Erases streams from [`Catalog::take_due`] in bulk, if their logs have not changed and they have no
     /// [`FORKS_FILE`]. Returns the streams that the caller must remove one by one.
     fn erase_unchanged(&self, expired: Vec<Entry>) -> Result<Vec<Entry>> {

@@ -118,6 +118,16 @@ impl Catalog for PostgresHome {
         Ok(())
     }
 
+    fn name_again(&self, name: &str) -> Result<()> {
+        const SQL: &str = "
+            UPDATE proglog.logs SET changed_xid = proglog.note_change(id) FROM proglog.check_epoch($1, true)
+            WHERE id = (SELECT log FROM proglog.streams WHERE server = $2 AND name = $3)";
+        self.database
+            .pool
+            .commit(SQL, &[&self.place.path(), &name.as_bytes()])
+            .map(drop)
+    }
+
     fn erase_unchanged(&self, mut expired: Vec<Entry>) -> Result<Vec<Entry>> {
         const SQL: &str = "SELECT * FROM proglog.erase_unchanged($1, $2, $3, $4, $5)";
         while !expired.is_empty() {

@@ -15,14 +15,12 @@ use super::{
 };
 use crate::{
     Engine, ErrorKind, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, lock,
-    reserve::Reserve,
+    reserve::Reserve, sound::ENTRY_BYTES,
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
 /// removes only whole segments.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// The size of a record's entry in an index.
-pub(super) const ENTRY_BYTES: u64 = 12;
 
 /// Limits on the space that the streams of a server take, so that no stream can fill the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -26,13 +26,13 @@ use super::{
         gaps::{self, Gaps},
     },
     policy::{StreamPolicy, use_step},
-    settings::ENTRY_BYTES,
 };
 use crate::{
     Engine, Home, Outcome, ServerError,
     home::directory_name,
     lock,
     served::{Bounds, CommitGroups, Journal, Peers, Resting, ServedLog, Sharing},
+    sound::ENTRY_BYTES,
 };
 
 /// A stream leaves memory after this time without use.

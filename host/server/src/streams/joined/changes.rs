@@ -9,12 +9,10 @@ use proglog_engine::{
 
 use super::Joined;
 use crate::{
-    ErrorKind, Home, Outcome, Result, ServerError,
-    home::CONFIG_FILE,
-    lock,
+    ErrorKind, Home, Outcome, Result, ServerError, lock,
     served::{Bounds, Need},
     streams::{
-        Config, Stream, home_of,
+        Config, Stream,
         metadata::{checkpoint::Checkpoint, summary},
     },
 };
@@ -76,8 +74,8 @@ impl Joined {
             lock(&self.unreadable).remove(&name);
             match self
                 .undeleted(&name)
-                .and_then(|it| it.log().current_bounds().map(|_| it))
-                .and_then(|it| Ok(it.file.update(|_| ())?))
+                .and_then(|it| it.log().current_bounds())
+                .and_then(|_| Ok(self.storage().catalog().name_again(&name)?))
             {
                 Ok(()) | Err(ServerError::NoSuchStream | ServerError::Deleted) => {}
                 Err(error) => {
@@ -94,11 +92,9 @@ impl Joined {
     /// Records a change of each stream that is still unreadable, so that the next server to name it takes it over.
     pub(super) fn hand_over_unreadable(&self) -> Result<()> {
         let names = std::mem::take(&mut *lock(&self.unreadable));
-        names.iter().try_for_each(|name| {
-            let home = home_of(self.home(), name)?;
-            let (version, content) = (home.version()?, home.backend.read(CONFIG_FILE)?);
-            content.map_or(Ok(()), |it| home.write_if(CONFIG_FILE, &it, version))
-        })
+        names
+            .iter()
+            .try_for_each(|it| self.storage().catalog().name_again(it))
     }
 
     fn undeleted(&self, name: &str) -> Outcome<Arc<Stream>> {

@@ -22,8 +22,8 @@ use crate::{
         REMOVED,
         disk::{Disk, failed},
     },
-    sound::is_damaged,
-    streams::{Config, METADATA_FILES, settings::ENTRY_BYTES},
+    sound::{ENTRY_BYTES, is_damaged},
+    streams::{Config, METADATA_FILES},
 };
 
 const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
