@@ -162,7 +162,7 @@ fn a_damaged_stream_is_copied_as_it_is(engine: &str) {
     site.cut_short("b", "stream.json");
     let copy = site.beside("copy");
     let (code, said) = site.run("snapshot", &[&site.dir, &copy]);
-    assert!(code == 1 && said.contains("the copy is whole"), "{said}");
+    assert!(code == 1 && said.contains("has everything else"), "{said}");
     assert_eq!(site.run("repair", &[&copy]).0, 1);
     assert_eq!(
         served_from(&mut site, &copy, ["a", "b"]),
