@@ -207,7 +207,7 @@ test("a shared note is removed from a full storage, and does not come back", asy
   await run(page, `Replica.remove("${urlOf("tight/7")}", { user: "tight" })`).finally(() => session.send("Storage.overrideQuotaForOrigin", { origin: site.origin }));
   const next = await newTab(NO_NETWORK);
   const urls = await run(next, `Array.fromAsync((await (await Device.open({ ...${options}, worker })).documents()).documents, ({ url }) => url)`);
-  assert.ok(!urls.includes(urlOf("tight/7")));
+  assert.ok(!urls.includes(urlOf("tight/7")) && urls.length > 0);
 });
 
 test("a logout that is interrupted is finished by the next visit", async () => {

@@ -72,10 +72,14 @@ fn everything_is_put_back_and_the_journal_is_discarded(engine: &str) {
     [&key, &notes]
         .iter()
         .for_each(|it| fs::write(it, "{}").unwrap());
-    let said = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
-    assert!(
-        said.0 == 0 && said.1.starts_with("restored the log at / and 2 streams\n"),
-        "{said:?}"
+    let (code, said) = site.run("restore", &[&snapshot, &"--dir", &site.dir]);
+    // The crowd's streams are named if a checkpoint has given them directories.
+    let is_warning =
+        |it: &&str| it.contains("discarding the streams") && !it.contains("incomplete");
+    let lines = Vec::from_iter(said.lines().filter(|it| !is_warning(it)));
+    assert_eq!(
+        (code, lines),
+        (0, vec!["restored the log at / and 2 streams"])
     );
     assert_eq!([key.exists(), notes.exists()], [false, true]);
     site.start();
