@@ -33,7 +33,7 @@ pub(crate) type Lacks = BTreeMap<String, String>;
 struct Manifest {
     /// Has the keys of [`Lacks`].
     logs: BTreeMap<String, ListedLog>,
-    /// What was missing before a repair or a further copy hid that.
+    /// The earlier losses, which the files no longer show after a repair or a copy.
     lacked: Lacks,
     is_served: bool,
 }

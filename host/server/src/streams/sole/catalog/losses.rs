@@ -120,7 +120,7 @@ impl Sole {
         }
     }
 
-    /// Compares the files of a stream that is not in memory with its inventory. Returns `false` if there are none to compare.
+    /// Updates an unloaded stream's inventory from its files. Returns `false` if the stream may have vanished or returned.
     pub(in crate::streams) fn examine(&self, name: &str, home: &Home) -> bool {
         let ticket = self.registry.named().ticket(name);
         let state = lock(&self.catalog.state);
