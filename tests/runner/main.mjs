@@ -30,7 +30,7 @@ if ((run !== "quick" && run !== "slow") || groups.length === 0 || rest.length > 
   console.error(`run \`make test\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
   process.exit(2);
 }
-const tools = new Set(["curl", ...(run === "quick" ? ["chromium"] : listed("tools"))]);
+const tools = new Set(["curl", ...(run === "quick" ? ["chromium", "ps"] : listed("tools"))]);
 if (spawnSync(join(ROOT, ".ci/setup"), [...tools], { stdio: "inherit" }).status !== 0) process.exit(1);
 console.log(`==> The random tests begin with the seed ${process.env["PROGLOG_SEED"] ?? 0}`);
 

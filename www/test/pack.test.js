@@ -300,6 +300,12 @@ list.status.state === "online";
     `import { followChanges, type Batch, type Store } from "proglog/changes";
 import { Log, ProglogError, type Options } from "proglog/node";
 import { Replica } from "proglog/replica";
+import { startServer, type Server } from "proglog/server";
+
+const server: Server = await startServer({ directory: "./data", port: 8080, args: ["--engine", "native"] });
+await server.close();
+// @ts-expect-error a port is a number
+await startServer({ port: server.url });
 
 declare const store: Store;
 const apply = ({ records, summary }: Batch) => console.log(records[0]?.text().length, summary?.byteLength);
