@@ -35,8 +35,10 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 	@exec cargo run --release --package proglog-host $(if $(filter nats postgres,$(ENGINE)),--features $(ENGINE)) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
-dist: setup-rust setup-node ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
-	@exec packaging/dist '$(or $(OUT),target/dist)'
+# The systems to build for, separated by spaces: see packaging/dist. Not `?=`, because other tools set TARGET.
+dist: TARGET =
+dist: setup-rust setup-node ## write archives of the program and the npm package, with checksums, to target/dist (OUT=, TARGET=)
+	@exec packaging/dist '$(or $(OUT),target/dist)' $(TARGET)
 
 component: ## write the wasm32-wasip2 component, the plain module and the Python example to target/component (OUT=)
 	@exec wasm/build-component '$(or $(OUT),target/component)'
@@ -64,7 +66,7 @@ test-long: setup ## run the simulator, the random tests and the kills for longer
 	@exec .ci/test-long
 
 setup: setup-rust setup-node ## install the tools of all tests: also Firefox, WebKitGTK, nats-server, PostgreSQL, proxies, Python's packages
-	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime groff openssl strace xfs rust wasm32-wasip2
+	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime groff openssl ps strace xfs zip rust wasm32-wasip2
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)

@@ -25,7 +25,7 @@ export const GROUPS = {
     tools: ["chromium", "proxies", "openssl", "python", "nats", "postgres"],
     files: ["offline", "chat", "proxies", "checks", "users", "providers"],
   },
-  packaging: { tools: ["chromium", "python", "strace"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts"] },
+  packaging: { tools: ["chromium", "ps", "python", "strace", "zip"], files: ["pack", "dist"], checks: ["host-examples"], afterChecks: ["hosts"] },
   clusters: { tools: ["nats", "postgres", "proxies", "openssl"], programs: ["cluster"], protocol: ["streams_stored"] },
   disks: { tools: ["faketime", "xfs"], programs: ["failing_disk", "full_disk", "mounts", "outages"] },
   searches: {

@@ -1,15 +1,16 @@
 // Packages the program under test as `make dist` does, and checks that the archives work without Rust.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { createHash } from "node:crypto";
-import { existsSync, readFileSync, readdirSync } from "node:fs";
+import { existsSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { fileURLToPath } from "node:url";
 
 import { PYTHON } from "./component.js";
 import { PROGRAM, Scratch } from "./program.js";
+import { testProject } from "./project.js";
 
 const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 const { version } = JSON.parse(readFileSync(join(ROOT, "www/package.json"), "utf8"));
@@ -18,11 +19,17 @@ const scratch = new Scratch();
 const out = join(scratch.path, "with space");
 /** The name of the program's archive, and of the directory in it. */
 let name = "";
+const DIST = join(ROOT, "packaging/dist");
+/** A Linux that is not this machine's. */
+const [LINUX, LINUX_CPU] = process.arch === "arm64" ? ["x86_64-unknown-linux-musl", "x64"] : ["aarch64-unknown-linux-musl", "arm64"];
+const WINDOWS = "x86_64-pc-windows-gnu";
 
 before(() => {
-  execFileSync(join(ROOT, "packaging/dist"), ["with space", PROGRAM], { cwd: scratch.path });
+  execFileSync(DIST, ["with space", PROGRAM], { cwd: scratch.path });
   name = readdirSync(out).find((file) => file.endsWith(".tar.gz"))?.replace(".tar.gz", "") ?? "";
   execFileSync("tar", ["-xzf", join(out, `${name}.tar.gz`)], { cwd: scratch.path });
+  writeFileSync(join(scratch.path, "foreign"), "cannot run here");
+  execFileSync(DIST, ["with space", `${LINUX}=foreign`, `${WINDOWS}=foreign`], { cwd: scratch.path });
 });
 
 after(() => scratch.remove());
@@ -30,12 +37,16 @@ after(() => scratch.remove());
 /** @param {string} file */
 const unpacked = (file) => readFileSync(join(scratch.path, name, file), "utf8");
 
-test("there are two archives of one version, with their checksums", () => {
+test("each program has two archives, and one file has the checksums of both runs", () => {
   assert.ok(name.startsWith(`proglog-${version}-`), name);
-  const archives = [`${name}.tar.gz`, `proglog-${version}.tgz`];
+  const own = `${process.platform}-${process.arch}${name.includes("-gnu") ? "-glibc" : ""}`;
+  const archives = [
+    ...[`${name}.tar.gz`, `proglog-${version}-${LINUX}.tar.gz`, `proglog-${version}-${WINDOWS}.zip`, `proglog-${version}.tgz`],
+    ...[own, `linux-${LINUX_CPU}`, "win32-x64"].map((system) => `proglog-${system}-${version}.tgz`),
+  ].sort();
   assert.deepEqual(readdirSync(out).sort(), ["SHA256SUMS", ...archives]);
   const lines = archives.map((file) => `${createHash("sha256").update(readFileSync(join(out, file))).digest("hex")}  ${file}\n`);
-  assert.equal(readFileSync(join(out, "SHA256SUMS"), "utf8"), lines.join(""));
+  assert.deepEqual(readFileSync(join(out, "SHA256SUMS"), "utf8").split(/^/m).sort(), lines.sort());
   const listed = execFileSync("tar", ["-tzf", `proglog-${version}.tgz`], { cwd: out, encoding: "utf8" });
   assert.match(listed, /^package\/dist\/proglog_bg\.wasm$/m);
   assert.match(listed, /^package\/dist\/proglog_wasi\.wasm$/m);
@@ -90,3 +101,36 @@ test("the npm package has the licences of the wasm modules alone", () => {
   assert.match(licenses, /^js-sys \d\S*: \w/m);
   assert.doesNotMatch(licenses, /^wasmtime \d/m);
 });
+
+test("another system's archive has its program, instructions and licences", () => {
+  const [linux, windows] = [`proglog-${version}-${LINUX}`, `proglog-${version}-${WINDOWS}`];
+  execFileSync("tar", ["-xzf", join(out, `${linux}.tar.gz`)], { cwd: scratch.path });
+  execFileSync(PYTHON, ["-m", "zipfile", "-e", join(out, `${windows}.zip`), scratch.path]);
+  for (const file of [`${linux}/bin/proglog`, `${windows}/bin/proglog.exe`]) assert.equal(unpacked(`../${file}`), "cannot run here");
+  assert.equal(unpacked(`../${linux}/share/man/man1/proglog.1`), unpacked("share/man/man1/proglog.1"));
+  assert.deepEqual(readdirSync(join(scratch.path, windows)).sort(), ["INSTALL.md", "LICENSE", "THIRD-PARTY-LICENSES", "alerts.yml", "bin", "wasm"]);
+  const found = (/** @type {string} */ file, /** @type {RegExp} */ words) =>
+    [linux, windows].map((it) => [...new Set(unpacked(`../${it}/${file}`).match(words))].join());
+  assert.deepEqual(found("INSTALL.md", /needs \w+|sudo|PowerShell|Prometheus/g), ["needs Linux,sudo,Prometheus", "needs Windows,PowerShell,Prometheus"]);
+  assert.deepEqual(found("THIRD-PARTY-LICENSES", /^(windows-sys(?= )|(musl|mingw-w64)(?=:))/gm), ["musl", "windows-sys,mingw-w64"]);
+});
+
+test("a program's npm archive names its system, and has no script or dependency", () => {
+  for (const [os, cpu] of [["linux", LINUX_CPU], ["win32", "x64"]]) {
+    const text = execFileSync("tar", ["-xzOf", `proglog-${os}-${cpu}-${version}.tgz`, "package/package.json"], { cwd: out, encoding: "utf8" });
+    const expected = { name: `proglog-${os}-${cpu}`, version, description: "", license: "MIT", private: true, os: [os], cpu: [cpu], preferUnplugged: true };
+    assert.deepEqual({ ...JSON.parse(text), description: "" }, expected);
+  }
+});
+
+test("an unknown target, and macOS without its SDK, are refused", () => {
+  const refusal = (/** @type {string} */ target) => {
+    const { status, stdout, stderr } = spawnSync(DIST, [out, target], { env: { ...process.env, SDKROOT: "" }, encoding: "utf8" });
+    assert.deepEqual([status, stdout], [1, ""]);
+    return stderr;
+  };
+  assert.match(refusal("windows"), /unknown target windows.* x86_64-pc-windows-gnu/);
+  if (process.platform !== "darwin") assert.match(refusal("aarch64-apple-darwin"), /set SDKROOT/);
+});
+
+test("an ordinary user's project gets its server from the npm archives", (t) => testProject(t, out));

@@ -172,13 +172,14 @@ test("the README's list is shared by two users, each with a profile and tokens o
 
 test("the front page's list takes items while the server is stopped, and agrees afterwards", async (t) => {
   const blocks = [...readFileSync(join(WWW, "../README.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
-  assert.equal(blocks.length, 1);
+  // dist.test.js runs the second block, which is Vite's configuration.
+  assert.equal(blocks.length, 2);
   const address = `127.0.0.1:${await freePort()}`;
   const args = ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)];
   const start = () => Server.start(join(scratch.path, "front"), args, address);
   let own = await start();
   t.after(() => own.kill());
-  await bundle("front", `${blocks[0]?.[1]?.replace("127.0.0.1:8080", address)}globalThis.list = list;`);
+  await bundle("front", `${blocks[0]?.[1]?.replace("/v1/", `http://${address}/v1/`)}globalThis.list = list;`);
   const add = async (/** @type {Page} */ page, /** @type {string} */ item) => {
     await page.waitForFunction("globalThis.list !== undefined");
     await page.evaluate(`globalThis.prompt = () => "${item}", document.onclick()`);
