@@ -137,7 +137,7 @@ function declareTypes() {
   const compiler = join(here, "node_modules/typescript/bin/tsc");
   execFileSync(process.execPath, [compiler, "--project", join(here, "tsconfig.types.json")], { stdio: "inherit" });
   const types = join(dist, "types");
-  const needed = new Set(["index", "node", "replica", "changes", "server", "worker", "adapters/ai", "adapters/yjs", "adapters/tanstack-db", "adapters/react", "adapters/hooks"].map((entry) => join(types, `src/${entry}.d.ts`)));
+  const needed = new Set(["index", "node", "replica", "changes", "node/server", "worker", "adapters/ai", "adapters/yjs", "adapters/tanstack-db", "adapters/react", "adapters/hooks"].map((entry) => join(types, `src/${entry}.d.ts`)));
   for (const file of needed) {
     const imports = readFileSync(file, "utf8").matchAll(/["'](\.[^"']*)\.js["']/g);
     for (const [, path = ""] of imports) needed.add(join(dirname(file), `${path}.d.ts`));

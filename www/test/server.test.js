@@ -8,13 +8,13 @@ import { join, resolve } from "node:path";
 import { after, afterEach, test } from "node:test";
 import { fileURLToPath } from "node:url";
 
-import { startServer } from "../src/server.js";
+import { startServer } from "../src/node/server.js";
 import { allEnded, printed, processesWith } from "./processes.js";
 import { PROGRAM, Scratch } from "./program.js";
 import { freePort } from "./proxy.js";
 
 const WWW = fileURLToPath(new URL("..", import.meta.url));
-const COMMAND = join(WWW, "src/server/command.js");
+const COMMAND = join(WWW, "src/node/server/command.js");
 
 const scratch = new Scratch();
 const TMPDIR = join(scratch.path, "tmp");

@@ -7,8 +7,8 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
-import { checkName, checkNumber, checkOptions, invalid } from "./check.js";
-import { ProglogError } from "./error.js";
+import { checkName, checkNumber, checkOptions, invalid } from "../check.js";
+import { ProglogError } from "../error.js";
 import { findProgram } from "./server/find.js";
 
 export { ProglogError };
@@ -31,7 +31,7 @@ export { ProglogError };
 const SUPERVISOR = join(fileURLToPath(import.meta.url), "../server/supervisor.js");
 /** These could point a test at a real database, or load the caller's debugger and loaders into the supervisor. */
 const WITHHELD_VARIABLE = /^(PROGLOG_|NODE_OPTIONS$)/i;
-/** The kinds of errors, by the program's exit code. @type {Record<number, import("./error.js").Kind>} */
+/** The kinds of errors, by the program's exit code. @type {Record<number, import("../error.js").Kind>} */
 const KINDS = { 2: "InvalidArgument", 5: "Locked" };
 /** How long to wait for a locked directory. After a restart of the caller, its previous server may still be stopping. */
 const LOCKED_MS_MAX = 10_000;

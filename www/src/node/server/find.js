@@ -4,7 +4,7 @@ import { accessSync, constants, realpathSync, statSync } from "node:fs";
 import { createRequire } from "node:module";
 import { delimiter, join, resolve } from "node:path";
 
-import { ProglogError } from "../error.js";
+import { ProglogError } from "../../error.js";
 
 const FILE = process.platform === "win32" ? "proglog.exe" : "proglog";
 /** `packaging/dist` chooses these names. They are no dependencies, because npm would look those up in a registry. */
