@@ -46,14 +46,15 @@ impl Fault {
         match (code, code.get(..2).unwrap_or_default()) {
             ("PL001", _) => Self::Epoch(epoch.map_or(0, i64::cast_unsigned)),
             ("PL002", _) => Self::Setup(ErrorKind::Unsupported, why),
-            ("PL003", _) => Self::NeedsBegin,
+            // A read-only session refuses an INSERT or UPDATE before `check_epoch` runs. On a standby, BEGIN then fails.
+            ("PL003" | "25006", _) => Self::NeedsBegin,
             // Servers treat this like a full database: they go on reading.
             ("PL005", _) => Self::Final(Error::new(ErrorKind::Full, LOGICAL_COPY)),
             ("42501", _) => Self::Denied(why),
             ("55P03", _) => Self::Locked(why),
             ("53100", _) => fail(ErrorKind::Full),
             // The host may have become a standby. `Unknown` makes the pool discard the connection.
-            ("55000" | "25006" | "0A000", _) | (_, "08") => Self::Unknown(why),
+            ("55000" | "0A000", _) | (_, "08") => Self::Unknown(why),
             // Retry a missing schema, table, function or type, because a restore may still be running.
             ("3F000" | "42P01" | "42883" | "42704", _) => Self::Transient(format!(
                 "{why} (if the schema was dropped, or an older one restored, restart this program)"

@@ -133,6 +133,13 @@ fn a_read_only_database_can_be_read_emptied_and_left() {
     postgres.control("stop");
     postgres.control("start");
     let server = serve(&postgres, "--dir shop");
+    // Simultaneous creations are the first writes of several connections.
+    thread::scope(|scope| {
+        for number in 0..8 {
+            let (server, request) = (&server, format!("PUT /v1/stream/new-{number}"));
+            scope.spawn(move || assert_eq!(server.ask(&request, &[], "").0, 507));
+        }
+    });
     can_be_left(&postgres, &server);
     server.ok("DELETE /v1/records/kept?offset=0", "");
     postgres.make_read_only("off");
