@@ -349,6 +349,11 @@ impl Error {
         self.is_of("open") || self.is_of("write") && self.is_for_want_of_space()
     }
 
+    /// Returns whether the replacement of a file failed midway, so that only recovery can tell which file counts.
+    pub(crate) fn is_half_done(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == crate::storage::replace::HALF_DONE)
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }

@@ -150,6 +150,9 @@ pub use report::{
 pub use segment::{Drafts, Extension, LogEnd, Segment};
 #[cfg(not(target_family = "wasm"))]
 pub use storage::fs::CopyOwner;
+#[cfg(not(target_family = "wasm"))]
+#[doc(hidden)]
+pub use storage::fs::system;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub use storage::fs::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner};
 pub use storage::{

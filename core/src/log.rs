@@ -115,7 +115,6 @@ impl<B: Backend> std::fmt::Debug for Log<B> {
 /// The state of a log, shared by its callers and its background threads.
 #[derive(Debug)]
 struct Shared<B: Backend> {
-    backend: B,
     options: Options,
     read_only: bool,
     report: Report,
@@ -152,6 +151,8 @@ struct Shared<B: Backend> {
     /// Held by the thread that ships the log.
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     shipping: Mutex<()>,
+    /// Dropped after all files, because Windows can remove the directory only then.
+    backend: B,
 }
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]

@@ -17,8 +17,9 @@ pub(crate) use self::{
     batch::Batch,
     cut_copy::CutCopy,
     files::{
-        cut_name, damaged_name, index_base, is_prepared, remove_files, remove_index, remove_store,
-        rewritten_to, store_base, store_name, sync_directory,
+        CUT_SUFFIX, cut_name, damaged_name, index_base, is_waste, next_of, remove_files,
+        remove_index, remove_store, require_unheld, rewritten_to, settle_replacement, store_base,
+        store_name, sync_directory,
     },
     open::{Opened, Place},
     rewrite::{RecordFilter, Removed, Rewritten, make_of_gap, set_aside},
@@ -27,7 +28,7 @@ pub(crate) use self::{
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub(crate) use self::{
     cut_copy::probe_space,
-    files::{CUT_SUFFIX, index_name, remove_file},
+    files::{index_name, remove_file},
 };
 pub(crate) use drafts::Draft;
 pub use drafts::Drafts;

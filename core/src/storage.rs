@@ -5,6 +5,7 @@ pub(crate) mod fault;
 pub(crate) mod fs;
 pub(crate) mod limitation;
 pub(crate) mod memory;
+pub(crate) mod replace;
 pub(crate) mod unreadable;
 
 use std::{
@@ -13,7 +14,7 @@ use std::{
     ops::Range,
 };
 
-use crate::{Limitation, Tail, Views};
+use crate::{Limitation, Tail, Views, segment::CUT_SUFFIX};
 
 /// A directory in which a log keeps its files. It can be in the file system ([`FsBackend`](crate::FsBackend)), in
 /// memory ([`MemoryBackend`](crate::MemoryBackend)), or in any storage for which you implement this trait. All
@@ -60,13 +61,20 @@ pub trait Backend: fmt::Debug {
     /// The file cannot be opened.
     fn open(&self, name: &str, access: Access) -> io::Result<Self::File>;
 
-    /// Removes a file. Reads through handles that are still open may succeed or fail. A missing file is an error of
-    /// kind [`io::ErrorKind::NotFound`].
+    /// Removes a file, and frees its name at once. Reads through handles that are still open may succeed or fail. A
+    /// missing file is an error of kind [`io::ErrorKind::NotFound`].
     ///
     /// # Errors
     ///
     /// The file cannot be removed.
     fn remove(&self, name: &str) -> io::Result<()>;
+
+    /// Returns whether another program keeps a file from being renamed or removed, as one can on Windows. May wait
+    /// briefly for that program. The log asks before it changes anything, so that it can fail harmlessly.
+    fn is_held(&self, name: &str) -> bool {
+        let _ = name;
+        false
+    }
 
     /// Renames a file. A file that already has the new name is replaced, and counts as removed. At every moment, that
     /// name refers to one of the two files. If power is cut before the directory is synced, the file has either the old
@@ -75,7 +83,8 @@ pub trait Backend: fmt::Debug {
     ///
     /// # Errors
     ///
-    /// After an error, the file must still have its old name.
+    /// After an error, the file must still have its old name. A storage that cannot replace an open file fails with
+    /// [`io::ErrorKind::PermissionDenied`]. The log then removes that file first, in steps that survive a crash.
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let _ = (from, to);
         Err(io::ErrorKind::Unsupported.into())
@@ -84,12 +93,16 @@ pub trait Backend: fmt::Debug {
     /// Cuts a file to its first `bytes` bytes, durably. The file may have concurrent readers, through memory from
     /// [`BackendFile::map`] or in a log that was opened read-only. If the backend supports either, it must replace the
     /// file with a shorter copy instead. The old file then keeps its bytes, and [`BackendFile::is_removed`] returns
-    /// `true` for it.
+    /// `true` for it. By default, this uses [`Backend::copy_for_cut`], and cuts in place if that makes no copy.
     ///
     /// # Errors
     ///
     /// The file has either its old or its new length.
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
+        if self.copy_for_cut(name, bytes)? {
+            replace::replace(self, &format!("{name}{CUT_SUFFIX}"), name)?;
+            return self.sync_directory();
+        }
         let file = self.open(name, Access::Write)?;
         file.set_len(bytes)?;
         file.sync()

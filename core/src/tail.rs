@@ -34,6 +34,7 @@ enum Owner {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     Mapped {
         _map: memmap2::MmapRaw,
+        _share: crate::system::AddressShare,
     },
 }
 
@@ -101,11 +102,18 @@ impl Tail {
 
     /// Creates a tail from the memory of a mapped file, of which the first `filled` bytes are in use already.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    pub(crate) fn mapped(map: memmap2::MmapRaw, filled: usize) -> Self {
+    pub(crate) fn mapped(
+        map: memmap2::MmapRaw,
+        share: crate::system::AddressShare,
+        filled: usize,
+    ) -> Self {
         let mut tail = Self::of(Memory {
             start: map.as_mut_ptr(),
             capacity: map.len(),
-            owner: Owner::Mapped { _map: map },
+            owner: Owner::Mapped {
+                _map: map,
+                _share: share,
+            },
         });
         tail.filled = filled;
         tail
@@ -211,7 +219,14 @@ impl Pages {
     /// byte, but dirties the pages. So pass a `from` after any clean pages, or the next sync writes them again.
     pub(crate) fn populate_while(&self, from: u64, is_wanted: impl Fn() -> bool) {
         #[cfg(target_os = "linux")]
-        if let (Owner::Mapped { _map: map }, Ok(from)) = (&self.0.owner, usize::try_from(from)) {
+        if let (
+            Owner::Mapped {
+                _map: map,
+                ..
+            },
+            Ok(from),
+        ) = (&self.0.owner, usize::try_from(from))
+        {
             const STEP_BYTES: usize = 256 << 10;
             let steps = (from..map.len()).step_by(STEP_BYTES);
             for at in steps.take_while(|_| is_wanted()) {

@@ -6,8 +6,8 @@ use crate::{
     Access, Backend, BackendFile, Error, Offset, Options, Report,
     error::BoxedError,
     segment::{
-        Opened, Place, Segment, cut_name, index_base, is_prepared, remove_files, rewritten_to,
-        store_base, sync_directory,
+        Opened, Place, Segment, cut_name, index_base, is_waste, next_of, remove_files,
+        rewritten_to, settle_replacement, store_base, sync_directory,
     },
 };
 
@@ -38,7 +38,13 @@ pub(super) struct Listed {
 impl Listed {
     pub(super) fn now<B: Backend>(backend: &B) -> Result<Self, BoxedError> {
         let names = backend.list();
-        let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+        let mut names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+        // A writer replaces one file at a time.
+        if let Some(replaced) = names.iter().find_map(|name| next_of(name))
+            && !names.iter().any(|name| name == replaced)
+        {
+            names.push(replaced.to_owned());
+        }
         // Use heapsort: it compiles to a tenth of the code of `sort`, which keeps the browser's download small.
         let bases: BinaryHeap<_> = names.iter().filter_map(|name| store_base(name)).collect();
         let bases = bases.into_sorted_vec();
@@ -134,7 +140,11 @@ pub(super) fn open_to_write<B: Backend>(
 ) -> Result<OpenedLog<B>, BoxedError> {
     // A killed process may have created or removed files without syncing the directory.
     sync_directory(backend)?;
-    let listed = Listed::now(backend)?;
+    let mut listed = Listed::now(backend)?;
+    while let Some(replaced) = listed.names.iter().find_map(|name| next_of(name)) {
+        settle_replacement(backend, replaced)?;
+        listed = Listed::now(backend)?;
+    }
     open_listed(backend, &listed, options, true)
 }
 
@@ -370,7 +380,7 @@ fn first_unsealed<B: Backend>(
 }
 
 /// Removes files that an interrupted operation left behind: indexes of removed segments, unfinished copies from a
-/// truncation, unfinished files from rewriting a segment, and prepared files. `held` is the range of the log's base
+/// truncation, unfinished files from rewriting a segment, and waste. `held` is the range of the log's base
 /// offsets.
 fn remove_leftovers<B: Backend>(
     backend: &B,
@@ -382,7 +392,7 @@ fn remove_leftovers<B: Backend>(
         if index_base(name).is_some_and(|base| !held.contains(&base))
             || cut_name(name).is_some()
             || rewritten_to(name).is_some()
-            || is_prepared(name)
+            || is_waste(name)
         {
             // Ignore errors: the file does no harm if it stays.
             removed |= backend.remove(name).is_ok();

@@ -5,7 +5,10 @@ use std::io;
 use crate::{
     Error, Offset,
     error::BoxedError,
-    storage::{Access, Backend},
+    storage::{
+        Access, Backend,
+        replace::{MAY_BE_WINDOWS, NEXT_SUFFIX, held, open_current, replace},
+    },
 };
 
 /// Returns the base offset in the name of a store file, where it is a decimal number without padding. Returns `None`
@@ -30,8 +33,17 @@ pub(crate) const CUT_SUFFIX: &str = ".cut";
 
 /// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
 pub(crate) fn cut_name(name: &str) -> Option<&str> {
-    let cut = name.strip_suffix(CUT_SUFFIX)?;
-    (store_base(cut).is_some() || index_base(cut).is_some()).then_some(cut)
+    segment_file_before(name, CUT_SUFFIX)
+}
+
+/// If `name` is the new file of an unfinished [`replace`], returns the name that it was to get.
+pub(crate) fn next_of(name: &str) -> Option<&str> {
+    MAY_BE_WINDOWS.then(|| segment_file_before(name, NEXT_SUFFIX))?
+}
+
+fn segment_file_before<'a>(name: &'a str, suffix: &str) -> Option<&'a str> {
+    let file = name.strip_suffix(suffix)?;
+    (store_base(file).is_some() || index_base(file).is_some()).then_some(file)
 }
 
 /// Returns the temporary name of a new file that will be renamed to `name`.
@@ -41,17 +53,13 @@ pub(super) fn rewritten_name(name: &str) -> String {
 
 /// The inverse of `rewritten_name`. Returns `None` unless `name` is the temporary name of a store or index.
 pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
-    let to = name.strip_suffix(".rewritten")?;
-    (store_base(to).is_some() || index_base(to).is_some()).then_some(to)
+    segment_file_before(name, ".rewritten")
 }
 
-/// Returns whether `name` is that of a preallocated store file. Version 0.1.0 created such files, and left them behind
-/// if it was killed.
-pub(crate) fn is_prepared(name: &str) -> bool {
-    let number = name.strip_suffix(".prepared").unwrap_or_default();
-    number
-        .parse::<u64>()
-        .is_ok_and(|parsed| parsed.to_string() == number)
+/// Returns whether `name` is that of a file that nothing needs: a store that version 0.1.0 preallocated, or a file that
+/// was being removed on Windows.
+pub(crate) fn is_waste(name: &str) -> bool {
+    base_of(name, ".prepared").is_some() || base_of(name, ".deleted").is_some()
 }
 
 /// Returns the name of the `n`th copy of a segment's store that a repair kept.
@@ -65,8 +73,35 @@ pub(super) fn replace_file<B: Backend>(
     from: &str,
     to: &str,
 ) -> Result<(), BoxedError> {
-    let renamed = backend.rename(from, to);
+    let renamed = replace(backend, from, to);
     renamed.map_err(|e| Error::io("replace", file_path(backend, to), e))
+}
+
+/// Ends an interrupted [`replace`] of the file `name`, durably. If the old file is still there, the new one becomes a
+/// leftover of a rewrite.
+pub(crate) fn settle_replacement<B: Backend>(backend: &B, name: &str) -> Result<(), BoxedError> {
+    let to = match backend.open(name, Access::Read) {
+        Ok(_) => rewritten_name(name),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => name.to_owned(),
+        Err(e) => return Err(Error::io("open", file_path(backend, name), e)),
+    };
+    let renamed = backend.rename(&format!("{name}{NEXT_SUFFIX}"), &to);
+    renamed.map_err(|e| Error::io("replace", file_path(backend, name), e))?;
+    sync_directory(backend)
+}
+
+/// Fails if another program holds a file of one of these segments.
+pub(crate) fn require_unheld<B: Backend>(backend: &B, bases: &[Offset]) -> Result<(), BoxedError> {
+    if !MAY_BE_WINDOWS {
+        return Ok(());
+    }
+    let mut names = bases
+        .iter()
+        .flat_map(|&base| [store_name(base), index_name(base)]);
+    match names.find(|name| backend.is_held(name)) {
+        Some(name) => Err(Error::io("change", file_path(backend, &name), held())),
+        None => Ok(()),
+    }
 }
 
 pub(crate) fn store_name(base: Offset) -> String {
@@ -129,9 +164,7 @@ pub(super) fn open_file<B: Backend>(
     name: &str,
     access: Access,
 ) -> Result<B::File, BoxedError> {
-    backend
-        .open(name, access)
-        .map_err(|e| Error::io("open", file_path(backend, name), e))
+    open_current(backend, name, access).map_err(|e| Error::io("open", file_path(backend, name), e))
 }
 
 fn file_path<B: Backend>(backend: &B, name: &str) -> String {

@@ -78,7 +78,8 @@ impl LogEnd {
         let names = backend.list();
         let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
         let bases = || names.iter().filter_map(|name| store_base(name));
-        let Some(base) = bases().max() else {
+        let needs_recovery = names.iter().any(|name| super::next_of(name).is_some());
+        let Some(base) = bases().max().filter(|_| !needs_recovery) else {
             return Ok(None);
         };
         let opened = Segment::open_files(backend, base, Place::Last, false, &Options::new())?;

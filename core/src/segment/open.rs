@@ -333,7 +333,7 @@ impl<B: Backend> Segment<B> {
                     return Self::open_store_again(backend, base, options);
                 }
                 // Fail, because the copy has already replaced the store. Later records would go to the unlinked file.
-                Err(e) if e.is_of("sync directory") => return Err(e),
+                Err(e) if e.is_of("sync directory") || e.is_half_done() => return Err(e),
                 Err(_) => {}
             }
         }

@@ -100,7 +100,7 @@ impl Rewritten {
     }
 
     /// Replaces the segment's index by the new one. The store must be replaced next. If the index cannot be replaced,
-    /// nothing was changed.
+    /// nothing was changed, unless the error [is half done](Error::is_half_done).
     ///
     /// Replacing the index first has two purposes. A reader that opens the index, then the store, and finds the index
     /// not yet replaced, cannot have the old index with the new store. And a crash between the two renames leaves the

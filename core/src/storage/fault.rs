@@ -10,7 +10,11 @@ use std::{
 };
 
 pub use self::power::PowerCuts;
-use super::{Access, Backend, BackendFile, unreadable::unreadable};
+use super::{
+    Access, Backend, BackendFile,
+    replace::{held, write_cut_copy},
+    unreadable::unreadable,
+};
 
 /// The default size of a sector, which a disk writes completely or not at all.
 const SECTOR_BYTES: usize = 512;
@@ -90,6 +94,9 @@ struct Disk {
     fault: Option<(u64, Fault)>,
     /// `Fault::Full` or `Fault::Quota` while the disk is out of space.
     full: Option<Fault>,
+    has_windows_rules: bool,
+    /// The names of the files that another program holds.
+    held: BTreeSet<String>,
 }
 
 impl Default for Disk {
@@ -103,6 +110,8 @@ impl Default for Disk {
             operations: 0,
             fault: None,
             full: None,
+            has_windows_rules: false,
+            held: BTreeSet::new(),
         }
     }
 }
@@ -133,6 +142,8 @@ struct Content {
     lost: BTreeSet<usize>,
     /// The ranges of bytes that cannot be read.
     unreadable: Vec<Range<usize>>,
+    /// Each open handle has a clone.
+    handles: Arc<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -161,6 +172,19 @@ impl FaultBackend {
             sector_bytes: bytes,
             ..Disk::default()
         })
+    }
+
+    /// Gives the disk the rule of Windows that no rename replaces an open file. A cut then replaces its file by a copy,
+    /// as in a real directory.
+    #[must_use]
+    pub fn with_windows_rules(self) -> Self {
+        self.disk().has_windows_rules = true;
+        self
+    }
+
+    /// Keeps a file from being renamed, replaced or removed until [`FaultBackend::heal`], as a virus scanner can.
+    pub fn hold(&self, name: &str) {
+        self.disk().held.insert(name.to_owned());
     }
 
     fn of(disk: Disk) -> Self {
@@ -204,11 +228,12 @@ impl FaultBackend {
         }
     }
 
-    /// Cancels a planned fault, and gives a full disk free space again.
+    /// Cancels a planned fault, releases held files, and gives a full disk free space again.
     pub fn heal(&self) {
         let mut disk = self.disk();
         disk.fault = None;
         disk.full = None;
+        disk.held.clear();
     }
 
     /// Returns what is left if the process is killed now: everything that was written, synced or not.
@@ -216,6 +241,9 @@ impl FaultBackend {
     pub fn killed(&self) -> Self {
         let mut disk = self.disk().clone();
         (disk.fault, disk.full) = (None, None);
+        for file in &mut disk.files {
+            file.handles = Arc::default();
+        }
         Self::of(disk)
     }
 
@@ -431,6 +459,7 @@ impl Backend for FaultBackend {
         Ok(FaultFile {
             disk: self.clone(),
             file,
+            _handle: Arc::clone(&disk.files[file].handles),
         })
     }
 
@@ -438,6 +467,9 @@ impl Backend for FaultBackend {
         let mut disk = self.disk();
         if !disk.names.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
+        }
+        if disk.held.contains(name) {
+            return Err(held());
         }
         disk.operation(false).map_err(Fault::error)?;
         disk.change_name(NameChange::Removed {
@@ -452,6 +484,15 @@ impl Backend for FaultBackend {
         let Some(&file) = disk.names.get(from) else {
             return Err(io::ErrorKind::NotFound.into());
         };
+        if disk.held.contains(from) {
+            return Err(held());
+        }
+        let is_open = |&file: &usize| Arc::strong_count(&disk.files[file].handles) > 1;
+        if disk.held.contains(to)
+            || disk.has_windows_rules && disk.names.get(to).is_some_and(is_open)
+        {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         disk.operation(false).map_err(Fault::error)?;
         disk.change_name(NameChange::Renamed {
             from: from.to_owned(),
@@ -459,6 +500,23 @@ impl Backend for FaultBackend {
             file,
         });
         Ok(())
+    }
+
+    fn is_held(&self, name: &str) -> bool {
+        self.disk().held.contains(name)
+    }
+
+    fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        if !self.disk().has_windows_rules {
+            return Ok(false);
+        }
+        let mut kept = self.get(name).ok_or(io::ErrorKind::NotFound)?;
+        kept.truncate(usize::try_from(bytes).unwrap_or(usize::MAX));
+        write_cut_copy(self, name, |copy| {
+            copy.set_len(0)?;
+            copy.write_at(&kept, 0)?;
+            copy.sync()
+        })
     }
 
     fn sync_directory(&self) -> io::Result<()> {
@@ -475,6 +533,7 @@ impl Backend for FaultBackend {
 pub struct FaultFile {
     disk: FaultBackend,
     file: usize,
+    _handle: Arc<()>,
 }
 
 impl BackendFile for FaultFile {

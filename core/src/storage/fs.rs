@@ -1,50 +1,29 @@
 //! Storage in the file system.
 
 mod journal;
-#[cfg(unix)]
-mod locality;
 mod lock;
-#[cfg(unix)]
-#[allow(
-    unsafe_code,
-    reason = "mapping a file is unsafe; each block says why it holds"
+#[cfg_attr(
+    target_os = "wasi",
+    allow(unreachable_pub, reason = "only native programs use it")
 )]
-mod mapped;
-#[cfg(unix)]
-mod owner;
-#[cfg(unix)]
-mod sync;
-#[cfg(target_os = "linux")]
-mod uncached;
+pub mod system;
 #[cfg(not(target_family = "wasm"))]
 mod unfinished;
-#[cfg(target_os = "wasi")]
-mod wasi;
 
-#[cfg(not(windows))]
-use std::sync::OnceLock;
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::{Mutex, OnceLock, PoisonError},
 };
 
 pub use journal::JournalOwner;
 pub use lock::DirectoryLock;
-#[cfg(unix)]
-pub(crate) use owner::LogOwner;
-#[cfg(not(target_family = "wasm"))]
-pub(crate) use platform::sync_all;
 #[cfg(not(target_family = "wasm"))]
 pub use unfinished::CopyOwner;
 
-#[cfg(unix)]
-use self::owner::Owner;
-use super::{Access, Backend, BackendFile};
-#[cfg(not(windows))]
-use crate::Limitation;
-use crate::{Error, Result, segment::CUT_SUFFIX};
+use super::{Access, Backend, BackendFile, replace::write_cut_copy};
+use crate::{Error, Limitation, Result};
 #[cfg(unix)]
 use crate::{Tail, Views};
 
@@ -83,27 +62,17 @@ pub struct FsBackend {
     defers_syncs: bool,
     /// Held until the log is closed or the backend is dropped.
     lock: Mutex<Option<DirectoryLock>>,
-    /// The directory's handle, kept open so that it can be synced even when file descriptors run out.
-    #[cfg(unix)]
-    opened: File,
-    #[cfg(unix)]
-    directory_syncs: sync::SharedSyncs,
-    /// The directory's handle, if the backend is open for writing and the host lets it sync directories.
-    #[cfg(target_os = "wasi")]
-    opened: Option<File>,
-    /// The owner of new files, if the backend is open for writing.
-    #[cfg(unix)]
-    owner: Option<Owner>,
+    opened: system::Directory,
 }
 
 /// How the bytes of files are read and written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileAccess {
     /// Stores and indexes are mapped into memory. Where that is impossible, or the logs of this process have mapped
-    /// 40,000 files already, the log uses [`FileAccess::Calls`].
+    /// 40,000 files or a quarter of its address space already, the log uses [`FileAccess::Calls`].
     #[default]
     Mapped,
-    /// Files are read and written with system calls. This is the only way on wasm32-wasip1.
+    /// Files are read and written with system calls. This is the only way on Windows and wasm32-wasip1.
     Calls,
 }
 
@@ -166,20 +135,7 @@ impl FsBackend {
             access: FileAccess::default(),
             prepare_bytes,
             defers_syncs: false,
-            #[cfg(unix)]
-            opened: File::open(directory)?,
-            #[cfg(unix)]
-            directory_syncs: sync::SharedSyncs::default(),
-            #[cfg(target_os = "wasi")]
-            opened: match lock {
-                Some(_) => wasi::open_and_sync(directory)?,
-                None => None,
-            },
-            #[cfg(unix)]
-            owner: lock
-                .as_ref()
-                .map(|_| Owner::of_log(directory))
-                .transpose()?,
+            opened: system::Directory::open(directory, lock.is_some())?,
             lock: Mutex::new(lock),
         })
     }
@@ -187,12 +143,6 @@ impl FsBackend {
     #[cfg(not(target_family = "wasm"))]
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
-    }
-
-    /// Syncs the entries of a directory, which need not be a log's.
-    #[cfg(not(target_family = "wasm"))]
-    pub(crate) fn sync_names(directory: &Path) -> io::Result<()> {
-        sync_directory(directory)
     }
 
     /// Leaves all syncs to the caller.
@@ -251,17 +201,13 @@ impl FsBackend {
     /// FsBackend::create_file(&keys.join("first"), 0o600)?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    #[cfg_attr(not(unix), expect(unused_variables))]
     pub fn create_file(path: &Path, mode_max: u32) -> io::Result<File> {
-        let mut options = OpenOptions::new();
         // `create_new` follows no link, so root cannot change the owner of an existing file.
-        options.write(true).create_new(true);
-        #[cfg(unix)]
-        match Owner::of_new_file(path, mode_max) {
-            Some(owner) => return owner.make_file(&mut options, path),
-            None => std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode_max),
-        };
-        options.open(path)
+        system::create_file(
+            OpenOptions::new().write(true).create_new(true),
+            path,
+            mode_max,
+        )
     }
 
     /// Creates a directory and its missing parents. If root creates one inside another user's directory, it inherits
@@ -288,14 +234,10 @@ impl FsBackend {
     /// Wraps an already open `file`. `name` is its name in the backend's directory.
     #[must_use]
     pub fn adopt(&self, file: File, name: &str) -> FsFile {
-        #[cfg(windows)]
-        let _ = name;
         FsFile {
             file,
             defers_syncs: self.defers_syncs,
-            #[cfg(not(windows))]
             path: self.directory.join(name),
-            #[cfg(not(windows))]
             identity: OnceLock::new(),
             #[cfg(unix)]
             access: self.access,
@@ -338,16 +280,7 @@ impl FsBackend {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn is_in_place(&self) -> io::Result<bool> {
-        // Append `.`, so that a symbolic link to the directory is followed.
-        #[cfg(unix)]
-        return match platform::identity_at(&self.directory.join(".")) {
-            Ok(found) => Ok(found == platform::identity(&self.opened)?),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(e) => Err(e),
-        };
-        // Windows cannot move a directory with open files. On wasip1 the host checks.
-        #[cfg(not(unix))]
-        Ok(true)
+        self.opened.is_at(&self.directory)
     }
 
     fn require_in_place(&self) -> io::Result<()> {
@@ -365,10 +298,7 @@ impl Backend for FsBackend {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        #[cfg(target_os = "wasi")]
-        return wasi::list(&self.directory);
-        #[cfg(not(target_os = "wasi"))]
-        list_files(&self.directory)
+        system::list(&self.directory)
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<FsFile> {
@@ -386,105 +316,65 @@ impl Backend for FsBackend {
             .write(access != Access::Read)
             .create(access == Access::Create)
             .truncate(false);
-        #[cfg(unix)]
-        let opened = match self.owner {
-            Some(_) if access != Access::Read && !self.is_in_place()? => {
-                Err(rustix::io::Errno::NOENT.into())
-            }
-            Some(owner) if access == Access::Create && found.is_err() => {
-                owner.make_file(&mut options, &path)
-            }
-            _ => options.open(&path),
-        };
-        #[cfg(not(unix))]
-        let opened = options.open(&path);
+        let is_new = access == Access::Create && found.is_err();
+        let opened = self
+            .opened
+            .open_file(&self.directory, &path, &mut options, access, is_new);
         Ok(self.adopt(opened?, name))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.require_in_place()?;
-        fs::remove_file(self.directory.join(name))
+        system::unlink(&self.directory.join(name))
+    }
+
+    fn is_held(&self, name: &str) -> bool {
+        system::is_held(&self.directory.join(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.require_in_place()?;
-        fs::rename(self.directory.join(from), self.directory.join(to))
+        system::rename_unless_open(&self.directory.join(from), &self.directory.join(to))
     }
 
-    /// Replaces the file with a shorter copy. Readers of the old file, even in other processes, can go on, and learn of
-    /// the replacement from [`BackendFile::is_removed`]. Windows cannot replace an open file, so there the file itself
-    /// is cut.
-    fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
-        if self.copy_for_cut(name, bytes)? {
-            self.rename(&format!("{name}{CUT_SUFFIX}"), name)?;
-            return self.sync_directory();
-        }
-        let file = self.open(name, Access::Write)?.file;
-        file.set_len(bytes)?;
-        file.sync_all()
-    }
-
+    /// Always makes the copy. Readers of the old file, even in other processes, can go on, and learn of the replacement
+    /// from [`BackendFile::is_removed`].
     fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
-        if cfg!(windows) {
-            return Ok(false);
-        }
         let file = self.open(name, Access::Write)?.file;
-        let copy_name = format!("{name}{CUT_SUFFIX}");
-        // Remove a leftover copy instead of overwriting it: it may belong to another user.
-        let _ = self.remove(&copy_name);
-        let copied = (|| {
-            let mut copy = self.open(&copy_name, Access::Create)?.file;
-            if io::copy(&mut file.take(bytes), &mut copy)? != bytes {
+        write_cut_copy(self, name, |mut copy| {
+            if io::copy(&mut file.take(bytes), &mut copy.file)? != bytes {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            platform::sync_all(&copy)
-        })();
-        if copied.is_err() {
-            let _ = self.remove(&copy_name);
-        }
-        copied.map(|()| true)
+            system::sync_all(&copy.file)
+        })
     }
 
     fn prepare_bytes(&self) -> u64 {
         self.prepare_bytes
     }
 
-    #[cfg(unix)]
+    #[cfg(not(target_family = "wasm"))]
     fn available_bytes(&self) -> io::Result<Option<u64>> {
-        let found = rustix::fs::statvfs(&self.directory)?;
-        // A file system that reports 0 blocks has no limit, such as a tmpfs of size 0, or does not report its size.
-        let told = found.f_blocks > 0;
-        Ok(told.then(|| found.f_bavail.saturating_mul(found.f_frsize)))
+        Ok(system::space(&self.directory)?.bytes.map(|it| it.free))
     }
 
-    /// Does nothing on Windows, which syncs a directory's entries together with its files.
     fn sync_directory(&self) -> io::Result<()> {
-        #[cfg(unix)]
-        if !self.defers_syncs {
-            self.directory_syncs.run(|| sync::directory(&self.opened))?;
+        match self.defers_syncs {
+            true => Ok(()),
+            false => self.opened.sync(),
         }
-        #[cfg(target_os = "wasi")]
-        self.opened.as_ref().map_or(Ok(()), File::sync_all)?;
-        Ok(())
     }
 
-    #[cfg(target_os = "wasi")]
-    fn limitations(&self) -> Vec<Limitation> {
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let cannot_sync = lock.is_some() && self.opened.is_none();
-        Vec::from_iter(cannot_sync.then_some(Limitation::DirectorySync))
-    }
-
-    #[cfg(unix)]
     fn limitations(&self) -> Vec<Limitation> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
         let may_miss_writers = lock.as_ref().is_some_and(|lock| !lock.keeps_out_all());
-        let may_miss_records = lock.is_none() && journal::is_beside(&self.directory);
-        let lock = may_miss_writers.then_some(Limitation::Lock);
-        lock.into_iter()
-            .chain(sync::limitations(&self.opened))
-            .chain(may_miss_records.then_some(Limitation::Journal))
-            .collect()
+        let mut all = Vec::from_iter(may_miss_writers.then_some(Limitation::Lock));
+        all.extend(self.opened.limitations(lock.is_some()));
+        #[cfg(not(target_family = "wasm"))]
+        if lock.is_none() && journal::is_beside(&self.directory) {
+            all.push(Limitation::Journal);
+        }
+        all
     }
 
     fn release(&self) {
@@ -495,28 +385,8 @@ impl Backend for FsBackend {
     }
 
     fn remove_directory(&self) -> io::Result<()> {
-        if fs::read_dir(&self.directory)?.next().is_some() {
-            return Ok(());
-        }
-        fs::remove_dir(&self.directory)?;
-        self.directory.parent().map_or(Ok(()), sync_directory)
+        self.opened.remove_if_empty(&self.directory)
     }
-}
-
-#[cfg(not(target_env = "p1"))]
-fn list_files(directory: &Path) -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let kind = entry.file_type()?;
-        // List symbolic links too, so that opening one fails with an error that names it. Otherwise its records would
-        // just seem to be missing.
-        if kind.is_file() || kind.is_symlink() {
-            // A file whose name is not Unicode does not belong to the log.
-            names.extend(entry.file_name().into_string());
-        }
-    }
-    Ok(names)
 }
 
 /// A file of an [`FsBackend`].
@@ -525,30 +395,27 @@ pub struct FsFile {
     file: File,
     defers_syncs: bool,
     /// The path by which the file was opened.
-    #[cfg(not(windows))]
     path: PathBuf,
     /// The file's device and inode, cached on first use.
-    #[cfg(not(windows))]
     identity: OnceLock<(u64, u64)>,
     #[cfg(unix)]
     access: FileAccess,
 }
 
-#[cfg(not(windows))]
 impl FsFile {
     /// Starts write-back of a byte range of any file, without waiting. This guarantees nothing, but shortens the next
     /// sync. Does nothing except on Linux.
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
     pub fn begin_write_back(file: &File, bytes: std::ops::Range<u64>) {
         #[cfg(target_os = "linux")]
-        sync::begin(file, bytes);
+        system::begin_write_back(file, bytes);
     }
 
     fn identity(&self) -> io::Result<(u64, u64)> {
         if let Some(known) = self.identity.get() {
             return Ok(*known);
         }
-        let found = platform::identity(&self.file)?;
+        let found = system::identity(&self.file)?;
         Ok(*self.identity.get_or_init(|| found))
     }
 }
@@ -559,10 +426,10 @@ impl BackendFile for FsFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        match uninterrupted(|| platform::read_at(&self.file, buffer, position)) {
+        match uninterrupted(|| system::read_at(&self.file, buffer, position)) {
             #[cfg(target_os = "linux")]
             Err(e) if e.raw_os_error() == Some(libc::EIO) => {
-                uncached::read_at(&self.file, buffer, position).ok_or(e)
+                system::uncached::read_at(&self.file, buffer, position).ok_or(e)
             }
             read => read,
         }
@@ -570,7 +437,7 @@ impl BackendFile for FsFile {
 
     fn write_at(&self, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
         while !bytes.is_empty() {
-            let written = uninterrupted(|| platform::write_at(&self.file, bytes, position))?;
+            let written = uninterrupted(|| system::write_at(&self.file, bytes, position))?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
@@ -589,12 +456,12 @@ impl BackendFile for FsFile {
             return Ok(());
         }
         // This also syncs what was written through a map, because that is in the page cache too.
-        platform::sync_data(&self.file)
+        system::sync_data(&self.file, &self.path)
     }
 
     #[cfg(target_os = "linux")]
     fn sync_and_compare(&self, bytes: std::ops::Range<u64>) -> io::Result<bool> {
-        uncached::sync_and_compare(&self.file, bytes)
+        system::uncached::sync_and_compare(&self.file, bytes)
     }
 
     /// Asks the host, through a path below the file. No file system has such a path, so only a host that has compared
@@ -602,13 +469,13 @@ impl BackendFile for FsFile {
     #[cfg(all(target_os = "wasi", target_env = "p1"))]
     fn sync_and_compare(&self, bytes: std::ops::Range<u64>) -> io::Result<bool> {
         let question = format!("durable-{}-{}", bytes.start, bytes.end);
-        let found = platform::identity_at(&self.path.join(question));
+        let found = system::identity_at(&self.path.join(question));
         Ok(found.ok() == Some(self.identity()?))
     }
 
     #[cfg(target_os = "linux")]
     fn begin_sync(&self, bytes: std::ops::Range<u64>) {
-        sync::begin(&self.file, bytes);
+        system::begin_write_back(&self.file, bytes);
     }
 
     #[cfg(unix)]
@@ -628,24 +495,22 @@ impl BackendFile for FsFile {
 
     /// Checks whether the file's path still leads to this file. Counting hard links is not enough: a removed file may
     /// still have some, for example in a copy of the directory.
-    #[cfg(not(windows))]
     fn is_removed(&self) -> io::Result<bool> {
-        match platform::identity_at(&self.path) {
+        match system::identity_at(&self.path) {
             Ok(found) => Ok(found != self.identity()?),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(true),
             Err(e) => Err(e),
         }
     }
 
-    #[cfg(not(windows))]
     fn is_shared(&self) -> io::Result<bool> {
-        platform::has_other_names(&self.file)
+        system::has_other_names(&self.file)
     }
 
     #[cfg(unix)]
     fn map(&self, bytes: u64) -> io::Result<Option<Views>> {
         Ok(match self.access {
-            FileAccess::Mapped => mapped::map(&self.file, bytes),
+            FileAccess::Mapped => system::mapped::map(&self.file, bytes),
             FileAccess::Calls => None,
         })
     }
@@ -653,7 +518,7 @@ impl BackendFile for FsFile {
     #[cfg(unix)]
     fn map_tail(&self, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
         match self.access {
-            FileAccess::Mapped => mapped::map_tail(&self.file, position, bytes),
+            FileAccess::Mapped => system::mapped::map_tail(&self.file, position, bytes),
             FileAccess::Calls => Ok(None),
         }
     }
@@ -681,7 +546,7 @@ fn make_directory(directory: &Path) -> io::Result<()> {
         make_directory(parent)?;
     }
     create_directory(directory)?;
-    sync_directory(parent.unwrap_or(Path::new(".")))
+    system::sync_directory(parent.unwrap_or(Path::new(".")))
 }
 
 /// Creates a directory, unless it exists. If root creates it, it gets the owner of its parent.
@@ -691,141 +556,10 @@ fn create_directory(directory: &Path) -> io::Result<()> {
         made => made?,
     }
     #[cfg(unix)]
-    Owner::give_new_directory(directory);
-    Ok(())
-}
-
-#[cfg(unix)]
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    sync::directory(&File::open(directory)?)
-}
-
-#[cfg(target_os = "wasi")]
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    wasi::open_and_sync(directory).map(drop)
-}
-
-/// Does nothing. Windows syncs a directory's entries together with its files.
-#[cfg(windows)]
-fn sync_directory(_directory: &Path) -> io::Result<()> {
+    system::Owner::give_new_directory(directory);
     Ok(())
 }
 
 fn show(path: &Path) -> String {
     path.display().to_string()
-}
-
-/// File operations for which each platform has its own call.
-mod platform {
-    use std::{fs::File, io};
-
-    #[cfg(not(windows))]
-    use std::path::Path;
-
-    #[cfg(unix)]
-    pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        std::os::unix::fs::FileExt::read_at(file, buffer, position)
-    }
-
-    #[cfg(unix)]
-    pub(super) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
-        std::os::unix::fs::FileExt::write_at(file, bytes, position)
-    }
-
-    #[cfg(windows)]
-    pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        std::os::windows::fs::FileExt::seek_read(file, buffer, position)
-    }
-
-    #[cfg(windows)]
-    pub(super) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
-        std::os::windows::fs::FileExt::seek_write(file, bytes, position)
-    }
-
-    /// Returns the file's device and inode, which identify it uniquely while it is open.
-    #[cfg(unix)]
-    pub(super) fn identity(file: &File) -> io::Result<(u64, u64)> {
-        use std::os::unix::fs::MetadataExt;
-        let found = file.metadata()?;
-        Ok((found.dev(), found.ino()))
-    }
-
-    /// Returns the device and inode at `path`. Avoids querying timestamps: after such a query, Linux 6.13 and later
-    /// updates them at the next write, which makes a synced append take 50% longer.
-    #[cfg(unix)]
-    pub(super) fn identity_at(path: &Path) -> io::Result<(u64, u64)> {
-        use std::os::unix::fs::MetadataExt;
-        #[cfg(target_os = "linux")]
-        {
-            use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
-            let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::INO);
-            match found {
-                Ok(found) => {
-                    let device = makedev(found.stx_dev_major, found.stx_dev_minor);
-                    return Ok((device, found.stx_ino));
-                }
-                // Fall back to `symlink_metadata`: old kernels and some containers lack `statx`.
-                Err(rustix::io::Errno::NOSYS | rustix::io::Errno::PERM) => {}
-                Err(e) => return Err(e.into()),
-            }
-        }
-        let found = std::fs::symlink_metadata(path)?;
-        Ok((found.dev(), found.ino()))
-    }
-
-    #[cfg(unix)]
-    pub(super) fn has_other_names(file: &File) -> io::Result<bool> {
-        use std::os::unix::fs::MetadataExt;
-        Ok(file.metadata()?.nlink() > 1)
-    }
-
-    #[cfg(target_os = "wasi")]
-    pub(super) fn has_other_names(file: &File) -> io::Result<bool> {
-        Ok(rustix::fs::fstat(file)?.st_nlink > 1)
-    }
-
-    #[cfg(target_os = "wasi")]
-    pub(super) fn identity(file: &File) -> io::Result<(u64, u64)> {
-        let found = rustix::fs::fstat(file)?;
-        Ok((found.st_dev, found.st_ino))
-    }
-
-    #[cfg(target_os = "wasi")]
-    pub(super) fn identity_at(path: &Path) -> io::Result<(u64, u64)> {
-        let found = rustix::fs::lstat(path)?;
-        Ok((found.st_dev, found.st_ino))
-    }
-
-    #[cfg(unix)]
-    pub(crate) use super::sync::{all as sync_all, data as sync_data};
-
-    #[cfg(windows)]
-    pub(crate) fn sync_all(file: &File) -> io::Result<()> {
-        file.sync_all()
-    }
-
-    /// Leaves `fd_sync` to directories, so that a host can replace that one function to sync them.
-    #[cfg(target_os = "wasi")]
-    pub(super) use sync_data as sync_all;
-
-    #[cfg(windows)]
-    pub(super) fn sync_data(file: &File) -> io::Result<()> {
-        file.sync_data()
-    }
-
-    /// Calls `fdatasync` directly, because on WASI `File::sync_data` also syncs timestamps and other metadata.
-    #[cfg(target_os = "wasi")]
-    pub(super) fn sync_data(file: &File) -> io::Result<()> {
-        Ok(rustix::fs::fdatasync(file)?)
-    }
-
-    #[cfg(target_os = "wasi")]
-    pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        Ok(rustix::io::pread(file, buffer, position)?)
-    }
-
-    #[cfg(target_os = "wasi")]
-    pub(super) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
-        Ok(rustix::io::pwrite(file, bytes, position)?)
-    }
 }

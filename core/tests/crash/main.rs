@@ -24,7 +24,7 @@ use proglog::{
 
 use self::{
     sabotage::Bug,
-    search::{Failure, Stats, search},
+    search::{Failure, Rules, Stats, search},
     workload::Workload,
 };
 
@@ -36,9 +36,9 @@ fn seeds(of: Range<u64>) -> impl Iterator<Item = Workload> {
     (of.start..of.start + more).map(move |seed| Workload::Seeded(first + seed))
 }
 
-fn sound(workloads: impl Iterator<Item = Workload>, states_min: u64) {
+fn sound(rules: Rules, workloads: impl Iterator<Item = Workload>, states_min: u64) {
     let started = Instant::now();
-    match search(workloads, Bug::None) {
+    match search(workloads, rules, Bug::None) {
         Ok(Stats {
             workloads,
             stops,
@@ -56,7 +56,7 @@ fn sound(workloads: impl Iterator<Item = Workload>, states_min: u64) {
 
 #[test]
 fn short_workloads_survive_every_stop() {
-    sound((0..=2).flat_map(Workload::short), 10_000);
+    sound(Rules::Unix, (0..=2).flat_map(Workload::short), 10_000);
 }
 
 #[test]
@@ -64,17 +64,27 @@ fn workloads_of_three_steps_survive_every_stop() {
     // One round tries every 17th workload, and 17 rounds try them all.
     let rounds = proglog_seeds::variable("CRASH", "ROUNDS").unwrap_or(1_usize);
     let every = (17 / rounds.max(1)).max(1);
-    sound(Workload::short(3).step_by(every), 10_000);
+    sound(Rules::Unix, Workload::short(3).step_by(every), 10_000);
 }
 
 #[test]
 fn seeded_workloads_survive_every_stop() {
-    sound(seeds(0..8), 10_000);
+    sound(Rules::Unix, seeds(0..8), 10_000);
 }
 
 #[test]
 fn other_seeded_workloads_survive_every_stop() {
-    sound(seeds(1_000_000..1_000_008), 10_000);
+    sound(Rules::Unix, seeds(1_000_000..1_000_008), 10_000);
+}
+
+#[test]
+fn workloads_survive_every_stop_under_the_rules_of_windows() {
+    let short = Workload::short(2).filter(|it| it.may_replace_files());
+    sound(
+        Rules::Windows,
+        short.chain(seeds(2_000_000..2_000_006)),
+        10_000,
+    );
 }
 
 #[test]
@@ -96,7 +106,7 @@ fn replay() {
 fn the_search_finds_every_planted_bug() {
     for bug in Bug::ALL {
         let workloads = seeds(0..20).chain((1..=2).flat_map(Workload::short));
-        match search(workloads, bug) {
+        match search(workloads, Rules::Unix, bug) {
             Ok(stats) => panic!("{bug:?} was not found in {stats:?}"),
             Err(Failure { states, case, .. }) => {
                 println!("{bug:?} was found after {states} states: {case}");

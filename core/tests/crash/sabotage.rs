@@ -256,6 +256,11 @@ impl Backend for Disk {
         }
     }
 
+    fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        self.alive()?;
+        self.inner.copy_for_cut(name, bytes)
+    }
+
     fn prepare_bytes(&self) -> u64 {
         match self.prepares {
             Prepares::Nothing => 0,

@@ -25,6 +25,13 @@ const DURABILITIES: [Durability; 3] = [
 
 const FAULTS: [Fault; 3] = [Fault::Half, Fault::Error, Fault::Full];
 
+/// The system whose rules for open files the disk has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Rules {
+    Unix,
+    Windows,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stats {
     pub(crate) workloads: u64,
@@ -59,6 +66,7 @@ impl fmt::Display for Failure {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
     workload: Workload,
+    rules: Rules,
     bug: Bug,
     durability: Durability,
     sector_bytes: usize,
@@ -79,6 +87,7 @@ enum State {
 /// Runs each workload with every durability and sector size, on a disk with this bug.
 pub(crate) fn search(
     workloads: impl Iterator<Item = Workload>,
+    rules: Rules,
     bug: Bug,
 ) -> Result<Stats, Failure> {
     let mut stats = Stats::default();
@@ -87,6 +96,7 @@ pub(crate) fn search(
             for sector_bytes in SECTOR_BYTES {
                 let case = Case {
                     workload,
+                    rules,
                     bug,
                     durability,
                     sector_bytes,
@@ -159,6 +169,10 @@ impl Case {
 
     fn disk(self) -> Disk {
         let inner = FaultBackend::with_sector_bytes(self.sector_bytes);
+        let inner = match self.rules {
+            Rules::Unix => inner,
+            Rules::Windows => inner.with_windows_rules(),
+        };
         inner.fail(self.stop, self.fault);
         Disk::new(inner, self.bug, self.workload.prepares())
     }
@@ -217,6 +231,7 @@ impl fmt::Display for Case {
             }
         }
         let Self {
+            rules,
             durability,
             sector_bytes,
             stop,
@@ -225,7 +240,7 @@ impl fmt::Display for Case {
         } = self;
         write!(
             f,
-            " PROGLOG_CRASH_CASE={durability:?}/{sector_bytes}/{stop}/{fault:?}/"
+            " PROGLOG_CRASH_CASE={rules:?}/{durability:?}/{sector_bytes}/{stop}/{fault:?}/"
         )?;
         match self.state {
             State::Run => write!(f, "run")?,
@@ -245,7 +260,7 @@ impl fmt::Display for Case {
 /// Replays the case that is given by environment variables, or else an example.
 pub(crate) fn replay() -> Result<(), String> {
     let seed = env::var("PROGLOG_CRASH_WORKLOAD").unwrap_or("0".into());
-    let case = env::var("PROGLOG_CRASH_CASE").unwrap_or("Synced/512/20/Half/killed".into());
+    let case = env::var("PROGLOG_CRASH_CASE").unwrap_or("Unix/Synced/512/20/Half/killed".into());
     let bug = env::var("PROGLOG_CRASH_BUG").unwrap_or_default();
     parse(&seed, &case, &bug)
         .ok_or_else(|| format!("{seed}, {case}, {bug} is not a valid case"))?
@@ -265,6 +280,7 @@ fn parse(seed: &str, case: &str, bug: &str) -> Option<Case> {
     Some(Case {
         workload,
         bug: named(Bug::ALL, bug).unwrap_or(Bug::None),
+        rules: named([Rules::Unix, Rules::Windows], part()?)?,
         durability: named(DURABILITIES, part()?)?,
         sector_bytes: part()?.parse().ok()?,
         stop: part()?.parse().ok()?,

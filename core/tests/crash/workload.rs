@@ -52,6 +52,14 @@ impl Workload {
         (0..(ALPHABET.len() as u64).pow(steps)).map(move |number| Self::Short { steps, number })
     }
 
+    pub(crate) fn may_replace_files(self) -> bool {
+        let Self::Short { steps, number } = self else {
+            return true;
+        };
+        let mut names = (1..steps).map(|at| ALPHABET[letter(number, at) as usize]);
+        names.any(|it| ["after", "reset", "compact", "redact"].contains(&it))
+    }
+
     /// Returns the disk's preallocation mode, which varies between workloads.
     pub(crate) fn prepares(self) -> Prepares {
         let number = match self {

@@ -20,6 +20,7 @@ mod large_batches;
 mod leading;
 mod missing;
 mod not_yet;
+mod open_files;
 mod producers;
 mod recovery;
 mod redacting;

@@ -155,9 +155,12 @@ impl<B: Backend> Shared<B> {
         {
             return Ok(());
         }
-        self.try_removing().map_or(Ok(()), |removing| {
-            self.remove_expired(&removing, REMOVED_BY_APPEND_MAX)
-        })
+        let remove = |removing| self.remove_expired(&removing, REMOVED_BY_APPEND_MAX);
+        match self.try_removing().map_or(Ok(()), remove) {
+            // A file that another program holds must not fail the append. The next segment tries again.
+            Err(e) if e.is_of("change") => Ok(()),
+            removed => removed,
+        }
     }
 
     /// Creates the log's [`AgeClock`] from its records. Must be called before anything is appended.

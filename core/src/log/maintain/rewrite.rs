@@ -6,7 +6,7 @@ use crate::log::{Shared, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
     Backend, Damage, Offset,
     error::BoxedError,
-    segment::{RecordFilter, Removed, Rewritten},
+    segment::{RecordFilter, Removed, Rewritten, require_unheld},
     steps::pause,
 };
 
@@ -57,19 +57,24 @@ impl<B: Backend> Shared<B> {
         let removed = written.removed;
         pause().await;
         let _removing = self.removing();
-        if let Err(e) = self.check_poisoned() {
+        if let Err(e) = self
+            .check_poisoned()
+            .and_then(|()| require_unheld(&self.backend, &[entry.base]))
+        {
             written.discard(&self.backend);
             return Err(e);
         }
         let mut index_in_place = Ok(());
         let replaced = self.opened.replace_files(&self.segments, entry, || {
-            index_in_place = written.put_index_in_place(&self.backend);
-            if index_in_place.is_ok() {
-                // After a failure here it is unknown which files the log has, so the log is poisoned.
-                let put = written.put_store_in_place(&self.backend);
-                return self.poison_if_failed(put).map(|()| true);
-            }
-            Ok(false)
+            let put = match written.put_index_in_place(&self.backend) {
+                Err(e) if !e.is_half_done() => {
+                    index_in_place = Err(e);
+                    return Ok(false);
+                }
+                put => put.and_then(|()| written.put_store_in_place(&self.backend)),
+            };
+            // After a failure here it is unknown which files the log has, so the log is poisoned.
+            self.poison_if_failed(put).map(|()| true)
         })?;
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         self.count_rewrite();

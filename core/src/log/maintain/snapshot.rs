@@ -179,8 +179,17 @@ fn copy_files(
             None => copy_active(source, &active, next, directory),
         };
         match copied {
-            // The writer has removed this segment, and therefore all lower ones. Discard the copies made so far.
-            Err(e) if may_pass(&e) && entry.next.is_some() => remove_stores(directory)?,
+            Err(e) if may_pass(&e) && entry.next.is_some() => {
+                // The store's name is also missing for a moment while Windows replaces it.
+                if Listed::now(&log.shared.backend)?
+                    .bases()
+                    .contains(&entry.base)
+                {
+                    return Err(e);
+                }
+                // The writer has removed this segment, and therefore all lower ones. Discard the copies made so far.
+                remove_stores(directory)?;
+            }
             copied => copied?,
         }
     }
@@ -222,12 +231,12 @@ fn copy_sealed(
     let is_closed = Segment::is_closed_to(backend, entry.base, next, &log.shared.options)?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
-    match copy_with_holes(&source.join(&index), &directory.join(&index)) {
+    match copy_with_holes(&current_path(source, &index), &directory.join(&index)) {
         Err(e) if e.is_not_found() => {}
         copied => copied?,
     }
     let store = store_name(entry.base);
-    let (from, to) = (source.join(&store), directory.join(&store));
+    let (from, to) = (current_path(source, &store), directory.join(&store));
     match is_closed {
         true if link(&from, &to)? => Ok(()),
         true => copy_store(&from, &to).map_err(|e| failed("copy", &from, e)),
@@ -235,10 +244,21 @@ fn copy_sealed(
     }
 }
 
+/// Returns the path of the file `name`, or of the one that stands for it after an interrupted replacement.
+fn current_path(directory: &Path, name: &str) -> std::path::PathBuf {
+    let path = directory.join(name);
+    let next = directory.join(format!("{name}{}", crate::storage::replace::NEXT_SUFFIX));
+    if !path.exists() && next.exists() {
+        next
+    } else {
+        path
+    }
+}
+
 /// Creates a hard link. Returns `false` if that is not possible, so that the file has to be copied.
 fn link(from: &Path, to: &Path) -> Result<bool, BoxedError> {
-    if !cfg!(unix) {
-        // Outside Unix the log cannot detect that a store is hard-linked, and would append to the shared file.
+    if !crate::system::MOVES_OPEN_FILES {
+        // A reader of one name could keep the other's directory from being removed.
         return Ok(false);
     }
     match fs::hard_link(from, to) {
@@ -257,9 +277,14 @@ fn copy_active(
     let end = active.store_bytes();
     // Copy the index before the store, so that the store has every record that the index lists.
     let name = index_name(active.base());
-    copy_entries(&source.join(&name), &directory.join(&name), active, next)?;
+    copy_entries(
+        &current_path(source, &name),
+        &directory.join(&name),
+        active,
+        next,
+    )?;
     let name = store_name(active.base());
-    let copied = copy_file(&source.join(&name), &directory.join(&name), end)?;
+    let copied = copy_file(&current_path(source, &name), &directory.join(&name), end)?;
     if copied < end {
         let cut = io::ErrorKind::UnexpectedEof.into();
         return Err(failed("read", &source.join(&name), cut));

@@ -11,7 +11,8 @@ use crate::{
     error::BoxedError,
     format::GAP_FRAME_BYTES_MAX,
     segment::{
-        CutCopy, Segment, make_of_gap, remove_files, remove_index, remove_store, sync_directory,
+        CutCopy, Segment, make_of_gap, remove_files, remove_index, remove_store, require_unheld,
+        sync_directory,
     },
 };
 
@@ -134,11 +135,16 @@ impl<B: Backend> Shared<B> {
             return Err(self.segments.load().out_of_range(offset));
         }
         self.seal_for_removal(&|active| active.end == offset)?;
+        let count_in =
+            |list: &SegmentList<B>| list.bases()[1..].partition_point(|&next| next <= offset);
+        let list = self.segments.load_full();
+        require_unheld(&self.backend, &list.bases()[..count_in(&list)])?;
+        drop(list);
         // The segment that stays must have a durable name before the others lose theirs.
         self.poison_if_failed(sync_directory(&self.backend))?;
         let writer = self.writer()?;
         let list = self.segments.load_full();
-        let count = list.bases()[1..].partition_point(|&next| next <= offset);
+        let count = count_in(&list);
         self.segments.store(Arc::new(list.without_first(count)));
         drop(writer);
         self.opened.close_first(&list, count);
@@ -165,7 +171,10 @@ impl<B: Backend> Shared<B> {
         // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
         // frame takes its place.
         let gap = self.poison_if_failed(self.gap_around(&mut writer, &list, next))?;
-        let copy = self.copy_for_cut(&mut writer, &list, gap.map_or(next, |gap| gap.first))?;
+        let kept = gap.map_or(next, |gap| gap.first);
+        let untouched = list.bases()[1..].partition_point(|&base| base < kept);
+        require_unheld(&self.backend, &list.bases()[untouched..])?;
+        let copy = self.copy_for_cut(&mut writer, &list, kept)?;
         let truncated = self.truncate_to(&mut writer, &list, next, gap, copy);
         self.poison_if_failed(truncated.and_then(|()| self.renew_source(next)))
     }
@@ -268,6 +277,7 @@ impl<B: Backend> Shared<B> {
         let leading = self.lead();
         let mut writer = self.writer()?;
         self.write_out_for_removal(&mut writer)?;
+        require_unheld(&self.backend, self.segments.load().bases())?;
         let reset = self.remove_and_begin(&leading, &mut writer);
         self.poison_if_failed(reset.and_then(|()| self.renew_source(self.options.initial_offset)))
     }

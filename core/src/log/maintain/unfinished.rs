@@ -7,8 +7,8 @@ use std::{
 };
 
 #[cfg(unix)]
-use crate::storage::fs::LogOwner;
-use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs::sync_all};
+use crate::system::LogOwner;
+use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, system};
 
 /// A directory that `mkfs` creates. A destination that has nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -145,10 +145,14 @@ impl Unfinished {
     /// [`Error::Io`], for example when something else was created at the destination in the meantime.
     pub fn move_to_destination(&mut self) -> Result<()> {
         if self.directory != self.destination {
+            let was_locked = !system::MOVES_OPEN_FILES && self.mark.take().is_some();
             // This replaces an empty directory, but fails if the directory has files.
-            let renamed = fs::rename(&self.directory, &self.destination);
+            let renamed = system::rename(&self.directory, &self.destination);
             renamed.map_err(|e| failed("create directory", &self.destination, e))?;
             self.directory.clone_from(&self.destination);
+            if was_locked {
+                self.mark = Some(lock_mark(&self.directory)?);
+            }
             self.admit()?;
             sync_directory(parent_of(&self.destination))?;
         }
@@ -264,12 +268,11 @@ impl Model {
         if !entry.file_type()?.is_file() {
             return Ok(());
         }
-        // Windows syncs only a file that is open for writing.
-        let file = (File::options().read(true).write(cfg!(windows))).open(entry.path())?;
+        let file = system::open_for_metadata(&entry.path())?;
         #[cfg(unix)]
         self.owner.take_file(&file)?;
         match syncs {
-            true => sync_all(&file),
+            true => system::sync_all(&file),
             false => Ok(()),
         }
     }
@@ -344,11 +347,11 @@ fn lock_mark(directory: &Path) -> Result<File> {
     let is_new = !is_marked(directory);
     let mark = File::options().write(true).create_new(is_new).open(&path);
     let mark = mark.map_err(|e| failed("create", &path, e))?;
-    match mark.try_lock() {
+    match system::try_lock(&mark) {
         // Check that the marker still exists, because a copy that has just finished also releases the lock.
         Ok(()) if path.exists() => Ok(mark),
         // This file system has no locks.
-        Err(fs::TryLockError::Error(_)) if is_new => Ok(mark),
+        Err(e) if is_new && e.kind() != io::ErrorKind::WouldBlock => Ok(mark),
         _ => Err(in_progress(directory)),
     }
 }
@@ -395,7 +398,7 @@ pub(in crate::log) fn parent_of(path: &Path) -> &Path {
 }
 
 fn sync_directory(directory: &Path) -> Result<(), BoxedError> {
-    FsBackend::sync_names(directory).map_err(|e| failed("sync directory", directory, e))
+    system::sync_directory(directory).map_err(|e| failed("sync directory", directory, e))
 }
 
 pub(in crate::log) fn failed(action: &'static str, path: &Path, e: io::Error) -> BoxedError {

@@ -11,6 +11,7 @@ use super::{Change, Content, Disk, FaultBackend, NameChange};
 #[derive(Clone)]
 pub struct PowerCuts {
     sector_bytes: usize,
+    has_windows_rules: bool,
     names: BTreeMap<String, usize>,
     name_changes: Vec<NameChange>,
     /// The durable bytes of each file.
@@ -90,6 +91,7 @@ impl PowerCuts {
         });
         Self {
             sector_bytes: disk.sector_bytes,
+            has_windows_rules: disk.has_windows_rules,
             names: disk.names_durable.clone(),
             name_changes: disk.names_unsynced.clone(),
             files: disk.files.iter().map(|file| file.durable.clone()).collect(),
@@ -218,6 +220,7 @@ impl PowerCuts {
         };
         FaultBackend::of(Disk {
             sector_bytes: self.sector_bytes,
+            has_windows_rules: self.has_windows_rules,
             names_durable: names.clone(),
             names,
             files: files.into_iter().zip(lengths).map(content).collect(),

@@ -68,11 +68,7 @@ pub(super) fn is_beside(log: &Path) -> bool {
 /// Returns whether a journal has anything in it, or a running server holds its lock.
 #[cfg(not(target_os = "wasi"))]
 fn is_in_use(journal: &Path) -> bool {
-    use std::fs::{File, read_dir};
-    let is_locked = || {
-        File::open(journal).is_ok_and(|it| it.try_lock_shared().is_err() || it.unlock().is_err())
-    };
-    journal.is_dir() && (!read_dir(journal).is_ok_and(|mut it| it.next().is_none()) || is_locked())
+    journal.is_dir() && !super::system::is_empty_and_unlocked(journal)
 }
 
 fn owned() -> MutexGuard<'static, Vec<PathBuf>> {

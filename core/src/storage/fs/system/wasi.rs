@@ -1,13 +1,129 @@
-//! Directories under WASI, whose hosts differ in what they allow and in how they list.
+//! Files and directories under WASI, whose hosts differ in what they allow and in how they list.
 
-use std::{collections::BTreeSet, fs::File, io, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File, OpenOptions},
+    io,
+    path::Path,
+};
 
 use rustix::io::Errno;
 
-use crate::segment::{index_base, index_name, store_base, store_name};
+use crate::{
+    Access, Limitation,
+    segment::{index_base, index_name, store_base, store_name},
+};
+
+/// WASI has no locks. The host holds the lock, and knows how far it reaches.
+#[derive(Debug)]
+pub(crate) struct Lock;
+
+impl Lock {
+    pub(crate) fn keeps_out_all(&self) -> bool {
+        true
+    }
+}
+
+/// The handle of a log's directory, if the log is open for writing and the host lets it sync directories.
+#[derive(Debug)]
+pub(crate) struct Directory(Option<File>);
+
+impl Directory {
+    pub(crate) fn open(path: &Path, is_writer: bool) -> io::Result<Self> {
+        Ok(Self(if is_writer {
+            open_and_sync(path)?
+        } else {
+            None
+        }))
+    }
+
+    /// The host checks this.
+    pub(crate) fn is_at(&self, _path: &Path) -> io::Result<bool> {
+        Ok(true)
+    }
+
+    pub(crate) fn open_file(
+        &self,
+        _directory: &Path,
+        file: &Path,
+        options: &mut OpenOptions,
+        _access: Access,
+        _is_new: bool,
+    ) -> io::Result<File> {
+        options.open(file)
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.0.as_ref().map_or(Ok(()), File::sync_all)
+    }
+
+    pub(crate) fn limitations(&self, is_writer: bool) -> Option<Limitation> {
+        (is_writer && self.0.is_none()).then_some(Limitation::DirectorySync)
+    }
+
+    pub(crate) fn remove_if_empty(&self, path: &Path) -> io::Result<()> {
+        super::remove_if_empty(path)
+    }
+}
+
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
+    open_and_sync(directory).map(drop)
+}
+
+/// Leaves `fd_sync` to directories, so that a host can replace that one function to sync them.
+pub(crate) fn sync_all(file: &File) -> io::Result<()> {
+    Ok(rustix::fs::fdatasync(file)?)
+}
+
+pub(crate) fn sync_data(file: &File, _path: &Path) -> io::Result<()> {
+    sync_all(file)
+}
+
+pub(crate) fn create_file(
+    options: &mut OpenOptions,
+    path: &Path,
+    _mode_max: u32,
+) -> io::Result<File> {
+    options.open(path)
+}
+
+pub(crate) fn unlink(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+}
+
+pub(crate) fn rename_unless_open(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)
+}
+
+/// Asks the host, through a path below the file. Only a host that knows this question answers that it is busy.
+pub(crate) fn is_held(path: &Path) -> bool {
+    rustix::fs::lstat(path.join("removable")).err() == Some(Errno::BUSY)
+}
+
+pub(crate) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+    Ok(rustix::io::pread(file, buffer, position)?)
+}
+
+pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
+    Ok(rustix::io::pwrite(file, bytes, position)?)
+}
+
+pub(crate) fn has_other_names(file: &File) -> io::Result<bool> {
+    Ok(rustix::fs::fstat(file)?.st_nlink > 1)
+}
+
+pub(crate) fn identity(file: &File) -> io::Result<(u64, u64)> {
+    let found = rustix::fs::fstat(file)?;
+    Ok((found.st_dev, found.st_ino))
+}
+
+pub(crate) fn identity_at(path: &Path) -> io::Result<(u64, u64)> {
+    let found = rustix::fs::lstat(path)?;
+    Ok((found.st_dev, found.st_ino))
+}
 
 /// Opens a directory and syncs it. Returns `None` if the host allows no such thing.
-pub(super) fn open_and_sync(directory: &Path) -> io::Result<Option<File>> {
+fn open_and_sync(directory: &Path) -> io::Result<Option<File>> {
     // Hosts refuse with many different numbers, but agree on those of a real failure.
     const FAILURES: [Errno; 6] = [
         Errno::DQUOT,
@@ -25,7 +141,7 @@ pub(super) fn open_and_sync(directory: &Path) -> io::Result<Option<File>> {
 }
 
 /// Lists a directory's files, and fails if the host demonstrably leaves some out. Recovery would take them for lost.
-pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn list(directory: &Path) -> io::Result<Vec<String>> {
     let names = list_once(directory)?;
     let Some(unlisted) = unlisted_partner(directory, &names) else {
         return Ok(names);

@@ -8,7 +8,7 @@ use std::{
 
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::{Tail, Views};
+use crate::{Tail, Views, system::AddressShare};
 
 /// The maximum number of files that a process maps for reading. Linux allows a process 65,530 maps, and threads and the
 /// allocator need some too. Further files are read by system calls.
@@ -16,7 +16,10 @@ const MAPS_MAX: usize = 40_000;
 static MAPS: AtomicUsize = AtomicUsize::new(0);
 
 /// A read-only map, which begins at the start of the file. It is counted in [`MAPS`].
-struct Map(MmapRaw);
+struct Map {
+    memory: MmapRaw,
+    _share: AddressShare,
+}
 
 impl Drop for Map {
     fn drop(&mut self) {
@@ -31,31 +34,35 @@ impl AsRef<[u8]> for Map {
         // instead of shortening it. Another process that ignores the directory's lock could change the bytes, which
         // checksums detect. It could also shorten the file, which would end this process with SIGBUS, as with every
         // mapped file.
-        unsafe { std::slice::from_raw_parts(self.0.as_ptr(), self.0.len()) }
+        unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), self.memory.len()) }
     }
 }
 
 /// Maps the first `bytes` bytes of the file for reading. This may be more than the file has.
-pub(super) fn map(file: &File, bytes: u64) -> Option<Views> {
+pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
     let length = usize::try_from(bytes).ok().filter(|&length| length > 0)?;
     if MAPS.load(Relaxed) >= MAPS_MAX {
         return None;
     }
-    let map = MmapOptions::new()
+    let _share = AddressShare::take(bytes)?;
+    let memory = MmapOptions::new()
         .len(length)
         .map_raw_read_only(file)
         .ok()?;
     MAPS.fetch_add(1, Relaxed);
-    Some(Views::new(Map(map)))
+    Some(Views::new(Map { memory, _share }))
 }
 
 /// Maps `bytes` bytes from `position` on for writing, and allocates their disk space first: a write to a mapped hole
 /// would kill the process (SIGBUS) if the disk is full. Returns `None` if the file system cannot guarantee the space.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-pub(super) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
+pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
     if !keeps_allocated_space(file)? {
         return Ok(None);
     }
+    let Some(share) = AddressShare::take(bytes as u64 + PAGE_BYTES) else {
+        return Ok(None);
+    };
     let old_bytes = file.metadata()?.len();
     if let Err(e) = fill_with_zeros(file, old_bytes, position + bytes as u64) {
         // Free the space that was just allocated, because records need it.
@@ -74,7 +81,7 @@ pub(super) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
     ) else {
         return Ok(None);
     };
-    Ok(Some(Tail::mapped(map, before)))
+    Ok(Some(Tail::mapped(map, share, before)))
 }
 
 /// Writes zeros to `from..end`. Faster overall than only allocating the blocks, because it leaves large pages in the
@@ -96,7 +103,7 @@ fn fill_with_zeros(file: &File, mut from: u64, end: u64) -> io::Result<()> {
 
 /// Maps nothing. Other systems may report a full disk only when the memory is written, which is too late.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-pub(super) fn map_tail(_: &File, _: u64, _: usize) -> io::Result<Option<Tail>> {
+pub(crate) fn map_tail(_: &File, _: u64, _: usize) -> io::Result<Option<Tail>> {
     Ok(None)
 }
 

@@ -30,7 +30,7 @@ struct Block([u8; 4096]);
 /// Linux caches a file in groups of up to 512 pages. If one sector is bad, no page of its group can be read through the
 /// cache.
 #[cold]
-pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<usize> {
+pub(crate) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<usize> {
     let mut block = Block([0; _]);
     let skipped = usize::try_from(position % BLOCK_BYTES).ok()?;
     if skipped + buffer.len() > block.0.len() {
@@ -49,7 +49,7 @@ pub(super) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<u
 ///
 /// Many file systems accept `O_DIRECT` and still serve the cache, so only known ones are trusted. These exclude
 /// overlayfs, which hides the file system below it.
-pub(super) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<bool> {
+pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<bool> {
     const EXT: u32 = 0xef53;
     const XFS: u32 = 0x5846_5342;
     const TMPFS: u32 = 0x0102_1994;

@@ -76,7 +76,7 @@ impl Owner {
     }
 
     /// If root has just created the directory `path`, sets its owner to that of its parent.
-    pub(super) fn give_new_directory(path: &Path) {
+    pub(crate) fn give_new_directory(path: &Path) {
         let owner = foreign_parent(path).and_then(|(parent, found)| {
             let mode = Some(found.mode() & 0o2775 | 0o700);
             // If the parent belongs to root and is world-writable, take the owner from the log's files.

@@ -19,7 +19,7 @@ pub(crate) fn data(file: &File) -> io::Result<()> {
 /// sync would not report it.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "rustix does not have this call")]
-pub(super) fn begin(file: &File, bytes: std::ops::Range<u64>) {
+pub(crate) fn begin(file: &File, bytes: std::ops::Range<u64>) {
     use std::os::fd::AsRawFd;
     let (start, length) = (
         bytes.start.cast_signed(),
@@ -30,7 +30,7 @@ pub(super) fn begin(file: &File, bytes: std::ops::Range<u64>) {
 }
 
 /// Syncs a file's bytes and all of its metadata.
-pub(crate) fn all(file: &File) -> io::Result<()> {
+pub fn all(file: &File) -> io::Result<()> {
     or_plainly(file, file.sync_all())
 }
 

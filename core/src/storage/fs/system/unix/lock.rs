@@ -1,0 +1,106 @@
+//! Locks on directories and files. They call `flock` directly, because the standard library's are stubs on Android.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
+};
+
+use rustix::fs::{FlockOperation, flock};
+
+use super::{super::LOCK_FILE, locality, owner::Owner, sync::is_unsupported};
+
+/// See [`DirectoryLock`](crate::DirectoryLock).
+#[derive(Debug)]
+pub(crate) struct Lock {
+    directory: File,
+    file: Option<File>,
+    keeps_out_all: bool,
+}
+
+impl Lock {
+    /// Opens what [`Lock::take`] locks.
+    pub(crate) fn open(directory: &Path) -> io::Result<File> {
+        File::open(directory)
+    }
+
+    /// Fails with [`io::ErrorKind::WouldBlock`] if another writer has the lock.
+    pub(crate) fn take(path: &Path, directory: File) -> io::Result<Self> {
+        let is_locked = match try_lock(&directory) {
+            // macOS cannot lock a directory on a file server.
+            Err(e) if is_unsupported(&e) => false,
+            locked => locked.map(|()| true)?,
+        };
+        let is_local = locality::is_local(&directory);
+        let file = match lock_file(path, !is_local || !is_locked) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock || !is_locked => return Err(e),
+            locked => locked.ok().flatten(),
+        };
+        Ok(Self {
+            keeps_out_all: is_local || file.is_some() && locality::has_lock_server(&directory),
+            directory,
+            file,
+        })
+    }
+
+    pub(crate) fn keeps_out_all(&self) -> bool {
+        self.keeps_out_all
+    }
+}
+
+impl Drop for Lock {
+    /// Unlocks explicitly. Closing the files is not enough if another thread is spawning a process, because the child
+    /// shares the descriptors between `fork` and `exec`.
+    fn drop(&mut self) {
+        // Unlock the file first. Otherwise another process could lock the directory and then fail to lock the file.
+        if let Some(file) = self.file.take() {
+            let _ = lock_bytes(&file, FlockOperation::NonBlockingUnlock);
+        }
+        let _ = flock(&self.directory, FlockOperation::Unlock);
+    }
+}
+
+pub(crate) fn try_lock(file: &File) -> io::Result<()> {
+    Ok(flock(file, FlockOperation::NonBlockingLockExclusive)?)
+}
+
+pub(crate) fn is_empty_and_unlocked(directory: &Path) -> bool {
+    let is_locked = |it: File| {
+        flock(&it, FlockOperation::NonBlockingLockShared).is_err()
+            || flock(&it, FlockOperation::Unlock).is_err()
+    };
+    fs::read_dir(directory).is_ok_and(|mut it| it.next().is_none())
+        && !File::open(directory).is_ok_and(is_locked)
+}
+
+/// Locks the bytes of the lock file. If the file is missing, creates it if `make` is set, and otherwise returns `None`.
+/// An existing file is always locked, even on a local file system, because other machines may use the directory over
+/// the network.
+fn lock_file(directory: &Path, make: bool) -> io::Result<Option<File>> {
+    let path = directory.join(LOCK_FILE);
+    let mut options = File::options();
+    options.read(true).write(true);
+    let file = match options.open(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            if !make {
+                return Ok(None);
+            }
+            Owner::of_log(directory)?.make_file(options.create(true), &path)?
+        }
+        opened => opened?,
+    };
+    lock_bytes(&file, FlockOperation::NonBlockingLockExclusive)?;
+    Ok(Some(file))
+}
+
+fn lock_bytes(file: &File, operation: FlockOperation) -> io::Result<()> {
+    if cfg!(not(any(target_os = "linux", target_os = "android"))) {
+        // These systems pass `flock` on to a file server as a lock on the whole file.
+        return Ok(flock(file, operation)?);
+    }
+    match rustix::fs::fcntl_lock(file, operation) {
+        // `fcntl` may report a lock held by another process as `EACCES` instead of `EAGAIN`.
+        Err(rustix::io::Errno::ACCESS) => Err(io::ErrorKind::WouldBlock.into()),
+        locked => Ok(locked?),
+    }
+}
