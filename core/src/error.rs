@@ -279,6 +279,9 @@ impl Error {
         // Strip the error number from the message, because WASI's numbers differ from those of the host system.
         #[cfg(target_os = "wasi")]
         let source = match source.to_string().split_once(" (os error ") {
+            Some(_) if source.raw_os_error() == Some(rustix::io::Errno::BUSY.raw_os_error()) => {
+                crate::storage::replace::held()
+            }
             Some((text, _)) => {
                 // On WASI the standard library has no `ErrorKind` for `ENOSPC` and `EDQUOT`, so map them here.
                 let full = rustix::io::Errno::NOSPC.raw_os_error();

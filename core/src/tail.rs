@@ -219,13 +219,7 @@ impl Pages {
     /// byte, but dirties the pages. So pass a `from` after any clean pages, or the next sync writes them again.
     pub(crate) fn populate_while(&self, from: u64, is_wanted: impl Fn() -> bool) {
         #[cfg(target_os = "linux")]
-        if let (
-            Owner::Mapped {
-                _map: map,
-                ..
-            },
-            Ok(from),
-        ) = (&self.0.owner, usize::try_from(from))
+        if let (Owner::Mapped { _map: map, .. }, Ok(from)) = (&self.0.owner, usize::try_from(from))
         {
             const STEP_BYTES: usize = 256 << 10;
             let steps = (from..map.len()).step_by(STEP_BYTES);

@@ -40,10 +40,16 @@ fn main() -> Result<()> {
         _ => [Some(&[]), None, None],
     };
     for (name, level) in ["proglog", "proglog-v2", "proglog-v3"].iter().zip(levels) {
-        let compiled = level.map(|features| precompile(&wasi, features));
+        let compiled = level.map(|features| precompile(&wasi, features, Bounds::Reserved));
         let compiled = compiled.transpose()?.unwrap_or_default();
         fs::write(out.join(name).with_extension("cwasm"), compiled)?;
     }
+    let checked =
+        (levels[1].or(levels[0])).map(|features| precompile(&wasi, features, Bounds::Checked));
+    fs::write(
+        out.join("proglog-checked.cwasm"),
+        checked.transpose()?.unwrap_or_default(),
+    )?;
     #[cfg(feature = "test-guests")]
     test_guests(&guests, &out, !wasi.is_empty())?;
     Ok(())
@@ -89,8 +95,8 @@ const X86_64_V3: [&str; 11] = [
 
 /// Compiles a module to machine code. The code runs on any CPU of the target architecture that supports `features`.
 #[allow(unsafe_code, reason = "wasmtime cannot know what a flag does")]
-fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
-    let mut config = wasm_config();
+fn precompile(wasm: &[u8], features: &[&str], bounds: Bounds) -> Result<Vec<u8>> {
+    let mut config = wasm_config(bounds);
     // Name the target explicitly, so that the compiler does not use the build machine's CPU features.
     config.target(&env::var("TARGET")?)?;
     if env::var_os("PROGLOG_MODULES").is_some_and(|modules| modules == "quick") {
@@ -101,7 +107,7 @@ fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
         // flags, and wasmtime does not load it on a processor that lacks one of them.
         unsafe { config.cranelift_flag_enable(feature) };
     }
-    wasmtime::Engine::new(&config)?
+    wasmtime::Engine::new(&config).context("the module cannot be compiled for this target; for x86-64 or ARM64, add `--features cross`")?
         .precompile_module(wasm)
         .context("could not compile the guest")
 }
@@ -114,7 +120,9 @@ fn test_guests(sources: &Path, out: &Path, compiles: bool) -> Result<()> {
         let source = source?.path();
         let wasm = wat::parse_file(&source)?;
         let name = source.file_stem().context("a test guest has no name")?;
-        let compiled = compiles.then(|| precompile(&wasm, &[])).transpose()?;
+        let compiled = compiles
+            .then(|| precompile(&wasm, &[], Bounds::Reserved))
+            .transpose()?;
         fs::write(
             out.join(name).with_extension("cwasm"),
             compiled.unwrap_or_default(),

@@ -52,8 +52,8 @@ export const GROUPS = {
   },
 };
 
-/** The files of `www/test` that are for Firefox or for `make test-long` alone. */
-export const OTHER_FILES = ["private", "balanced"];
+/** The files of `www/test` that are for Firefox, `make test-long` or `make test-platforms` alone. */
+export const OTHER_FILES = ["private", "balanced", "platform"];
 
 /**
  * Returns whether a group has a Rust test.

@@ -192,7 +192,7 @@ impl Subject for FsSubject {
     }
 }
 
-/// Returns the files in a directory of the file system, without its subdirectories.
+/// Returns the files in a directory of the file system, without its subdirectories and the lock of Windows.
 #[must_use]
 pub fn files_in(directory: &Path) -> Files {
     let entries = fs::read_dir(directory)
@@ -200,6 +200,7 @@ pub fn files_in(directory: &Path) -> Files {
         .map(|entry| entry.expect("an entry"));
     entries
         .filter(|entry| entry.file_type().expect("a file type").is_file())
+        .filter(|entry| !cfg!(windows) || entry.file_name() != "proglog.lock")
         .map(|entry| {
             let name = entry
                 .file_name()

@@ -136,10 +136,13 @@ fn require_targets() -> Result<()> {
 fn directory_of_all_builds(out: &Path) -> &Path {
     // Cargo runs this build with `out` at `{target directory}/{profile}/build/{package}/out`.
     let mut ancestors = out.ancestors().skip(2);
-    match ancestors.next() {
+    let all = match ancestors.next() {
         Some(build) if build.ends_with("build") => ancestors.nth(1).unwrap_or(out),
         _ => out,
-    }
+    };
+    // With `--target`, there is one more level.
+    let is_of_target = env::var("TARGET").is_ok_and(|target| all.ends_with(target));
+    all.parent().filter(|_| is_of_target).unwrap_or(all)
 }
 
 /// Compiles `proglog-wasm` for `target`, and returns the path of the module.

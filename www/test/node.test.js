@@ -23,6 +23,8 @@ import { runVector } from "./vectors.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const VECTORS = join(WWW, "..", "tests", "vectors");
+const ENTRY = JSON.stringify(new URL("../src/node.js", import.meta.url).href);
+const IS_WINDOWS = process.platform === "win32";
 
 const scratch = new Scratch();
 after(() => scratch.remove());
@@ -114,16 +116,8 @@ test("one writer has it, be that Node.js or the program", async () => {
   await server.stop();
   await (await Log.open(directory)).close();
 
-  const path = process.env["PATH"];
-  process.env["PATH"] = "/nowhere";
-  try {
-    await assert.rejects(Log.open(directory), { kind: "Unsupported", message: /flock/ });
-    await (await Log.open(directory, { lock: false })).close();
-  } finally {
-    process.env["PATH"] = path;
-  }
   // While a thread has the log open for writing, the other threads of the process cannot open it either.
-  const thread = `import { Log } from ${JSON.stringify(new URL("../src/node.js", import.meta.url).href)};
+  const thread = `import { Log } from ${ENTRY};
 import { parentPort } from "node:worker_threads";
 const log = await Log.open(${JSON.stringify(directory)});
 parentPort.once("message", async () => parentPort.postMessage(await log.close()));
@@ -133,7 +127,19 @@ parentPort.postMessage(\`\${await log.append("from a thread")}\`);`;
   await assert.rejects(Log.open(directory), locked);
   worker.postMessage("close");
   await once(worker, "message");
-  // If the program `flock` is missing, perl takes the lock.
+});
+
+test("without the program flock, perl takes the lock", async () => {
+  const directory = join(scratch.path, "perl");
+  const locked = { kind: "Locked" };
+  const path = process.env["PATH"];
+  process.env["PATH"] = "/nowhere";
+  try {
+    await assert.rejects(Log.open(directory), { kind: "Unsupported", message: /flock/ });
+    await (await Log.open(directory, { lock: false })).close();
+  } finally {
+    process.env["PATH"] = path;
+  }
   const bin = join(scratch.path, "bin");
   mkdirSync(bin);
   fs.symlinkSync(spawnSync("sh", ["-c", "command -v perl"], { encoding: "utf8" }).stdout.trim(), join(bin, "perl"));
@@ -149,7 +155,7 @@ parentPort.postMessage(\`\${await log.append("from a thread")}\`);`;
 
 test("a process that is killed in the middle of appends leaves all that was acknowledged", async () => {
   const directory = join(scratch.path, "killed");
-  const source = `import { Log } from ${JSON.stringify(join(WWW, "src/node.js"))};
+  const source = `import { Log } from ${ENTRY};
 const log = await Log.open(${JSON.stringify(directory)}, { segmentBytesMax: 20_000 });
 for (let n = 0; ; n++) {
   const value = \`record \${n} \${"x".repeat((n * 13) % 97)}\`;
@@ -183,21 +189,22 @@ for (let n = 0; ; n++) {
 
 test("what is durable was synced before it is told, and its directory too", async () => {
   const directory = join(scratch.path, "synced");
+  const store = join(directory, "0.store");
   const calls = watched(["openSync", "writeSync", "fdatasyncSync", "fsyncSync", "renameSync", "unlinkSync"]);
   const log = await Log.open(directory, { segmentBytesMax: 200 });
   // Creating a log syncs the parent directory, and then the log's own directory after its files were created.
   const opened = calls.splice(0);
   assert.ok(opened.includes(`fsyncSync ${scratch.path}`), `${opened}`);
-  assert.ok(opened.lastIndexOf(`fsyncSync ${directory}`) > opened.lastIndexOf(`openSync ${directory}/0.store`), `${opened}`);
+  assert.ok(opened.lastIndexOf(`fsyncSync ${directory}`) > opened.lastIndexOf(`openSync ${store}`), `${opened}`);
 
   await log.append("x".repeat(100));
   const appended = calls.splice(0);
-  assert.ok(appended.lastIndexOf(`fdatasyncSync ${directory}/0.store`) > appended.lastIndexOf(`writeSync ${directory}/0.store`), `${appended}`);
-  assert.ok(appended.includes(`fdatasyncSync ${directory}/0.store`), `${appended}`);
+  assert.ok(appended.lastIndexOf(`fdatasyncSync ${store}`) > appended.lastIndexOf(`writeSync ${store}`), `${appended}`);
+  assert.ok(appended.includes(`fdatasyncSync ${store}`), `${appended}`);
 
   await log.append("x", { durability: "written" });
   const written = calls.splice(0);
-  assert.ok(written.includes(`writeSync ${directory}/0.store`), `${written}`);
+  assert.ok(written.includes(`writeSync ${store}`), `${written}`);
   assert.ok(!written.some((call) => /sync/.test(call.split(" ")[0] ?? "") && /fd?a?t?a?sync/.test(call)), `${written}`);
   assert.ok(log.durableOffset < log.nextOffset);
 
@@ -270,7 +277,11 @@ test("what makes no sense is refused, by the directory's own name", async () => 
   await assert.rejects(again.read(0n), { kind: "Corrupt" });
   assert.ok(await again.read(1n));
   await again.close();
-  // A symbolic link with the name of a store is not followed, so nothing is written to its target.
+});
+
+test("a symbolic link with the name of a store is not followed", async () => {
+  const directory = join(scratch.path, "linked");
+  await (await Log.open(directory)).close();
   fs.rmSync(join(directory, "0.store"));
   fs.symlinkSync(join(scratch.path, "elsewhere"), join(directory, "0.store"));
   await assert.rejects(Log.open(directory), (/** @type {ProglogError} */ { kind, message }) => {
@@ -727,7 +738,7 @@ function watched(names) {
  * @param {string} source
  */
 function inProcess(source) {
-  const whole = `import { Log } from ${JSON.stringify(join(WWW, "src/node.js"))};
+  const whole = `import { Log } from ${ENTRY};
 try {
   ${source}
 } catch ({ kind, message }) {
@@ -750,6 +761,6 @@ function run(args, input = "") {
 
 /** @param {string} directory */
 function readDirectory(directory) {
-  const names = readdirSync(directory).sort();
+  const names = readdirSync(directory).filter((name) => !IS_WINDOWS || name !== "proglog.lock").sort();
   return Object.fromEntries(names.map((name) => [name, readFileSync(join(directory, name)).toString("hex")]));
 }

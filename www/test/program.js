@@ -43,9 +43,10 @@ export class Server {
    * @param {string[]} [args] further arguments
    * @param {string} [listen] the address to listen on
    * @param {"inherit" | "ignore"} [stderr]
+   * @param {string} [program]
    */
-  static async start(directory, args = [], listen = "127.0.0.1:0", stderr = "inherit") {
-    const server = new Server(directory, args, listen, stderr);
+  static async start(directory, args = [], listen = "127.0.0.1:0", stderr = "inherit", program = PROGRAM) {
+    const server = new Server(directory, args, listen, stderr, program);
     for await (const line of createInterface({ input: server.#process.stdout })) {
       const url = line.match(/http:\/\/127\.0\.0\.1:\d+/);
       if (!url) continue;
@@ -60,9 +61,10 @@ export class Server {
    * @param {string[]} args
    * @param {string} listen
    * @param {"inherit" | "ignore"} stderr
+   * @param {string} program
    */
-  constructor(directory, args, listen, stderr) {
-    this.#process = spawn(PROGRAM, ["serve", "--dir", directory, "--listen", listen, ...args], {
+  constructor(directory, args, listen, stderr, program) {
+    this.#process = spawn(program, ["serve", "--dir", directory, "--listen", listen, ...args], {
       stdio: ["ignore", "pipe", stderr],
     });
     this.#exited = once(this.#process, "exit");
@@ -84,12 +86,17 @@ export class Server {
     return this.#end("SIGTERM");
   }
 
+  /** Stops the server as Ctrl-C does, and returns its exit code. */
+  interrupt() {
+    return this.#end("SIGINT");
+  }
+
   /** Kills the server, so that it cannot close its log. */
   kill() {
     return this.#end("SIGKILL");
   }
 
-  /** @param {"SIGTERM" | "SIGKILL"} signal */
+  /** @param {NodeJS.Signals} signal */
   async #end(signal) {
     for (const proxy of this.#proxies) proxy.kill();
     this.#process.kill(signal);

@@ -1,10 +1,6 @@
 //! Tests that `Log::verify_with` gives the same report with any number of threads.
 
-use std::{
-    num::NonZero,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    thread,
-};
+use std::{num::NonZero, thread};
 
 use proglog::{
     Access, Backend, BackendFile, Durability, Log, MemoryBackend, Offset, Options, Report,
@@ -121,10 +117,9 @@ fn nothing_is_damaged_beside_a_writer_that_truncates() {
     let open = || Log::open(directory.path(), options());
     let writer = open().unwrap();
     writer.append_batch(["a"; 3]).unwrap();
-    let ended = AtomicBool::new(false);
     let (mut looked, mut segments) = (0, 0);
     thread::scope(|scope| {
-        scope.spawn(|| {
+        let writing = scope.spawn(|| {
             for round in 0..30 {
                 for _ in 0..20 {
                     let batch = ["record"; 3];
@@ -140,9 +135,8 @@ fn nothing_is_damaged_beside_a_writer_that_truncates() {
                 }
                 .unwrap();
             }
-            ended.store(true, Relaxed);
         });
-        while !ended.load(Relaxed) {
+        while !writing.is_finished() {
             let reader = Log::open_read_only(directory.path(), options()).unwrap();
             let report = reader.verify_with(NonZero::new(3).unwrap(), |_| segments += 1);
             let report = report.unwrap();

@@ -21,7 +21,8 @@ use crate::{
     part::{Identity, Part, now_ns},
     pattern::Argument,
     settings::Settings,
-    stored::{StoredPositions, host_name},
+    stored::StoredPositions,
+    system::host_name,
     watcher::{Events, Watcher},
 };
 

@@ -70,6 +70,7 @@ mod pattern;
 mod session;
 mod settings;
 mod stored;
+mod system;
 mod watcher;
 
 pub use coded::{Coding, recognize};

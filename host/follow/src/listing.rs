@@ -92,10 +92,7 @@ fn read(directory: &Path) -> io::Result<Listing> {
         let entry = entry?;
         entries.push(Entry {
             name: entry.file_name(),
-            #[cfg(unix)]
-            inode: std::os::unix::fs::DirEntryExt::ino(&entry),
-            #[cfg(not(unix))]
-            inode: 0,
+            inode: crate::system::inode(&entry),
             is_directory: entry.file_type().is_ok_and(|it| it.is_dir()),
         });
     }

@@ -13,6 +13,9 @@ use crate::{
     name::{self, Rotation},
 };
 
+use crate::system::{self, changed_ns};
+pub use crate::system::{Identity, identity};
+
 /// How many bytes at the start and at the end are compared to recognize a copy.
 const COMPARED_BYTES: u64 = 64 << 10;
 
@@ -175,10 +178,7 @@ impl OpenPart {
             let found = self.file.metadata()?;
             (self.part.bytes, self.part.modified_ns) =
                 (found.len(), nanoseconds(found.modified()?));
-            #[cfg(unix)]
-            {
-                self.is_deleted = std::os::unix::fs::MetadataExt::nlink(&found) == 0;
-            }
+            self.is_deleted = system::is_deleted(&found);
         }
         Ok(())
     }
@@ -201,11 +201,9 @@ impl OpenPart {
     /// Returns the position of the first non-zero byte at or after `position`.
     pub(crate) fn after_zeros(&self, mut position: u64) -> io::Result<Option<u64>> {
         loop {
-            #[cfg(target_os = "linux")]
-            match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(position)) {
-                Ok(data) => position = data,
-                Err(rustix::io::Errno::NXIO) => return Ok(None),
-                Err(_) => {}
+            match system::after_hole(&self.file, position) {
+                Some(data) => position = data,
+                None => return Ok(None),
             }
             let bytes = self.read(position, 1 << 20)?;
             match bytes.iter().position(|&byte| byte != 0) {
@@ -222,39 +220,6 @@ impl OpenPart {
         let is_same_at = |at| io::Result::Ok(self.read(at, bytes)? == other.read(at, bytes)?);
         Ok(is_same_at(other.part.bytes - bytes)? && is_same_at(0)?)
     }
-}
-
-/// A device number and an inode number.
-pub type Identity = (u64, u64);
-
-/// Returns the identity of a file or directory, used to detect that it was replaced.
-#[cfg(unix)]
-pub fn identity(found: &fs::Metadata) -> Identity {
-    use std::os::unix::fs::MetadataExt;
-    (found.dev(), found.ino())
-}
-
-/// Returns an identity derived from the creation time, because inode numbers are not available.
-#[cfg(not(unix))]
-pub fn identity(found: &fs::Metadata) -> Identity {
-    let created_ns = found.created().map_or(0, nanoseconds);
-    (created_ns / 1_000_000_000, created_ns % 1_000_000_000)
-}
-
-#[cfg(unix)]
-fn changed_ns(found: &fs::Metadata) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    let (seconds, ns) = (
-        found.ctime().cast_unsigned(),
-        found.ctime_nsec().cast_unsigned(),
-    );
-    seconds.saturating_mul(1_000_000_000).saturating_add(ns)
-}
-
-/// These platforms do not record when a file was renamed, so assume that it was just now.
-#[cfg(not(unix))]
-fn changed_ns(_: &fs::Metadata) -> u64 {
-    now_ns()
 }
 
 pub(crate) fn nanoseconds(time: SystemTime) -> u64 {

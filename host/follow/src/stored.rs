@@ -13,6 +13,7 @@ use crate::{
     mark::{Mark, WINDOW_BYTES},
     part::Part,
     paths::{directory_of, in_real_directory, path_text, real_path, target_of},
+    system::host_name,
 };
 
 /// The stored positions that are not assigned to a followed file.
@@ -207,15 +208,4 @@ pub(crate) fn producer_id(origin: &str, path: &Path, attempt: usize) -> String {
     let start = name.ceil_char_boundary(name.len().saturating_sub(19));
     let hash: String = hash[..6].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{}#{hash}", &name[start..])
-}
-
-#[cfg(unix)]
-pub(crate) fn host_name() -> String {
-    let system = rustix::system::uname();
-    system.nodename().to_string_lossy().into_owned()
-}
-
-#[cfg(not(unix))]
-pub(crate) fn host_name() -> String {
-    std::env::var("COMPUTERNAME").unwrap_or_default()
 }

@@ -27,6 +27,7 @@ use wasi_common::{
 
 use super::{
     files::{OpenFile, for_guest},
+    system,
     write_back::WriteBack,
 };
 use crate::{Mode, Result};
@@ -258,7 +259,7 @@ impl WasiDir for GuestDir {
     async fn unlink_file(&self, path: &str) -> Result<(), Error> {
         require_plain(path)?;
         self.shared.may_write()?;
-        let removed = self.shared.files.unlink_file(path).await;
+        let removed = system::remove(&self.shared.entries, &self.shared.host, path);
         removed.map_err(for_guest)?;
         self.shared.sync_directory()
     }
@@ -276,7 +277,7 @@ impl WasiDir for GuestDir {
             return Err(Errno::Noent.into());
         }
         shared.has_file(to).await?;
-        let renamed = shared.files.rename_(from, &shared.files, to);
+        let renamed = system::rename(&shared.entries, &shared.host, from, to);
         renamed.map_err(for_guest)?;
         shared.names_made.fetch_add(1, Relaxed);
         shared.sync_directory()
@@ -289,6 +290,12 @@ impl WasiDir for GuestDir {
     async fn get_path_filestat(&self, path: &str, _follow: bool) -> Result<Filestat, Error> {
         if path == "." {
             return self.get_filestat().await;
+        }
+        // By this path, the guest asks for `Backend::is_held`.
+        if let Some(name) = path.strip_suffix("/removable") {
+            require_plain(name)?;
+            let is_held = self.shared.host.is_held(name);
+            return Err(if is_held { Errno::Busy } else { Errno::Noent }.into());
         }
         let (path, compared) = split_comparison(path).map_or((path, None), |it| (it.0, Some(it.1)));
         require_plain(path)?;
@@ -313,38 +320,12 @@ impl WasiDir for GuestDir {
         if self.shared.is_moved()? {
             return Err(Errno::Noent.into());
         }
-        #[cfg(target_os = "linux")]
-        if let Some(stat) = stat_without_times(&self.shared.entries, path) {
+        if let Some(stat) = system::stat_without_times(&self.shared.entries, path) {
             return Ok(stat);
         }
         let stat = self.shared.files.get_path_filestat(path, false).await;
         stat.map_err(for_guest)
     }
-}
-
-/// Returns a file's metadata without its timestamps, or `None` on any error. On Linux 6.13 and later, querying
-/// timestamps forces the next write to update them, which makes a synced append 50% slower.
-#[cfg(target_os = "linux")]
-fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
-    use rustix::fs::{AtFlags, FileType as Type, StatxFlags, makedev, statx};
-    let wanted = StatxFlags::INO | StatxFlags::TYPE | StatxFlags::NLINK | StatxFlags::SIZE;
-    let found = statx(directory, name, AtFlags::SYMLINK_NOFOLLOW, wanted).ok()?;
-    let filetype = match Type::from_raw_mode(found.stx_mode.into()) {
-        Type::RegularFile => FileType::RegularFile,
-        Type::Directory => FileType::Directory,
-        Type::Symlink => FileType::SymbolicLink,
-        _ => FileType::Unknown,
-    };
-    Some(Filestat {
-        device_id: makedev(found.stx_dev_major, found.stx_dev_minor),
-        inode: found.stx_ino,
-        filetype,
-        nlink: found.stx_nlink.into(),
-        size: found.stx_size,
-        atim: None,
-        mtim: None,
-        ctim: None,
-    })
 }
 
 /// Parses `{name}/durable-{start}-{end}`, the path by which a guest asks for [`BackendFile::sync_and_compare`].
@@ -356,7 +337,10 @@ fn split_comparison(path: &str) -> Option<(&str, Range<u64>)> {
 
 /// Refuses any path that is not the plain name of a file in the directory.
 fn require_plain(path: &str) -> Result<(), Error> {
-    if matches!(path, "" | "." | "..") || path.contains(['/', '\\', '\0']) {
+    if matches!(path, "" | "." | "..")
+        || path.contains(['/', '\\', '\0'])
+        || !system::is_file_name(path)
+    {
         return Err(Errno::Notcapable.into());
     }
     Ok(())

@@ -122,6 +122,10 @@ pub(super) fn for_guest(error: impl Into<Error>) -> Error {
         Ok(errno) => errno.into(),
         Err(other) => match other.downcast_ref::<io::Error>().map(io::Error::kind) {
             Some(io::ErrorKind::ReadOnlyFilesystem) => Errno::Rofs.into(),
+            // wasi-common does not know the numbers that these have on Windows.
+            Some(io::ErrorKind::StorageFull) => Errno::Nospc.into(),
+            Some(io::ErrorKind::QuotaExceeded) => Errno::Dquot.into(),
+            Some(io::ErrorKind::ResourceBusy) => Errno::Busy.into(),
             _ => Errno::Io.into(),
         },
     }

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use proglog::{
     AgeClock, AppendOptions, Drafts, Durability, Frames, GapCause, Location, NewRecord, Offset,
-    Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    Options, ProducerLast, Record, Report, Retention, SegmentSummary, system::AddressShare,
 };
 use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
@@ -73,8 +73,8 @@ impl Fault {
             return Error::new(ErrorKind::Trapped, message);
         }
         let message = format!(
-            "the wasm module could not be started: {reason}. It needs executable memory and 4 GiB of address space; \
-             the native engine (`--engine native`) needs neither"
+            "the wasm module could not be started: {reason}. It needs executable memory; \
+             the native engine (`--engine native`) does not"
         );
         Error::new(ErrorKind::Trapped, message)
     }
@@ -89,6 +89,7 @@ type Result<T, E = Fault> = std::result::Result<T, E>;
 
 pub(super) struct Guest {
     store: Store<State>,
+    _address_space: Option<AddressShare>,
     memory: Memory,
     exports: Exports,
     limits: Limits,
@@ -131,7 +132,8 @@ impl Guest {
             .build();
         let state = State::new(directory.clone(), store_limits)
             .map_err(|e| Fault::Broken(e.to_string()))?;
-        let mut store = Store::new(module.instance.module().engine(), state);
+        let (module, _address_space) = module.choose();
+        let mut store = Store::new(module.module().engine(), state);
         store.limiter(|state| &mut state.limits);
         store.epoch_deadline_callback(|mut context| {
             let state = context.data_mut();
@@ -148,7 +150,7 @@ impl Guest {
         store.set_epoch_deadline(ticker::epochs(limits.call_timeout));
         let runtime = Runtime::get().map_err(Fault::Broken)?;
         let call = runtime.ticker.call();
-        let instance = module.instance.instantiate(&mut store).map_err(broken)?;
+        let instance = module.instantiate(&mut store).map_err(broken)?;
         let memory = instance
             .get_memory(&mut store, "memory")
             .ok_or_else(|| Fault::Broken("it exports no memory".to_owned()))?;
@@ -162,6 +164,7 @@ impl Guest {
         let mut guest = Self {
             initial_bytes: memory.data_size(&store),
             store,
+            _address_space,
             memory,
             exports,
             limits: *limits,

@@ -14,6 +14,7 @@ mod module;
 mod scan;
 mod store_reader;
 mod subscription;
+mod system;
 #[cfg(test)]
 #[allow(unsafe_code, reason = "as in `module`")]
 mod tests;

@@ -2,15 +2,20 @@
 
 use std::sync::LazyLock;
 
+use proglog::system::AddressShare;
 use wasmtime::{Engine, InstancePre, Linker, Module};
 
 use super::{ticker::Ticker, wasi};
 
 include!("wasm_config.rs");
 
-/// The wasmtime engine and its ticker, shared by all modules.
+/// The address space of a guest with [`Bounds::Reserved`], including a guard on each side.
+const RESERVED_BYTES: u64 = (4 << 30) + (64 << 20);
+
+/// The wasmtime engines and their ticker, shared by all modules.
 pub(super) struct Runtime {
-    engine: Engine,
+    reserved: Engine,
+    checked: Engine,
     pub(super) ticker: Ticker,
 }
 
@@ -22,16 +27,25 @@ impl Runtime {
     }
 
     fn start() -> anyhow::Result<Self> {
-        let engine = Engine::new(&wasm_config())?;
-        let ticker = Ticker::start(engine.clone())?;
-        Ok(Self { engine, ticker })
+        let reserved = Engine::new(&wasm_config(Bounds::Reserved))?;
+        let checked = Engine::new(&wasm_config(Bounds::Checked))?;
+        let ticker = Ticker::start(vec![reserved.clone(), checked.clone()])?;
+        Ok(Self {
+            reserved,
+            checked,
+            ticker,
+        })
     }
 }
+
+type Loaded = Result<InstancePre<wasi::State>, String>;
 
 /// A compiled guest that is ready to be instantiated. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct GuestModule {
-    pub(super) instance: InstancePre<wasi::State>,
+    reserved: InstancePre<wasi::State>,
+    /// The build for when address space is short. It is loaded only then.
+    checked: Option<&'static LazyLock<Loaded>>,
 }
 
 impl GuestModule {
@@ -39,37 +53,72 @@ impl GuestModule {
     pub(super) fn log() -> Result<&'static Self, String> {
         /// Loads one of the files that build.rs created.
         macro_rules! load {
-            ($name:literal) => {
+            ($name:literal, $bounds:expr) => {
                 // SAFETY: build.rs created these bytes with the compiler of the same wasmtime version.
-                unsafe { GuestModule::load(include_bytes!(concat!(env!("OUT_DIR"), "/", $name))) }
+                unsafe { load(include_bytes!(concat!(env!("OUT_DIR"), "/", $name)), $bounds) }
             };
         }
+        static CHECKED: LazyLock<Loaded> =
+            LazyLock::new(|| load!("proglog-checked.cwasm", Bounds::Checked));
         static MODULE: LazyLock<Result<GuestModule, String>> = LazyLock::new(|| {
             // Try the most optimized build first. wasmtime rejects any build that the processor cannot run. It also
             // rejects the empty placeholders that build.rs writes for skipped builds.
-            load!("proglog-v3.cwasm")
-                .or_else(|_| load!("proglog-v2.cwasm"))
-                .or_else(|_| load!("proglog.cwasm"))
+            let reserved = load!("proglog-v3.cwasm", Bounds::Reserved)
+                .or_else(|_| load!("proglog-v2.cwasm", Bounds::Reserved))
+                .or_else(|_| load!("proglog.cwasm", Bounds::Reserved))?;
+            Ok(GuestModule {
+                reserved,
+                checked: Some(&CHECKED),
+            })
         });
         MODULE.as_ref().map_err(Clone::clone)
     }
 
-    /// Loads a module that was compiled ahead of time.
+    /// Returns the build for one more guest, and the address space that the guest must hold while it lives.
+    pub(super) fn choose(&self) -> (&InstancePre<wasi::State>, Option<AddressShare>) {
+        let share = AddressShare::take(RESERVED_BYTES);
+        let checked = self.checked.filter(|_| share.is_none());
+        (
+            checked
+                .and_then(|it| it.as_ref().ok())
+                .unwrap_or(&self.reserved),
+            share,
+        )
+    }
+
+    /// Loads a guest of the tests.
     ///
     /// # Safety
     ///
-    /// The bytes must come from wasmtime's compiler, because they contain machine code that will run.
+    /// As for [`load`].
+    #[cfg(test)]
     pub(super) unsafe fn load(compiled: &[u8]) -> Result<Self, String> {
-        let load = || -> anyhow::Result<Self> {
-            let engine = &Runtime::get().map_err(anyhow::Error::msg)?.engine;
-            // SAFETY: the caller guarantees that the bytes come from wasmtime's compiler.
-            let module = unsafe { Module::deserialize(engine, compiled)? };
-            let mut linker = Linker::new(engine);
-            wasi::add_to_linker(&mut linker)?;
-            Ok(Self {
-                instance: linker.instantiate_pre(&module)?,
-            })
-        };
-        load().map_err(|e| format!("{e:#}"))
+        // SAFETY: the caller guarantees that the bytes come from wasmtime's compiler.
+        let reserved = unsafe { load(compiled, Bounds::Reserved)? };
+        Ok(Self {
+            reserved,
+            checked: None,
+        })
     }
+}
+
+/// Loads a module that was compiled ahead of time.
+///
+/// # Safety
+///
+/// The bytes must come from wasmtime's compiler, because they contain machine code that will run.
+unsafe fn load(compiled: &[u8], bounds: Bounds) -> Loaded {
+    let runtime = Runtime::get()?;
+    let engine = match bounds {
+        Bounds::Reserved => &runtime.reserved,
+        Bounds::Checked => &runtime.checked,
+    };
+    let load = || {
+        // SAFETY: the caller guarantees that the bytes come from wasmtime's compiler.
+        let module = unsafe { Module::deserialize(engine, compiled)? };
+        let mut linker = Linker::new(engine);
+        wasi::add_to_linker(&mut linker)?;
+        linker.instantiate_pre(&module)
+    };
+    load().map_err(|e| format!("{e:#}"))
 }

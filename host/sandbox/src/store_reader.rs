@@ -25,11 +25,7 @@ const ENTRY_BYTES: usize = 12;
 /// The free permits for concurrent reads in this process. Each read opens up to two files, so all reads together use at
 /// most 1/32 of the file descriptors.
 static READS_FREE: LazyLock<AtomicU64> = LazyLock::new(|| {
-    #[cfg(unix)]
-    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    // Allow no direct reads on Windows, where an open file would keep the guest from replacing that file.
-    #[cfg(not(unix))]
-    let descriptors = Some(0);
+    let descriptors = proglog::system::descriptor_limit();
     AtomicU64::new(descriptors.unwrap_or(u64::MAX) / 64)
 });
 

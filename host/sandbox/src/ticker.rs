@@ -17,7 +17,7 @@ const TICK: Duration = Duration::from_millis(10);
 /// for each call when calls are frequent.
 const IDLE_TICKS: u32 = 1;
 
-/// Advances an engine's epoch while calls are running. After two idle ticks, the ticker thread sleeps until the next
+/// Advances the engines' epochs while calls are running. After two idle ticks, the ticker thread sleeps until the next
 /// call.
 pub(super) struct Ticker {
     shared: Arc<Shared>,
@@ -37,12 +37,12 @@ pub(super) struct Call<'a> {
 }
 
 impl Ticker {
-    pub(super) fn start(engine: Engine) -> std::io::Result<Self> {
+    pub(super) fn start(engines: Vec<Engine>) -> std::io::Result<Self> {
         let shared = Arc::<Shared>::default();
         let of_thread = Arc::clone(&shared);
         let spawned = thread::Builder::new()
             .name("proglog-ticker".to_owned())
-            .spawn(move || of_thread.run(&engine))?;
+            .spawn(move || of_thread.run(&engines))?;
         let thread = spawned.thread().clone();
         Ok(Self { shared, thread })
     }
@@ -73,12 +73,12 @@ pub(super) fn epochs(timeout: Duration) -> u64 {
 }
 
 impl Shared {
-    fn run(&self, engine: &Engine) {
+    fn run(&self, engines: &[Engine]) {
         let mut seen = 0;
         let mut idle_ticks = 0;
         loop {
             thread::sleep(TICK);
-            engine.increment_epoch();
+            engines.iter().for_each(Engine::increment_epoch);
             let begun = self.begun.load(SeqCst);
             idle_ticks += 1;
             if begun != seen || !self.is_idle() {

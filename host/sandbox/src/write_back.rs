@@ -68,8 +68,7 @@ impl WriteBack {
     }
 
     pub(super) fn wrote(&mut self, file: &Arc<FsFile>, bytes: Range<u64>) {
-        // Other systems may report a failed write to the first sync alone.
-        if !cfg!(target_os = "linux") {
+        if !super::system::TELLS_EACH_OPEN_FILE {
             return;
         }
         match self.add(bytes, Instant::now) {

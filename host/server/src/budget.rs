@@ -31,6 +31,8 @@ const RECORDS_MAX_MIN: u64 = 100_000;
 const CACHED_STREAM_BYTES: usize = 16 << 10;
 /// Upper bound on the file descriptor limit. Also used as the limit if the system sets none.
 const DESCRIPTORS_MAX: usize = 1 << 20;
+/// The address space for each open log. Its sandbox or its threads take about a quarter of that.
+const LOG_ADDRESS_BYTES: u64 = 32 << 20;
 
 static MEMORY_BYTES: OnceLock<u64> = OnceLock::new();
 
@@ -41,7 +43,9 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
     let unpooled = (descriptors / 8).clamp(32, 1024);
     let records_max = (bytes / BYTES_PER_RECORD).clamp(RECORDS_MAX_MIN, RECORDS_MAX);
+    let open_logs_max = usize::try_from(proglog::system::address_bytes() / LOG_ADDRESS_BYTES);
     Budget {
+        log_descriptors_min: descriptors / open_logs_max.unwrap_or(usize::MAX).max(8),
         bodies: Pool::new(4 * sixteenth, Some(Purpose::Bodies)),
         large_appends: Pool::new(2 * sixteenth, Some(Purpose::LargeAppends)),
         small_appends: Pool::new(sixteenth, Some(Purpose::SmallAppends)),
@@ -95,6 +99,8 @@ pub(crate) struct Budget {
     pub(crate) cached_streams_max: usize,
     /// File descriptors, shared by connections and open streams.
     pub(crate) descriptors: Pool,
+    /// An open log counts as at least this many descriptors, so that all of them fit into the address space.
+    pub(crate) log_descriptors_min: usize,
     /// The maximum number of connections. It is low enough to leave descriptors for streams.
     pub(crate) connections_max: usize,
 }
@@ -232,8 +238,7 @@ impl<S> AsRef<[u8]> for Charged<S> {
 
 /// Returns how many files this process may have open.
 fn descriptors_max() -> usize {
-    #[cfg(unix)]
-    if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+    if let Some(limit) = proglog::system::descriptor_limit() {
         return usize::try_from(limit).map_or(DESCRIPTORS_MAX, |it| it.min(DESCRIPTORS_MAX));
     }
     DESCRIPTORS_MAX

@@ -22,6 +22,7 @@ mod simulator;
 mod sound;
 mod state;
 mod streams;
+mod system;
 mod tenant;
 mod write_rules;
 

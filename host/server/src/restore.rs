@@ -13,7 +13,7 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{CopyOwner, FsBackend, JournalOwner, Options};
+use proglog::{CopyOwner, FsBackend, JournalOwner, Options, system::entry_path};
 use proglog_engine::home::STREAMS;
 
 use crate::{
@@ -158,7 +158,10 @@ fn warn_of_discarded(snapshot: &Home, server: &Home, is_whole: bool) -> Result<(
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        if !home.backend.is_discarded()? && name != "lost+found" && !streams.join(&name).exists() {
+        if !home.backend.is_discarded()?
+            && name != "lost+found"
+            && !entry_path(&streams, &name).exists()
+        {
             names.push(format!(
                 "{:?}",
                 percent_decode_str(&name).decode_utf8_lossy()
@@ -285,7 +288,7 @@ fn clear(disk: &dyn Disk, directory: &Path, selects: impl Fn(&str) -> bool) -> R
     for path in names
         .iter()
         .filter(|it| selects(it))
-        .map(|it| directory.join(it))
+        .map(|it| entry_path(directory, it))
     {
         disk.remove(&path)
             .map_err(|it| failed("remove", &path, &it))?;

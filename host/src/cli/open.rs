@@ -353,6 +353,10 @@ impl Rollback {
         for name in made {
             let _ = files.remove(name);
         }
+        if !self.missing.is_empty() {
+            let _ = files.remove_directory();
+        }
+        drop(files);
         for directory in &self.missing {
             // Ignore errors: a directory that is not empty should stay.
             let _ = fs::remove_dir(directory);

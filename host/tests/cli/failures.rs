@@ -251,26 +251,6 @@ fn a_report_that_standard_output_does_not_take_is_reported(engine: &str) {
     assert_eq!(exit, 4);
 }
 
-/// The wasm engine cannot start with little address space, nor in a service with `MemoryDenyWriteExecute=yes`.
-#[test]
-#[cfg(target_os = "linux")]
-fn an_engine_that_cannot_start_names_the_one_that_can() {
-    let log = NewLog::new("");
-    let append = |engine: &str| {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", "ulimit -v 4000000; exec \"$0\" \"$@\""]);
-        shell.arg(env!("CARGO_BIN_EXE_proglog"));
-        shell.args(["append", "--engine", engine]).arg(&log.dir);
-        shell.output().unwrap()
-    };
-    let output = append("wasm");
-    let told = stderr(&output);
-    assert_eq!(output.status.code(), Some(4), "{told}");
-    assert!(told.contains("--engine native"), "{told}");
-    let output = append("native");
-    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-}
-
 #[test]
 fn too_few_descriptors_are_an_error_and_no_panic() {
     let directory = tempdir().unwrap();

@@ -69,6 +69,7 @@ mod shipping;
 mod snapshot;
 mod stray;
 mod streams;
+mod systems;
 mod truncate;
 mod upgrade;
 mod verify;

@@ -23,15 +23,16 @@ import { basename, dirname, join } from "node:path";
 
 import { checkName, invalid } from "../check.js";
 import { ProglogError } from "../error.js";
-import { lock } from "./lock.js";
-import { exists, list, syncDirectory } from "./wasi.js";
+import { LOCK_FILE, lock } from "./lock.js";
+import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, whileHeld } from "./system.js";
+import { exists, list } from "./wasi.js";
 
 /** Files in the directory that an export leaves out; see core/FORMAT.md. */
-const NOT_COPIED = /^(sources-\d|proglog\.(lock|outbox))$/;
+const NOT_COPIED = /^(\d+\.deleted|sources-\d|proglog\.(lock|outbox))$/;
 /** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
-const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten)?|prepared)|sources-\d|proglog\.(lock|outbox))$/;
+const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|deleted)|sources-\d|proglog\.(lock|outbox))$/;
 /** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 
@@ -96,7 +97,7 @@ export class DiskFiles {
       readFile: (/** @type {string} */ name, /** @type {number} */ position, /** @type {number} */ bytes) =>
         this.#in(name, "r", (fd) => read(fd, position, bytes)),
       importFile: (/** @type {string} */ name, /** @type {Uint8Array} */ bytes, /** @type {number} */ position) => {
-        if (/^\.{0,2}$|[/\\\0]/.test(name)) throw invalid(`the archive has a file with the invalid name "${name}"; make an archive of a log's directory`);
+        if (!isFileName(name)) throw invalid(`the archive has a file with the invalid name "${name}"; make an archive of a log's directory`);
         return this.#in(name, "a", (fd) => write(fd, bytes, position));
       },
       finishImport: () => this.#finishImport(),
@@ -128,7 +129,11 @@ export class DiskFiles {
   }
 
   async close() {
-    if (this.#target !== undefined) rmSync(this.#directory, { recursive: true, force: true });
+    this.#unlock();
+    if (this.#target !== undefined) removeAll(this.#directory);
+  }
+
+  #unlock() {
     if (this.#lock !== undefined) closeSync(this.#lock);
     this.#lock = undefined;
   }
@@ -141,19 +146,23 @@ export class DiskFiles {
 
   #finishImport() {
     if (this.#target === undefined) return;
-    for (const name of this.#names()) this.#in(name, "r", fsyncSync);
+    for (const name of this.#names()) this.#in(name, "r+", fsyncSync);
     syncDirectory(this.#directory);
-    // The rename also succeeds if the target exists and is an empty directory.
-    renameSync(this.#directory, this.#target);
-    this.#directory = this.#target;
+    const target = this.#target;
+    // Windows renames no directory with an open file, and replaces no empty one.
+    if (IS_WINDOWS) this.#unlock();
+    if (IS_WINDOWS && existsSync(target)) rmdirSync(target);
+    whileHeld(() => renameSync(this.#directory, target), ["EBUSY", "EPERM"]);
+    this.#directory = target;
     this.#target = undefined;
+    this.#lock ??= lock(target);
     syncDirectory(dirname(this.#directory));
   }
 
   /**
    * @template T
    * @param {string} name
-   * @param {"r" | "w" | "a"} how
+   * @param {"r" | "r+" | "w" | "a"} how
    * @param {(fd: number) => T} call
    */
   #in(name, how, call) {
@@ -189,7 +198,7 @@ function checkComplete(directory) {
     throw new ProglogError("Io", `${directory} is an unfinished copy; wait for the command that writes it, or run that command again`);
   }
   const isStream = isInServer || existsSync(join(directory, "stream.json"));
-  if (isStream && existsSync(journal) && (readdirSync(journal).length > 0 || isHeld(journal))) {
+  if (isStream && existsSync(journal) && (readdirSync(journal).some((name) => !isOwnLock(name)) || isHeld(journal))) {
     const advice = "use the stream's URL, or stop the server and run `proglog checkpoint` on its directory";
     throw new ProglogError("Locked", `the newest records of ${directory} may be in a server's journal; ${advice}`);
   }
@@ -198,8 +207,7 @@ function checkComplete(directory) {
 /** Returns whether a running server may be holding the journal's lock. @param {string} journal */
 function isHeld(journal) {
   try {
-    // Skip the check on Windows, where locking would leave a file in the journal's directory.
-    if (process.platform !== "win32") closeSync(lock(journal));
+    closeSync(lock(journal));
     return false;
   } catch {
     return true;
@@ -221,21 +229,35 @@ export function deleteFiles(directory) {
   const held = lock(directory);
   try {
     removeFiles(directory);
-    if (readdirSync(directory).length === 0) {
-      rmdirSync(directory);
-      syncDirectory(dirname(directory));
-    }
+    removeIfEmpty(directory);
   } finally {
     closeSync(held);
+  }
+  if (IS_WINDOWS) {
+    rmSync(join(directory, LOCK_FILE));
+    removeIfEmpty(directory);
   }
 }
 
 /** @param {string} directory */
+function removeIfEmpty(directory) {
+  if (readdirSync(directory).length > 0) return;
+  rmdirSync(directory);
+  syncDirectory(dirname(directory));
+}
+
+/** Returns whether {@link lock} makes this file, and keeps it open. @param {string} name */
+function isOwnLock(name) {
+  return IS_WINDOWS && name === LOCK_FILE;
+}
+
+/** @param {string} directory */
 function removeFiles(directory) {
-  for (const entry of list(directory)) {
-    // Keep all directories, whatever their names, because a log has none.
-    if (OWN.test(entry.name) && !entry.isDirectory()) rmSync(join(directory, entry.name));
-  }
+  // Keep all directories, whatever their names, because a log has none.
+  const own = list(directory).filter((entry) => OWN.test(entry.name) && !entry.isDirectory() && !isOwnLock(entry.name));
+  const paths = own.map(({ name }) => join(directory, name));
+  paths.forEach(checkUnheld);
+  paths.forEach(unlink);
   syncDirectory(directory);
 }
 
@@ -246,7 +268,8 @@ function removeFiles(directory) {
  */
 function makeDirectory(directory) {
   if (existsSync(directory)) return;
-  makeDirectory(dirname(directory));
+  // A missing drive is its own parent.
+  if (dirname(directory) !== directory) makeDirectory(dirname(directory));
   try {
     mkdirSync(directory);
   } catch (error) {
@@ -260,7 +283,7 @@ function makeDirectory(directory) {
  * Opens a regular file. Refuses everything else: opening a pipe, for example, could wait for a writer for ever.
  *
  * @param {string} path
- * @param {"r" | "w" | "a"} how
+ * @param {"r" | "r+" | "w" | "a"} how
  */
 function openFile(path, how) {
   const found = lstatSync(path, { throwIfNoEntry: false });
@@ -269,8 +292,8 @@ function openFile(path, how) {
     throw new ProglogError("Io", `${path} ${what}`);
   }
   const { O_RDONLY, O_WRONLY, O_TRUNC, O_APPEND, O_CREAT, O_NOFOLLOW = 0, O_NONBLOCK = 0 } = constants;
-  const flags = { r: O_RDONLY, w: O_WRONLY | O_TRUNC | O_CREAT, a: O_WRONLY | O_APPEND | O_CREAT }[how];
-  return openSync(path, flags | O_NOFOLLOW | O_NONBLOCK, 0o644);
+  const flags = { r: O_RDONLY, "r+": constants.O_RDWR, w: O_WRONLY | O_TRUNC | O_CREAT, a: O_WRONLY | O_APPEND | O_CREAT }[how];
+  return whileHeld(() => openSync(path, flags | O_NOFOLLOW | O_NONBLOCK, 0o644));
 }
 
 /**

@@ -1,6 +1,6 @@
 // Keeps a user's replicas in a directory, which has a subdirectory for each of their logs. One process at a time can use it.
 
-import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
+import { existsSync, readdirSync, statSync } from "node:fs";
 import { statfs } from "node:fs/promises";
 import { join, resolve } from "node:path";
 
@@ -10,7 +10,8 @@ import { Hub } from "../replica/hub.js";
 import { nameOf } from "../replica/options.js";
 import { DiskFiles, checkDirectory, typed } from "./files.js";
 import { instantiate } from "./module.js";
-import { GUEST_PATH, Wasi, syncDirectory } from "./wasi.js";
+import { removeAll, syncDirectory } from "./system.js";
+import { GUEST_PATH, Wasi } from "./wasi.js";
 
 /** Resolves when a directory's last hub has released its lock. @type {Map<string, Promise<void>>} */
 const closings = new Map();
@@ -50,11 +51,11 @@ export async function openStorage(path, wasmUrl) {
     names: async () => readdirSync(path),
     async stamp(name) {
       if (!existsSync(join(path, name))) return undefined;
-      const stores = readdirSync(join(path, name)).filter((file) => file.endsWith(".store"));
+      const stores = readdirSync(join(path, name)).filter((file) => /\.store(\.next)?$/.test(file));
       return stores.map((file) => statSync(join(path, name, file))).map(({ size, mtimeMs }) => `${size} ${mtimeMs}`).join();
     },
     async remove(name) {
-      rmSync(join(path, name), { recursive: true, force: true });
+      removeAll(join(path, name));
       syncDirectory(path);
     },
   };

@@ -7,6 +7,10 @@ import { closeSync, constants, openSync } from "node:fs";
 import { join } from "node:path";
 
 import { ProglogError } from "../error.js";
+import { IS_WINDOWS, codeOf } from "./system.js";
+
+/** The file that Windows locks instead of its directory. */
+export const LOCK_FILE = "proglog.lock";
 
 /** The directory's file descriptor in the child process. */
 const GIVEN = 3;
@@ -29,7 +33,7 @@ const WINDOWS_ALONE = 0x1000_0000;
  * @throws {ProglogError} "Locked" if another writer has the lock, "Unsupported" if this system cannot take it
  */
 export function lock(directory) {
-  if (process.platform === "win32") return lockOnWindows(directory);
+  if (IS_WINDOWS) return lockOnWindows(directory);
   // Open only a directory: opening a pipe, for example, would wait for a writer.
   const fd = openDirectory(directory);
   for (const [program = "", ...args] of PROGRAMS) {
@@ -53,7 +57,7 @@ function openDirectory(directory) {
   try {
     return openSync(directory, constants.O_RDONLY | constants.O_DIRECTORY);
   } catch (error) {
-    if (/** @type {NodeJS.ErrnoException} */ (error).code !== "ENOTDIR") throw error;
+    if (codeOf(error) !== "ENOTDIR") throw error;
     throw new ProglogError("Io", `${directory} is not a directory; give another path, or move the file away`);
   }
 }
@@ -65,9 +69,9 @@ function openDirectory(directory) {
  */
 function lockOnWindows(directory) {
   try {
-    return openSync(join(directory, "proglog.lock"), constants.O_RDWR | constants.O_CREAT | WINDOWS_ALONE);
+    return openSync(join(directory, LOCK_FILE), constants.O_RDWR | constants.O_CREAT | WINDOWS_ALONE);
   } catch (error) {
-    if (/** @type {NodeJS.ErrnoException} */ (error).code === "EBUSY") throw locked(directory);
+    if (codeOf(error) === "EBUSY") throw locked(directory);
     throw error;
   }
 }

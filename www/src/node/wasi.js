@@ -5,7 +5,6 @@
 import {
   closeSync,
   constants,
-  fdatasyncSync,
   fstatSync,
   fsyncSync,
   ftruncateSync,
@@ -15,10 +14,11 @@ import {
   readdirSync,
   renameSync,
   statSync,
-  unlinkSync,
   writeSync,
 } from "node:fs";
 import { dirname, join } from "node:path";
+
+import { IS_WINDOWS, checkUnheld, codeOf, isFileName, syncData, syncDirectory, unlink, whileHeld } from "./system.js";
 
 /** The directory's path as the guest sees it. Distinctive, so that it can be found and replaced in error messages. */
 export const GUEST_PATH = "/directory-of-this-log";
@@ -76,12 +76,14 @@ const O_EXCLUSIVE = 4;
 const O_TRUNCATE = 8;
 /** The character that Node.js puts in place of bytes that are not UTF-8. */
 const REPLACED = "\ufffd";
+/** With this after a file's name, the guest asks whether another program holds the file. */
+const REMOVABLE = "/removable";
 const DIRENT_BYTES = 24;
 const IOVEC_BYTES = 8;
 
 /** @typedef {{ isFile(): boolean, isDirectory(): boolean, isSymbolicLink(): boolean }} Kind */
 /** @typedef {{ dev: bigint, ino: bigint, nlink: bigint, size: bigint } & Kind} Stat */
-/** @typedef {{ fd: number, at: number }} OpenFile */
+/** @typedef {{ fd: number, path: string, at: number }} OpenFile */
 /** @typedef {(fd: number, bytes: Uint8Array, from: number, length: number, position: number) => number} Transfer */
 
 /** The open files of a guest, and the functions that it imports. */
@@ -134,7 +136,7 @@ export class Wasi {
       environ_get: () => SUCCESS,
       environ_sizes_get: (count, bytes) => this.#set(count, 0) || this.#set(bytes, 0),
       fd_close: (fd) => this.#close(fd),
-      fd_datasync: (fd) => fdatasyncSync(this.#file(fd).fd) ?? SUCCESS,
+      fd_datasync: (fd) => syncData(this.#file(fd).fd, this.#file(fd).path) ?? SUCCESS,
       fd_fdstat_get: (fd, stat) => this.#fdstat(fd, stat),
       fd_filestat_get: (fd, stat) => this.#filestat(this.#stat(fd), stat),
       fd_filestat_set_size: (fd, bytes) => ftruncateSync(this.#file(fd).fd, number(bytes)) ?? SUCCESS,
@@ -192,9 +194,9 @@ export class Wasi {
       (how & O_TRUNCATE ? constants.O_TRUNC : 0) |
       (constants.O_NOFOLLOW ?? 0);
     const isNew = (how & O_CREATE) !== 0 && !exists(name);
-    const own = openSync(name, flags | (isNew ? constants.O_CREAT : 0), 0o644);
+    const own = whileHeld(() => openSync(name, flags | (isNew ? constants.O_CREAT : 0), 0o644));
     if (isNew) syncDirectory(dirname(name));
-    return this.#add({ fd: own, at: 0 }, opened);
+    return this.#add({ fd: own, path: name, at: 0 }, opened);
   }
 
   /**
@@ -218,7 +220,7 @@ export class Wasi {
    */
   #rename(fd, path, bytes, toFd, to, toBytes) {
     const name = this.#path(fd, path, bytes);
-    renameSync(name, this.#path(toFd, to, toBytes));
+    whileHeld(() => renameSync(name, this.#path(toFd, to, toBytes)));
     syncDirectory(dirname(name));
     return SUCCESS;
   }
@@ -230,7 +232,7 @@ export class Wasi {
    */
   #unlink(fd, path, bytes) {
     const name = this.#path(fd, path, bytes);
-    unlinkSync(name);
+    unlink(name);
     syncDirectory(dirname(name));
     return SUCCESS;
   }
@@ -328,6 +330,9 @@ export class Wasi {
    * @param {number} stat
    */
   #pathFilestat(fd, path, bytes, stat) {
+    if (IS_WINDOWS && new TextDecoder().decode(this.#bytes(path, bytes)).endsWith(REMOVABLE)) {
+      checkUnheld(this.#path(fd, path, bytes - REMOVABLE.length));
+    }
     const name = this.#path(fd, path, bytes);
     return this.#filestat(name === this.#directory ? this.#stat(DIRECTORY) : lstatSync(name, { bigint: true }), stat);
   }
@@ -420,7 +425,7 @@ export class Wasi {
     const name = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(this.#bytes(path, bytes));
     if (name === ".") return directory;
     const parts = this.#hasLogs ? name.split("/") : [name];
-    if (parts.some((part) => !part || part === ".." || /[/\\\0]/.test(part))) throw new Errno(NOTCAPABLE);
+    if (parts.some((part) => part !== "." && !isFileName(part))) throw new Errno(NOTCAPABLE);
     return join(directory, name);
   }
 
@@ -456,22 +461,6 @@ export function list(directory) {
   return readdirSync(directory, { withFileTypes: true }).filter(({ name }) => !name.includes(REPLACED));
 }
 
-/**
- * Syncs a directory, so that created, renamed and removed files in it are durable. Does nothing on Windows, which syncs
- * the entries of a directory together with its files.
- *
- * @param {string} directory
- */
-export function syncDirectory(directory) {
-  if (process.platform === "win32") return;
-  const fd = openSync(directory, constants.O_RDONLY);
-  try {
-    fsyncSync(fd);
-  } finally {
-    closeSync(fd);
-  }
-}
-
 class Errno extends Error {
   /** @param {number} errno */
   constructor(errno) {
@@ -493,7 +482,7 @@ function guard(call) {
       if (error instanceof WebAssembly.RuntimeError) throw error;
       if (error instanceof Errno) return error.errno;
       if (error instanceof RangeError || error instanceof TypeError) return INVAL;
-      return ERRNO[/** @type {NodeJS.ErrnoException} */ (error).code ?? ""] ?? IO;
+      return ERRNO[codeOf(error)] ?? IO;
     }
   };
 }

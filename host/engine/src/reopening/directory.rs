@@ -55,7 +55,7 @@ pub(super) fn probe(directory: &Path) -> Result<()> {
         let mut file = File::create(&path)?;
         fs::remove_file(&path)?;
         io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
-        file.sync_data()
+        proglog::system::sync_data(&file, &path)
     };
     write().map_err(|error| failed("write to", directory, &error))
 }

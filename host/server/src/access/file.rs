@@ -165,7 +165,7 @@ pub(super) fn add(
         }
         let mut file = OpenOptions::new().create(true).append(true).open(file)?;
         file.write_all(format!("{newline}{line}\n").as_bytes())?;
-        file.sync_all()
+        proglog::system::sync_all(&file)
     };
     write().map_err(|error| format!("could not write to {name}: {error}"))
 }

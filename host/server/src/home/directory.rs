@@ -277,7 +277,7 @@ impl HomeBackend for Directory {
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
-        self.at(self.path.join(STREAMS).join(name))
+        self.at(proglog::system::entry_path(&self.path.join(STREAMS), name))
     }
 
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use proglog::{
-    DirectoryLock, FsBackend, FsFile, JournalOwner, LogEnd, Offset, Options, Unfinished,
+    DirectoryLock, FsBackend, FsFile, JournalOwner, LogEnd, Offset, Options, Unfinished, system,
 };
 pub(crate) use proglog_engine::failed;
 use proglog_engine::{
@@ -19,13 +19,14 @@ use proglog_engine::{
 };
 
 use super::SharedStores;
-pub(crate) use super::shared_stores::Identity;
-use crate::{Engine, EngineKind, Mode, Result, hash};
+pub(crate) use crate::system::{Identity, SyncAll};
+use crate::{
+    Engine, EngineKind, Mode, Result, hash,
+    system::{file_system_sync, inode_of, open_to_change},
+};
 
 /// Holds a directory lock or ownership of a journal until it is dropped.
 pub(crate) type Guard = Box<dyn Send>;
-/// Makes everything on a file system durable. Fails if any write has failed since this value was created.
-pub(crate) type SyncAll = Box<dyn Fn() -> io::Result<()>>;
 
 /// The number of attempts, 10 ms apart, to take a lock that another program may hold briefly.
 const LOCK_ATTEMPTS: u32 = 50;
@@ -223,7 +224,7 @@ impl Disk for FileSystem {
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {
         let mut file = create(file)?;
         file.write_all(content)?;
-        file.sync_all()
+        system::sync_all(&file)
     }
 
     fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
@@ -231,15 +232,15 @@ impl Disk for FileSystem {
         let _ = fs::remove_file(file);
         let mut file = FsBackend::create_file(file, 0o600)?;
         file.write_all(content)?;
-        file.sync_all()
+        system::sync_all(&file)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        system::rename(from, to)
     }
 
     fn remove_file(&self, file: &Path) -> io::Result<()> {
-        fs::remove_file(file)
+        system::remove_file(file)
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -251,21 +252,17 @@ impl Disk for FileSystem {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        // Only Unix needs this sync. Other systems cannot open a directory as a file.
-        match cfg!(unix) {
-            true => File::open(path)?.sync_all(),
-            false => Ok(()),
-        }
+        system::sync_directory(path)
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        fs::remove_dir_all(path)
+        system::remove_dir_all(path)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         match fs::symlink_metadata(path)?.is_dir() {
-            true => fs::remove_dir_all(path),
-            false => fs::remove_file(path),
+            true => system::remove_dir_all(path),
+            false => system::remove_file(path),
         }
     }
 
@@ -273,40 +270,32 @@ impl Disk for FileSystem {
         let mut paths = Vec::new();
         for entry in fs::read_dir(path)? {
             let entry = entry?;
-            if entry.file_type().is_ok_and(|it| it.is_dir()) || entry.path().is_dir() {
-                paths.push(entry.path());
+            let path = system::entry_path(path, entry.file_name());
+            if entry.file_type().is_ok_and(|it| it.is_dir()) || path.is_dir() {
+                paths.push(path);
             }
         }
         Ok(paths)
     }
 
     fn identity(&self, path: &Path) -> Option<Identity> {
-        #[cfg(unix)]
-        use std::os::unix::fs::MetadataExt;
-        #[cfg(unix)]
-        return fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-        // A constant is enough outside Unix, where a directory that is in use cannot be renamed.
-        #[cfg(not(unix))]
-        path.exists().then_some((0, 0))
+        system::identity_of_target(path).ok()
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         path.try_exists()
     }
 
-    fn space(&self, _path: &Path) -> DiskSpace {
-        #[cfg_attr(not(unix), expect(unused_mut))]
-        let mut space = DiskSpace::UNLIMITED;
-        // Treat a total of 0 as unlimited: some file systems report no size or no inode limit.
-        #[cfg(unix)]
-        if let Ok(disk) = rustix::fs::statvfs(_path) {
-            if disk.f_blocks > 0 {
-                space.free.bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-                space.total.bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
-            }
-            if disk.f_files > 0 {
-                (space.free.inodes, space.total.inodes) = (disk.f_favail, disk.f_files);
-            }
+    fn space(&self, path: &Path) -> DiskSpace {
+        let (mut space, found) = (
+            DiskSpace::UNLIMITED,
+            system::space(path).unwrap_or_default(),
+        );
+        if let Some(bytes) = found.bytes {
+            (space.free.bytes, space.total.bytes) = (bytes.free, bytes.total);
+        }
+        if let Some(inodes) = found.inodes {
+            (space.free.inodes, space.total.inodes) = (inodes.free, inodes.total);
         }
         space
     }
@@ -334,10 +323,10 @@ impl Disk for FileSystem {
     fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()> {
         let mut file = open_to_change(file, File::options().append(true))?;
         let found = file.metadata()?;
-        #[cfg(unix)]
-        let is_shared = std::os::unix::fs::MetadataExt::nlink(&found) > 1;
-        #[cfg(not(unix))]
-        let is_shared = false;
+        let is_shared = match inode_of(&found) {
+            Some((_, links)) => links > 1,
+            None => system::has_other_names(&file)?,
+        };
         if found.len() != position || is_shared || !found.is_file() {
             return Err(io::Error::other("another program has changed the file"));
         }
@@ -355,35 +344,12 @@ impl Disk for FileSystem {
     fn sync(&self, path: &Path) -> io::Result<()> {
         match path.is_dir() {
             true => self.sync_directory(path),
-            false => open_to_change(path, File::options().write(true))?.sync_data(),
+            false => system::sync_data(&open_to_change(path, File::options().write(true))?, path),
         }
     }
 
-    fn file_system(&self, _path: &Path) -> Option<SyncAll> {
-        #[cfg(target_os = "linux")]
-        {
-            // `syncfs` reports write errors since Linux 5.8, but may not work on network and FUSE file systems. So
-            // allow only these magic numbers: ext4, XFS, Btrfs, F2FS and tmpfs.
-            const LOCAL: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994];
-            let system = rustix::system::uname();
-            let mut numbers = system
-                .release()
-                .to_str()
-                .ok()?
-                .split(['.', '-'])
-                .map(str::parse::<u32>);
-            let version = (numbers.next()?.ok()?, numbers.next()?.ok()?);
-            let directory = File::open(_path).ok()?;
-            let kind = u32::try_from(rustix::fs::fstatfs(&directory).ok()?.f_type).ok()?;
-            if version >= (5, 8) && LOCAL.contains(&kind) {
-                return Some(Box::new(move || {
-                    rustix::fs::syncfs(&directory)?;
-                    // Sync again: ext4 without journaling may flush the disk's cache before its last writes.
-                    directory.sync_all()
-                }));
-            }
-        }
-        None
+    fn file_system(&self, path: &Path) -> Option<SyncAll> {
+        file_system_sync(path)
     }
 
     fn is_mounted_apart(&self, path: &Path) -> bool {
@@ -431,15 +397,4 @@ fn create(file: &Path) -> io::Result<File> {
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
         _ => fs::remove_file(file).and_then(|()| new()),
     }
-}
-
-/// Opens an existing log file. Like the engines, does not follow symbolic links or block on named pipes.
-fn open_to_change(file: &Path, options: &mut fs::OpenOptions) -> io::Result<File> {
-    #[cfg(unix)]
-    {
-        use rustix::fs::OFlags;
-        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
-        std::os::unix::fs::OpenOptionsExt::custom_flags(options, flags);
-    }
-    options.open(file)
 }

@@ -9,10 +9,11 @@ use std::{
     time::SystemTime,
 };
 
-use crate::lock;
+use crate::{
+    lock,
+    system::{Identity, copy_owner, inode_of},
+};
 
-/// The device and inode numbers of a directory.
-pub(crate) type Identity = (u64, u64);
 /// Identifies the content of a file. An inode's number alone may be reused.
 type Version = (Identity, u64, SystemTime);
 /// The first copy of a store. Locked while it is written.
@@ -48,12 +49,7 @@ impl SharedStores {
         // Ignore errors: only root can give a file away, and not every file system has modes.
         let _ = copy.set_modified(version.2);
         let _ = copy.set_permissions(found.permissions());
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::{MetadataExt, fchown};
-            let _ = fchown(&copy, None, Some(found.gid()));
-            let _ = fchown(&copy, Some(found.uid()), None);
-        }
+        copy_owner(&found, &copy);
         *first = version_of(&copy.metadata()?).map(|it| (to.to_owned(), it));
         Ok(())
     }
@@ -61,16 +57,4 @@ impl SharedStores {
 
 fn version_of(file: &Metadata) -> Option<Version> {
     Some((inode_of(file)?.0, file.len(), file.modified().ok()?))
-}
-
-/// Returns a file's inode and the number of its names. `None` outside Unix.
-#[cfg_attr(not(unix), expect(unused_variables))]
-pub(crate) fn inode_of(file: &Metadata) -> Option<(Identity, u64)> {
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::MetadataExt;
-        Some(((file.dev(), file.ino()), file.nlink()))
-    }
-    #[cfg(not(unix))]
-    None
 }

@@ -65,7 +65,7 @@ impl OpenLog {
         descriptors: usize,
         open: impl FnOnce() -> Outcome<Box<dyn Engine>>,
     ) -> Outcome<Arc<Self>> {
-        let descriptors = take_descriptors(descriptors)?;
+        let descriptors = take_descriptors(descriptors.max(BUDGET.log_descriptors_min))?;
         let engine = Arc::new(open()?);
         lock(&OPEN).insert(log.as_ptr().addr(), log.clone());
         METRICS.streams_open.inc();

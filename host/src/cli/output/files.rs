@@ -1,14 +1,12 @@
 //! The files that a command writes: new files, and the targets of redirected standard output and error.
 
-#[cfg(unix)]
-use std::os::fd::AsFd as Standard;
-#[cfg(windows)]
-use std::os::windows::io::AsHandle as Standard;
 use std::{fs::File, io, path::Path};
 
 use proglog::FsBackend;
 use proglog_follow::{Identity, identity};
 use tempfile::{Builder, NamedTempFile};
+
+pub(crate) use crate::cli::system::file_of;
 
 /// Creates a temporary file beside `path`, to be renamed once complete. The file is removed on drop.
 pub(crate) fn unfinished_file(path: &Path) -> io::Result<NamedTempFile> {
@@ -23,14 +21,6 @@ pub(crate) fn directory_of(path: &Path) -> &Path {
     path.parent()
         .filter(|it| *it != Path::new(""))
         .unwrap_or(Path::new("."))
-}
-
-/// Duplicates the handle of a standard stream. The duplicate shares the original's file position.
-pub(crate) fn file_of(stream: &impl Standard) -> io::Result<File> {
-    #[cfg(unix)]
-    return stream.as_fd().try_clone_to_owned().map(File::from);
-    #[cfg(windows)]
-    return stream.as_handle().try_clone_to_owned().map(File::from);
 }
 
 /// Returns the regular files to which standard output and standard error go.

@@ -6,12 +6,13 @@ use clap::Args;
 use proglog::JournalOwner;
 use proglog_host::journal::{Checkpointed, checkpoint};
 
-use super::serve::{log_format::log_to_stderr, set_file_limit};
+use super::serve::log_format::log_to_stderr;
 use crate::cli::{
     failure::{Done, Failure, exit_code},
     open::{engine::EngineArgs, require_directory},
     options::SizeArgs,
     output::print_result,
+    system::set_file_limit,
     text::count,
 };
 

@@ -10,13 +10,13 @@ use std::{
 use clap::{ArgGroup, Args};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
 
-use super::serve::set_file_limit;
 use crate::cli::{
     failure::{Done, Failure, exit_code},
     open::{cluster::ClusterArgs, engine::EngineArgs},
     options::SizeArgs,
     output::{note, print_result},
     signals::Stopped,
+    system::set_file_limit,
     text::count,
 };
 

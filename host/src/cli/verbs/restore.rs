@@ -6,11 +6,12 @@ use clap::Args;
 use proglog_server::{Restored, restore_with};
 use serde_json::json;
 
-use super::serve::{log_format::log_to_stderr, set_file_limit};
+use super::serve::log_format::log_to_stderr;
 use crate::cli::{
     failure::{Done, Failure},
     open::{engine::EngineArgs, require_directory},
     output::{print_result, progress::Progress},
+    system::set_file_limit,
     text::{count, visible_line},
 };
 

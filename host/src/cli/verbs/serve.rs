@@ -51,6 +51,7 @@ use crate::cli::{
     output::note,
     signals::{Hangups, Signals, build_runtime},
     stderr,
+    system::{REUSES_ADDRESSES, set_file_limit},
     text::visible,
 };
 
@@ -393,7 +394,7 @@ async fn listen(host_and_port: &str) -> io::Result<TcpListener> {
                 SocketAddr::V6(_) => TcpSocket::new_v6(),
             }?;
             // Leave `SO_REUSEADDR` off on Windows, where it would let another program take over the port.
-            socket.set_reuseaddr(cfg!(not(windows)))?;
+            socket.set_reuseaddr(REUSES_ADDRESSES)?;
             socket.bind(address)?;
             socket.listen(BACKLOG)
         });
@@ -428,19 +429,6 @@ fn reload(tokens: Option<&Tokens>, tls: Option<&Tls>) {
     #[cfg(feature = "tls")]
     if let Some(what) = tls.and_then(Tls::reload) {
         note(&what);
-    }
-}
-
-/// Sets the soft limit on file descriptors to `wanted`, or to the hard limit if `None`. It often starts at only 1,024.
-#[cfg_attr(not(unix), expect(unused_variables))]
-pub(super) fn set_file_limit(wanted: Option<u64>) {
-    #[cfg(unix)]
-    {
-        use rustix::process::{Resource, getrlimit, setrlimit};
-        let mut limit = getrlimit(Resource::Nofile);
-        limit.current = wanted.into_iter().chain(limit.maximum).min();
-        // Ignore an error: if the system refuses the new limit, the server just handles fewer connections.
-        let _ = setrlimit(Resource::Nofile, limit);
     }
 }
 

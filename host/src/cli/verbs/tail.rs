@@ -16,6 +16,7 @@ use crate::cli::{
         records::{OutputArgs, RecordWriter, note_removed, with_advice},
     },
     signals::Stopped,
+    system::is_closed,
     url::url_in,
 };
 
@@ -223,20 +224,4 @@ fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
         note_removed(next, lowest);
     }
     Ok(next.max(lowest))
-}
-
-/// Returns whether the output's reader has closed the pipe. Polling is needed because nothing is printed while the log
-/// is idle, so no write error would reveal the closed pipe.
-#[cfg(unix)]
-fn is_closed(output: &impl std::os::fd::AsFd) -> bool {
-    use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let mut output = [PollFd::new(output, PollFlags::empty())];
-    let polled = poll(&mut output, Some(&Timespec::default()));
-    let closed = PollFlags::ERR | PollFlags::HUP;
-    polled.is_ok() && output[0].revents().intersects(closed)
-}
-
-#[cfg(not(unix))]
-fn is_closed<T>(_output: &T) -> bool {
-    false
 }

@@ -428,7 +428,12 @@ impl DirectoryCopy {
                 full.get_or_init(|| error);
             }
             let from = home.backend.path().filter(|_| full.get().is_none())?;
-            let copy = self.log(from, &to.join(from.file_name()?), syncs, &full);
+            let copy = self.log(
+                from,
+                &proglog::system::entry_path(&to, from.file_name()?),
+                syncs,
+                &full,
+            );
             let outcome = copy.copy_stream().transpose();
             progress(done.fetch_add(1, SeqCst) + 1, all);
             outcome

@@ -271,18 +271,8 @@ pub(crate) fn set_aside(file: &Path) -> Result<()> {
 }
 
 /// Adds permissions for a file's owner. Fails if the file belongs to another user.
-#[cfg_attr(not(unix), expect(unused_variables))]
 fn allow_owner(path: &Path, mode: u32) -> Result<()> {
-    let allowed = fs::metadata(path).and_then(|found| {
-        let mut permissions = found.permissions();
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::PermissionsExt;
-            permissions.set_mode(permissions.mode() | mode);
-        }
-        fs::set_permissions(path, permissions)
-    });
-    allowed.map_err(|error| {
+    crate::system::add_mode(path, mode).map_err(|error| {
         let message = format!(
             "could not read {}: Permission denied, and its mode cannot be changed ({error}); give it to the server's \
              user with `chown`",

@@ -13,6 +13,7 @@ use crate::cli::{
     open::{Rollback, note_if_new},
     output::{files::printed_files, note},
     signals::Stopped,
+    system,
 };
 
 /// How long to wait before trying again after a failure of the log.
@@ -23,6 +24,11 @@ pub(super) fn run(append: &Append) -> Done {
     if append.files.iter().any(|file| file.as_os_str() == "-") {
         return Err(Failure::usage(
             "--follow and --resume need files; omit these options to read standard input",
+        ));
+    }
+    if !system::KNOWS_FILES_BY_INODE {
+        return Err(Failure::usage(
+            "--follow and --resume do not work on Windows; omit them to append the files as they are now",
         ));
     }
     let (rollback, settings) = (Rollback::before(&append.dir), settings(append)?);
@@ -93,13 +99,8 @@ fn is_transient(failure: &Failure) -> bool {
 
 /// Returns how many followed files may stay open.
 fn descriptors() -> usize {
-    #[cfg(unix)]
-    let limit = {
-        super::super::serve::set_file_limit(None);
-        rustix::process::getrlimit(rustix::process::Resource::Nofile).current
-    };
-    #[cfg(not(unix))]
-    let limit = None::<u64>;
+    system::set_file_limit(None);
+    let limit = proglog::system::descriptor_limit();
     // Leave some file descriptors for the log. A followed file needs two during a rotation.
     let files = limit.unwrap_or(u64::MAX).saturating_sub(64) / 3;
     usize::try_from(files).unwrap_or(usize::MAX).min(16_384)

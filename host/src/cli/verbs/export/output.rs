@@ -71,15 +71,18 @@ impl<'a> Output<'a> {
             return Ok(());
         };
         let unsynced = |error| Failure::io("sync", path, &error);
-        self.writer.get_ref().sync_all().map_err(unsynced)?;
+        proglog::system::sync_all(self.writer.get_ref()).map_err(unsynced)?;
         unfinished
             .persist_noclobber(path)
             .map_err(|it| match it.error.kind() {
                 io::ErrorKind::AlreadyExists => exists(path),
                 _ => Failure::io("create", path, &it.error),
             })?;
-        // Skip the sync if the directory cannot be opened: it may be writable but not readable.
-        File::open(directory_of(path)).map_or(Ok(()), |it| it.sync_all().map_err(unsynced))
+        match proglog::system::sync_directory(directory_of(path)) {
+            // The directory may be writable but not readable.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            synced => synced.map_err(unsynced),
+        }
     }
 
     pub(super) fn failed(&self, error: io::Error) -> Failure {

@@ -16,7 +16,10 @@ pub(super) fn parse_memory(text: &str) -> Result<u64, String> {
 pub(super) fn default_memory() -> u64 {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = group_limit(&groups, Path::new("/sys/fs/cgroup"));
-    limit.map_or(BYTES_DEFAULT, |it| (it / 2).clamp(BYTES_MIN, BYTES_DEFAULT))
+    let limit = limit
+        .unwrap_or(u64::MAX)
+        .min(proglog::system::address_bytes() / 4);
+    (limit / 2).clamp(BYTES_MIN, BYTES_DEFAULT)
 }
 
 /// Returns the lowest memory limit of the control groups in `groups` and of their parents, for both versions of cgroups.

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
     io,
     path::{Path, PathBuf},
     sync::OnceLock,
@@ -115,7 +114,7 @@ impl LogCopy<'_> {
             let _ = self
                 .disk
                 .metadata(&file)
-                .map(|_| File::open(&file)?.set_modified(time));
+                .map(|_| proglog::system::open_for_metadata(&file)?.set_modified(time));
         }
         Ok(())
     }

@@ -6,9 +6,10 @@ use proglog_engine::home::STREAMS;
 
 use crate::{
     Error, ErrorKind, Home, Result,
-    home::{disk::Disk, inode_of},
+    home::disk::Disk,
     reserve::{Reserve, Space},
     streams::metadata::lost,
+    system::{inode_of, used_bytes},
 };
 
 const BLOCK_BYTES: u64 = 4096;
@@ -118,11 +119,7 @@ fn sum<'a>(
             };
             if counts(is_sealed, seen, links) {
                 // An open log's index has a hole at its end.
-                #[cfg(unix)]
-                let used = (file.len()).min(std::os::unix::fs::MetadataExt::blocks(&file) * 512);
-                #[cfg(not(unix))]
-                let used = file.len();
-                bytes += used.next_multiple_of(BLOCK_BYTES);
+                bytes += used_bytes(&file).next_multiple_of(BLOCK_BYTES);
                 inodes += 1;
             }
         }

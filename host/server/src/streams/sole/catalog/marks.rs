@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use proglog::system::entry_path;
 use proglog_engine::home::STREAMS;
 
 use super::{FILE, Inventory, Stage};
@@ -33,14 +34,17 @@ pub fn mark_changed(directory: &Path) {
         // Ignore errors: the server's next start finds the change too.
         let _ = disk
             .create_directory(&marks)
-            .and_then(|()| disk.write_unsynced(&marks.join(name), &[]));
+            .and_then(|()| disk.write_unsynced(&entry_path(&marks, name), &[]));
     }
 }
 
 /// Returns whether a command has changed the stream in `directory`, or is doing so.
 pub(super) fn is_marked(disk: &dyn Disk, directory: &Path) -> bool {
     let place = directory.ancestors().nth(2).zip(directory.file_name());
-    place.is_some_and(|(server, name)| disk.identity(&server.join(DIRECTORY).join(name)).is_some())
+    place.is_some_and(|(server, name)| {
+        disk.identity(&entry_path(&server.join(DIRECTORY), name))
+            .is_some()
+    })
 }
 
 impl Sole {
@@ -69,7 +73,7 @@ impl Sole {
             let probing = lock(&self.settings.probing);
             let guard = name.as_ref().map(|_| disk.lock_log(home.backend.path()?));
             if guard.as_ref().is_some_and(Option::is_none)
-                || disk.remove_file(&marks.join(&mark)).is_err()
+                || disk.remove_file(&entry_path(&marks, &mark)).is_err()
             {
                 continue;
             }

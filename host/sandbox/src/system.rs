@@ -1,0 +1,63 @@
+//! What differs between operating systems in a guest's directory.
+//!
+//! On Unix, the host works through the directory's handle, because the path may come to mean another directory. On Windows
+//! it cannot, and the log's own backend knows how to deal with files that are open or held.
+
+use std::io;
+
+use proglog::{Backend, FsBackend, system::MOVES_OPEN_FILES};
+use wasi_common::{file::Filestat, sync::Dir};
+
+/// Whether a failed write is reported to each open file that syncs, and not only to the first.
+pub(super) const TELLS_EACH_OPEN_FILE: bool = cfg!(target_os = "linux");
+
+pub(super) fn remove(directory: &Dir, host: &FsBackend, name: &str) -> io::Result<()> {
+    match MOVES_OPEN_FILES {
+        true => directory.remove_file(name),
+        false => host.remove(name),
+    }
+}
+
+pub(super) fn rename(directory: &Dir, host: &FsBackend, from: &str, to: &str) -> io::Result<()> {
+    match MOVES_OPEN_FILES {
+        true => directory.rename(from, directory, to),
+        false => host.rename(from, to),
+    }
+}
+
+/// Returns whether a name means a file in the directory, and no drive, device or alternate data stream.
+pub(super) fn is_file_name(name: &str) -> bool {
+    !cfg!(windows)
+        || !name.contains(':') && proglog::system::entry_path(".".as_ref(), name).is_relative()
+}
+
+/// Returns a file's metadata without its timestamps, or `None` on any error. On Linux 6.13 and later, querying
+/// timestamps forces the next write to update them, which makes a synced append 50% slower.
+#[cfg(target_os = "linux")]
+pub(super) fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
+    use rustix::fs::{AtFlags, FileType as Type, StatxFlags, makedev, statx};
+    use wasi_common::file::FileType;
+    let wanted = StatxFlags::INO | StatxFlags::TYPE | StatxFlags::NLINK | StatxFlags::SIZE;
+    let found = statx(directory, name, AtFlags::SYMLINK_NOFOLLOW, wanted).ok()?;
+    let filetype = match Type::from_raw_mode(found.stx_mode.into()) {
+        Type::RegularFile => FileType::RegularFile,
+        Type::Directory => FileType::Directory,
+        Type::Symlink => FileType::SymbolicLink,
+        _ => FileType::Unknown,
+    };
+    Some(Filestat {
+        device_id: makedev(found.stx_dev_major, found.stx_dev_minor),
+        inode: found.stx_ino,
+        filetype,
+        nlink: found.stx_nlink.into(),
+        size: found.stx_size,
+        atim: None,
+        mtim: None,
+        ctim: None,
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn stat_without_times(_directory: &Dir, _name: &str) -> Option<Filestat> {
+    None
+}

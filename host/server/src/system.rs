@@ -1,0 +1,87 @@
+//! What differs between operating systems, beyond what [`proglog::system`] has for the log.
+#![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+
+#[cfg(unix)]
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::{
+    fs::{self, File, Metadata},
+    io,
+    path::Path,
+};
+
+/// The device and inode numbers of a directory.
+pub(crate) type Identity = (u64, u64);
+/// Makes everything on a file system durable. Fails if any write has failed since this value was created.
+pub(crate) type SyncAll = Box<dyn Fn() -> io::Result<()>>;
+
+/// Returns a function that syncs the whole file system of `path`, or `None` if `syncfs` is missing or unreliable.
+pub(crate) fn file_system_sync(path: &Path) -> Option<SyncAll> {
+    #[cfg(target_os = "linux")]
+    {
+        // `syncfs` reports write errors since Linux 5.8, but may not work on network and FUSE file systems. So
+        // allow only these magic numbers: ext4, XFS, Btrfs, F2FS and tmpfs.
+        const LOCAL: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994];
+        let system = rustix::system::uname();
+        let mut numbers = system
+            .release()
+            .to_str()
+            .ok()?
+            .split(['.', '-'])
+            .map(str::parse::<u32>);
+        let version = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+        let directory = File::open(path).ok()?;
+        let kind = u32::try_from(rustix::fs::fstatfs(&directory).ok()?.f_type).ok()?;
+        if version >= (5, 8) && LOCAL.contains(&kind) {
+            return Some(Box::new(move || {
+                rustix::fs::syncfs(&directory)?;
+                // Sync again: ext4 without journaling may flush the disk's cache before its last writes.
+                proglog::system::sync_all(&directory)
+            }));
+        }
+    }
+    None
+}
+
+/// Opens an existing log file. Like the engines, does not follow symbolic links or block on named pipes.
+pub(crate) fn open_to_change(file: &Path, options: &mut fs::OpenOptions) -> io::Result<File> {
+    #[cfg(unix)]
+    {
+        use rustix::fs::OFlags;
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+        std::os::unix::fs::OpenOptionsExt::custom_flags(options, flags);
+    }
+    options.open(file)
+}
+
+/// Returns a file's inode and the number of its names. `None` outside Unix.
+pub(crate) fn inode_of(file: &Metadata) -> Option<(Identity, u64)> {
+    #[cfg(unix)]
+    return Some(((file.dev(), file.ino()), file.nlink()));
+    #[cfg(not(unix))]
+    None
+}
+
+/// Returns a file's length without its holes.
+pub(crate) fn used_bytes(file: &Metadata) -> u64 {
+    #[cfg(unix)]
+    return file.len().min(file.blocks() * 512);
+    #[cfg(not(unix))]
+    file.len()
+}
+
+/// Gives a copy the group and the user of its source, as far as the process may.
+pub(crate) fn copy_owner(source: &Metadata, copy: &File) {
+    #[cfg(unix)]
+    {
+        let _ = fchown(copy, None, Some(source.gid()));
+        let _ = fchown(copy, Some(source.uid()), None);
+    }
+}
+
+/// Adds bits to a file's mode, if it has one.
+pub(crate) fn add_mode(path: &Path, mode: u32) -> io::Result<()> {
+    let permissions = fs::metadata(path)?.permissions();
+    #[cfg(unix)]
+    let permissions = fs::Permissions::from_mode(permissions.mode() | mode);
+    fs::set_permissions(path, permissions)
+}

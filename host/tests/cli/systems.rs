@@ -1,0 +1,105 @@
+//! Systems that lack something: address space, executable memory, or syncs of directories.
+#![cfg(all(target_os = "linux", target_env = "gnu"))]
+
+use std::path::{Path, PathBuf};
+
+use proglog_harness::{Server, piped};
+use tempfile::tempdir;
+
+use crate::program::{printed, serve, stderr};
+
+/// The limits are in KiB. The first is that of a Raspberry Pi, where 128 sandboxes could reserve their 4 GiB.
+#[test]
+fn a_server_works_in_little_address_space() {
+    for limit in [512 << 20, 3 << 20] {
+        let directory = tempdir().unwrap();
+        let mut shell = piped("sh");
+        let script =
+            format!(r#"ulimit -v {limit} && exec "$0" serve --listen 127.0.0.1:0 --dir "$1""#);
+        shell
+            .args(["-c", &script, env!("CARGO_BIN_EXE_proglog")])
+            .arg(directory.path());
+        // The C library reserves 64 MiB for each of its heaps, and makes more of them on a larger machine.
+        shell.env("MALLOC_ARENA_MAX", "8");
+        let server = Server::start(shell);
+        // The journal takes no message of this size, so each stream opens its sandbox.
+        let message = format!("[{:?}]", "x".repeat(100_000));
+        for number in 0..140 {
+            server.ok(&format!("PUT /v1/stream/{number}"), "");
+            server.ok(&format!("POST /v1/stream/{number}"), &message);
+        }
+        // This one makes its sandbox's memory move.
+        server.ok("POST /v1/stream/139", &format!("{:?}", "x".repeat(8 << 20)));
+        assert!(server.ok("GET /v1/stream/138", "") == message);
+    }
+}
+
+/// A service with `MemoryDenyWriteExecute=yes` has this restriction.
+#[test]
+fn an_engine_that_cannot_start_names_the_one_that_can() {
+    const DENY: &str = "
+        #include <sys/prctl.h>
+        #include <unistd.h>
+        __attribute__((constructor)) void deny(void) {
+            if (prctl(65 /* PR_SET_MDWE */, 1L, 0L, 0L, 0L)) _exit(77);
+        }";
+    let directory = tempdir().unwrap();
+    let library = compile(DENY, directory.path());
+    let append = |engine| {
+        let mut command = piped(env!("CARGO_BIN_EXE_proglog"));
+        command
+            .args(["append", "log", "--engine", engine])
+            .current_dir(&directory);
+        command.env("LD_PRELOAD", &library).output().unwrap()
+    };
+    let output = append("wasm");
+    if output.status.code() == Some(77) {
+        return proglog_harness::skip("needs Linux 6.3");
+    }
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
+    assert!(stderr(&output).contains("--engine native"), "{output:?}");
+    assert!(append("native").status.success());
+}
+
+#[test]
+fn a_server_and_its_backups_work_where_directories_cannot_be_synced() {
+    const REFUSE: &str = "
+        #include <errno.h>
+        #include <sys/stat.h>
+        #include <unistd.h>
+        int fsync(int fd) {
+            struct stat found;
+            if (fstat(fd, &found) || !S_ISDIR(found.st_mode)) return fdatasync(fd);
+            errno = ENOTSUP;
+            return -1;
+        }";
+    let directory = tempdir().unwrap();
+    let library = compile(REFUSE, directory.path());
+    let mut command = serve("wasm", &directory.path().join("data"), &[]);
+    command.env("LD_PRELOAD", &library);
+    let server = Server::start(command);
+    server.ok("PUT /v1/stream/chat", "1");
+    server.ok("POST /v1/stream/chat", "2");
+    server.stop();
+    for words in [
+        "snapshot data copy",
+        "restore copy --dir data",
+        "export data/streams/chat file",
+    ] {
+        let mut command = piped(env!("CARGO_BIN_EXE_proglog"));
+        command
+            .args(words.split(' '))
+            .current_dir(&directory)
+            .env("LD_PRELOAD", &library);
+        printed(command, b"");
+    }
+}
+
+/// Compiles C code into a shared library, and returns its path.
+fn compile(source: &str, directory: &Path) -> PathBuf {
+    let (library, mut cc) = (directory.join("preloaded.so"), piped("cc"));
+    cc.args(["-shared", "-fPIC", "-x", "c", "-", "-o"])
+        .arg(&library);
+    printed(cc, source.as_bytes());
+    library
+}

@@ -1,0 +1,150 @@
+// Tests the program for another system. tests/platforms/run sets PROGLOG_BIN to a script that starts it in its emulator, and
+// PROGLOG_OTHER_BIN to a program for this machine.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { cpSync, mkdirSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { after, test } from "node:test";
+
+import { PROGRAM, Scratch, Server } from "./program.js";
+import { passSuiteAlone } from "./protocol.js";
+
+const OTHER = process.env["PROGLOG_OTHER_BIN"] ?? assert.fail("run `make test-platforms`");
+/** Windows reserves some of these, ignores case and final dots, and limits the length of ordinary paths. */
+const NAMES = ["chat", "Chat", "con", "nul", "aux.txt", "com1", "dot.", "a/b:c", "é".repeat(150)];
+
+const scratch = new Scratch();
+process.chdir(scratch.path);
+after(() => scratch.remove());
+
+test("the README's commands print what it says", async (t) => {
+  const server = await serve(t, "readme");
+  const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
+  const commands = [...readme.matchAll(/^\$ (.*)\n((?:[^$`].*\n)*)/gm)];
+  assert.ok(commands.length >= 7);
+  const timeless = (/** @type {string} */ text) => text.replace(/\d{13}/, "").trim();
+  for (const [, command = "", expected = ""] of commands) {
+    assert.equal(timeless(shell(command.replace("localhost:8080", new URL(server.url).host))), timeless(expected), command);
+  }
+  assert.equal(await server.interrupt(), 0);
+});
+
+test("the protocol's suite passes", (t) => passSuiteAlone(t, [], new Scratch()));
+
+test("the server knows how much space its disk has", async (t) => {
+  const server = await serve(t, "full", ["--disk-reserve", "1000000G"]);
+  await assert.rejects(ask(server, "PUT stream/a", 1), /507/);
+});
+
+for (const engine of ["wasm", "native"]) {
+  const options = ["--engine", engine];
+
+  test(`${engine}: the same changes give the same bytes as on this machine`, () => {
+    const record = (/** @type {number} */ n) => ({ offset: n, timestamp_ms: 1000 + n, key: btoa(`${n % 150}`), value: btoa("x".repeat(n * 7)) });
+    writeFileSync("records", Array.from({ length: 200 }, (_, n) => `${JSON.stringify(record(n))}\n`).join(""));
+    const [there, here] = [PROGRAM, OTHER].map((program, n) => {
+      const log = `bytes-${engine}-${n}`;
+      const changes = [`import ${log} records --segment-bytes-max 9K`, `redact ${log} 90`, `compact ${log}`, `truncate ${log} --after 190`];
+      for (const change of changes) shell(`'${program}' ${change} --engine ${engine}`);
+      return readdirSync(log).filter((name) => name !== "proglog.lock").map((name) => [name, readFileSync(join(log, name), "hex")]);
+    });
+    assert.deepEqual(there, here);
+  });
+
+  test(`${engine}: kills lose no acknowledged append, also if the directory then moves to another system`, async (t) => {
+    const counts = NAMES.map(() => 0);
+    mkdirSync(`killed-${engine}-0`);
+    for (const [round, program] of [PROGRAM, PROGRAM, OTHER, PROGRAM, PROGRAM].entries()) {
+      const server = await serve(t, `killed-${engine}-${round}`, options, program);
+      for (const [n, name] of NAMES.entries()) {
+        if (round === 0) await ask(server, `PUT stream/${name}`);
+        const found = await ask(server, `GET stream/${name}`);
+        assert.deepEqual(found, [...Array(Math.max(found.length, counts[n] ?? 0)).keys()], `${name} in round ${round}`);
+        counts[n] = found.length;
+      }
+      let left = 300;
+      const append = async (/** @type {string} */ name, /** @type {number} */ n) => {
+        for (let count = counts[n] ?? 0; ; counts[n] = ++count) {
+          if (--left === 0) await server.kill();
+          await ask(server, `POST stream/${name}`, count);
+        }
+      };
+      await Promise.all(NAMES.map((name, n) => assert.rejects(append(name, n), /fetch failed/)));
+      assert.ok(left <= 0);
+      cpSync(`killed-${engine}-${round}`, `killed-${engine}-${round + 1}`, { recursive: true });
+    }
+    shell(`proglog checkpoint killed-${engine}-5 && proglog verify killed-${engine}-5`);
+  });
+
+  test(`${engine}: streams are forked, redacted, cut, deleted, backed up and restored`, async (t) => {
+    const data = `life-${engine}`;
+    let server = await serve(t, data, options);
+    for (const name of NAMES) {
+      await ask(server, `PUT stream/${name}`, ["first", "secret", "third"]);
+      const live = await fetch(`${server.url}v1/stream/${name}?offset=-1&live=sse`);
+      await ask(server, `PUT stream/${name}.fork`, undefined, { "stream-forked-from": encodeURI(`/v1/stream/${name}`) });
+      await ask(server, `POST stream/${name}.fork`, ["own", "cut"]);
+      await ask(server, `DELETE records/${name}?offset=1`);
+      await ask(server, `DELETE records/${name}.fork?after=3`);
+      await live.body?.cancel();
+    }
+    assert.equal(shell(`grep -rl secret ${data} || true`), "");
+    const check = async () => {
+      for (const name of NAMES) {
+        assert.deepEqual(await ask(server, `GET stream/${name}`), ["first", "third"], name);
+        assert.deepEqual(await ask(server, `GET stream/${name}.fork`), ["first", "third", "own"], name);
+      }
+    };
+    await check();
+    shell(`proglog snapshot ${data} ${data}-copy && proglog verify ${data}-copy`);
+    for (const name of NAMES.flatMap((name) => [`${name}.fork`, name])) {
+      await ask(server, `DELETE stream/${name}`);
+      await assert.rejects(ask(server, `GET stream/${name}`), /404/);
+    }
+    shell(`proglog undelete ${server.url}v1/stream/con && proglog delete --removed ${server.url}v1/stream/nul`);
+    assert.deepEqual(await ask(server, "GET stream/con"), ["first", "third"]);
+    assert.equal(await server.interrupt(), 0);
+
+    shell(`proglog restore ${data}-copy --dir ${data} --stream nul && proglog restore ${data}-copy --dir ${data}`);
+    shell(`proglog snapshot ${data} - > ${data}.tar && proglog restore - --dir ${data} < ${data}.tar`);
+    for (const program of [PROGRAM, OTHER, PROGRAM]) {
+      server = await serve(t, data, options, program);
+      await check();
+      assert.equal(await server.interrupt(), 0);
+      shell(`'${program}' verify ${data}`);
+    }
+  });
+}
+
+/**
+ * @param {import("node:test").TestContext} t
+ * @param {string} directory
+ * @param {string[]} options
+ */
+async function serve(t, directory, options = [], program = PROGRAM) {
+  const server = await Server.start(directory, options, undefined, undefined, program);
+  t.after(() => server.kill());
+  return server;
+}
+
+/**
+ * Returns the answer's JSON, or throws its status.
+ *
+ * @param {Server} server
+ * @param {string} request a method, and a path below `/v1/`
+ * @param {unknown} [json]
+ */
+async function ask(server, request, json, headers = {}) {
+  const [method = "", path] = request.split(" ");
+  const response = await fetch(`${server.url}v1/${path}`, { method, body: JSON.stringify(json), headers: { "content-type": "application/json", ...headers } });
+  const text = await response.text();
+  assert.ok(response.ok, `${request}: ${response.status} ${text}`);
+  return text && JSON.parse(text);
+}
+
+/** @param {string} command */
+function shell(command) {
+  const env = { ...process.env, PATH: `${dirname(PROGRAM)}:${process.env["PATH"]}` };
+  return execFileSync("sh", ["-c", command], { env, encoding: "utf8", stdio: ["ignore", "pipe", "pipe"] });
+}
