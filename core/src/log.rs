@@ -940,6 +940,7 @@ impl<B: Backend> Shared<B> {
     fn remove_all(&self) -> Result<(), BoxedError> {
         let _closed = self.opened.close();
         let list = self.segments.load_full();
+        crate::segment::require_unheld(&self.backend, list.bases())?;
         remove_files(
             &self.backend,
             list.entries().iter().rev().map(|entry| entry.base),

@@ -16,7 +16,7 @@ mod read_ahead;
 mod signals;
 mod skip_damaged;
 mod stderr;
-mod system;
+pub(crate) mod system;
 mod text;
 mod url;
 mod usage;

@@ -11,5 +11,5 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     proglog::FsBackend::keep_working_directory();
-    cli::run()
+    cli::system::with_large_stack(cli::run)
 }

@@ -6,7 +6,7 @@ use crate::{
     Error, Offset,
     error::BoxedError,
     storage::{
-        Access, Backend,
+        Access, Backend, BackendFile,
         replace::{MAY_BE_WINDOWS, NEXT_SUFFIX, held, open_current, replace},
     },
 };
@@ -80,8 +80,16 @@ pub(super) fn replace_file<B: Backend>(
 /// Ends an interrupted [`replace`] of the file `name`, durably. If the old file is still there, the new one becomes a
 /// leftover of a rewrite.
 pub(crate) fn settle_replacement<B: Backend>(backend: &B, name: &str) -> Result<(), BoxedError> {
-    let to = match backend.open(name, Access::Read) {
-        Ok(_) => rewritten_name(name),
+    let to = match backend
+        .open(name, Access::Read)
+        .and_then(|it| it.is_empty())
+    {
+        Ok(false) => rewritten_name(name),
+        // An earlier version may have put an empty file in place of the missing one.
+        Ok(true) => {
+            remove_file(backend, name).and_then(|()| sync_directory(backend))?;
+            name.to_owned()
+        }
         Err(e) if e.kind() == io::ErrorKind::NotFound => name.to_owned(),
         Err(e) => return Err(Error::io("open", file_path(backend, name), e)),
     };
@@ -90,14 +98,19 @@ pub(crate) fn settle_replacement<B: Backend>(backend: &B, name: &str) -> Result<
     sync_directory(backend)
 }
 
-/// Fails if another program holds a file of one of these segments.
+/// Fails if another program holds a file of one of these segments, or a new file that is to replace one of the first.
 pub(crate) fn require_unheld<B: Backend>(backend: &B, bases: &[Offset]) -> Result<(), BoxedError> {
     if !MAY_BE_WINDOWS {
         return Ok(());
     }
-    let mut names = bases
+    let old = bases
         .iter()
         .flat_map(|&base| [store_name(base), index_name(base)]);
+    let new = old
+        .clone()
+        .take(2)
+        .flat_map(|name| [rewritten_name(&name), name + CUT_SUFFIX]);
+    let mut names = old.chain(new);
     match names.find(|name| backend.is_held(name)) {
         Some(name) => Err(Error::io("change", file_path(backend, &name), held())),
         None => Ok(()),

@@ -30,9 +30,17 @@ fn replace_in_steps<B: Backend + ?Sized>(backend: &B, from: &str, to: &str) -> i
     let next = format!("{to}{NEXT_SUFFIX}");
     let half_done = |e| io::Error::new(HALF_DONE, e);
     let sync = || backend.sync_directory().map_err(half_done);
-    backend.rename(from, &next)?;
+    // The host of a module syncs within each call, so a call that fails may have done its work.
+    let unless_gone = |name, e| match backend.list() {
+        Ok(names) if names.iter().any(|it| it == name) => Ok(e),
+        _ => Err(half_done(e)),
+    };
+    if let Err(e) = backend.rename(from, &next) {
+        return Err(unless_gone(from, e)?);
+    }
     sync()?;
     if let Err(e) = backend.remove(to) {
+        let e = unless_gone(to, e)?;
         // If `next` stayed, it would stand for `to` once a truncation has removed that file.
         backend.rename(&next, from).map_err(half_done)?;
         return sync().and(Err(e));

@@ -116,6 +116,18 @@ fn a_held_file_fails_a_removal_and_leaves_the_log_usable() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_held_copy_leaves_the_log_usable() -> Result<()> {
+    let [_, cut, _, redact, _] = removals();
+    for (name, remove) in [("0.store.cut", cut), ("0.store.rewritten", redact)] {
+        let disk = FaultBackend::new().with_windows_rules();
+        let log = filled(Log::open_on(disk.clone(), options())?)?;
+        disk.hold(name);
+        fails_harmlessly(&log, remove, || disk.heal())?;
+    }
+    Ok(())
+}
+
 #[cfg(windows)]
 #[test]
 fn a_virus_scanner_fails_a_removal_and_leaves_the_log_usable() -> Result<()> {

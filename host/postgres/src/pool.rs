@@ -23,6 +23,7 @@ use crate::{
 
 const PAUSE_MIN: Duration = Duration::from_micros(250);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+const NO_WRITES: &str = "it does not allow READ COMMITTED READ WRITE";
 const PATIENCE_MIN: Duration = Duration::from_millis(500);
 /// An idle connection is closed after this time. The last one stays longer, because sparse requests would each log in.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -244,6 +245,11 @@ impl Pool {
                 connection.abandon();
                 self.drop_connections();
             }
+            // The statement had its BEGIN, so the host may have become a standby.
+            Err(Fault::NeedsBegin) => {
+                self.drop_connections();
+                return Err(Fault::Transient(NO_WRITES.to_owned()));
+            }
             Err(Fault::Epoch(epoch)) => self.set_epoch(*epoch),
             // Reconnect, because an operator's fix to the role's settings applies only to new connections.
             Err(Fault::Setup(..)) => self.drop_connections(),
@@ -325,7 +331,7 @@ impl Pool {
             Fault::Locked(why) => format!(
                 "{why}; look for a long transaction, such as pg_dump's, in pg_stat_activity"
             ),
-            Fault::NeedsBegin => "it does not allow READ COMMITTED READ WRITE".to_owned(),
+            Fault::NeedsBegin => NO_WRITES.to_owned(),
             Fault::Epoch(_) => "several hosts act as its primary; stop all but one".to_owned(),
         };
         Error::new(

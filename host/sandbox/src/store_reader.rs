@@ -99,8 +99,10 @@ fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u
     (read.ok()? == entry.len() && u32::from_be_bytes(*found) == number).then_some(())?;
     // Check that the index and the store belong together. A rewrite replaces the index, then renames `store.rewritten`
     // to the store. So `store.rewritten` reveals a rewrite in progress, and a removed index reveals a later one.
+    let has = |suffix| !open(suffix).is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
+    // On Windows, that file becomes `store.next` first.
     let is_rewritten =
-        !open("store.rewritten").is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
+        has("store.rewritten") || !proglog::system::MOVES_OPEN_FILES && has("store.next");
     let store = open("store").ok()?;
     let is_pair = !is_rewritten && !index.is_removed().ok()? && files.is_in_place().ok()?;
     is_pair.then_some((store, u64::from_be_bytes(position.try_into().ok()?)))

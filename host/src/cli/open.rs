@@ -271,7 +271,10 @@ pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
 fn file_names(directory: &Path) -> BTreeSet<String> {
     let files = FsBackend::open_read_only(directory).ok();
     let names = files.and_then(|files| files.list().ok());
-    names.into_iter().flatten().collect()
+    names
+        .into_iter()
+        .flat_map(proglog::system::current_names)
+        .collect()
 }
 
 /// Fails if `directory` is missing or is not a directory.

@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 pub(crate) use crate::cli::system::{Hangups, Signals, take_file_size_signal};
 use crate::cli::{
     failure::Failure,
-    system::{set_on_signal, unwatched},
+    system::{SIGNAL_DELAY, set_on_signal, unwatched},
 };
 
 /// A flag that is set by the first signal. Long operations poll it.
@@ -43,6 +43,12 @@ impl Stopped {
             std::process::exit(runtime.block_on(signals.next()).into());
         });
         Ok(Self(stopped))
+    }
+
+    /// Returns whether a signal is why the input has just ended.
+    pub(crate) fn has_ended_input(&self) -> bool {
+        thread::sleep(SIGNAL_DELAY);
+        self.exit().is_some()
     }
 
     /// Returns the exit code of the signal, or `None` if no signal has arrived.

@@ -5,6 +5,8 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
+use std::{process::ExitCode, thread, time::Duration};
+
 #[cfg(unix)]
 pub(crate) use self::unix::*;
 #[cfg(windows)]
@@ -15,6 +17,8 @@ use crate::cli::failure::Failure;
 pub(crate) const KNOWS_FILES_BY_INODE: bool = cfg!(unix);
 /// Whether a listener needs `SO_REUSEADDR` to start again at once. On Windows, that would let two servers share a port.
 pub(crate) const REUSES_ADDRESSES: bool = cfg!(unix);
+/// How long a signal may take to set its flag. Windows starts a thread for each.
+pub(crate) const SIGNAL_DELAY: Duration = Duration::from_millis(if cfg!(windows) { 20 } else { 0 });
 
 /// The exit codes that shells report for a process that SIGINT or SIGTERM has ended.
 const INTERRUPTED: u8 = 130;
@@ -22,4 +26,15 @@ const TERMINATED: u8 = 143;
 
 pub(crate) fn unwatched(error: std::io::Error) -> Failure {
     Failure::new("io", format!("could not watch for signals: {error}"))
+}
+
+/// Runs the program with the stack that Unix gives its main thread. That of Windows may have only 1 MiB.
+pub(crate) fn with_large_stack(main: fn() -> ExitCode) -> ExitCode {
+    let spawn = || thread::Builder::new().stack_size(8 << 20).spawn(main).ok();
+    match cfg!(windows).then(spawn).flatten() {
+        Some(thread) => thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        None => main(),
+    }
 }

@@ -1,4 +1,4 @@
-//! Systems that lack something: address space, executable memory, or syncs of directories.
+//! Systems that lack something: address space, executable memory, syncs of directories, or renames onto open files.
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use proglog_harness::{Server, piped};
 use tempfile::tempdir;
 
-use crate::program::{printed, serve, stderr};
+use crate::program::{printed, run, serve, stderr};
 
 /// The limits are in KiB. The first is that of a Raspberry Pi, where 128 sandboxes could reserve their 4 GiB.
 #[test]
@@ -54,7 +54,7 @@ fn an_engine_that_cannot_start_names_the_one_that_can() {
     };
     let output = append("wasm");
     if output.status.code() == Some(77) {
-        return proglog_harness::skip("needs Linux 6.3");
+        return proglog_harness::skip("Linux 6.3");
     }
     assert_eq!(output.status.code(), Some(4), "{output:?}");
     assert!(stderr(&output).contains("--engine native"), "{output:?}");
@@ -91,8 +91,37 @@ fn a_server_and_its_backups_work_where_directories_cannot_be_synced() {
             .args(words.split(' '))
             .current_dir(&directory)
             .env("LD_PRELOAD", &library);
-        printed(command, b"");
+        let output = run(command, b"");
+        assert!(output.status.success(), "{output:?}");
     }
+}
+
+#[test]
+fn a_stream_whose_store_windows_was_replacing_is_whole() {
+    let directory = tempdir().unwrap();
+    let start = |name| Server::start(serve("wasm", &directory.path().join(name), &[]));
+    let server = start("data");
+    server.ok("PUT /v1/stream/chat", "[1,2]");
+    server.stop();
+    let store = directory.path().join("data/streams/chat/0.store");
+    for (words, served) in [
+        ("verify data", "data"),
+        ("repair data", "data"),
+        ("snapshot data copy", "copy"),
+    ] {
+        if store.exists() {
+            std::fs::rename(&store, store.with_extension("store.next")).unwrap();
+        }
+        let mut command = piped(env!("CARGO_BIN_EXE_proglog"));
+        command.args(words.split(' ')).current_dir(&directory);
+        printed(command, b"");
+        let server = start(served);
+        assert_eq!(server.ok("GET /v1/stream/chat", ""), "[1,2]", "{words}");
+        assert!(!server.stop().contains("0.store"), "{words}");
+    }
+    let server = start("data");
+    server.ok("POST /v1/stream/chat", "3");
+    assert_eq!(server.ok("GET /v1/stream/chat", ""), "[1,2,3]");
 }
 
 /// Compiles C code into a shared library, and returns its path.

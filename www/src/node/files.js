@@ -234,7 +234,7 @@ export function deleteFiles(directory) {
     closeSync(held);
   }
   if (IS_WINDOWS) {
-    rmSync(join(directory, LOCK_FILE));
+    whileHeld(() => rmSync(join(directory, LOCK_FILE)));
     removeIfEmpty(directory);
   }
 }

@@ -7,7 +7,7 @@ import { closeSync, constants, openSync } from "node:fs";
 import { join } from "node:path";
 
 import { ProglogError } from "../error.js";
-import { IS_WINDOWS, codeOf } from "./system.js";
+import { IS_WINDOWS, codeOf, whileHeld } from "./system.js";
 
 /** The file that Windows locks instead of its directory. */
 export const LOCK_FILE = "proglog.lock";
@@ -69,7 +69,7 @@ function openDirectory(directory) {
  */
 function lockOnWindows(directory) {
   try {
-    return openSync(join(directory, LOCK_FILE), constants.O_RDWR | constants.O_CREAT | WINDOWS_ALONE);
+    return whileHeld(() => openSync(join(directory, LOCK_FILE), constants.O_RDWR | constants.O_CREAT | WINDOWS_ALONE));
   } catch (error) {
     if (codeOf(error) === "EBUSY") throw locked(directory);
     throw error;

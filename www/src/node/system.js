@@ -67,11 +67,7 @@ export function unlink(path) {
   if (!IS_WINDOWS || lstatSync(path).isDirectory()) return unlinkSync(path);
   const waste = join(dirname(path), `${crypto.getRandomValues(new BigUint64Array(1))}.deleted`);
   whileHeld(() => renameSync(path, waste));
-  try {
-    whileHeld(() => unlinkSync(waste));
-  } catch {
-    // The file has lost its name, so it counts as removed. The next opening deletes it.
-  }
+  whileHeld(() => unlinkSync(waste));
 }
 
 /**

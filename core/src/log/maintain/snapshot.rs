@@ -26,6 +26,7 @@ use crate::{
     error::BoxedError,
     index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX, encode_entry},
     segment::{Segment, index_name, store_base, store_name},
+    system::{MOVES_OPEN_FILES, current_path},
     zeros,
 };
 
@@ -231,12 +232,12 @@ fn copy_sealed(
     let is_closed = Segment::is_closed_to(backend, entry.base, next, &log.shared.options)?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
-    match copy_with_holes(&current_path(source, &index), &directory.join(&index)) {
+    match copy_with_holes(&current_path(&source.join(&index)), &directory.join(&index)) {
         Err(e) if e.is_not_found() => {}
         copied => copied?,
     }
     let store = store_name(entry.base);
-    let (from, to) = (current_path(source, &store), directory.join(&store));
+    let (from, to) = (current_path(&source.join(&store)), directory.join(&store));
     match is_closed {
         true if link(&from, &to)? => Ok(()),
         true => copy_store(&from, &to).map_err(|e| failed("copy", &from, e)),
@@ -244,20 +245,9 @@ fn copy_sealed(
     }
 }
 
-/// Returns the path of the file `name`, or of the one that stands for it after an interrupted replacement.
-fn current_path(directory: &Path, name: &str) -> std::path::PathBuf {
-    let path = directory.join(name);
-    let next = directory.join(format!("{name}{}", crate::storage::replace::NEXT_SUFFIX));
-    if !path.exists() && next.exists() {
-        next
-    } else {
-        path
-    }
-}
-
 /// Creates a hard link. Returns `false` if that is not possible, so that the file has to be copied.
 fn link(from: &Path, to: &Path) -> Result<bool, BoxedError> {
-    if !crate::system::MOVES_OPEN_FILES {
+    if !MOVES_OPEN_FILES {
         // A reader of one name could keep the other's directory from being removed.
         return Ok(false);
     }
@@ -278,13 +268,17 @@ fn copy_active(
     // Copy the index before the store, so that the store has every record that the index lists.
     let name = index_name(active.base());
     copy_entries(
-        &current_path(source, &name),
+        &current_path(&source.join(&name)),
         &directory.join(&name),
         active,
         next,
     )?;
     let name = store_name(active.base());
-    let copied = copy_file(&current_path(source, &name), &directory.join(&name), end)?;
+    let copied = copy_file(
+        &current_path(&source.join(&name)),
+        &directory.join(&name),
+        end,
+    )?;
     if copied < end {
         let cut = io::ErrorKind::UnexpectedEof.into();
         return Err(failed("read", &source.join(&name), cut));

@@ -173,8 +173,8 @@ impl<B: Backend> Shared<B> {
         let gap = self.poison_if_failed(self.gap_around(&mut writer, &list, next))?;
         let kept = gap.map_or(next, |gap| gap.first);
         let untouched = list.bases()[1..].partition_point(|&base| base < kept);
-        require_unheld(&self.backend, &list.bases()[untouched..])?;
         let copy = self.copy_for_cut(&mut writer, &list, kept)?;
+        require_unheld(&self.backend, &list.bases()[untouched..])?;
         let truncated = self.truncate_to(&mut writer, &list, next, gap, copy);
         self.poison_if_failed(truncated.and_then(|()| self.renew_source(next)))
     }

@@ -2,6 +2,8 @@
 
 #[cfg(not(target_family = "wasm"))]
 mod address_space;
+#[cfg(not(target_family = "wasm"))]
+mod current;
 #[cfg(unix)]
 mod unix;
 #[cfg(target_os = "wasi")]
@@ -15,14 +17,17 @@ mod windows;
 
 use std::{fs, io, path::Path};
 
-#[cfg(not(target_family = "wasm"))]
-pub use self::address_space::{AddressShare, address_bytes};
 #[cfg(unix)]
 pub use self::unix::*;
 #[cfg(target_os = "wasi")]
 pub(crate) use self::wasi::*;
 #[cfg(windows)]
 pub use self::windows::*;
+#[cfg(not(target_family = "wasm"))]
+pub use self::{
+    address_space::{AddressShare, address_bytes},
+    current::{current_names, current_path},
+};
 
 /// The file that a writer locks where a lock on the directory is impossible, or not enough.
 #[cfg(not(target_family = "wasm"))]

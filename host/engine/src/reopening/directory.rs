@@ -68,7 +68,7 @@ fn log_files(directory: &Path) -> Result<BTreeMap<String, (u64, Option<SystemTim
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.contains(".store") || name.contains(".index") {
-                let found = entry.metadata()?;
+                let found = proglog::system::entry_metadata(&entry)?;
                 files.insert(name, (found.len(), found.modified().ok()));
             }
         }

@@ -154,11 +154,11 @@ impl Disk for FileSystem {
     }
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
-        fs::read(file)
+        with_current(file, |it| fs::read(it))
     }
 
     fn metadata(&self, file: &Path) -> Option<fs::Metadata> {
-        fs::symlink_metadata(file).ok()
+        with_current(file, |it| fs::symlink_metadata(it)).ok()
     }
 
     fn read_start(&self, file: &Path, bytes: usize) -> io::Result<Vec<u8>> {
@@ -166,13 +166,16 @@ impl Disk for FileSystem {
         if bytes == usize::MAX {
             return self.read(file);
         }
-        let (mut file, mut start) = (File::open(file)?.take(bytes as u64), Vec::new());
+        let (mut file, mut start) = (
+            with_current(file, |it| File::open(it))?.take(bytes as u64),
+            Vec::new(),
+        );
         file.read_to_end(&mut start).map(|_| start)
     }
 
     fn salvage(&self, file: &Path) -> Vec<u8> {
         const BLOCK_BYTES: usize = 4096;
-        let Ok(mut file) = File::open(file) else {
+        let Ok(mut file) = with_current(file, |it| File::open(it)) else {
             return Vec::new();
         };
         let bytes = file.metadata().ok().and_then(|it| it.len().try_into().ok());
@@ -191,7 +194,8 @@ impl Disk for FileSystem {
 
     fn names(&self, path: &Path) -> io::Result<Vec<String>> {
         let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
-        fs::read_dir(path)?.map(|it| it.map(name)).collect()
+        let names: io::Result<_> = fs::read_dir(path)?.map(|it| it.map(name)).collect();
+        names.map(system::current_names)
     }
 
     fn has_more_than(&self, path: &Path, count: usize) -> bool {
@@ -206,7 +210,7 @@ impl Disk for FileSystem {
             if !name.to_str().is_some_and(counts) {
                 continue;
             }
-            let found = entry.metadata()?;
+            let found = system::entry_metadata(&entry)?;
             let numbers = [found.len(), nanoseconds(found.modified()?)].map(u64::to_be_bytes);
             // A sum does not depend on the order of the names.
             stamp = stamp.wrapping_add(hash(
@@ -240,7 +244,7 @@ impl Disk for FileSystem {
     }
 
     fn remove_file(&self, file: &Path) -> io::Result<()> {
-        system::remove_file(file)
+        with_current(file, |it| system::remove_file(it))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -260,6 +264,7 @@ impl Disk for FileSystem {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        let path = &system::current_path(path);
         match fs::symlink_metadata(path)?.is_dir() {
             true => system::remove_dir_all(path),
             false => system::remove_file(path),
@@ -279,7 +284,7 @@ impl Disk for FileSystem {
     }
 
     fn identity(&self, path: &Path) -> Option<Identity> {
-        system::identity_of_target(path).ok()
+        with_current(path, system::identity_of_target).ok()
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -373,6 +378,20 @@ impl Disk for FileSystem {
             }
         }
         Ok(Box::new(DirectoryLock::acquire(path)?))
+    }
+}
+
+/// Repeats a call for a missing store or index with the file that stands for it, as [`Disk::names`] has listed that.
+fn with_current<T>(file: &Path, call: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
+    let is_of_segment = || {
+        file.extension()
+            .is_some_and(|it| it == "store" || it == "index")
+    };
+    match call(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && is_of_segment() => {
+            call(&system::current_path(file))
+        }
+        done => done,
     }
 }
 

@@ -101,7 +101,7 @@ impl Importer<'_> {
                 }
                 Piece::Pause => self.sync()?,
                 Piece::Stop | Piece::NextFile => {}
-                Piece::End if stopped.exit().is_some() => {}
+                Piece::End if stopped.has_ended_input() => {}
                 Piece::End => {
                     self.decoder.end();
                     self.take_all()?;

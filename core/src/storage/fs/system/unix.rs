@@ -136,6 +136,11 @@ pub fn identity_of_target(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|it| (it.dev(), it.ino()))
 }
 
+/// Returns an entry's present size and times.
+pub fn entry_metadata(entry: &fs::DirEntry) -> io::Result<fs::Metadata> {
+    entry.metadata()
+}
+
 /// Returns whether a file has several hard links.
 pub fn has_other_names(file: &File) -> io::Result<bool> {
     Ok(file.metadata()?.nlink() > 1)

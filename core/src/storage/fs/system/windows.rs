@@ -219,6 +219,11 @@ pub fn identity_of_target(path: &Path) -> io::Result<(u64, u64)> {
     identity(&options.open(path)?)
 }
 
+/// Returns an entry's present size and times. The listing has old ones while the file is open.
+pub fn entry_metadata(entry: &fs::DirEntry) -> io::Result<fs::Metadata> {
+    fs::symlink_metadata(entry.path())
+}
+
 /// Returns whether a file has several hard links.
 pub fn has_other_names(file: &File) -> io::Result<bool> {
     Ok(information(file)?.nNumberOfLinks > 1)
@@ -232,7 +237,13 @@ pub fn descriptor_limit() -> Option<u64> {
 
 /// Renames a file or a directory. Waits briefly for those who have it, or the replaced file, open.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    retry(OPEN, || fs::rename(from, to))
+    retry(OPEN, || fs::rename(from, to)).map_err(|e| match e.kind() {
+        io::ErrorKind::PermissionDenied => io::Error::new(
+            e.kind(),
+            format!("{e}; close any program that has it, or a file in it, open"),
+        ),
+        _ => e,
+    })
 }
 
 /// Removes a file. Waits briefly if it is held.
@@ -263,9 +274,14 @@ pub(crate) fn unlink(path: &Path) -> io::Result<()> {
         return Err(io::ErrorKind::IsADirectory.into());
     }
     let waste = path.with_file_name(format!("{}.deleted", RandomState::new().hash_one(path)));
-    rename_unless_open(path, &waste)?;
-    // If the name cannot be given back either, the file counts as removed. The next opening deletes it.
-    remove_file(&waste).or_else(|e| fs::rename(&waste, path).map_or(Ok(()), |()| Err(e)))
+    // While this is open, nobody can begin to hold the file.
+    let _claim = open_to_remove(path)?;
+    fs::rename(path, &waste)?;
+    fs::remove_file(&waste).or_else(|e| fs::rename(&waste, path).and(Err(e)))
+}
+
+fn open_to_remove(path: &Path) -> io::Result<File> {
+    retry(HELD, || File::options().access_mode(DELETE).open(path))
 }
 
 /// Renames a file, and fails at once if it would have to replace an open one.
@@ -274,8 +290,7 @@ pub(crate) fn rename_unless_open(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn is_held(path: &Path) -> bool {
-    let opened = retry(HELD, || File::options().access_mode(DELETE).open(path));
-    opened.is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
+    open_to_remove(path).is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
 }
 
 pub(crate) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> io::Result<usize> {

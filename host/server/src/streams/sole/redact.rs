@@ -355,7 +355,12 @@ fn lacks_record(
     record: Option<&Record>,
 ) -> Option<bool> {
     let (disk, path) = server.disk.as_ref().zip(home.backend.path())?;
-    let is_leftover = |it: &String| it.contains(".damaged-") || it.ends_with(".new");
+    let is_leftover = |it: &String| {
+        it.contains(".damaged-")
+            || [".new", ".next", ".deleted"]
+                .iter()
+                .any(|end| it.ends_with(end))
+    };
     if disk.names(path).ok()?.iter().any(is_leftover) {
         return None;
     }

@@ -176,7 +176,7 @@ impl<'a> Appender<'a> {
                 Piece::Pause if self.may_be_brief() => {}
                 Piece::Pause => self.append_whole()?,
                 Piece::Stop => {}
-                Piece::NextFile | Piece::End if self.stopped.exit().is_some() => {}
+                Piece::NextFile | Piece::End if self.stopped.has_ended_input() => {}
                 Piece::NextFile => {
                     self.finish_last()?;
                     self.file_starts

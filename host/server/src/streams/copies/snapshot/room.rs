@@ -64,6 +64,9 @@ impl Room {
 
 /// Returns whether files of `log` can be hard-linked into `directory`. Two mounts of one disk cannot.
 pub(crate) fn can_link(disk: &dyn Disk, log: &Path, directory: &Path) -> bool {
+    if !proglog::system::MOVES_OPEN_FILES {
+        return false;
+    }
     // Leave the stores alone: a writer stops appending to one that has a second name.
     let names = disk.names(log).unwrap_or_default();
     let mut files = names.iter().filter(|it| lost::is_copied(it));
