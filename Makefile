@@ -22,7 +22,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run dist component dev check one test test-slow test-long setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
+.PHONY: help run dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
 	fuzz instructions instructions-update logrotate openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -64,6 +64,9 @@ test-slow: setup-rust setup-node ## all that `make test` leaves out: clusters, d
 test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@.ci/setup patroni
 	@exec .ci/test-long
+
+test-platforms: ## test for Windows under Wine, for ARM under qemu, for Android, the static program and the image (STEPS=, ONLY=)
+	@exec tests/platforms/run $(STEPS)
 
 setup: setup-rust setup-node ## install the tools of all tests: also Firefox, WebKitGTK, nats-server, PostgreSQL, proxies, Python's packages
 	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime groff openssl ps strace xfs zip rust wasm32-wasip2
