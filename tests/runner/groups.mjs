@@ -45,7 +45,7 @@ export const GROUPS = {
     },
   },
   checks: {
-    tools: ["ruff", "schemathesis"],
+    tools: ["ruff", "schemathesis", "generators"],
     programs: ["public_api"],
     checks: ["doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
     alone: ["openapi EXAMPLES=5"],

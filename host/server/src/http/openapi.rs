@@ -8,14 +8,23 @@ use serde_json::{Value, json};
 /// operation of a route.
 pub(super) fn build<'a>(
     routes: impl Iterator<Item = (&'a Method, String, &'a str)>,
-) -> Option<Value> {
+) -> Option<String> {
     let mut document: Value = serde_json::from_str(include_str!("openapi.json")).ok()?;
     let operations = document.as_object_mut()?.remove("operations")?;
     document["info"]["version"] = env!("CARGO_PKG_VERSION").into();
-    for (method, path, description) in routes {
+    let routes = Vec::from_iter(routes);
+    for &(method, ref path, description) in &routes {
+        let has_twin = routes
+            .iter()
+            .any(|it| it.0 == method && it.1.strip_suffix("/{*name}") == Some(path));
         let path = path.replace('*', "");
         let key = format!("{method} {}", path.trim_end_matches("/{name}"));
         let mut operation = operations.get(key)?.clone();
+        // The route for streams has the plain id.
+        if has_twin {
+            operation["operationId"] =
+                format!("{}AtRoot", operation["operationId"].as_str()?).into();
+        }
         let names = path
             .split('/')
             .filter_map(|it| it.strip_prefix('{')?.strip_suffix('}'));
@@ -28,5 +37,6 @@ pub(super) fn build<'a>(
         }
         document["paths"][&path][method.as_str().to_ascii_lowercase()] = operation;
     }
-    Some(document)
+    // Keys are sorted, and generators take the first content type. The `~` has kept the wildcard last.
+    Some(document.to_string().replace("~*/*", "*/*"))
 }

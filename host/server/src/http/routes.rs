@@ -120,7 +120,7 @@ const GRPC: &[Route] = &[];
 
 static OPENAPI: LazyLock<Option<String>> = LazyLock::new(|| {
     let each = |it: &'static Route| it.paths().map(|path| (&it.method, path, it.description));
-    Some(openapi::build(REST.iter().flat_map(each))?.to_string())
+    openapi::build(REST.iter().flat_map(each))
 });
 
 async fn describe(_: Call) -> Outcome<Response> {
@@ -310,5 +310,16 @@ mod tests {
         assert!(OPENAPI.is_some());
         let file: serde_json::Value = serde_json::from_str(include_str!("openapi.json")).unwrap();
         assert_eq!(file["operations"].as_object().unwrap().len(), REST.len());
+    }
+
+    #[test]
+    fn each_operation_has_an_id_of_its_own() {
+        let ids = OPENAPI
+            .as_ref()
+            .unwrap()
+            .split(r#""operationId":""#)
+            .skip(1);
+        let ids = std::collections::BTreeSet::from_iter(ids.map(|it| it.split('"').next()));
+        assert_eq!(ids.len(), REST.iter().flat_map(Route::paths).count());
     }
 }
