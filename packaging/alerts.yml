@@ -36,6 +36,12 @@ groups:
         annotations:
           summary: "The directory of {{ $labels.instance }} was moved or replaced: restart the server"
 
+      - alert: ProglogDatabaseUnused
+        expr: proglog_condition{name="database_unused"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has the URL of a database, but keeps its records in a directory: see the server's log"
+
       - alert: ProglogStorageFailing
         expr: proglog_condition{name="storage_failing"} == 1
         for: 1m
@@ -77,11 +83,11 @@ groups:
 
       # If proglog_removed_streams is high, a shorter --keep-removed frees both.
       - alert: ProglogDiskLow
-        expr: proglog_disk_free_bytes < 0.1 * proglog_disk_bytes
+        expr: proglog_disk_free_bytes < 0.1 * proglog_disk_bytes or proglog_disk_free_bytes < 2 * proglog_disk_reserve_bytes
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has less than 10 % of its disk free"
+          summary: "{{ $labels.instance }} has less than 10 % of its disk free, or less than twice its reserve"
 
       - alert: ProglogInodesLow
         expr: proglog_disk_free_inodes < 0.1 * proglog_disk_inodes

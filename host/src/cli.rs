@@ -1,9 +1,10 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
 //! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `options`; `output`;
-//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`, `offsets`; `stderr`, `text`, `url`, `variables`;
-//! `cluster`.
+//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`, `offsets`; `stderr`, `text`, `url`, `arguments`;
+//! `secrets`; `variables`; `cluster`.
 
+mod arguments;
 mod cluster;
 mod exchange;
 mod failure;
@@ -13,6 +14,7 @@ mod open;
 mod options;
 mod output;
 mod read_ahead;
+mod secrets;
 mod signals;
 mod skip_damaged;
 mod stderr;
@@ -78,9 +80,10 @@ fn parse() -> Result<Cli, ExitCode> {
     if variables::is_server() {
         command = prepare_server(command, &args);
     }
-    let matches = command.try_get_matches_from_mut(env::args_os());
+    let matches = command.try_get_matches_from_mut(arguments::prepared(&command));
     matches
         .and_then(refuse_unused_url)
+        .inspect(|it| note_unused_engine(it, &args))
         .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches))
         .map_err(|error| usage::report(&error, &command, &args))
 }
@@ -92,9 +95,8 @@ fn prepare_server(command: Command, args: &[String]) -> Command {
         stderr::use_json();
     }
     command.mut_subcommand("serve", |serve| {
-        variables::misspelled(&serve)
-            .iter()
-            .for_each(|it| output::note(it));
+for (name, meant) in variables::unknown(&serve) { if let Some(meant) = meant {
+output::note(&format!("{name} is not a variable of the server, and has no effect; did you mean {meant}?")); } }
         match args.iter().any(|it| it == "-h") {
             true => usage::with_everyday_options(serve),
             false => serve,
@@ -126,6 +128,21 @@ fn refuse_unused_url(matches: ArgMatches) -> Result<ArgMatches, clap::Error> {
     Ok(matches)
 }
 
+/// Warns if a verb uses a directory, although the server's variable selects a cluster.
+fn note_unused_engine(matches: &ArgMatches, args: &[String]) {
+    let engine = env::var("PROGLOG_ENGINE").unwrap_or_default();
+    if let Some((_, verb)) = matches.subcommand()
+        && Cluster::ALL.iter().any(|it| it.name() == engine)
+        && verb.ids().any(|id| id == "engine")
+        && verb.value_source("engine") == Some(ValueSource::DefaultValue)
+        && !args.iter().any(|it| it.contains("://"))
+    {
+        output::note(&format!(
+            "only `proglog serve` reads PROGLOG_ENGINE, so this command uses a directory; give --engine {engine}"
+        ));
+    }
+}
+
 /// Builds the clap definition of the command line. `--help` of a verb prints a summary that fits on a screen;
 /// `proglog help VERB` and the manual page have the details.
 fn command() -> Command {
@@ -146,17 +163,23 @@ fn command() -> Command {
             let option = match value_name.map(|name| name.as_str()) {
                 Some("N" | "MS" | "OFFSET" | "BASE") => option.allow_negative_numbers(true),
                 Some("BYTES" | "DURATION") => option.allow_hyphen_values(true),
+                // Clap would quote a pasted PEM key as an unknown option.
+                _ if matches!(option.get_long(), Some("tls-key" | "nats-key")) => {
+                    option.allow_hyphen_values(true)
+                }
                 _ => option,
             };
             let name = option.get_long().unwrap_or("help");
-            let variable = variables::variable_of(name);
-            if let Some(cluster) = Cluster::of_option(name) {
-                let option = option.help_heading(cluster.heading()).hide_short_help(true);
-                option.env(variable).hide_env(true)
-            } else if is_server && name != "help" {
-                option.env(variable).hide_env(true)
-            } else {
-                option
+            let (variable, cluster) = (variables::variable_of(name), Cluster::of_option(name));
+            let is_read = (cluster.is_some() || is_server && name != "help")
+                && !variables::counts_as_unset(name);
+            let option = match cluster {
+                Some(cluster) => option.help_heading(cluster.heading()).hide_short_help(true),
+                None => option,
+            };
+            match is_read {
+                true => option.env(variable).hide_env(true),
+                false => option,
             }
         })
     })

@@ -27,6 +27,8 @@ pub mod reopening;
 #[doc(hidden)]
 pub mod scan;
 #[doc(hidden)]
+pub mod secret;
+#[doc(hidden)]
 pub mod visit;
 pub mod wire;
 

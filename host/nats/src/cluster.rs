@@ -304,22 +304,15 @@ fn connect_options(nodes: &[ServerAddr], options: &NatsOptions) -> Result<Connec
         None => connect,
     };
     if let Some(file) = &options.credentials {
-        let read = std::fs::read_to_string(file).and_then(|text| connect.credentials(&text));
+        let read = proglog_engine::secret::read(file)
+            .and_then(|text| connect.credentials(&String::from_utf8_lossy(&text)));
         connect = read.map_err(|error| {
             let file = file.display();
             let message = format!("could not read {file}: {error}; give a NATS .creds file");
             Error::new(ErrorKind::InvalidArgument, message)
         })?;
     }
-    // Each new connection reads these files, when the process may have another working directory.
-    let anchored = proglog::FsBackend::anchored;
-    if let Some(file) = &options.authorities {
-        connect = connect.add_root_certificates(anchored(file));
-    }
-    if let Some((certificate, key)) = &options.certificate {
-        connect = connect.add_client_certificate(anchored(certificate), anchored(key));
-    }
-    Ok(connect)
+    crate::tls::with_certificates(connect, options)
 }
 
 impl Fault {

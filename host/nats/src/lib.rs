@@ -17,6 +17,7 @@ mod options;
 mod producers;
 mod reader;
 mod syncing;
+mod tls;
 mod turns;
 mod writer;
 

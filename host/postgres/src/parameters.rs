@@ -144,7 +144,8 @@ impl Parameters {
     }
 
     pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
-        Some(self.directory.join(self.text(name)?))
+        let value = self.text(name)?;
+        proglog_engine::secret::of_pem(&value).or_else(|| Some(self.directory.join(value)))
     }
 
     pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {

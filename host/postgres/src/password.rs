@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use proglog_engine::{Result, failed};
+use proglog_engine::{Result, failed, secret};
 
 use crate::{
     PostgresOptions,
@@ -16,7 +16,7 @@ pub(crate) fn find(
     key: [&str; 4],
 ) -> Result<Option<Vec<u8>>> {
     if let Some(file) = &options.password_file {
-        let content = fs::read(file).map_err(|error| failed("read", file, &error))?;
+        let content = secret::read(file).map_err(|error| failed("read", file, &error))?;
         return Ok(lines(&content).next().map(<[u8]>::to_vec));
     } else if let Some(password) = parameters.bytes("password") {
         return Ok(Some(password.to_vec()));

@@ -2,12 +2,11 @@
 
 use std::{
     fmt::Display,
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, Once},
 };
 
-use proglog_engine::{Error, ErrorKind, Result, remote::authorities, wire::crypto};
+use proglog_engine::{Error, ErrorKind, Result, remote::authorities, secret, wire::crypto};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     SupportedProtocolVersion,
@@ -150,7 +149,7 @@ fn read_client_key(parameters: &Parameters) -> Result<Option<CertifiedKey>> {
     let key = (parameters.path("sslkey")).or_else(|| default_file("postgresql.key"));
     match (certificate, key) {
         (Some(certificate), Some(file)) => {
-            let content = fs::read(&file).map_err(|it| invalid(&file, it))?;
+            let content = secret::read(&file).map_err(|it| invalid(&file, it))?;
             let key = PrivateKeyDer::from_pem_slice(&content).or_else(|_| content.try_into());
             let key = key.map_err(|_| {
                 invalid(&file, "give a key in PEM or DER format, without a password")
@@ -168,7 +167,8 @@ fn read_client_key(parameters: &Parameters) -> Result<Option<CertifiedKey>> {
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    match CertificateDer::pem_file_iter(file).and_then(Result::<Vec<_>, _>::from_iter) {
+    let content = secret::read(file).map_err(|it| invalid(file, it))?;
+    match Result::<Vec<_>, _>::from_iter(CertificateDer::pem_slice_iter(&content)) {
         Ok(found) if found.is_empty() => Err(invalid(file, "it has no certificate in PEM format")),
         found => found.map_err(|error| invalid(file, error)),
     }

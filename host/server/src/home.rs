@@ -22,7 +22,7 @@ pub(crate) use self::{
     json::{corrected, sealed},
     metadata_file::{Content, MetadataFile},
     name::{NAME_CHARS_MAX, directory_name, encoded_name},
-    shared_stores::{SharedStores, inode_of},
+    shared_stores::{SharedStores, Version, inode_of, shared_version},
 };
 use crate::{Engine, Mode, Result};
 

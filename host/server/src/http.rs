@@ -45,7 +45,7 @@ mod unpack;
 mod upload;
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc, Mutex, OnceLock,
     atomic::{AtomicU32, AtomicUsize},
 };
 
@@ -161,6 +161,8 @@ struct Server {
     index: OnceLock<page::File>,
     /// See [`Guards::hosts`].
     hosts: Vec<String>,
+    /// The hashes of the origins whose refusal was logged.
+    refused_origins: Mutex<Vec<u64>>,
     tokens: Option<Arc<Verifier>>,
     tenants: Tenants,
     calls: Arc<Semaphore>,
@@ -196,6 +198,7 @@ impl Server {
             routes: routes::Routes::new(streams.is_some()),
             index: OnceLock::new(),
             hosts: guards.hosts,
+            refused_origins: Mutex::default(),
             stopping: streams
                 .as_ref()
                 .map_or_else(|| watch::channel(false).1, |it| it.stopping()),

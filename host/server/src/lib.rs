@@ -40,12 +40,19 @@ pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
 #[doc(hidden)]
-pub use restore::restore_with;
+pub use reserve::default_reserve_bytes;
 pub use restore::{Restored, restore};
+#[doc(hidden)]
+pub use restore::{
+    archive::{remove_unpacked, restore_archive},
+    restore_with,
+};
 #[doc(hidden)]
 pub use served::first_of_last;
 #[doc(hidden)]
 pub use sound::sound_records;
+#[doc(hidden)]
+pub use streams::copies::snapshot::archive::{Archived, write_archive};
 pub use streams::{
     CopiedStreams, DirectoryCopy, StreamLimits, Streams, snapshot, snapshot_streams,
 };

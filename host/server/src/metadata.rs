@@ -106,6 +106,19 @@ pub fn written_directories(server: &Path) -> Result<(Vec<PathBuf>, Vec<Error>)> 
     Ok((directories, unwritten))
 }
 
+/// Returns whether a log is the one at `/` of a server that has streams.
+#[doc(hidden)]
+pub fn has_streams(log: &Home) -> bool {
+    let is_stream = |it: std::fs::DirEntry| !it.file_name().as_encoded_bytes().starts_with(b".");
+    match log.backend.path() {
+        Some(path) => path
+            .join(STREAMS)
+            .read_dir()
+            .is_ok_and(|it| it.flatten().any(is_stream)),
+        None => log.streams().is_ok_and(|it| !it.is_empty()),
+    }
+}
+
 /// Returns whether a directory is that of a stream that takes only JSON. `false` if its settings cannot be read.
 #[doc(hidden)]
 pub fn is_json_stream(directory: &Path) -> bool {

@@ -103,6 +103,7 @@ metrics! {
     resident_bytes: Amount => "resident" in Bytes, "The memory of the process that is in RAM; 0 except on Linux";
     disk_free_bytes: Amount => "disk_free" in Bytes, "Free space on the disk of the streams; 0 if unknown";
     disk_bytes: Amount => "disk" in Bytes, "The size of that disk; 0 if unknown";
+    disk_reserve_bytes: Amount => "disk_reserve" in Bytes, "With less free space, streams refuse appends; 0 if the disk is unknown";
     disk_free_inodes: Amount => "disk_free_inodes", "Free inodes on that disk; 0 if unknown or unlimited";
     disk_inodes: Amount => "disk_inodes", "All inodes of that disk; 0 if unknown or unlimited";
     next_offset: Amount => "next_offset", "The next offset of the log at /";
@@ -176,10 +177,18 @@ impl Metrics {
         (self.conditions.get_or_create(&[("name", name)])).set(holds.into());
     }
 
-    pub(crate) fn set_disk(&self, free: Space, total: Space) {
+    pub(crate) fn set_disk(&self, free: Space, total: Space, reserve_bytes: u64) {
         for (gauge, amount) in [
             (&self.disk_free_bytes, free.bytes),
             (&self.disk_bytes, total.bytes),
+            (
+                &self.disk_reserve_bytes,
+                if total.bytes == u64::MAX {
+                    0
+                } else {
+                    reserve_bytes
+                },
+            ),
             (&self.disk_free_inodes, free.inodes),
             (&self.disk_inodes, total.inodes),
         ] {

@@ -18,6 +18,11 @@ pub(crate) const LITTLE_SPACE: Space = Space {
 /// Caps the inode reserve, which is otherwise 2 % of the disk's inodes.
 const INODES_MAX: u64 = 10_000;
 
+/// Returns the default of `--disk-reserve`: 5 % of the disk, which is half of what `alerts.yml` calls low, up to 1 GiB.
+pub fn default_reserve_bytes(server: &Home) -> u64 {
+    (server.backend.space().total.bytes / 20).min(1 << 30)
+}
+
 /// The space that streams leave free on the server's disk.
 pub(crate) struct Reserve {
     server: Home,

@@ -3,6 +3,9 @@
 //! The directory is marked as an unfinished copy before anything in it is removed, and until the copy is durable. So an
 //! interruption leaves the old state, the new one, or a directory that all programs refuse until the restore is repeated.
 
+pub(crate) mod archive;
+mod unpack;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -16,11 +19,12 @@ use percent_encoding::percent_decode_str;
 use proglog::{CopyOwner, FsBackend, JournalOwner, Options};
 use proglog_engine::home::STREAMS;
 
+use self::archive::Unpacked;
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result, blocking,
     home::{
         CONFIG_FILE, directory_name,
-        disk::{Disk, FileSystem, failed},
+        disk::{Disk, FileSystem, Guard, failed},
     },
     metadata::{self, is_metadata_name},
     served::Unreadable,
@@ -81,18 +85,26 @@ pub fn restore_with(
     may_be_incomplete: bool,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<Restored> {
+    restore_from(snapshot, None, server, stream, may_be_incomplete, progress)
+}
+
+/// If the snapshot was `unpacked` from an archive, the caller holds the server's lock.
+fn restore_from(
+    snapshot: &Path,
+    unpacked: Option<&Unpacked>,
+    server: &Path,
+    stream: Option<&str>,
+    may_be_incomplete: bool,
+    progress: &(dyn Fn(u64, u64) + Sync),
+) -> Result<Restored> {
     let disk: Arc<dyn Disk> = Arc::new(FileSystem(EngineKind::Native));
     let [from, to] = [snapshot, server].map(|it| Home::directory(EngineKind::Native, it));
     check_places(&*disk, snapshot, server)?;
     let lock = || {
-        disk.lock_directory(server)
-            .map_err(|error| match error.kind() {
-                ErrorKind::Locked => Error::new(
-                    ErrorKind::Locked,
-                    format!("{to} is in use; stop its server first"),
-                ),
-                _ => error,
-            })
+        unpacked
+            .is_none()
+            .then(|| lock_server(&*disk, server))
+            .transpose()
     };
     let early_lock = server.exists().then(lock).transpose()?;
     from.check_finished()?;
@@ -113,7 +125,10 @@ pub fn restore_with(
     })?;
     disk.create_root(server)?;
     let _lock = early_lock.map_or_else(lock, Ok)?;
-    check_space(&*disk, &logs, server, one.is_none())?;
+    let moved = unpacked.filter(|it| one.is_none() && it.can_move_to(server));
+    if moved.is_none() {
+        check_space(&*disk, &logs, server, one.is_none())?;
+    }
     if one.is_none() {
         warn_of_discarded(&from, &to, is_whole)?;
     }
@@ -127,12 +142,27 @@ pub fn restore_with(
             }
             replace_stream(home, config, &to, &own)?;
         }
+        None if let Some(moved) = moved => {
+            moved.prepare()?;
+            replace_logs(&to, &own, || moved.move_to(server))?;
+        }
         None => replace_all(&from, &to, &|done, all| progress(all + done, 2 * all), &own)?,
     }
     Ok(Restored {
         streams,
         stream: one.map(|it| it.1.name),
     })
+}
+
+fn lock_server(disk: &dyn Disk, server: &Path) -> Result<Guard> {
+    disk.lock_directory(server)
+        .map_err(|error| match error.kind() {
+            ErrorKind::Locked => Error::new(
+                ErrorKind::Locked,
+                format!("{} is in use; stop its server first", server.display()),
+            ),
+            _ => error,
+        })
 }
 
 /// Returns whether a manifest vouches for the snapshot, or for its one `stream`.
@@ -189,20 +219,20 @@ pub(crate) fn replace_all(
     own: Own<'_>,
 ) -> Result<()> {
     let ((disk, path), (_, source)) = (place(to)?, place(from)?);
+    replace_logs(to, own, || {
+        let mut copy = DirectoryCopy::within(Arc::clone(disk), source, path)?.without_reserve();
+        copy.copy_log()?;
+        copy.copy_streams(progress)?;
+        copy.finish()
+    })
+}
+
+/// Removes all logs in `to`, and calls `fill` to put the new ones there durably.
+fn replace_logs(to: &Home, own: Own<'_>, fill: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (disk, path) = place(to)?;
     to.set_mark(MARK)?;
-    // Keep `streams` itself, which may be a mount point.
-    let streams = path.join(STREAMS);
-    if disk
-        .exists(&streams)
-        .map_err(|it| failed("read", &streams, &it))?
-    {
-        clear(&**disk, &streams, |it| it != "lost+found")?;
-    }
-    clear(&**disk, path, is_replaced)?;
-    let mut copy = DirectoryCopy::within(Arc::clone(disk), source, path)?.without_reserve();
-    copy.copy_log()?;
-    copy.copy_streams(progress)?;
-    copy.finish()?;
+    remove_logs(&**disk, path)?;
+    fill()?;
     let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
     let restored = names.iter().filter(|it| is_replaced(it) || *it == STREAMS);
     restored
@@ -210,6 +240,18 @@ pub(crate) fn replace_all(
         .map(|it| path.join(if it == STREAMS { "streams/" } else { it }))
         .try_for_each(|it| own(&it))?;
     to.remove_mark()
+}
+
+fn remove_logs(disk: &dyn Disk, path: &Path) -> Result<()> {
+    // Keep `streams` itself, which may be a mount point.
+    let streams = path.join(STREAMS);
+    if disk
+        .exists(&streams)
+        .map_err(|it| failed("read", &streams, &it))?
+    {
+        clear(disk, &streams, |it| it != "lost+found")?;
+    }
+    clear(disk, path, is_replaced)
 }
 
 /// Replaces one stream of the server in `to`, whose lock the caller holds, with the one in `from`.

@@ -87,6 +87,8 @@ pub struct Streams {
     pub(crate) write_rules: WriteRules,
     /// The conditions that were last logged as active.
     logged_conditions: Mutex<Vec<&'static str>>,
+    /// The cause of the condition `database_unused`.
+    database_unused: Option<String>,
     /// The log at `/`, while it is served.
     root: Mutex<Weak<ServedLog>>,
     root_retention: Retention,
@@ -100,7 +102,8 @@ impl Streams {
     pub fn open(server: &Path, kind: EngineKind, options: Options, limits: StreamLimits) -> Self {
         let home = Home::directory(kind, server);
         let taken = home.backend.take_over();
-        let mut sole = Sole::new(home, options, limits, JournalLimits::default());
+        let journal = JournalLimits::for_disk_of(&home);
+        let mut sole = Sole::new(home, options, limits, journal);
         // Ignore errors: a directory has no outages, and a journal error is recorded in `unreadable`.
         let _ = sole.start();
         sole.unreadable.extend(taken.err().map(|it| it.to_string()));
@@ -113,7 +116,8 @@ impl Streams {
     ///
     /// [`ErrorKind::Unavailable`] if a cluster does not list its streams; [`ErrorKind::Io`].
     pub fn open_in(server: Home, options: Options, limits: StreamLimits) -> Result<Self> {
-        Self::open_with(server, options, limits, JournalLimits::default())
+        let journal = JournalLimits::for_disk_of(&server);
+        Self::open_with(server, options, limits, journal)
     }
 
     pub(crate) fn open_with(
@@ -161,6 +165,7 @@ impl Streams {
             ownership,
             write_rules: WriteRules::default(),
             logged_conditions: Mutex::default(),
+            database_unused: None,
             root: Mutex::default(),
             root_retention: Retention::new(),
             root_retained: Mutex::new(Instant::now()),

@@ -9,6 +9,7 @@ use proglog_host::{
 use serde_json::json;
 
 use crate::cli::{
+    secrets::hidden,
     stderr::{line_of, print_line},
     text::{visible_line, without_secrets},
     variables::with_variables,
@@ -136,9 +137,60 @@ impl Failure {
         self
     }
 
+    /// Adds the cure if this user may not write to a server's directory, as with a new volume that belongs to root.
+    #[cfg_attr(not(unix), expect(unused_variables))]
+    pub(crate) fn with_owner_advice(self, directory: &Path) -> Self {
+        #[cfg(unix)]
+        {
+            use rustix::{
+                fs::{Access, access},
+                io::Errno,
+                process::{getegid, geteuid},
+            };
+            use std::os::unix::fs::MetadataExt;
+            let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+            let nearest = directory
+                .ancestors()
+                .find(|it| it.exists())
+                .map(Path::to_owned);
+            let files = directory
+                .read_dir()
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|it| it.path());
+            let files = files.filter(|it| {
+                it.ends_with("streams") || it.extension().is_some_and(|it| it == "store")
+            });
+            let denied = nearest
+                .into_iter()
+                .chain(files)
+                .find(|it| access(it, Access::WRITE_OK) == Err(Errno::ACCESS));
+            if let Some(denied) = denied.filter(|_| self.kind == "io")
+                && let Some(owner) = denied
+                    .metadata()
+                    .ok()
+                    .map(|it| it.uid())
+                    .filter(|&it| it != user)
+            {
+                let (denied, name) = (denied.display(), directory.display());
+                let create = if directory.exists() {
+                    ""
+                } else {
+                    &format!("mkdir -p {name} && ")
+                };
+                return self.context(&format!(
+                    "{denied} belongs to user {owner}, and proglog runs as user {user}; as root, run \
+                     `{create}chown -R {user}:{group} {name}`, or in Kubernetes set `fsGroup: {group}`"
+                ));
+            }
+        }
+        self
+    }
+
     /// Prints the failure on standard error, and returns its exit code.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
-        let message = without_secrets(&with_variables(&self.message));
+        let message = without_secrets(&hidden(&with_variables(&self.message)));
         let line = if as_json {
             let cause = self.cause.as_deref();
             let mut line = json!(cause.and_then(Error::conflict).map(ConflictJson::from));

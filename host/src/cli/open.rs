@@ -5,6 +5,7 @@ pub(crate) mod engine;
 mod guarded;
 mod nats;
 mod postgres;
+mod root;
 pub(crate) mod streams;
 
 use std::{
@@ -235,7 +236,7 @@ fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<RemoteLog>
 
 /// Reads the credentials for a server from environment variables.
 pub(crate) fn remote_access() -> Result<RemoteAccess, Failure> {
-    let file = |name| env::var_os(name).map(PathBuf::from);
+    let file = proglog_engine::secret::of_variable;
     if file("PROGLOG_CERT").is_some() != file("PROGLOG_KEY").is_some() {
         return Err(Failure::usage(
             "PROGLOG_CERT and PROGLOG_KEY belong together; set both or neither",
@@ -304,7 +305,11 @@ pub(crate) fn open_to_serve(
         let home = joined.map_err(Failure::of_options)?;
         (open(&home).map_err(Failure::of_options)?, home)
     } else {
-        engine.open_in_home(directory, open)?
+        let opened = engine.open_in_home(directory, open);
+        match engine.is_in_cluster(directory) {
+            true => opened?,
+            false => opened.map_err(|it| it.with_owner_advice(directory))?,
+        }
     };
     if io::stderr().is_terminal() {
         note_if_new(&*log, directory);

@@ -54,7 +54,8 @@ pub(crate) struct StorageArgs {
     /// Whether acknowledged records survive power loss (`synced`), only a kill (`written`), or neither (`buffered`)
     ///
     /// Whichever you choose, all records are on stable storage once the log is closed: at the end of the input, and
-    /// after the first Ctrl-C or SIGTERM.
+    /// after the first Ctrl-C or SIGTERM. For `serve`, this covers only the log at /: an append to a stream is synced,
+    /// unless its URL has ?durability=.
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityArg,
     /// Sync written or buffered records at least this often
@@ -66,7 +67,7 @@ pub(crate) struct StorageArgs {
     pub(crate) sizes: SizeArgs,
     /// Offset of the first record in a new log
     ///
-    /// An existing log keeps its offsets.
+    /// An existing log keeps its offsets. For `serve`, this covers only the log at /.
     #[arg(long, value_name = "OFFSET", default_value = "0", value_parser = parse_offset)]
     pub(crate) initial_offset: Offset,
 }

@@ -10,7 +10,10 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::cli::failure::{Failure, exit};
+use crate::cli::{
+    failure::{Failure, exit},
+    variables,
+};
 
 /// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares them with the table in
 /// docs/command-line.md.
@@ -51,14 +54,23 @@ Manage its streams   list, create, configure, delete, undelete
 Set up a shell       completions, man";
 
 /// The options that `proglog serve -h` shows.
-const EVERYDAY: &str =
-    "dir listen tokens tls-cert tls-key allow-origin retain-bytes retain-age engine log-format";
+const EVERYDAY: &str = "dir listen tokens tls-cert tls-key allow-origin stream-retain-bytes stream-retain-age engine log-format";
 
 pub(crate) fn with_everyday_options(serve: Command) -> Command {
     let serve = serve.after_help(
         "Example:\n  proglog serve --dir ./log\n\n`proglog help serve` describes all options.",
     );
     serve.mut_args(|option| {
+        // Keep the first column narrow, or the options would not fit a screen.
+        let option = match option.get_long() {
+            Some("stream-retain-bytes") => option
+                .value_name("RULE")
+                .help("Size limit of new streams, such as 'logs/*=1G'"),
+            Some("stream-retain-age") => option
+                .value_name("RULE")
+                .help("Age limit of new streams, such as '*=30d'"),
+            _ => option,
+        };
         let is_shown = EVERYDAY.split(' ').any(|it| option.get_long() == Some(it));
         option.hide(!is_shown).help_heading(None::<&str>)
     })
@@ -93,6 +105,18 @@ pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitC
                 (verb, error.get(ContextKind::InvalidArg))
             {
                 what = with_tip(what, verb, unknown, args);
+            }
+            // An empty variable can be what requires the missing options.
+            if error.kind() == ErrorKind::MissingRequiredArgument {
+                let options = verb
+                    .iter()
+                    .flat_map(|it| it.get_arguments())
+                    .filter_map(|it| it.get_env().and(it.get_long()));
+                what.extend(
+                    options
+                        .filter(|it| variables::is_empty(it))
+                        .map(|it| variables::empty_advice(&variables::variable_of(it))),
+                );
             }
             let verb = verb.map_or(String::new(), |verb| format!(" {}", verb.get_name()));
             Failure::usage(format!("{what}; see `proglog{verb} --help`")).report(as_json)

@@ -7,7 +7,12 @@ use strsim::damerau_levenshtein as distance;
 
 use crate::cli::cluster::Cluster;
 
-const PREFIX: &str = "PROGLOG_";
+pub(crate) const PREFIX: &str = "PROGLOG_";
+/// The options that only tune a server. No default of theirs opens it, or decides where and how long records are kept.
+const TUNING: &str = "log-format log-level cache-seconds catch-up-bytes-max body-bytes-max header-bytes-max readers-max \
+                      memory-max descriptors-max postgres-timeout postgres-connections nats-timeout nats-cache-bytes";
+/// The variables that are no options: secrets, and those of clients and of the build.
+const OTHERS: &str = "jwt-secret check-secret token url ca cert key bin modules modules-bin seed test-file test-seconds-max";
 
 /// Returns the environment variable for `option`: `memory-max` gives `PROGLOG_MEMORY_MAX`.
 pub(crate) fn variable_of(option: &str) -> String {
@@ -27,9 +32,33 @@ pub(crate) fn is_server() -> bool {
 /// Returns the word after `--option` on the command line, or "" if nothing follows. `None` if the option is absent.
 pub(crate) fn typed(option: &str) -> Option<String> {
     let words = arguments();
-    let mut words = words.iter().flat_map(|it| it.splitn(2, '='));
+    let mut words = words.iter().flat_map(|it| {
+        let is_option = it.starts_with("--") && !it.starts_with("---");
+        it.splitn(if is_option { 2 } else { 1 }, '=')
+    });
     words.find(|it| it.strip_prefix("--") == Some(option))?;
     Some(words.next().unwrap_or_default().to_owned())
+}
+
+/// Returns the name by which an option is given: its own, or its variable's.
+pub(crate) fn given(option: &str) -> Option<String> {
+    let variable = Some(variable_of(option)).filter(|it| env::var_os(it).is_some());
+    typed(option).map(|_| format!("--{option}")).or(variable)
+}
+
+/// Returns whether an option's value is an empty variable.
+pub(crate) fn is_empty(option: &str) -> bool {
+    env::var_os(variable_of(option)).is_some_and(|it| it.is_empty()) && typed(option).is_none()
+}
+
+/// Returns whether an option's variable is empty, and may be. Any other could be a secret that is missing.
+pub(crate) fn counts_as_unset(option: &str) -> bool {
+    TUNING.split(' ').any(|it| it == option) && is_empty(option)
+}
+
+/// Returns the end of an error message about an empty variable.
+pub(crate) fn empty_advice(name: &str) -> String {
+    format!("; {name} is empty: give it a value, or remove it")
 }
 
 /// Returns the name, option and value of each `PROGLOG_` variable that the command line does not override.
@@ -63,31 +92,49 @@ pub(crate) fn with_variables(message: &str) -> String {
             && words()
                 .any(|it| it.strip_prefix("--") == Some(&option) || it == value && !it.is_empty())
         {
-            named += &format!("; the value comes from {name}");
+            named += &match value.is_empty() {
+                true => empty_advice(&name),
+                false => format!("; the value comes from {name}"),
+            };
         }
     }
     named
 }
 
-/// Returns a warning for each unknown `PROGLOG_` variable whose name resembles an unset option of `verb`.
-pub(crate) fn misspelled(verb: &Command) -> Vec<String> {
-    let options: Vec<_> = verb
-        .get_arguments()
-        .filter_map(|it| it.get_env().and(it.get_long()))
-        .collect();
-    let unknown = in_force().filter(|it| !options.iter().any(|own| variable_of(own) == it.0));
-    let warning = |(name, option, _): (String, String, _)| {
-        let alike = options.iter().filter(|own| resembles(&option, own));
-        let own = alike.min_by_key(|own| distance(&option, own))?;
-        let is_given = typed(own).is_some() || env::var_os(variable_of(own)).is_some();
-        (!is_given).then(|| {
-            format!(
-                "{name} is not a variable of the server, and has no effect; did you mean {}?",
-                variable_of(own)
-            )
-        })
+/// Returns each `PROGLOG_` variable that `verb` does not read, and any unset one that it resembles.
+pub(crate) fn unknown(verb: &Command) -> Vec<(String, Option<String>)> {
+    let options = Vec::from_iter(
+        verb.get_arguments()
+            .filter_map(|it| it.get_long())
+            .filter(|it| *it != "help"),
+    );
+    let is_known = |name: &str| {
+        options
+            .iter()
+            .copied()
+            .chain(OTHERS.split(' '))
+            .any(|it| variable_of(it) == name)
     };
-    unknown.filter_map(warning).collect()
+    // Kubernetes sets these for each service whose name begins with `proglog`.
+    let is_of_service = |name: &str, value: &str| {
+        name.contains("_SERVICE_") || name.contains("_PORT_") || value.starts_with("tcp://")
+    };
+    let meant = |option: &str| {
+        let own = match option {
+            "postgres-password" => return Some("PGPASSWORD".to_owned()),
+            "host" | "port" => "listen",
+            _ => options
+                .iter()
+                .copied()
+                .filter(|own| resembles(option, own))
+                .min_by_key(|own| distance(option, own))?,
+        };
+        given(own).is_none().then(|| variable_of(own))
+    };
+    let unknown = in_force().filter(|it| !is_known(&it.0) && !is_of_service(&it.0, &it.2));
+    unknown
+        .map(|(name, option, _)| (name, meant(&option)))
+        .collect()
 }
 
 /// Returns whether `name` looks like a misspelling of `option`: a typo, different word endings, or reordered, extra or
@@ -117,9 +164,8 @@ mod tests {
     fn near_names_resemble_an_option_and_those_of_kubernetes_do_not() {
         for (name, option) in [
             ("tokens-file", "tokens"),
-            ("token", "tokens"),
             ("tokenfile", "tokens"),
-            ("jwt-secret", "jwt-secret-file"),
+            ("jwt-secrets", "jwt-secret-file"),
             ("max-memory", "memory-max"),
             ("allowed-origins", "allow-origin"),
             ("loglevel", "log-level"),

@@ -62,7 +62,7 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    /// Runs the verb, and prints any failure. `command` builds the clap definition, for `completions` and `man`.
+    /// Runs the verb, and prints any failure. `command` builds the clap definition, for the verbs that need it.
     pub(super) fn run(&self, command: fn() -> Command) -> ExitCode {
         let (json, done) = match self {
             Self::Append(append) => (append.json, append.run()),
@@ -81,7 +81,7 @@ impl Verb {
             Self::Snapshot(snapshot) => (snapshot.json, snapshot.run()),
             Self::Restore(restore) => (restore.json, restore.run()),
             Self::Upgrade(upgrade) => (upgrade.json, upgrade.run()),
-            Self::Serve(serve) => (false, serve.run()),
+            Self::Serve(serve) => (false, serve.run(command)),
             Self::List(list) => (list.json, list.run()),
             Self::Create(create) => (create.json, create.run()),
             Self::Configure(configure) => (configure.json, configure.run()),

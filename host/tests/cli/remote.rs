@@ -79,6 +79,17 @@ fn a_url_works_like_a_directory(engine: &str) {
             exported.lines().skip(1).collect::<Vec<_>>()
         );
 
+        // For the log at `/`, these verbs add a note about the streams.
+        let run = |verb, args: &[&str], input: &[u8]| {
+            let mut command = proglog("native", verb, &[]);
+            command.args(args);
+            let output = crate::program::run(command, input);
+            assert_eq!(
+                (output.status.code(), output.stderr.is_empty()),
+                (Some(0), number > 0)
+            );
+            String::from_utf8(output.stdout).unwrap()
+        };
         let removed = run("truncate", &[log, "--before", "4", "--json"], b"");
         let removed = &json_lines(removed.as_bytes())[0];
         assert_eq!(

@@ -40,6 +40,14 @@ impl Server {
         if serve.get_envs().all(|(name, _)| name != LISTEN) {
             serve.env(LISTEN, "127.0.0.1:0");
         }
+        // The server would warn of the tests' own variables.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"PROGLOG_")
+                && serve.get_envs().all(|it| it.0 != name)
+            {
+                serve.env_remove(name);
+            }
+        }
         let mut process = Running::start(command);
         let line = process.line();
         if line.is_empty() {

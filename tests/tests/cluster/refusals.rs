@@ -210,6 +210,14 @@ fn only_the_right_password_and_authority_connect() {
         .output()
         .unwrap();
     assert!(right.status.success(), "{right:?}");
+    let mut of_variables = with("secret%2F1");
+    of_variables.envs([
+        ("PROGLOG_NATS_CA", made.cert.pem()),
+        ("PROGLOG_NATS_CERT", made.cert.pem()),
+        ("PROGLOG_NATS_KEY", made.signing_key.serialize_pem()),
+    ]);
+    let right = of_variables.output().unwrap();
+    assert!(right.status.success(), "{right:?}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The HTTP client for all blocking requests. Chooses the proxy and the certificate authorities as curl does.
 
-use std::{env, fmt, io, path::PathBuf, time::Duration};
 #[cfg(feature = "tls")]
-use std::{fs, path::Path};
+use std::path::Path;
+use std::{env, fmt, io, path::PathBuf, time::Duration};
 
 #[cfg(feature = "tls")]
 use rustls::CertificateError::{BadSignature, UnknownIssuer};
@@ -216,7 +216,7 @@ fn tls(access: &RemoteAccess, is_needed: bool) -> Result<ureq::tls::TlsConfig> {
         .root_certs(RootCerts::from(authorities));
     if let Some((certificate, key)) = &access.certificate {
         let key = PrivateKey::from_pem(&read(key)?)
-            .map_err(|error| invalid(format!("{} is not a key: {error}", key.display())))?;
+            .map_err(|_| invalid(format!("{} is not a key in PEM format", key.display())))?;
         let client = ClientCert::new_with_certs(&certificates(certificate)?, key);
         config = config.client_cert(Some(client));
     }
@@ -233,5 +233,6 @@ pub fn authorities() -> impl Iterator<Item = rustls::pki_types::CertificateDer<'
 
 #[cfg(feature = "tls")]
 fn read(file: &Path) -> Result<Vec<u8>> {
-    fs::read(file).map_err(|error| invalid(format!("could not read {}: {error}", file.display())))
+    crate::secret::read(file)
+        .map_err(|error| invalid(format!("could not read {}: {error}", file.display())))
 }

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use proglog_engine::{RemoteAccess, remote};
+use proglog_engine::{RemoteAccess, remote, secret};
 use tokio::time::sleep;
 
 use super::fingerprint;
@@ -299,6 +299,16 @@ fn stamp(file: &Path) -> Option<Stamp> {
 
 pub(super) fn read_file(file: &Path, noun: &str) -> Result<Vec<u8>, String> {
     let (mut bytes, name) = (Vec::new(), file.display());
+    if let Some(read) = secret::read_variable(file) {
+        let advice = match noun {
+            "tokens" => {
+                "; give the lines that `proglog token` writes to its file, and not the token that it prints"
+            }
+            _ => "",
+        };
+        return read
+            .map_err(|error| format!("could not read the {noun} in {name}: {error}{advice}"));
+    }
     match File::open(file).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Ok(length) if length as u64 > FILE_BYTES_MAX => Err(format!(
             "{name} is larger than 16 MiB; give a file that has only {noun}"

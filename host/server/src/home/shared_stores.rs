@@ -14,7 +14,7 @@ use crate::lock;
 /// The device and inode numbers of a directory.
 pub(crate) type Identity = (u64, u64);
 /// Identifies the content of a file. An inode's number alone may be reused.
-type Version = (Identity, u64, SystemTime);
+pub(crate) type Version = (Identity, u64, SystemTime);
 /// The first copy of a store. Locked while it is written.
 type FirstCopy = Mutex<Option<(PathBuf, Version)>>;
 
@@ -27,8 +27,7 @@ impl SharedStores {
     pub(crate) fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut source = File::open(from)?;
         let found = source.metadata()?;
-        let is_shared = inode_of(&found).is_some_and(|(_, links)| links > 1);
-        let Some(version) = version_of(&found).filter(|_| is_shared) else {
+        let Some(version) = shared_version(&found) else {
             return io::copy(&mut source, &mut File::create(to)?).map(drop);
         };
         let first = Arc::clone(lock(&self.0).entry(version).or_default());
@@ -57,6 +56,11 @@ impl SharedStores {
         *first = version_of(&copy.metadata()?).map(|it| (to.to_owned(), it));
         Ok(())
     }
+}
+
+/// Returns `None` unless the file has several names.
+pub(crate) fn shared_version(file: &Metadata) -> Option<Version> {
+    version_of(file).filter(|_| inode_of(file).is_some_and(|(_, links)| links > 1))
 }
 
 fn version_of(file: &Metadata) -> Option<Version> {

@@ -14,11 +14,14 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Right, URL_SECONDS_MAX, missing_token},
+    hash, lock,
 };
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The query parameter for clients that cannot set headers, such as `EventSource`. RFC 6750 gives it this name.
 const URL_TOKEN: &str = "access_token=";
+/// Any client can invent origins, so only this many are logged.
+const LOGGED_ORIGINS_MAX: usize = 100;
 
 /// Stores the request's caller in `call`. Returns `false` if the token is not known yet, and needs [`verify`].
 pub(super) fn identify(call: &mut Call) -> Outcome<bool> {
@@ -61,6 +64,7 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
     let headers = &call.head.headers;
     let is_allowed = || allowed_origin(&call.server, headers).is_some();
     if !call.head.method.is_safe() && is_cross_origin(headers) && !is_allowed() {
+        log_refused_origin(&call.server, headers);
         let page = ascii(headers, header::ORIGIN).unwrap_or("another site");
         let own = forwarded::origin_of(&call.head);
         let message = format!(
@@ -70,6 +74,22 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
         return Err(ServerError::protocol(403, "cross_origin", message));
     }
     Ok(())
+}
+
+/// Logs the first request from each origin that is not allowed. A browser hides the reason from its page.
+pub(super) fn log_refused_origin(server: &Server, headers: &HeaderMap) {
+    let is_refused =
+        |_: &&str| allowed_origin(server, headers).is_none() && is_cross_origin(headers);
+    let Some(origin) = ascii(headers, header::ORIGIN).filter(is_refused) else {
+        return;
+    };
+    let (hash, logged) = (hash(origin.as_bytes()), &mut *lock(&server.refused_origins));
+    if logged.len() < LOGGED_ORIGINS_MAX && !logged.contains(&hash) {
+        logged.push(hash);
+        tracing::warn!(
+            "pages of {origin:.300} are refused; if they are yours, add their origin to --allow-origin"
+        );
+    }
 }
 
 /// Returns whether the request has a bearer or URL token. Such clients renew a refused token themselves.

@@ -161,6 +161,10 @@ impl Server {
             Grant::of(self, request.headers()),
             request.method() == Method::POST,
         );
+        // Keep this off the path of appends. `access::authorize` logs those that it refuses.
+        if !is_post {
+            access::log_refused_origin(self, request.headers());
+        }
         let at_once = |response: Response| Either::Right(ready(response).boxed());
         // Load balancers and orchestrators ask the health routes by address.
         let is_probe = || {

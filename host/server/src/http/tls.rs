@@ -1,12 +1,12 @@
 //! Encrypts connections, and asks clients for certificates.
 
 use std::{
-    fmt, fs,
+    fmt,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock},
 };
 
-use proglog_engine::wire::crypto;
+use proglog_engine::{secret, wire::crypto};
 use rustls::{
     RootCertStore, ServerConfig,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
@@ -101,7 +101,8 @@ impl TlsFiles {
     fn read(&self) -> Result<Vec<Vec<u8>>, String> {
         let files = [&self.certificate, &self.key].into_iter();
         let read = |file: &PathBuf| {
-            fs::read(file).map_err(|error| format!("could not read {}: {error}", file.display()))
+            secret::read(file)
+                .map_err(|error| format!("could not read {}: {error}", file.display()))
         };
         files.chain(&self.client_authorities).map(read).collect()
     }
@@ -114,7 +115,9 @@ impl TlsFiles {
         let wrong = |file: &Path, error: &dyn std::fmt::Display| {
             format!("{} is invalid: {error}; give a PEM file", file.display())
         };
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| wrong(&self.key, &error))?;
+        // Leave out the parser's error, which may quote the key.
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .map_err(|_| wrong(&self.key, &"it has no private key"))?;
         let provider = crypto();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()

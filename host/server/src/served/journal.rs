@@ -95,6 +95,17 @@ impl Default for JournalLimits {
     }
 }
 
+impl JournalLimits {
+    /// Returns the defaults, with a smaller journal on a small disk: it is used only while twice its size is free.
+    pub(crate) fn for_disk_of(server: &Home) -> Self {
+        let share = (server.backend.space().total.bytes / 32).max(8 << 20);
+        Self {
+            bytes_max: share.min(BUDGET.journal_bytes_max),
+            ..Self::default()
+        }
+    }
+}
+
 pub(crate) struct Journal {
     this: Weak<Self>,
     pub(super) disk: Arc<dyn Disk>,

@@ -53,7 +53,8 @@ impl Streams {
     }
 
     /// Returns whether this server knows of any stream.
-    pub(crate) fn has_any(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_any(&self) -> bool {
         match &self.ownership {
             Ownership::Sole(sole) => sole.has_any(),
             Ownership::Joined(_) => !self.registry.named().is_empty(),

@@ -33,6 +33,8 @@ Examples:
   proglog compact ./log --json | jq .bytes_removed")]
 pub(crate) struct Compact {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Keep records that delete a key (tombstones) for this long
@@ -61,6 +63,10 @@ pub(crate) struct Compact {
 
 impl Compact {
     pub(crate) fn run(&self) -> Done {
+        self.engine.noting_streams(&self.dir, self.compact())
+    }
+
+    fn compact(&self) -> Done {
         self.engine.require_log(&self.dir)?;
         let mut compaction = Compaction::new()
             .tombstones_kept(self.tombstones_kept)

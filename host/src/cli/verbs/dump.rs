@@ -42,6 +42,8 @@ Examples:
   proglog dump ./log --json | jq 'select(.type == \"damage\")'")]
 pub(crate) struct Dump {
     /// Log directory
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Show frames from this offset on
@@ -99,7 +101,8 @@ enum Item<'a> {
 
 impl Dump {
     pub(crate) fn run(&self) -> Done {
-        self.engine.while_in_place(&self.dir, || self.dump())
+        let done = self.engine.while_in_place(&self.dir, || self.dump());
+        self.engine.noting_streams(&self.dir, done)
     }
 
     fn dump(&self) -> Done {

@@ -60,6 +60,8 @@ Examples:
   proglog export ./log | jq -r '.value | @base64d'")]
 pub(crate) struct Export {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// New file to write, or - for standard output (the default)
@@ -92,7 +94,12 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(&self) -> Done {
-        self.engine.while_in_place(&self.dir, || self.export())
+        let done = self.engine.while_in_place(&self.dir, || self.export());
+        // A script may parse standard error as the summary.
+        if self.json {
+            return done;
+        }
+        self.engine.noting_streams(&self.dir, done)
     }
 
     /// Returns the JSON for the export's `removed_effects`.

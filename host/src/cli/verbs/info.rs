@@ -31,6 +31,8 @@ Examples:
   proglog info ./log --json | jq .next_offset")]
 pub(crate) struct Info {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Print the summary as JSON
@@ -66,7 +68,8 @@ struct Summary<'a> {
 
 impl Info {
     pub(crate) fn run(&self) -> Done {
-        self.engine.while_in_place(&self.dir, || self.summarize())
+        let done = self.engine.while_in_place(&self.dir, || self.summarize());
+        self.engine.noting_streams(&self.dir, done)
     }
 
     fn summarize(&self) -> Done {

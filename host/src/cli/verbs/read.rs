@@ -27,6 +27,8 @@ Examples:
   proglog read ./log 0 --count 100 --json | jq -r '.value | @base64d'")]
 pub(crate) struct Read {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Offset of the first record to print
@@ -46,7 +48,16 @@ pub(crate) struct Read {
 
 impl Read {
     pub(crate) fn run(&self) -> Done {
-        self.engine.while_in_place(&self.dir, || self.print())
+        let done = self.engine.while_in_place(&self.dir, || self.print());
+        // The record may be missing because it is in a stream.
+        if !self.output.json
+            && done
+                .as_ref()
+                .is_err_and(|it| it.kind == "offset_out_of_range")
+        {
+            self.engine.note_streams(&self.dir);
+        }
+        done
     }
 
     fn print(&self) -> Done {

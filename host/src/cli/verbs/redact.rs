@@ -42,6 +42,8 @@ Examples:
   proglog redact http://localhost:8080/v1/stream/orders 41")]
 pub(crate) struct Redact {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Offset of the record
@@ -63,6 +65,10 @@ pub(crate) struct Redact {
 
 impl Redact {
     pub(crate) fn run(&self) -> Done {
+        self.engine.noting_streams(&self.dir, self.redact())
+    }
+
+    fn redact(&self) -> Done {
         let found = self.engine.require_log(&self.dir);
         // A removed stream cannot be opened, but its server may still keep it.
         let url = url_in(&self.dir).filter(|_| {

@@ -1,9 +1,14 @@
 //! `proglog restore`
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    fs::File,
+    io::{self, IsTerminal, Read},
+    path::PathBuf,
+    process::ExitCode,
+};
 
 use clap::Args;
-use proglog_server::{Restored, restore_with};
+use proglog_server::{Restored, restore_archive, restore_with};
 use serde_json::json;
 
 use super::serve::{log_format::log_to_stderr, set_file_limit};
@@ -24,14 +29,16 @@ use crate::cli::{
 ///
 /// The snapshot is verified first. If it is damaged or incomplete, the command changes nothing and exits with 1. After an interruption,
 /// the server may refuse the directory: run the command again. The restore always runs in native code.
+///
+/// An archive is unpacked inside the directory before anything is removed, so it must fit beside the present data.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   proglog restore ./log-today --dir ./log
-  proglog restore ./log-today --dir ./log --stream shop/orders")]
+  proglog restore ./log-today --dir ./log --stream shop/orders
+  gunzip < log-today.tar.gz | proglog restore - --dir ./log")]
 pub(crate) struct Restore {
-    /// Directory that `proglog snapshot` wrote
-    #[arg(value_hint = clap::ValueHint::DirPath)]
+    /// Directory or tar archive that `proglog snapshot` wrote, or - for an archive on standard input
     snapshot: PathBuf,
     /// The --dir of `proglog serve`, created if missing
     #[arg(long, value_hint = clap::ValueHint::DirPath)]
@@ -57,24 +64,24 @@ impl Restore {
     pub(crate) fn run(&self) -> Done {
         self.engine.require_files(&self.snapshot)?;
         self.engine.require_files(&self.dir)?;
-        require_directory(&self.snapshot).map_err(|it| it.needing_log(&self.snapshot))?;
+        let archive = self.archive()?;
         if self.dir.exists() {
             require_directory(&self.dir)?;
         }
         log_to_stderr(Default::default(), Default::default());
         set_file_limit(None);
         let restored = Progress::of_items("steps", |done| {
-            restore_with(
-                &self.snapshot,
-                &self.dir,
-                self.stream.as_deref(),
-                self.incomplete,
-                done,
-            )
+            let stream = self.stream.as_deref();
+            match archive {
+                Some(mut input) => {
+                    restore_archive(&mut input, &self.dir, stream, self.incomplete, done)
+                }
+                None => restore_with(&self.snapshot, &self.dir, stream, self.incomplete, done),
+            }
         });
         let Restored {
             streams, stream, ..
-        } = restored.map_err(Failure::of_options)?;
+        } = restored.map_err(|it| Failure::of_options(it).with_owner_advice(&self.dir))?;
         let text = match (stream, streams) {
             (Some(name), _) => format!("restored {}", visible_line(&name)),
             (None, 0) => "restored the log".to_owned(),
@@ -82,5 +89,24 @@ impl Restore {
         };
         print_result(self.json, &json!({ "streams": streams }), &text)?;
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// Opens the archive. Returns `None` if the snapshot is a directory.
+    fn archive(&self) -> Result<Option<Box<dyn Read>>, Failure> {
+        let path = &self.snapshot;
+        if path.as_os_str() == "-" {
+            return match io::stdin().is_terminal() {
+                true => Err(Failure::usage(
+                    "the input is a terminal; redirect it from the archive, and give `docker run` -i without -t",
+                )),
+                false => Ok(Some(Box::new(io::stdin()))),
+            };
+        } else if path.exists() && !path.is_dir() {
+            return Ok(Some(Box::new(
+                File::open(path).map_err(|it| Failure::io("open", path, &it))?,
+            )));
+        }
+        require_directory(path).map_err(|it| it.needing_log(path))?;
+        Ok(None)
     }
 }

@@ -6,6 +6,7 @@ mod origins;
 mod quotas;
 mod retention;
 mod tokens;
+mod unused;
 mod write_rules;
 
 use std::{
@@ -18,7 +19,7 @@ use std::{
 };
 
 use axum::http::{HeaderValue, uri::Authority};
-use clap::{Args, builder::BoolishValueParser};
+use clap::{Args, Command, builder::BoolishValueParser};
 use proglog::JournalOwner;
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles};
@@ -27,6 +28,7 @@ use proglog_host::{
     http::{App, GRACE, Guards, HttpOptions},
     limit_memory,
 };
+use proglog_server::{default_reserve_bytes, remove_unpacked};
 use tokio::{
     net::{TcpListener, TcpSocket, lookup_host},
     runtime::Builder,
@@ -88,7 +90,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// On SIGHUP, the server reads its tokens and certificates again. It also does that by itself every five seconds.
 ///
 /// Each option can also be an environment variable: PROGLOG_LISTEN is --listen. The command line takes
-/// precedence.
+/// precedence. The variable of a file with tokens, keys or certificates may also have that file's content.
 ///
 /// After a failed write or sync, the next append opens the log again. The server prints a line on standard error for
 /// the failure and for the recovery.
@@ -96,7 +98,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 #[command(after_help = "\
 Examples:
   proglog serve --dir ./log
-  proglog serve --dir ./log --retain-bytes 10G --retain-age 7d
+  proglog serve --dir ./log --stream-retain-bytes '*=1G' --stream-retain-age 'chat/*=7d'
   proglog serve --dir ./log --allow-origin https://app.example
   proglog serve --dir ./log --listen 10.0.0.7:8080 --tokens tokens    # see `proglog help token`
   curl -X POST localhost:8080 -d '{\"record\":{\"value\":\"TGV0J3MgR28gIzEK\"}}'    # {\"offset\":0}
@@ -110,7 +112,7 @@ pub(crate) struct Serve {
     dir: PathBuf,
     /// Address to listen on; without --tokens, all who reach it may do everything
     ///
-    /// With --tokens or --jwks, clients also need a token. Port 0 selects a free port.
+    /// With --tokens or --jwks, clients also need a token. Port 0 selects a free port, and `$PORT` the one in that variable.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
     listen: String,
     /// Share the logs with other servers that have this option; needs --engine nats
@@ -170,19 +172,19 @@ pub(crate) struct Serve {
     #[arg(long, value_enum, default_value_t)]
     log_format: LogFormat,
     /// Least severe level that is logged
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, ignore_case = true)]
     log_level: LogLevel,
     /// Maximum size of each stream
     ///
     /// An append that would exceed this size is refused. The limit does not apply to the main log, served at /.
     #[arg(long, value_name = "BYTES", default_value = "10G", value_parser = parse_bytes, allow_hyphen_values = true)]
     stream_bytes_max: u64,
-    /// Refuse appends to streams when free disk space is below this
+    /// Refuse appends to streams when free disk space is below this [default: 5% of the disk, at most 1G]
     ///
     /// Unless this is 0, streams also leave 2% of the inodes free, but at most 10,000. The main log, served at /, may
     /// still fill the disk.
-    #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes, allow_hyphen_values = true)]
-    disk_reserve: u64,
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
+    disk_reserve: Option<u64>,
     /// Keep the records of deleted and expired streams for this long, such as `1h` or `0s`
     ///
     /// Until then `proglog undelete` brings them back. They are erased sooner, oldest first, when the disk runs low on
@@ -214,17 +216,17 @@ pub(crate) struct Serve {
 }
 
 impl Serve {
-    pub(crate) fn run(&self) -> Done {
+    pub(crate) fn run(&self, command: fn() -> Command) -> Done {
         let runtime = log_without_waiting(self.log_format, self.log_level)
             .and_then(|()| build_runtime(Builder::new_multi_thread().enable_all()))
             .map_err(|error| Failure::new("io", format!("could not start threads: {error}")))?;
-        let done = runtime.block_on(self.serve());
+        let done = runtime.block_on(self.serve(command));
         // Do not wait for blocking tasks: any that still run at this point are stuck.
         runtime.shutdown_background();
         done
     }
 
-    async fn serve(&self) -> Done {
+    async fn serve(&self, command: fn() -> Command) -> Done {
         set_file_limit(self.descriptors_max);
         let memory_max = self.memory_max.unwrap_or_else(default_memory);
         limit_memory(memory_max);
@@ -253,9 +255,16 @@ impl Serve {
         let engine = self.engine.with_cache(memory_max / 16);
         let (log, home) = open_to_serve(&engine, &self.dir, self.storage.options(), self.join)?;
         let log = Arc::new(log);
+        if !engine.is_in_cluster(&self.dir)
+            && let Err(error) = remove_unpacked(&self.dir)
+        {
+            note(&error.to_string());
+        }
         let limits = StreamLimits {
             bytes_max: Some(self.stream_bytes_max),
-            disk_reserve_bytes: self.disk_reserve,
+            disk_reserve_bytes: self
+                .disk_reserve
+                .unwrap_or_else(|| default_reserve_bytes(&home)),
         };
         // For a directory, catch signals before the journal replay, so that a stop lets the replay finish. For a
         // cluster, catch them later, so that a signal can kill a slow startup.
@@ -263,6 +272,7 @@ impl Serve {
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
         let streams = streams.with_removed_kept(self.keep_removed);
+        let streams = streams.with_database_unused(self.database_unused());
         let streams = streams.with_write_rules(rules);
         let streams = streams.with_root_retention(self.retention.retention());
         let streams = Arc::new(streams.with_quotas(self.quotas.quotas()));
@@ -279,6 +289,10 @@ impl Serve {
             std::process::exit(signals.next().await.into());
         });
 
+        if let Some(verb) = command().find_subcommand("serve") {
+            self.warn_of_unused(verb, listener.local_addr().ok());
+        }
+        tokio::spawn(unused::warn_of_root_options(Arc::clone(&streams)));
         let scheme = if tls.is_some() { "https" } else { "http" };
         self.print_address(&listener, scheme).await;
         if let Ok(address) = listener.local_addr() {
@@ -475,6 +489,14 @@ fn parse_descriptors(text: &str) -> Result<u64, String> {
 
 /// Checks the form of an address, without looking up its host.
 fn parse_address(text: &str) -> Result<String, String> {
+    // Few platforms expand one variable in another.
+    let text = match text.strip_suffix("$PORT").or(text.strip_suffix("${PORT}")) {
+        Some(host) => &format!(
+            "{host}{}",
+            std::env::var("PORT").map_err(|_| "the variable PORT is not set")?
+        ),
+        None => text,
+    };
     let Some((_, port)) = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()) else {
         return Err("give HOST:PORT, such as 127.0.0.1:8080".to_owned());
     };

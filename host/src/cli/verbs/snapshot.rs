@@ -1,19 +1,26 @@
 //! `proglog snapshot`
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    io::{self, IsTerminal},
+    path::PathBuf,
+    process::ExitCode,
+};
 
 use clap::Args;
 use proglog_host::CopiedStreams;
+use proglog_server::{Archived, write_archive};
 use serde_json::json;
 
+use super::serve::set_file_limit;
 use crate::cli::{
     failure::{Done, Failure},
     open::{begin_copy, copy_streams, engine::EngineArgs},
     output::{note, print_result, progress::Progress},
+    stderr::print_line,
     text::{bytes, count, offsets},
 };
 
-/// Make a point-in-time copy of a log in another directory
+/// Make a point-in-time copy of a log in another directory, or as a tar archive
 ///
 /// Another process may write to the log in the meantime: the copy then ends at some record, and never in the middle of
 /// a batch. The copy is a log of its own, to which you can append. It is on stable storage when the command ends.
@@ -27,17 +34,20 @@ use crate::cli::{
 /// a damaged, missing or unreadable file is copied as far as it can be read, and the exit code is then 1. On the server's
 /// own disk, the command fails rather than use its --disk-reserve. `proglog restore` puts the copy back.
 ///
+/// With - as DEST, the copy is a tar archive on standard output, and needs no disk space. The summary then goes to
+/// standard error. If the reader stops early, the exit code is 4.
+///
 /// The copy is always made by native code; --engine selects the engine that opens the copy afterwards.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   proglog snapshot ./log ./log-today
-  proglog snapshot ./log ./copy && tar c ./copy | ssh host tar x && rm -r ./copy")]
+  proglog snapshot ./log - | gzip > log-today.tar.gz")]
 pub(crate) struct Snapshot {
     /// Log directory
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
-    /// Directory for the copy, which must be missing or empty
+    /// Directory for the copy, which must be missing or empty; or - for a tar archive on standard output
     dest: PathBuf,
     /// Print the summary as JSON
     ///
@@ -53,19 +63,20 @@ impl Snapshot {
         self.engine.require_files(&self.dir)?;
         self.engine.require_files(&self.dest)?;
         self.engine.require_log(&self.dir)?;
-        let mut copy = begin_copy(&self.dir, &self.dest)?;
-        copy.leave_out_unwritten();
-        copy.add_manifest();
-        Progress::of_work(|| copy.copy_log())?;
+        let is_archive = self.dest.as_os_str() == "-";
+        let Archived {
+            offsets: range,
+            store_bytes: segments,
+            copied,
+        } = if is_archive {
+            self.write_archive()?
+        } else {
+            self.copy()?
+        };
         let CopiedStreams {
             streams, damaged, ..
-        } = copy_streams(&mut copy)?;
-        copy.finish()?;
-        let copy = self.engine.open_to_read(&self.dest)?;
-        let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);
-        let segments = copy.segments()?;
-        copy.close()?;
-        let store_bytes: u64 = segments.iter().map(|segment| segment.store_bytes).sum();
+        } = copied;
+        let (lowest, next, store_bytes) = (range.start, range.end, segments.iter().sum::<u64>());
         let summary = json!({
             "lowest_offset": lowest, "next_offset": next, "segments": segments.len(),
             "store_bytes": store_bytes, "streams": streams,
@@ -80,7 +91,11 @@ impl Snapshot {
         } else if streams > 0 {
             text += &format!(", and {}", count(streams, "stream"));
         }
-        print_result(self.json, &summary, &text)?;
+        match is_archive {
+            true if self.json => print_line(&summary.to_string()),
+            true => print_line(&text),
+            false => print_result(self.json, &summary, &text)?,
+        }
         damaged.iter().skip(1).for_each(|it| note(&it.to_string()));
         damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
             let streams = count(damaged.len() as u64, "stream");
@@ -88,5 +103,35 @@ impl Snapshot {
                 "{first}; the copy lacks all or part of {streams}, and has everything else"
             )))
         })
+    }
+
+    fn copy(&self) -> Result<Archived, Failure> {
+        let mut copy = begin_copy(&self.dir, &self.dest)?;
+        copy.leave_out_unwritten();
+        copy.add_manifest();
+        Progress::of_work(|| copy.copy_log())?;
+        let copied = copy_streams(&mut copy)?;
+        copy.finish()?;
+        let copy = self.engine.open_to_read(&self.dest)?;
+        let offsets = copy.lowest_offset()?..copy.next_offset()?;
+        let store_bytes = copy.segments()?.iter().map(|it| it.store_bytes).collect();
+        copy.close()?;
+        Ok(Archived {
+            offsets,
+            store_bytes,
+            copied,
+        })
+    }
+
+    fn write_archive(&self) -> Result<Archived, Failure> {
+        if io::stdout().is_terminal() {
+            return Err(Failure::usage(
+                "a terminal would garble the archive; redirect the output, and run `docker exec` or `kubectl exec` without -t",
+            ));
+        }
+        set_file_limit(None);
+        Ok(Progress::of_items("streams", |done| {
+            write_archive(&self.dir, &mut io::stdout().lock(), done)
+        })?)
     }
 }

@@ -1,6 +1,13 @@
 //! `proglog tail`
 
-use std::{fs, io, path::PathBuf, process::ExitCode, thread, time::Duration};
+use std::{
+    fs,
+    io::{self, IsTerminal},
+    path::PathBuf,
+    process::ExitCode,
+    thread,
+    time::Duration,
+};
 
 use clap::Args;
 use proglog::{Next, Offset, Record};
@@ -47,6 +54,8 @@ Examples:
   proglog tail http://localhost:8080/v1/stream/orders --since 1h --follow")]
 pub(crate) struct Tail {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Number of records to print
@@ -106,6 +115,10 @@ impl Tail {
         } else {
             let copied = writer.copy(&*log, &mut next, u64::MAX);
             copied.map_err(|failure| with_advice(failure, &self.dir))?;
+        }
+        // Spare a script that gets records the note and its request.
+        if io::stderr().is_terminal() || next == Offset(0) {
+            self.engine.note_streams(&self.dir);
         }
         if self.follow {
             self.follow(&*log, next, &mut writer, directory)?;

@@ -19,6 +19,7 @@ use crate::cli::{
 ///
 /// Prints the new token, and adds a line to FILE with its hash and its rights. The token itself is not stored. It
 /// works at once. To revoke it, delete its line: running servers read the file again within five seconds.
+/// A server also takes the lines of FILE from the variable PROGLOG_TOKENS.
 ///
 /// With --expires, give a server's URL in place of FILE. That server signs a short-lived token for the holder of the token
 /// in PROGLOG_TOKEN. The new token cannot have more rights than that one, and ends with it.

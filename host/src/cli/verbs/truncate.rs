@@ -33,6 +33,8 @@ Examples:
   proglog truncate ./log --bytes-max 10G")]
 pub(crate) struct Truncate {
     /// Log directory, or the URL of a log
+    ///
+    /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     #[command(flatten)]
@@ -88,6 +90,10 @@ enum Cut {
 
 impl Truncate {
     pub(crate) fn run(&self) -> Done {
+        self.engine.noting_streams(&self.dir, self.truncate())
+    }
+
+    fn truncate(&self) -> Done {
         self.engine.require_log(&self.dir)?;
         if self.dry_run {
             let read = self.engine.open_to_read(&self.dir)?;

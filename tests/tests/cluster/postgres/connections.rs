@@ -84,6 +84,12 @@ fn each_sslmode_checks_what_it_promises() {
     ] {
         assert_refused(&url(parameters), ErrorKind::Refused, "certificate");
     }
+    for (authority, is_trusted) in [(own, true), (foreign, false)] {
+        let mut list = postgres.on_engine("list /");
+        list.env("PGSSLROOTCERT", fs::read_to_string(authority).unwrap());
+        let output = list.output().unwrap();
+        assert_eq!(output.status.success(), is_trusted, "{output:?}");
+    }
     assert_refused(&url("sslmode=disable"), ErrorKind::Refused, "no encryption");
     assert_refused(
         &url("sslmode=verify"),

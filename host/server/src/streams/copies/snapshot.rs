@@ -2,6 +2,8 @@
 //!
 //! The copy is marked as unfinished until it is durable, so its files can be written in any order and share one sync.
 
+pub(crate) mod archive;
+mod held;
 pub(in crate::streams) mod log;
 mod room;
 mod times;
@@ -17,10 +19,10 @@ use std::{
 use proglog::{CopyOwner, Offset, Options, Unfinished};
 use proglog_engine::home::STREAMS;
 
-pub(crate) use self::log::readers_moved_back;
 pub(crate) use self::room::{can_link, space_freed_by, space_of};
+pub(crate) use self::{held::OUTBOX_FILE, log::readers_moved_back};
 use self::{
-    log::{Full, LogCopy, Metadata},
+    log::{Full, LogCopy, Metadata, Target},
     room::Room,
 };
 use super::backlog::{check_server, wait_for_stream, written_streams};
@@ -224,7 +226,7 @@ impl DirectoryCopy {
             disk: &*disk,
             home: Home::on_disk(Arc::clone(&disk), from.to_owned()),
             from,
-            to: to.to_owned(),
+            to: Target::Directory(to.to_owned()),
             syncs: true,
             has_sign: false,
             full: &Full::new(),
@@ -282,30 +284,13 @@ impl DirectoryCopy {
     /// [damage](CopiedStreams::damaged), the others are still copied, and the destination stays marked as unfinished.
     pub fn copy_streams(&mut self, progress: &(dyn Fn(u64, u64) + Sync)) -> Result<CopiedStreams> {
         self.lacks_streams = true;
-        let (source, mut damaged) = (self.home(&self.from), Vec::new());
-        let (streams, unwritten) = written_streams(&source)?;
-        let (mut left_out, mut failures): (Vec<_>, Vec<_>) = unwritten.into_iter().unzip();
-        damaged.extend(
-            self.lacked
-                .as_ref()
-                .and_then(|it| manifest::require_none(&source, it).err()),
-        );
-        for loss in find_losses(&source)? {
-            damaged.push(lost::vanished(&loss.sentence));
-            left_out.extend(loss.is_hidden.then_some(loss.name));
-        }
-        // A restore must not silently discard these streams, which the server may have again by then.
-        if let Some(lacked) = &mut self.lacked {
-            lacked.extend(left_out.iter().filter_map(|name| {
-                Some((
-                    directory_name(name)?,
-                    format!("stream {name:?} could not be copied whole from its server"),
-                ))
-            }));
-        }
+        let Selected {
+            streams,
+            mut damaged,
+            unwritten: mut failures,
+        } = Selected::of(&self.home(&self.from), self.lacked.as_mut())?;
         if self.may_lack_unwritten {
-            let explain = |it: Error| Error::new(it.kind(), format!("{it}; it was not copied"));
-            damaged.extend(failures.drain(..).map(explain));
+            damaged.extend(failures.drain(..).map(not_copied));
         }
         self.check_room(&Vec::from_iter(
             streams.iter().filter_map(|it| it.backend.path()),
@@ -391,7 +376,7 @@ impl DirectoryCopy {
             disk: &*self.disk,
             home: self.home(from),
             from,
-            to: to.to_owned(),
+            to: Target::Directory(to.to_owned()),
             syncs,
             full,
             has_sign: self.lacked.is_some(),
@@ -439,4 +424,48 @@ impl DirectoryCopy {
         (self.disk.sync_directory(&self.to)).map_err(|error| failed("sync", &self.to, &error))?;
         Ok(outcomes.into_iter().flatten().collect())
     }
+}
+
+/// The streams of a server that can be copied.
+struct Selected {
+    streams: Vec<Home>,
+    damaged: Vec<Error>,
+    /// An error for each stream whose newest changes are only in the journal.
+    unwritten: Vec<Error>,
+}
+
+impl Selected {
+    /// Waits for the server's journal, and adds the streams that a copy will lack to `lacked`.
+    fn of(source: &Home, lacked: Option<&mut Lacks>) -> Result<Self> {
+        let mut damaged = Vec::new();
+        let (streams, unwritten) = written_streams(source)?;
+        let (mut left_out, unwritten): (Vec<_>, Vec<_>) = unwritten.into_iter().unzip();
+        damaged.extend(
+            lacked
+                .as_ref()
+                .and_then(|it| manifest::require_none(source, it).err()),
+        );
+        for loss in find_losses(source)? {
+            damaged.push(lost::vanished(&loss.sentence));
+            left_out.extend(loss.is_hidden.then_some(loss.name));
+        }
+        // A restore must not silently discard these streams, which the server may have again by then.
+        if let Some(lacked) = lacked {
+            lacked.extend(left_out.iter().filter_map(|name| {
+                Some((
+                    directory_name(name)?,
+                    format!("stream {name:?} could not be copied whole from its server"),
+                ))
+            }));
+        }
+        Ok(Self {
+            streams,
+            damaged,
+            unwritten,
+        })
+    }
+}
+
+fn not_copied(error: Error) -> Error {
+    Error::new(error.kind(), format!("{error}; it was not copied"))
 }

@@ -3,6 +3,8 @@
 //! The directory and each stream have the empty file [`SIGN`] too, because the manifest itself may be missing. Without
 //! either, the snapshot is from an earlier release. A copy that a server has used is no snapshot any more.
 
+pub(crate) mod archived;
+
 use std::{collections::BTreeMap, path::Path};
 
 use percent_encoding::percent_decode_str;

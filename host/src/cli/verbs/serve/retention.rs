@@ -12,13 +12,13 @@ use crate::cli::options::{parse_bytes, parse_duration};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Storage")]
 pub(crate) struct RetentionArgs {
-    /// Remove the oldest segments while the log is larger than this
+    /// Remove the oldest segments while the log at / is larger than this; streams have --stream-retain-bytes
     ///
     /// Only store files count towards the size. The active segment, which takes appends, is never removed. The server
     /// checks this every five seconds.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     retain_bytes: Option<u64>,
-    /// Remove records older than this, such as `36h` or `7d`
+    /// Remove records older than this from the log at /, such as `36h` or `7d`; streams have --stream-retain-age
     ///
     /// Records are removed in whole segments, so some stay up to 25% longer. Age counts from the time of the append;
     /// the records' own timestamps are ignored. The server checks this every five seconds.

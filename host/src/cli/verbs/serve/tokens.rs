@@ -25,7 +25,8 @@ pub(super) struct TokenArgs {
     jwks: Option<String>,
     /// Accept JWTs signed with a shared secret in this file
     ///
-    /// Each line is a secret of at least 32 bytes. The file is read again when it changes.
+    /// Each line is a secret of at least 32 bytes. The file is read again when it changes. PROGLOG_JWT_SECRET takes
+    /// the secret itself.
     #[arg(long, value_name = "FILE")]
     jwt_secret_file: Option<PathBuf>,
     /// The `iss` that a JWT must have

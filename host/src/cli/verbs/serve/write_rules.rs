@@ -1,6 +1,6 @@
 //! The options of `proglog serve` for streams that users share.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use proglog_host::WriteRules;
@@ -27,6 +27,7 @@ pub(super) struct WriteRuleArgs {
     /// Sign the requests of --check with the secret in this file, as Standard Webhooks does
     ///
     /// Make it with `openssl rand -base64 32`. With several lines, each request has several signatures.
+    /// PROGLOG_CHECK_SECRET takes the secret itself.
     #[arg(long, value_name = "FILE", requires = "check")]
     check_secret_file: Option<PathBuf>,
 }
@@ -43,13 +44,13 @@ impl WriteRuleArgs {
         let Some(file) = &self.check_secret_file else {
             return Ok(rules);
         };
-        let secrets = fs::read_to_string(file)
+        let secrets = proglog_engine::secret::read(file)
             .map_err(|error| format!("could not read the secret in {}: {error}", file.display()))?;
         for check in &self.check {
             let (pattern, url) = check.split_once('=').ok_or(
                 "--check is invalid; give PATTERN=URL, such as 'lists/*=http://127.0.0.1:3000/check'",
             )?;
-            rules.add_check(pattern, url, &secrets)?;
+            rules.add_check(pattern, url, &String::from_utf8_lossy(&secrets))?;
         }
         Ok(rules)
     }

@@ -1,6 +1,7 @@
 //! Copies one log together with a consistent set of its metadata files.
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     fs::File,
     io,
@@ -12,7 +13,12 @@ use std::{
 use proglog::Offset;
 use serde::de::IgnoredAny;
 
-use super::{room::Room, space_of, times::Times};
+use super::{
+    held::{HeldFile, HeldLog},
+    room::Room,
+    space_of,
+    times::Times,
+};
 use crate::{
     Error, ErrorKind, Home, Result,
     home::{
@@ -44,7 +50,7 @@ pub(super) struct LogCopy<'a> {
     pub(super) home: Home,
     /// The directory of `home`.
     pub(super) from: &'a Path,
-    pub(super) to: PathBuf,
+    pub(super) to: Target<'a>,
     /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
     pub(super) syncs: bool,
     /// Whether the copy gets the [`SIGN`] of a manifest.
@@ -52,6 +58,12 @@ pub(super) struct LogCopy<'a> {
     pub(super) full: &'a Full,
     pub(super) shared: &'a SharedStores,
     pub(super) room: Option<&'a Room>,
+}
+
+pub(super) enum Target<'a> {
+    Directory(PathBuf),
+    /// For an archive.
+    Held(&'a RefCell<HeldLog>),
 }
 
 /// The metadata files that are read before the records, so that they refer to no offset beyond the copy's end.
@@ -77,8 +89,10 @@ impl LogCopy<'_> {
     /// Copies a stream to a new directory, which stays only on success. Returns `None` if the stream is missing or is
     /// removed meanwhile, and `Some(Some(error))` if it was copied with damage.
     pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>> {
-        let created = self.disk.create_directory(&self.to);
-        created.map_err(|error| self.io_error("create", &self.to, &error))?;
+        if let Target::Directory(to) = &self.to {
+            let created = self.disk.create_directory(to);
+            created.map_err(|error| self.io_error("create", to, &error))?;
+        }
         self.write_sign()?;
         let copied = self.fill_stream().or_else(|error| {
             let is_deleted =
@@ -97,20 +111,21 @@ impl LogCopy<'_> {
             let damage = cause().filter(|_| self.full.get().is_none()).ok_or(error)?;
             self.salvage().map(|()| Some(Some(damage)))
         });
-        if !matches!(copied, Ok(Some(_))) {
-            let removed = self.disk.remove_directory(&self.to);
-            removed.map_err(|error| self.io_error("remove", &self.to, &error))?;
+        if let Target::Directory(to) = &self.to
+            && !matches!(copied, Ok(Some(_)))
+        {
+            let removed = self.disk.remove_directory(to);
+            removed.map_err(|error| self.io_error("remove", to, &error))?;
         }
         copied
     }
 
     fn write_sign(&self) -> Result<()> {
-        if self.has_sign {
+        if let Target::Directory(to) = &self.to
+            && self.has_sign
+        {
             self.write(SIGN, &[])?;
-            let (file, time) = (
-                self.to.join(SIGN),
-                UNIX_EPOCH + Duration::from_secs(1 << 30),
-            );
+            let (file, time) = (to.join(SIGN), UNIX_EPOCH + Duration::from_secs(1 << 30));
             // With a fixed time, a backup program sees no change. Ignore errors: it then copies an empty file.
             let _ = self
                 .disk
@@ -155,7 +170,11 @@ impl LogCopy<'_> {
         if self.disk.metadata(&store).is_some_and(|it| !it.is_file()) {
             return lost::unreadable_file(self.disk, self.from, 1);
         }
-        let report = self.disk.inspect_log(&self.to).and_then(|it| it.verify());
+        let log = match &self.to {
+            Target::Directory(to) => to,
+            Target::Held(_) => self.from,
+        };
+        let report = self.disk.inspect_log(log).and_then(|it| it.verify());
         (!report.ok()?.is_sound()).then(|| lost::hollow_store(&store))
     }
 
@@ -183,6 +202,14 @@ impl LogCopy<'_> {
             .disk
             .names(self.from)
             .unwrap_or(vec![CONFIG_FILE.to_owned()]);
+        let to = match &self.to {
+            Target::Directory(to) => to,
+            Target::Held(held) => {
+                held.borrow_mut()
+                    .salvage(self.from, names.iter().filter(|it| lost::is_copied(it)));
+                return Ok(());
+            }
+        };
         let is_sealed = lost::is_sealed_store(&names);
         for name in names.iter().filter(|it| lost::is_copied(it)) {
             let file = self.from.join(name);
@@ -200,16 +227,21 @@ impl LogCopy<'_> {
         } else {
             server
         };
-        (self.disk.complete_copy(model, &self.to, self.syncs)).map_err(|it| self.log_error(it))
+        (self.disk.complete_copy(model, to, self.syncs)).map_err(|it| self.log_error(it))
     }
 
     /// Copies the log once, and returns the damage that its metadata shows. Returns `None` if `stream.json` or the
     /// summary changed meanwhile, so a retry is needed.
     fn attempt(&self, metadata: Metadata) -> Result<Option<Option<Error>>> {
-        let end = self.disk.copy_log(self.from, &self.to, self.shared);
+        let end = match &self.to {
+            Target::Directory(to) => self
+                .disk
+                .copy_log(self.from, to, self.shared)
+                .map_err(|it| self.log_error(it)),
+            Target::Held(held) => held.borrow_mut().hold_segments(self.from),
+        };
         let before = (metadata.files.get(CONFIG_FILE).cloned(), metadata.summary);
-        let copied = (end.map_err(|it| self.log_error(it)))
-            .and_then(|end| self.write_metadata(metadata, end));
+        let copied = end.and_then(|end| self.write_metadata(metadata, end));
         let config = self.home.backend.read(CONFIG_FILE)?;
         if (config, summary::describe(&self.home)?) == before {
             return copied.map(Some);
@@ -219,12 +251,19 @@ impl LogCopy<'_> {
 
     /// Removes what an earlier attempt has copied.
     fn clear(&self) -> Result<()> {
-        let names = self.disk.names(&self.to);
-        let names = names.map_err(|error| self.io_error("read", &self.to, &error))?;
+        let to = match &self.to {
+            Target::Directory(to) => to,
+            Target::Held(held) => {
+                held.take();
+                return Ok(());
+            }
+        };
+        let names = self.disk.names(to);
+        let names = names.map_err(|error| self.io_error("read", to, &error))?;
         for file in names
             .iter()
             .filter(|it| lost::is_copied(it))
-            .map(|it| self.to.join(it))
+            .map(|it| to.join(it))
         {
             (self.disk.remove_file(&file))
                 .map_err(|error| self.io_error("remove", &file, &error))?;
@@ -280,16 +319,27 @@ impl LogCopy<'_> {
     }
 
     fn write(&self, name: &str, content: &[u8]) -> Result<()> {
-        let file = self.to.join(name);
+        let file = match &self.to {
+            Target::Directory(to) => to.join(name),
+            Target::Held(held) => {
+                held.borrow_mut()
+                    .files
+                    .insert(name.to_owned(), HeldFile::Bytes(content.to_vec()));
+                return Ok(());
+            }
+        };
         let written = self.disk.write_unsynced(&file, content);
         written.map_err(|error| self.io_error("write", &file, &error))
     }
 
     fn complete(&self, times: Option<Times>) -> Result<()> {
+        let Target::Directory(to) = &self.to else {
+            return Ok(());
+        };
         times
             .into_iter()
-            .for_each(|it| it.apply(self.disk, self.from, &self.to));
-        (self.disk.complete_copy(self.from, &self.to, self.syncs)).map_err(|it| self.log_error(it))
+            .for_each(|it| it.apply(self.disk, self.from, to));
+        (self.disk.complete_copy(self.from, to, self.syncs)).map_err(|it| self.log_error(it))
     }
 
     fn io_error(&self, action: &str, path: &Path, error: &io::Error) -> Error {

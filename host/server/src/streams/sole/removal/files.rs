@@ -410,6 +410,16 @@ fn is_unfinished(directory: &Path) -> bool {
 /// Adds the streams removed from `server` to the removal trace in `copy`. Call this after copying the streams. A
 /// running server may not have stored its latest removals yet, so they are also taken from directory names.
 pub(in crate::streams) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
+    match completed_trace(server)? {
+        Some(content) if copy.backend.read(clock::FILE)?.as_ref() != Some(&content) => {
+            copy.backend.write(clock::FILE, &content)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the `clock.json` for [`complete_trace`], or `None` if the server has no trace.
+pub(in crate::streams) fn completed_trace(server: &Home) -> Result<Option<Vec<u8>>> {
     // List before reading the trace, so that no removal is missed: the server stores it before deleting the directory.
     let homes = server.streams()?;
     let content = server.backend.read(clock::FILE)?.unwrap_or_default();
@@ -419,11 +429,12 @@ pub(in crate::streams) fn complete_trace(server: &Home, copy: &Home) -> Result<(
     {
         let removed = homes.iter().filter_map(RemovedStream::in_home);
         removed.for_each(|it| trace.add_unnamed(it.life));
-        if trace.is_unstored || copy.backend.read(clock::FILE)? != Some(content) {
-            copy.write_json(clock::FILE, &file)?;
-        }
+        return match trace.is_unstored {
+            true => server.seal(clock::FILE, &file).map(Some),
+            false => Ok(Some(content)),
+        };
     }
-    Ok(())
+    Ok(None)
 }
 
 impl RemovedStream {

@@ -1,0 +1,181 @@
+//! A copy of one log that takes no disk space: its segments' open files, and its metadata in memory.
+//!
+//! Frames never change, even after their file has lost its name (`FORMAT.md`, "Reading beside a writer"). So the copy
+//! stays the same however late it is read.
+
+use std::{collections::BTreeMap, fs, io, path::Path, thread, time::Duration};
+
+use proglog::{Access, Backend, BackendFile, FsBackend, FsFile, Offset, Options};
+use proglog_engine::native::{files_to_read, open_to_read};
+
+use crate::{
+    Error, ErrorKind, Result,
+    home::{Version, disk::failed, shared_version},
+    sound::ENTRY_BYTES,
+};
+
+/// The file with the cursor of an outbox.
+pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";
+/// How often, and after what pause, a log is opened again if a writer has replaced its files meanwhile.
+const ATTEMPTS: usize = 50;
+const RETRY_AFTER: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct HeldLog {
+    pub(super) files: BTreeMap<String, HeldFile>,
+    pub(super) lowest: Offset,
+    /// `None` if the log could not be opened.
+    pub(super) end: Option<Offset>,
+}
+
+pub(super) enum HeldFile {
+    Bytes(Vec<u8>),
+    /// The first `bytes` of a file. `shared` is set for a sealed store that has several names.
+    Open {
+        file: FsFile,
+        bytes: u64,
+        shared: Option<Version>,
+    },
+}
+
+impl HeldLog {
+    /// Holds the segments of a log, which may be in use. Returns its next offset.
+    pub(super) fn hold_segments(&mut self, log: &Path) -> Result<Offset> {
+        for _ in 0..ATTEMPTS {
+            if let Some(held @ Self { end: Some(end), .. }) = Self::attempt(log)? {
+                *self = held;
+                return Ok(end);
+            }
+            thread::sleep(RETRY_AFTER);
+        }
+        let message = format!(
+            "{} was truncated during every attempt to copy it; try again",
+            log.display()
+        );
+        Err(Error::new(ErrorKind::Conflict, message))
+    }
+
+    /// Holds those of a damaged log's files that can be opened.
+    pub(super) fn salvage<'a>(&mut self, log: &Path, names: impl Iterator<Item = &'a String>) {
+        self.files.extend(names.filter_map(|name| {
+            let file = files_to_read(log).ok()?.open(name, Access::Read).ok()?;
+            Some((
+                name.clone(),
+                HeldFile::Open {
+                    bytes: file.len().ok()?,
+                    file,
+                    shared: None,
+                },
+            ))
+        }));
+    }
+
+    /// Opens the files, and then asks the log where its records end. Returns `None` if it may have seen other files.
+    fn attempt(log: &Path) -> Result<Option<Self>> {
+        let (mut held, unreadable) = (Self::default(), |error| failed("read", log, &error));
+        let cursor = unless_missing(fs::read(log.join(OUTBOX_FILE))).map_err(unreadable)?;
+        held.files
+            .extend(cursor.map(|it| (OUTBOX_FILE.to_owned(), HeldFile::Bytes(it))));
+        let mut opened = open_segments(&files_to_read(log)?).map_err(unreadable)?;
+        let mut segments = open_to_read(log, Options::new())?.segments();
+        // Leave out the segments that were begun meanwhile. No batch spans two segments.
+        let last = opened.keys().next_back().copied();
+        segments.retain(|it| Some(it.base) <= last);
+        let mut after = None;
+        // Go backwards: if an index has entries, then the earlier ones are complete.
+        for segment in segments.iter().rev() {
+            let (base, name) = (segment.base, format!("{}.store", segment.base));
+            let found = unless_missing(fs::metadata(log.join(&name))).map_err(unreadable)?;
+            let Some((found, (index, store))) = found.zip(opened.remove(&base)) else {
+                return Ok(None);
+            };
+            let index_bytes = match (&index, after) {
+                (None, _) => Ok(0),
+                (Some(index), Some(next)) => entry_bytes(index, Offset::since(next, base)),
+                (Some(index), None) => written_bytes(index, segment.next.since(base)),
+            };
+            for file in index.iter().chain([&store]) {
+                if file.is_removed().map_err(unreadable)? {
+                    return Ok(None);
+                }
+            }
+            let bytes = index_bytes.map_err(unreadable)?;
+            held.files.extend(index.map(|file| {
+                (
+                    format!("{base}.index"),
+                    HeldFile::Open {
+                        file,
+                        bytes,
+                        shared: None,
+                    },
+                )
+            }));
+            // The log reports 0 for a sealed segment that it cannot open.
+            let bytes = match segment.store_bytes {
+                0 if after.is_some() => found.len(),
+                bytes => bytes,
+            };
+            let shared = shared_version(&found).filter(|_| after.is_some() && bytes == found.len());
+            held.files.insert(
+                name,
+                HeldFile::Open {
+                    file: store,
+                    bytes,
+                    shared,
+                },
+            );
+            held.end.get_or_insert(segment.next);
+            (held.lowest, after) = (base, Some(base));
+        }
+        Ok(Some(held))
+    }
+}
+
+impl HeldFile {
+    pub(super) fn bytes(&self) -> u64 {
+        match self {
+            Self::Bytes(content) => content.len() as u64,
+            Self::Open { bytes, .. } => *bytes,
+        }
+    }
+}
+
+/// Opens each segment's index, and then its store.
+fn open_segments(files: &FsBackend) -> io::Result<BTreeMap<Offset, (Option<FsFile>, FsFile)>> {
+    let mut opened = BTreeMap::new();
+    for base in files
+        .list()?
+        .iter()
+        .filter_map(|it| it.strip_suffix(".store")?.parse::<u64>().ok())
+    {
+        let open = |kind| unless_missing(files.open(&format!("{base}.{kind}"), Access::Read));
+        let index = open("index")?;
+        opened.extend(open("store")?.map(|store| (Offset(base), (index, store))));
+    }
+    Ok(opened)
+}
+
+fn entry_bytes(index: &FsFile, entries_max: u64) -> io::Result<u64> {
+    Ok((index.len()? / ENTRY_BYTES).min(entries_max) * ENTRY_BYTES)
+}
+
+/// Like [`entry_bytes`], without the prepared space for records that are not synced yet. The first entry is all zeros.
+fn written_bytes(index: &FsFile, entries_max: u64) -> io::Result<u64> {
+    let mut bytes = entry_bytes(index, entries_max)?;
+    while bytes > ENTRY_BYTES {
+        let mut number = [0; 4];
+        index.read_at(&mut number, bytes - ENTRY_BYTES)?;
+        if number != [0; 4] {
+            break;
+        }
+        bytes -= ENTRY_BYTES;
+    }
+    Ok(bytes)
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
