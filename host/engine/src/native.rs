@@ -57,7 +57,14 @@ impl Opener for Files {
 
     fn open(&self, mode: Mode, options: &Options) -> Result<Log> {
         Ok(match mode {
-            Mode::Write => Log::open_files(files_to_write(&self.0)?, options.clone())?,
+            Mode::Write => {
+                let mut files = files_to_write(&self.0)?;
+                // Let a lowered limit also hold in a pause, in which the log would prepare up to a whole segment.
+                if (1..Options::new().prepare_bytes_max).contains(&options.prepare_bytes_max) {
+                    files = files.prepare(options.prepare_bytes_max);
+                }
+                Log::open_files(files, options.clone())?
+            }
             Mode::Read => Log::open_read_only_on(files_to_read(&self.0)?, options.clone())?,
         })
     }

@@ -61,7 +61,7 @@ fn status(server: &Server, request: &str, token: &str) -> u16 {
 }
 
 #[test]
-fn the_reserve_and_the_journal_follow_the_size_of_the_disk() {
+fn the_reserve_the_journal_and_prepared_space_follow_the_size_of_the_disk() {
     for (size, reserve) in [
         ("size=500m", 25 << 20),
         ("size=5g", 256 << 20),
@@ -81,6 +81,9 @@ fn the_reserve_and_the_journal_follow_the_size_of_the_disk() {
     }
     let (_mounted, mut site) =
         Site::on_tmpfs("native", "size=100m", &["--memory-max", "1G"]).unwrap();
+    site.create("a", &[], "");
+    (0..100).for_each(|_| assert_eq!(site.append("a", &json!("x".repeat(8000)).to_string()), 204));
+    assert!(site.file("a", "0.store").metadata().unwrap().len() < 1_200_000);
     Crowd::during(&mut site, 8, 16, |site, _| {
         wait_until("the journal is in use", || site.metric("journal_bytes") > 0)
     });

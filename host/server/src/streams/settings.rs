@@ -51,10 +51,13 @@ pub(super) struct Settings {
 impl Settings {
     pub(super) fn new(
         home: Home,
-        options: Options,
+        mut options: Options,
         limits: StreamLimits,
         accounts: Accounts,
     ) -> Arc<Self> {
+        // Each open stream prepares space, which would fill a small disk with zeros.
+        let share = (home.backend.space().total.bytes / 4096).max(256 << 10);
+        options.prepare_bytes_max = options.prepare_bytes_max.min(share);
         Arc::new(Self {
             clock: Arc::new(ServerClock::load(&home, options.clock)),
             reserve: Arc::new(Reserve::new(home.clone(), limits.disk_reserve_bytes)),
