@@ -95,8 +95,13 @@ fn prepare_server(command: Command, args: &[String]) -> Command {
         stderr::use_json();
     }
     command.mut_subcommand("serve", |serve| {
-for (name, meant) in variables::unknown(&serve) { if let Some(meant) = meant {
-output::note(&format!("{name} is not a variable of the server, and has no effect; did you mean {meant}?")); } }
+        for (name, meant) in variables::unknown(&serve) {
+            if let Some(meant) = meant {
+                output::note(&format!(
+                    "{name} is not a variable of the server, and has no effect; did you mean {meant}?"
+                ));
+            }
+        }
         match args.iter().any(|it| it == "-h") {
             true => usage::with_everyday_options(serve),
             false => serve,
