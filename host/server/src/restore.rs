@@ -3,6 +3,9 @@
 //! The directory is marked as an unfinished copy before anything in it is removed, and until the copy is durable. So an
 //! interruption leaves the old state, the new one, or a directory that all programs refuse until the restore is repeated.
 
+pub(crate) mod archive;
+mod unpack;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -16,11 +19,12 @@ use percent_encoding::percent_decode_str;
 use proglog::{CopyOwner, FsBackend, JournalOwner, Options, system::entry_path};
 use proglog_engine::home::STREAMS;
 
+use self::archive::Unpacked;
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result, blocking,
     home::{
         CONFIG_FILE, directory_name,
-        disk::{Disk, FileSystem, failed},
+        disk::{Disk, FileSystem, Guard, failed},
     },
     metadata::{self, is_metadata_name},
     served::Unreadable,
@@ -34,6 +38,7 @@ use crate::{
         metadata::{lost, manifest, seal},
         sole::{catalog, removal::files::RemovedFiles},
     },
+    system,
 };
 
 /// The first word in the mark of an unfinished restore. A stream's name follows, unless all is restored.
@@ -81,18 +86,26 @@ pub fn restore_with(
     may_be_incomplete: bool,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<Restored> {
+    restore_from(snapshot, None, server, stream, may_be_incomplete, progress)
+}
+
+/// If the snapshot was `unpacked` from an archive, the caller holds the server's lock.
+fn restore_from(
+    snapshot: &Path,
+    unpacked: Option<&Unpacked>,
+    server: &Path,
+    stream: Option<&str>,
+    may_be_incomplete: bool,
+    progress: &(dyn Fn(u64, u64) + Sync),
+) -> Result<Restored> {
     let disk: Arc<dyn Disk> = Arc::new(FileSystem(EngineKind::Native));
     let [from, to] = [snapshot, server].map(|it| Home::directory(EngineKind::Native, it));
     check_places(&*disk, snapshot, server)?;
     let lock = || {
-        disk.lock_directory(server)
-            .map_err(|error| match error.kind() {
-                ErrorKind::Locked => Error::new(
-                    ErrorKind::Locked,
-                    format!("{to} is in use; stop its server first"),
-                ),
-                _ => error,
-            })
+        unpacked
+            .is_none()
+            .then(|| lock_server(&*disk, server))
+            .transpose()
     };
     let early_lock = server.exists().then(lock).transpose()?;
     from.check_finished()?;
@@ -113,7 +126,10 @@ pub fn restore_with(
     })?;
     disk.create_root(server)?;
     let _lock = early_lock.map_or_else(lock, Ok)?;
-    check_space(&*disk, &logs, server, one.is_none())?;
+    let moved = unpacked.filter(|it| one.is_none() && it.can_move_to(server));
+    if moved.is_none() {
+        check_space(&*disk, &logs, server, one.is_none())?;
+    }
     if one.is_none() {
         warn_of_discarded(&from, &to, is_whole)?;
     }
@@ -127,12 +143,27 @@ pub fn restore_with(
             }
             replace_stream(home, config, &to, &own)?;
         }
+        None if let Some(moved) = moved => {
+            moved.prepare()?;
+            replace_logs(&to, &own, || moved.move_to(server))?;
+        }
         None => replace_all(&from, &to, &|done, all| progress(all + done, 2 * all), &own)?,
     }
     Ok(Restored {
         streams,
         stream: one.map(|it| it.1.name),
     })
+}
+
+fn lock_server(disk: &dyn Disk, server: &Path) -> Result<Guard> {
+    disk.lock_directory(server)
+        .map_err(|error| match error.kind() {
+            ErrorKind::Locked => Error::new(
+                ErrorKind::Locked,
+                format!("{} is in use; stop its server first", server.display()),
+            ),
+            _ => error,
+        })
 }
 
 /// Returns whether a manifest vouches for the snapshot, or for its one `stream`.
@@ -192,20 +223,20 @@ pub(crate) fn replace_all(
     own: Own<'_>,
 ) -> Result<()> {
     let ((disk, path), (_, source)) = (place(to)?, place(from)?);
+    replace_logs(to, own, || {
+        let mut copy = DirectoryCopy::within(Arc::clone(disk), source, path)?.without_reserve();
+        copy.copy_log()?;
+        copy.copy_streams(progress)?;
+        copy.finish()
+    })
+}
+
+/// Removes all logs in `to`, and calls `fill` to put the new ones there durably.
+fn replace_logs(to: &Home, own: Own<'_>, fill: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (disk, path) = place(to)?;
     to.set_mark(MARK)?;
-    // Keep `streams` itself, which may be a mount point.
-    let streams = path.join(STREAMS);
-    if disk
-        .exists(&streams)
-        .map_err(|it| failed("read", &streams, &it))?
-    {
-        clear(&**disk, &streams, |it| it != "lost+found")?;
-    }
-    clear(&**disk, path, is_replaced)?;
-    let mut copy = DirectoryCopy::within(Arc::clone(disk), source, path)?.without_reserve();
-    copy.copy_log()?;
-    copy.copy_streams(progress)?;
-    copy.finish()?;
+    remove_logs(&**disk, path)?;
+    fill()?;
     let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
     let restored = names.iter().filter(|it| is_replaced(it) || *it == STREAMS);
     restored
@@ -213,6 +244,18 @@ pub(crate) fn replace_all(
         .map(|it| path.join(if it == STREAMS { "streams/" } else { it }))
         .try_for_each(|it| own(&it))?;
     to.remove_mark()
+}
+
+fn remove_logs(disk: &dyn Disk, path: &Path) -> Result<()> {
+    // Keep `streams` itself, which may be a mount point.
+    let streams = path.join(STREAMS);
+    if disk
+        .exists(&streams)
+        .map_err(|it| failed("read", &streams, &it))?
+    {
+        clear(disk, &streams, |it| it != "lost+found")?;
+    }
+    clear(disk, path, is_replaced)
 }
 
 /// Replaces one stream of the server in `to`, whose lock the caller holds, with the one in `from`.
@@ -455,47 +498,37 @@ fn check_fit(disk: &dyn Disk, logs: &[&Path], old: &[&Path], place: &Path) -> Re
 }
 
 /// The user and the group to which root gives the restored files.
-#[cfg_attr(not(unix), expect(dead_code))]
 struct Owner(u32, u32);
 
 impl Owner {
     /// Returns the owner of the server's directory. If that is root, as of a new file system, first gives the directory
     /// to the snapshot's owner. Returns `None` if the files keep the snapshot's owner.
-    #[cfg_attr(not(unix), expect(unused_variables))]
     fn for_copy(snapshot: &Path, server: &Path) -> Option<Self> {
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::{MetadataExt, chown};
-            let [from, to] = [snapshot, server].map(|it| fs::metadata(it).ok());
-            let (from, to) = (from?, to.filter(|_| rustix::process::geteuid().is_root())?);
-            let is_empty = !server.join(STREAMS).exists() && !server.join(clock::FILE).exists();
-            if to.uid() == 0 && is_empty && to.mode() & 0o022 == 0 {
-                chown(server, Some(from.uid()), Some(from.gid())).ok()?;
-            } else if to.uid() != 0 && to.uid() != from.uid() {
-                return Some(Self(to.uid(), to.gid()));
-            }
+        let [from, to] = [snapshot, server].map(|it| system::access_of(&fs::metadata(it).ok()?));
+        let ((old_user, old_group, _), (user, group, mode)) =
+            from.zip(to).filter(|_| system::is_root())?;
+        let is_empty = !server.join(STREAMS).exists() && !server.join(clock::FILE).exists();
+        if user == 0 && is_empty && mode & 0o022 == 0 {
+            // The dot follows a symbolic link.
+            system::set_owner(&server.join("."), Some(old_user), Some(old_group)).ok()?;
         }
-        None
+        (user != 0 && user != old_user).then_some(Self(user, group))
     }
 
-    #[cfg_attr(not(unix), expect(unused_variables))]
     fn take(&self, path: &Path) -> Result<()> {
-        #[cfg(unix)]
-        {
-            let take = || {
-                std::os::unix::fs::lchown(path, Some(self.0), Some(self.1))?;
-                let entries = fs::symlink_metadata(path)?
-                    .is_dir()
-                    .then(|| fs::read_dir(path))
-                    .transpose()?;
-                entries
-                    .into_iter()
-                    .flatten()
-                    .collect::<std::io::Result<Vec<_>>>()
-            };
-            for entry in take().map_err(|it| failed("change the owner of", path, &it))? {
-                self.take(&entry.path())?;
-            }
+        let take = || {
+            system::set_owner(path, Some(self.0), Some(self.1))?;
+            let entries = fs::symlink_metadata(path)?
+                .is_dir()
+                .then(|| fs::read_dir(path))
+                .transpose()?;
+            entries
+                .into_iter()
+                .flatten()
+                .collect::<std::io::Result<Vec<_>>>()
+        };
+        for entry in take().map_err(|it| failed("change the owner of", path, &it))? {
+            self.take(&entry.path())?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 #![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 
 #[cfg(unix)]
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
 use std::{
     fs::{self, File, Metadata},
     io,
@@ -84,4 +84,31 @@ pub(crate) fn add_mode(path: &Path, mode: u32) -> io::Result<()> {
     #[cfg(unix)]
     let permissions = fs::Permissions::from_mode(permissions.mode() | mode);
     fs::set_permissions(path, permissions)
+}
+
+/// Returns a file's user, group and mode, if it has any.
+pub(crate) fn access_of(file: &Metadata) -> Option<(u32, u32, u32)> {
+    #[cfg(unix)]
+    return Some((file.uid(), file.gid(), file.mode()));
+    #[cfg(not(unix))]
+    None
+}
+
+/// Follows no symbolic link.
+pub(crate) fn set_owner(path: &Path, user: Option<u32>, group: Option<u32>) -> io::Result<()> {
+    #[cfg(unix)]
+    lchown(path, user, group)?;
+    Ok(())
+}
+
+pub(crate) fn is_root() -> bool {
+    #[cfg(unix)]
+    return rustix::process::geteuid().is_root();
+    #[cfg(not(unix))]
+    false
+}
+
+/// Returns whether a part of a path can name a drive.
+pub(crate) fn has_drive(name: &std::ffi::OsStr) -> bool {
+    cfg!(windows) && name.as_encoded_bytes().contains(&b':')
 }

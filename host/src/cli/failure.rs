@@ -9,6 +9,7 @@ use proglog_host::{
 use serde_json::json;
 
 use crate::cli::{
+    secrets::hidden,
     stderr::{line_of, print_line},
     text::{visible_line, without_secrets},
     variables::with_variables,
@@ -136,9 +137,17 @@ impl Failure {
         self
     }
 
+    /// Adds the cure if this user may not write to a server's directory, as with a new volume that belongs to root.
+    pub(crate) fn with_owner_advice(self, directory: &Path) -> Self {
+        match super::system::owner_advice(directory) {
+            Some(advice) if self.kind == "io" => self.context(&advice),
+            _ => self,
+        }
+    }
+
     /// Prints the failure on standard error, and returns its exit code.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
-        let message = without_secrets(&with_variables(&self.message));
+        let message = without_secrets(&hidden(&with_variables(&self.message)));
         let line = if as_json {
             let cause = self.cause.as_deref();
             let mut line = json!(cause.and_then(Error::conflict).map(ConflictJson::from));

@@ -3,13 +3,16 @@
 use std::{
     fs::File,
     io,
-    os::fd::AsFd,
+    os::{fd::AsFd, unix::fs::MetadataExt},
+    path::Path,
     sync::{Arc, atomic::AtomicUsize},
 };
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
-    process::{Resource, getrlimit, setrlimit},
+    fs::{Access, access},
+    io::Errno,
+    process::{Resource, getegid, geteuid, getrlimit, setrlimit},
 };
 use signal_hook::{
     consts::{SIGINT, SIGTERM, SIGXFSZ},
@@ -92,4 +95,36 @@ pub(crate) fn set_file_limit(wanted: Option<u64>) {
     limit.current = wanted.into_iter().chain(limit.maximum).min();
     // Ignore an error: if the system refuses the new limit, the server just handles fewer connections.
     let _ = setrlimit(Resource::Nofile, limit);
+}
+
+/// Returns the cure if this user may not write to a server's directory because it belongs to another.
+pub(crate) fn owner_advice(directory: &Path) -> Option<String> {
+    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let nearest = directory
+        .ancestors()
+        .find(|it| it.exists())
+        .map(Path::to_owned);
+    let files = directory
+        .read_dir()
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.path());
+    let files = files
+        .filter(|it| it.ends_with("streams") || it.extension().is_some_and(|it| it == "store"));
+    let denied = nearest
+        .into_iter()
+        .chain(files)
+        .find(|it| access(it, Access::WRITE_OK) == Err(Errno::ACCESS))?;
+    let owner = Some(denied.metadata().ok()?.uid()).filter(|&it| it != user)?;
+    let (denied, name) = (denied.display(), directory.display());
+    let create = if directory.exists() {
+        ""
+    } else {
+        &format!("mkdir -p {name} && ")
+    };
+    Some(format!(
+        "{denied} belongs to user {owner}, and proglog runs as user {user}; as root, run \
+         `{create}chown -R {user}:{group} {name}`, or in Kubernetes set `fsGroup: {group}`"
+    ))
 }

@@ -68,3 +68,7 @@ pub(crate) fn is_closed(_output: &impl AsHandle) -> bool {
 }
 
 pub(crate) fn set_file_limit(_wanted: Option<u64>) {}
+
+pub(crate) fn owner_advice(_directory: &std::path::Path) -> Option<String> {
+    None
+}
