@@ -2,6 +2,7 @@
 
 mod batch;
 mod changes;
+mod losses;
 mod mark;
 mod redactions;
 
@@ -125,6 +126,8 @@ struct Pair {
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
     summary: Option<Summary>,
+    /// Whether the original was reported to have lost that summary.
+    is_summary_lost: bool,
     /// The base and size of each sealed segment whose redactions have been applied to the copy.
     searched: BTreeSet<(Offset, u64)>,
     /// The modification time of the original's directory when `source` was opened.
@@ -375,7 +378,8 @@ impl Mirror {
             found.remove(stream).is_none() && due.is_none_or(|it| it.get(&pair.name) == Some(&true))
         };
         let gone = self.pairs.extract_if(.., is_gone);
-        self.removed.extend(gone.filter_map(|(stream, _)| stream));
+        let gone = gone.filter_map(|(stream, _)| stream).collect();
+        self.removed.extend(losses::without_lost(&self.from, gone));
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
                 && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
@@ -466,6 +470,7 @@ impl Pair {
             is_read_only: false,
             files: BTreeMap::new(),
             summary: None,
+            is_summary_lost: false,
             searched: BTreeSet::new(),
             modified: None,
         };
@@ -508,7 +513,7 @@ impl Pair {
     /// Returns the metadata files that have changed, and how many offsets the copy lacks.
     fn poll(&mut self, with_files: bool) -> Result<(ChangedFiles, u64)> {
         // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
-        let files = match with_files {
+        let mut files = match with_files {
             true => self.changed_files()?,
             false => Vec::new(),
         };
@@ -520,6 +525,7 @@ impl Pair {
         {
             self.config_of(id)?;
         }
+        self.keep_lost_summary(&mut files)?;
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }
 
@@ -679,12 +685,6 @@ impl Pair {
 
     fn changed_files(&self) -> Result<ChangedFiles> {
         let mut changed = Vec::new();
-        if summary::describe(&self.from)? != self.summary {
-            changed.push((
-                summary::FILE,
-                self.from.backend.read(summary::FILE)?.unwrap_or_default(),
-            ));
-        }
         // Put `stream.json` last: on NATS, writing it makes the stream visible.
         let files = METADATA_FILES.iter().rev();
         let files =
@@ -698,6 +698,11 @@ impl Pair {
             };
             let content = content.filter(|it| self.files.get(file) != Some(it));
             changed.extend(content.map(|content| (file, content)));
+        }
+        // Read the summary last and write it first, so that the copy never has the revision that followed its withdrawal.
+        if summary::describe(&self.from)? != self.summary {
+            let content = self.from.backend.read(summary::FILE)?;
+            changed.insert(0, (summary::FILE, content.unwrap_or_default()));
         }
         Ok(changed)
     }

@@ -356,3 +356,35 @@ fn a_segment_that_vanishes_with_its_index_shows_after_a_kill(engine: &str) {
     site.start();
     site.assert_losses(2);
 }
+
+#[test]
+fn a_mirror_keeps_its_copy_of_what_has_vanished() {
+    let mut site = stopped("native");
+    let copy = site.beside("mirror");
+    let mut mirror = crate::journal::mirror(&site.dir, &copy);
+    let mut catch_up = || mirror.catch_up(&mut |_| ControlFlow::Continue(()));
+    let have_summaries = || {
+        ["summary", "0.store", "1.store"]
+            .map(|it| copy.join(format!("streams/{it}/summary")).exists())
+    };
+    catch_up().unwrap();
+    fs::remove_file(site.file("summary", "summary")).unwrap();
+    fs::remove_dir_all(site.file("z", "")).unwrap();
+    assert_eq!(site.run("redact", &[&site.file("0.store", ""), &"0"]).0, 0);
+    site.start();
+    site.ok("DELETE /v1/records/1.store?before=2", "");
+    assert_eq!(site.produce("summary", "p", 3, "1"), 200);
+    site.stop();
+    catch_up().unwrap();
+    assert_eq!(have_summaries(), [true, false, false]);
+    site.start();
+    site.ok("DELETE /v1/summary/summary", "");
+    catch_up().unwrap();
+    assert_eq!(have_summaries(), [false; 3]);
+    site.create("z", &[], "3");
+    assert_eq!(
+        catch_up().unwrap_err().kind(),
+        proglog_host::ErrorKind::Conflict
+    );
+    assert_eq!(site.run("tail", &[&copy.join("streams/z")]).1, "1\n2\n");
+}

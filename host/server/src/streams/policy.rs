@@ -563,13 +563,18 @@ impl Policy for StreamPolicy {
                 // `changed` lowers this to the present size.
                 self.checkpoint.compacted_bytes = u64::MAX;
             }
-            Change::StoreSummary | Change::WithdrawSummary => self.read_summary()?,
+            Change::StoreSummary => self.read_summary()?,
+            Change::WithdrawSummary => {
+                self.read_summary()?;
+                // A mirror may have copied the last revision while the summary was still there.
+                self.checkpoint.revise();
+            }
             // A cut needs no new revision here: the recovery after it has started one.
             Change::CutAfter(_) | Change::RemoveBefore(_) => {}
             Change::ReplaceState | Change::Configure => {}
         }
         self.changed(engine)?;
-        if let Change::Redact(_) | Change::Compact = change {
+        if let Change::Redact(_) | Change::Compact | Change::WithdrawSummary = change {
             self.store_checkpoint(engine)?;
         }
         Ok(())

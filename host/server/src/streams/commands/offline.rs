@@ -95,6 +95,9 @@ fn remove_in<T>(
             if summary.is_some() {
                 check_segment(log, offset)?;
                 home.backend.remove(summary::FILE)?;
+                // A mirror may have copied the last revision while the summary was still there.
+                checkpoint.revise();
+                checkpoint.store(log, &home)?;
             }
             summary::remove_leftover(&home)?;
         }
