@@ -167,8 +167,9 @@ fn lock_server(disk: &dyn Disk, server: &Path) -> Result<Guard> {
 
 /// Returns whether a manifest vouches for the snapshot, or for its one `stream`.
 fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -> Result<bool> {
-    let Some(mut lacks) = manifest::lacks(snapshot)? else {
-        return Ok(false);
+    let (is_listed, mut lacks) = match manifest::lacks(snapshot)? {
+        Some(lacks) => (true, lacks),
+        None => (false, catalog::lacks_of_served(snapshot)?),
     };
     if let Some(name) = stream.and_then(directory_name) {
         lacks.retain(|it, _| it.is_empty() || *it == name);
@@ -176,7 +177,7 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
     if !may_be_incomplete {
         manifest::require_none(snapshot, &lacks)?;
     }
-    Ok(lacks.is_empty())
+    Ok(is_listed && lacks.is_empty())
 }
 
 /// Names the server's streams that the snapshot does not have.
@@ -233,6 +234,8 @@ fn replace_logs(to: &Home, own: Own<'_>, fill: impl FnOnce() -> Result<()>) -> R
     to.set_mark(MARK)?;
     remove_logs(&**disk, path)?;
     fill()?;
+    // Ignore errors: the disk may be full, and a server needs no catalog to start.
+    let _ = catalog::list_restored(to);
     let names = disk.names(path).map_err(|it| failed("read", path, &it))?;
     let restored = names.iter().filter(|it| is_replaced(it) || *it == STREAMS);
     restored

@@ -281,6 +281,14 @@ fn a_vanished_file_shows_until_a_repair(engine: &str) {
             warnings
         );
     }
+    let copy = site.beside("copy");
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 1);
+    let (code, said) = site.run("restore", &[&copy, &"--dir", &site.dir]);
+    assert_eq!(
+        (code, said.matches("not be copied").count()),
+        (1, 3),
+        "{said}"
+    );
     assert_eq!(site.run("repair", &[&site.dir]).0, 1);
     site.start();
     site.assert_losses(0);
@@ -387,4 +395,29 @@ fn a_mirror_keeps_its_copy_of_what_has_vanished() {
         proglog_host::ErrorKind::Conflict
     );
     assert_eq!(site.run("tail", &[&copy.join("streams/z")]).1, "1\n2\n");
+}
+
+#[test]
+fn a_restored_or_copied_directory_shows_what_vanishes_before_its_first_start() {
+    let mut site = stopped("native");
+    let [snapshot, restored, copied] = ["snapshot", "restored", "copied"].map(|it| site.beside(it));
+    assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
+    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &restored]).0, 0);
+    let copy = Command::new("cp")
+        .arg("-a")
+        .args([&site.dir, &copied])
+        .status();
+    assert!(copy.unwrap().success());
+    for directory in [restored, copied] {
+        site.dir = directory;
+        fs::remove_dir_all(site.file("z", "")).unwrap();
+        for name in ["0.store", "state.json", "summary"] {
+            fs::remove_file(site.file(name, name)).unwrap();
+        }
+        site.start();
+        site.assert_losses(4);
+        let changes = site.ok("GET /v1/changes?prefix=z", "").to_string();
+        assert!(changes.contains("unreadable"), "{changes}");
+        site.stop();
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
+use proglog_host::{EngineKind, Home, Streams};
 use rustix::process::Signal;
 
 use crate::{
@@ -443,4 +444,37 @@ fn no_command_takes_a_part_of_a_snapshot_for_the_whole() {
     fs::remove_dir_all(snapshot.join("streams")).unwrap();
     fs::remove_file(snapshot.join("streams.manifest")).unwrap();
     assert_refused(&snapshot, "streams.manifest is missing");
+}
+
+#[test]
+fn an_incomplete_snapshot_is_refused_after_it_was_used() {
+    for (is_cut_first, is_served) in [(true, true), (false, true), (true, false), (false, false)] {
+        let (mut site, snapshot) = with_snapshot("native");
+        site.stop();
+        let server = std::mem::replace(&mut site.dir, snapshot.clone());
+        let cut = || fs::remove_dir_all(snapshot.join("streams/a")).unwrap();
+        is_cut_first.then(cut);
+        if is_served {
+            site.start();
+            site.ok("DELETE /v1/stream/shop/b", "");
+            site.stop();
+        } else {
+            // Like a command that is killed before it has renewed the manifest.
+            let home = Home::directory(EngineKind::Native, &snapshot);
+            let streams = Streams::open_in(home, Default::default(), Default::default());
+            streams.unwrap().close().unwrap();
+        }
+        (!is_cut_first).then(cut);
+        fs::remove_file(snapshot.join("expired.json")).unwrap();
+        let (code, said) = site.run("restore", &[&snapshot, &"--dir", &server]);
+        assert!(
+            code == 1 && said.contains("\"a\"") && !said.contains("shop"),
+            "{said}"
+        );
+        assert_eq!(
+            site.run("restore", &[&snapshot, &"--dir", &server, &"--incomplete"])
+                .0,
+            0
+        );
+    }
 }

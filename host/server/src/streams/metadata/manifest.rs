@@ -19,6 +19,7 @@ use crate::{
         CONFIG_FILE,
         disk::{Disk, failed},
     },
+    metrics::METRICS,
 };
 
 pub(crate) const FILE: &str = "streams.manifest";
@@ -314,13 +315,38 @@ pub(crate) fn require_none(home: &Home, lacks: &Lacks) -> Result<()> {
     })
 }
 
-/// Empties the manifest of a snapshot that is being served or mirrored to. The file stays, because the signs do.
+/// Reports and stores what a snapshot lacks, before a server changes its files.
+pub(crate) fn note_lacks(home: &Home) -> Result<()> {
+    if let Some((snapshot, lacked)) = Snapshot::at(home).zip(lacks(home)?)
+        && let Err(error) = require_none(home, &lacked)
+    {
+        METRICS.report_damage("start", &error);
+        let manifest = snapshot.read()?.unwrap_or_default();
+        snapshot.store(&Manifest { lacked, ..manifest })?;
+    }
+    Ok(())
+}
+
+/// Returns the losses that are stored in a directory's manifest, even if it was served since. `None` if it never was a snapshot.
+pub(crate) fn earlier_lacks(home: &Home) -> Result<Option<Lacks>> {
+    let content = home.backend.read(FILE)?;
+    let parse = |it: Vec<u8>| {
+        home.parse_json::<Manifest>(FILE, &it)
+            .unwrap_or_default()
+            .lacked
+    };
+    Ok(content.or(home.backend.read(SIGN)?).map(parse))
+}
+
+/// Drops the list of a snapshot that is being served or mirrored to. The file stays, because the signs do.
 pub(crate) fn retire(home: &Home) -> Result<()> {
-    let has = |file| home.backend.read_start(file, 0).map(|it| it.is_some());
-    if home.disk.is_some() && (has(FILE)? || has(SIGN)?) {
+    if home.disk.is_some()
+        && let Some(lacked) = earlier_lacks(home)?
+    {
         home.write_json(
             FILE,
             &Manifest {
+                lacked,
                 is_served: true,
                 ..Manifest::default()
             },

@@ -27,6 +27,11 @@ pub(crate) struct Seal {
 pub(in crate::streams) struct Imprint(u64, u64);
 
 impl Imprint {
+    /// Returns an imprint beside which this one looks like a copy.
+    pub(in crate::streams) fn of_original(self) -> Self {
+        Self(self.0, !self.1)
+    }
+
     pub(in crate::streams) fn is_copy_of(self, other: Self) -> bool {
         self.0 == other.0 && self.1 != other.1
     }

@@ -11,6 +11,7 @@ mod index;
 mod inventory;
 mod losses;
 mod marks;
+mod restored;
 mod row;
 mod time;
 
@@ -29,7 +30,11 @@ use proglog_engine::{
 };
 
 pub use self::marks::mark_changed;
-pub(crate) use self::{audit::find_losses, file::FILE};
+pub(crate) use self::{
+    audit::{find_losses, lacks_of_served},
+    file::FILE,
+    restored::list_restored,
+};
 pub(in crate::streams) use self::{comparison::Comparison, file::Occasion, row::Row};
 use self::{file::Stored, index::Index, inventory::Inventory, row::Update, time::Time};
 use crate::{
@@ -69,6 +74,8 @@ struct CatalogState {
     stage: Stage,
     /// Whether the file had all forks, and no other program has served the streams since it was written.
     had_forks: bool,
+    /// Whether each stream in the file must still exist, unless its removal has left a trace.
+    had_streams: bool,
     /// Whether the last run stopped with the present beginning of every stream in its inventory.
     had_beginnings: bool,
     /// The name after which the next patrol begins.
@@ -128,6 +135,7 @@ impl OwnCatalog {
             state: Mutex::new(CatalogState {
                 stage: Stage::Unread,
                 had_forks: false,
+                had_streams: false,
                 had_beginnings: false,
                 patrolled: String::new(),
                 unmeasured: HashMap::new(),
@@ -145,6 +153,12 @@ impl OwnCatalog {
             server,
             accounts,
         }
+    }
+
+    /// Returns an unread catalog for a program that serves no streams.
+    fn detached(server: &Home) -> Self {
+        let clock = Arc::new(ServerClock::load(server, proglog::Clock::default()));
+        Self::new(server.clone(), clock, Arc::default(), Arc::default())
     }
 
     /// Locks the state, and first brings the queued streams' rows up to date.

@@ -6,7 +6,6 @@ use proglog_engine::home::STREAMS;
 use super::{Sole, catalog::Stage};
 use crate::{
     Error, ErrorKind, Home, Mode, Result, lock,
-    metrics::METRICS,
     served::Unreadable,
     streams::{metadata::manifest, registry::named::Named},
 };
@@ -28,11 +27,8 @@ impl Sole {
         if count > 0 {
             tracing::info!("replayed the journal for {count} of the streams");
         }
-        if let Ok(Some(lacks)) = manifest::lacks(self.home())
-            && let Err(error) = manifest::require_none(self.home(), &lacks)
-        {
-            METRICS.report_damage("start", &error);
-        }
+        // Ignore errors: the streams work without a manifest.
+        let _ = manifest::note_lacks(self.home());
         let (clock, place) = (
             &self.settings.clock,
             self.home().disk.as_ref().zip(self.home().backend.path()),

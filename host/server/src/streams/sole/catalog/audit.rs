@@ -1,18 +1,23 @@
 //! Finds a directory's losses for a command, without writing. Its server may be running.
 
-use std::{
-    collections::{BTreeSet, HashSet},
-    sync::Arc,
-};
+use std::collections::{BTreeSet, HashSet};
 
 use proglog::{Clock, JournalOwner};
 
 use super::{FILE, Inventory, OwnCatalog, index::text, marks::is_marked};
 use crate::{
     Home, Result,
-    home::disk::Disk,
+    home::{directory_name, disk::Disk},
     lock,
-    streams::{Config, clock::ServerClock, home_of, metadata::lost::removals},
+    streams::{
+        Config,
+        clock::ServerClock,
+        home_of,
+        metadata::{
+            lost::{first_base, removals},
+            manifest::{self, Lacks},
+        },
+    },
 };
 
 /// A stream that has vanished or lost a file.
@@ -24,29 +29,39 @@ pub(crate) struct Loss {
     pub(crate) sentence: String,
 }
 
+/// Returns the losses, sorted by name.
 pub(crate) fn find_losses(server: &Home) -> Result<Vec<Loss>> {
+    find(server, false)
+}
+
+/// Returns what a snapshot lacked when a server or a command began to use it, and what it has lost since.
+pub(crate) fn lacks_of_served(snapshot: &Home) -> Result<Lacks> {
+    let Some(mut lacks) = manifest::earlier_lacks(snapshot)? else {
+        return Ok(Lacks::new());
+    };
+    // A transfer breaks the catalog's seal.
+    let losses = find(snapshot, true)?.into_iter();
+    lacks.extend(losses.filter_map(|it| Some((directory_name(&it.name)?, it.sentence))));
+    Ok(lacks)
+}
+
+fn find(server: &Home, is_trusted: bool) -> Result<Vec<Loss>> {
     let place = server.disk.as_deref().zip(server.backend.path());
     let Some((disk, _)) = place.filter(|(disk, path)| disk.identity(&path.join(FILE)).is_some())
     else {
         return Ok(Vec::new());
     };
-    let mut losses = find_once(disk, server)?;
+    let mut losses = find_once(disk, server, is_trusted)?;
     if !losses.is_empty() {
         // Look twice: the server may have been removing a stream.
-        losses = &losses & &find_once(disk, server)?;
+        losses = &losses & &find_once(disk, server, is_trusted)?;
     }
     Ok(Vec::from_iter(losses))
 }
 
-fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
-    let clock = || ServerClock::load(server, Clock::default());
-    let catalog = OwnCatalog::new(
-        server.clone(),
-        Arc::new(clock()),
-        Arc::default(),
-        Arc::default(),
-    );
-    catalog.peek();
+fn find_once(disk: &dyn Disk, server: &Home, is_trusted: bool) -> Result<BTreeSet<Loss>> {
+    let catalog = OwnCatalog::detached(server);
+    catalog.peek(is_trusted);
     let journal = server.backend.stream(JournalOwner::DIRECTORY);
     let has_journal = journal.path().is_some_and(|it| disk.identity(it).is_some());
     let (state, mut suspects, mut places) = (lock(&catalog.state), Vec::new(), HashSet::new());
@@ -63,7 +78,7 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
         };
         // A stream that has never been at rest may be only in the journal.
         let must_exist = before.lacks_stream()
-            || state.had_forks && (!has_journal || before != Inventory::default());
+            || state.had_streams && (!has_journal || before != Inventory::default());
         if is_marked(disk, path) {
             before = before.without_removable();
         } else if !state.had_beginnings {
@@ -80,7 +95,7 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
         if let Some(now) = now
             && let Some(sentence) = now.loss(&name)
         {
-            let is_hidden = now.lacks_state();
+            let is_hidden = now.hides_loss(first_base(&disk.names(path).unwrap_or_default()));
             suspects.push((
                 row,
                 Loss {
@@ -96,7 +111,8 @@ fn find_once(disk: &dyn Disk, server: &Home) -> Result<BTreeSet<Loss>> {
         return Ok(BTreeSet::new());
     }
     // List before reading the trace: the server stores that before it deletes a directory.
-    let (homes, clock) = (server.streams()?, clock());
+    let homes = server.streams()?;
+    let clock = ServerClock::load(server, Clock::default());
     let removals = removals(&homes);
     // A server also serves a directory that was renamed.
     let strays = homes.iter().filter(|it| {

@@ -44,7 +44,7 @@ impl Sole {
             let before = self.catalog.stage();
             match before {
                 stage if stage >= wanted => {}
-                Stage::Unread => self.catalog.read(),
+                Stage::Unread => self.catalog.read(false),
                 Stage::Read => *uncompared = self.list_streams()?,
                 _ if uncompared.is_empty() => self.finish_comparison(uncompared),
                 _ => {

@@ -73,6 +73,7 @@ type StoredRow<'a> = (
 #[derive(Serialize, Deserialize)]
 struct Summary {
     seal: Imprint,
+    /// All 0 if a restore wrote the file.
     readings: Readings,
     /// Whether the server stopped here.
     is_clean: bool,
@@ -159,13 +160,13 @@ impl OwnCatalog {
     }
 
     /// Reads the file for a program that will not write it.
-    pub(super) fn peek(&self) {
+    pub(super) fn peek(&self, is_trusted: bool) {
         lock(&self.stored).found_seal = Seal::read(&self.server).1;
-        self.read();
+        self.read(is_trusted);
     }
 
-    /// Reads the file, as far as it is sound.
-    pub(super) fn read(&self) {
+    /// Reads the file, as far as it is sound. If it `is_trusted`, its streams must exist even if its seal is broken.
+    pub(super) fn read(&self, is_trusted: bool) {
         let stored = &mut *lock(&self.stored);
         let content = self.server.backend.read(FILE);
         let (mut index, mut runs, mut last) = (Index::default(), Vec::new(), None::<Summary>);
@@ -197,16 +198,22 @@ impl OwnCatalog {
             tracing::warn!("{FILE} in {} is damaged, and is rebuilt", self.server);
             stored.bytes = None;
         }
-        stored.last = last.as_ref().map(|it| (it.readings, it.is_clean));
         let state = &mut *lock(&self.state);
         let is_current = is_whole
             && last
                 .as_ref()
                 .is_some_and(|it| Some(it.seal) == stored.found_seal);
-        // A copy accepts no cursors: their clients may have read records that only the original has.
-        if let Some((last, found)) = last.as_ref().zip(stored.found_seal) {
-            runs.retain(|_| !found.is_copy_of(last.seal));
+        if let Some(last) = &last {
+            let is_copy = stored.found_seal.is_some_and(|it| it.is_copy_of(last.seal));
+            // A copy accepts no cursors: their clients may have read records that only the original has.
+            runs.retain(|_| !is_copy);
+            state.had_forks = is_current && last.has_forks;
+            // Only a stop sets `has_beginnings`. A running server may remove streams while it is copied.
+            state.had_beginnings = (is_current || is_whole && is_copy) && last.has_beginnings;
         }
+        state.had_streams = state.had_forks || state.had_beginnings || is_trusted;
+        last.take_if(|it| it.readings == Readings::default());
+        stored.last = last.as_ref().map(|it| (it.readings, it.is_clean));
         (state.index, state.time.runs) = (index, runs);
         state.resume(last, is_current);
     }
@@ -347,6 +354,23 @@ impl OwnCatalog {
         Ok(())
     }
 
+    /// Writes the rows as if they were copied from a stopped server, so that they vouch only for the streams' files.
+    pub(super) fn write_as_copy(&self) -> Result<()> {
+        let summary = Summary {
+            seal: Seal::renew(&self.server, Seal::read(&self.server).0)?.of_original(),
+            readings: Readings::default(),
+            is_clean: true,
+            has_forks: false,
+            has_beginnings: true,
+            position: 0,
+            horizon: 0,
+            uses_known_from_ms: 0,
+            runs: None,
+        };
+        let names = Vec::from_iter(lock(&self.state).index.rows().keys().cloned());
+        (self.server.backend).write(FILE, &self.encode(&names, summary, 0)?.0)
+    }
+
     /// Returns whether a write could take the space that was freed for a removal.
     fn is_disk_full(&self) -> bool {
         !self
@@ -446,9 +470,7 @@ fn batch(index: &Index, names: &[Name], summary: Option<Summary>) -> serde_json:
 impl CatalogState {
     /// Begins this run with the rows from the file, and applies what has happened meanwhile.
     fn resume(&mut self, last: Option<Summary>, is_current: bool) {
-        self.had_forks = is_current && last.as_ref().is_some_and(|it| it.has_forks);
-        self.had_beginnings = is_current && last.as_ref().is_some_and(|it| it.has_beginnings);
-        if !self.had_forks {
+        if !self.had_streams {
             self.index.distrust_inventories();
         }
         let stored_position = last.as_ref().map_or(0, |it| it.position);

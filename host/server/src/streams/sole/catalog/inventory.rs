@@ -246,9 +246,9 @@ impl Inventory {
         self.lost & STREAM != 0
     }
 
-    /// Returns whether a stream's state is lost although its remaining files look whole.
-    pub(super) fn lacks_state(self) -> bool {
-        self.lost & (STREAM | PREDECESSOR | SUMMARY) != 0
+    /// Returns whether the remaining files, whose first store has the base `first`, do not show one of the losses.
+    pub(super) fn hides_loss(self, first: Option<Offset>) -> bool {
+        self.lost & !(SEGMENT | HOLE | SHORT) != 0 || self.first.is_some() && self.first < first
     }
 
     /// Describes the losses of the stream with this name, if it has any.

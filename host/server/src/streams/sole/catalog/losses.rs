@@ -89,7 +89,7 @@ impl Sole {
     /// Drops the row of a stream without files, or marks it as lost. The caller must hold `Registry::named`.
     pub(super) fn judge_absence(&self, name: &str, removed: &Removals) {
         let state = lock(&self.catalog.state);
-        let is_current = state.had_forks || state.stage == Stage::Compared;
+        let is_current = state.had_streams || state.stage == Stage::Compared;
         let row = state.index.get(name).filter(|it| {
             self.home().disk.is_some() && !it.facts.is_deleted && !it.is_among(removed)
         });

@@ -27,7 +27,7 @@ pub(super) struct Time {
 }
 
 /// The readings of all clocks at one moment.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Readings {
     pub(super) now_ms: u64,
     check_ms: u64,
