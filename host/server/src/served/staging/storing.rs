@@ -197,7 +197,7 @@ impl ServedLog {
     }
 
     /// Stores the tail of a log that is being deleted, so that its journal entries can be voided. If its stores cannot take
-    /// the tail and `may_be_dropped` is set, saves it in [`TAIL_FILE`], and records the deletion in the journal instead.
+    /// the tail and `may_be_dropped` is set, tries to save it in [`TAIL_FILE`], and records the deletion in the journal instead.
     pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         let Some((member, home, path)) = self.journaled().filter(|_| self.has_tail()) else {
@@ -212,11 +212,15 @@ impl ServedLog {
             return Ok(());
         }
         let has_files = || !matches!(journal.disk.exists(&path.join(CONFIG_FILE)), Ok(false));
-        let is_saved = !journal.is_out_of_space() && has_files();
-        if is_saved {
+        let save = || {
             let frames = self.view.borrow().tail.joined();
-            home.backend.write(TAIL_FILE, &frames)?;
-        }
+            home.backend.write(TAIL_FILE, &frames).inspect_err(|error| {
+                tracing::warn!(
+                    "{home} is deleted, and its newest records cannot be brought back: {error}"
+                );
+            })
+        };
+        let is_saved = !journal.is_out_of_space() && has_files() && save().is_ok();
         journal.delete(self, member)?;
         writer.staging = None;
         // The files lack the dropped tail, so stop serving reads from them.
@@ -224,7 +228,7 @@ impl ServedLog {
         writer.policy = Box::new(NoPolicy);
         self.unpublish(writer);
         if !is_saved {
-            // Keep the rest from being brought back. Ignore errors: a full disk loses its removed streams soon.
+            // Keep the rest from being brought back. Ignore errors: a deletion must work in a failing directory.
             let _ = home.backend.remove(CONFIG_FILE);
         }
         Ok(())

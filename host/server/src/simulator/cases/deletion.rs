@@ -128,10 +128,15 @@ fn a_stream_that_is_deleted_while_its_files_fail_comes_back_whole() {
         assert_eq!(undelete_after_restart(simulation).1, "one two");
         status == 204
     });
+}
+
+#[test]
+fn a_stream_whose_directory_cannot_be_written_is_deleted() {
     let mut simulation = with_tail();
     simulation.disk.volume().broken = Some(directory(A));
-    assert_eq!(delete(&mut simulation), 500);
-    assert_eq!(undelete_after_restart(&mut simulation).1, "one two");
+    assert_eq!(simulation.call("DELETE", "").0, 204);
+    simulation.restart_without_unsynced();
+    assert_eq!(simulation.call("GET", "").0, 404);
 }
 
 #[test]
