@@ -421,3 +421,31 @@ fn a_restored_or_copied_directory_shows_what_vanishes_before_its_first_start() {
         site.stop();
     }
 }
+
+#[test]
+fn an_earlier_repair_or_restore_explains_no_loss() {
+    let mut site = stopped("native");
+    let (copy, files) = (site.beside("copy"), ["summary", "readers.json"]);
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 0);
+    for file in files {
+        assert_eq!(
+            site.run("restore", &[&copy, &"--dir", &site.dir, &"--stream", &"z"])
+                .0,
+            0
+        );
+        fs::write(site.file(file, &format!("{file}.damaged-1")), "old").unwrap();
+    }
+    site.start();
+    site.stop();
+    let streams = fs::read_dir(site.dir.join("streams"))
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    let replaced = streams.filter(|it| it.to_string_lossy().contains(".removed-"));
+    fs::remove_dir_all(replaced.min().unwrap()).unwrap();
+    fs::remove_dir_all(site.file("z", "")).unwrap();
+    files
+        .iter()
+        .for_each(|it| fs::remove_file(site.file(it, it)).unwrap());
+    site.start();
+    site.assert_losses(3);
+}

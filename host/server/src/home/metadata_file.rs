@@ -21,6 +21,10 @@ pub(crate) trait Content: Clone {
     fn store(&self, home: &Home, version: FilesVersion) -> Result<()>;
     /// Copies the parts of the file that a joined server keeps in memory. By default it keeps none.
     fn adopt(&mut self, _stored: Self) {}
+    /// Returns whether a missing file gives this content.
+    fn is_blank(&self) -> bool {
+        false
+    }
 }
 
 pub(crate) struct MetadataFile<T> {
@@ -31,6 +35,8 @@ pub(crate) struct MetadataFile<T> {
     changing: Mutex<()>,
     /// Whether a single server has read the file.
     is_loaded: AtomicBool,
+    /// Whether that read found no content.
+    was_blank: AtomicBool,
     is_in_doubt: AtomicBool,
 }
 
@@ -42,6 +48,7 @@ impl<T: Content> MetadataFile<T> {
             copy: Mutex::new(content),
             changing: Mutex::default(),
             is_loaded: AtomicBool::new(true),
+            was_blank: AtomicBool::new(false),
             is_in_doubt: AtomicBool::new(false),
         }
     }
@@ -93,6 +100,7 @@ impl<T: Content> MetadataFile<T> {
             let _alone = lock(&self.changing);
             if !self.is_loaded.load(SeqCst) {
                 self.set(self.load()?);
+                self.was_blank.store(self.with(T::is_blank), SeqCst);
                 self.is_loaded.store(true, SeqCst);
             }
         }
@@ -129,6 +137,11 @@ impl<T: Content> MetadataFile<T> {
     /// Returns whether a single server's last write has failed, so that the file may differ from the copy.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.is_in_doubt.load(SeqCst)
+    }
+
+    /// Returns whether a single server has found the file missing or blank since the last call.
+    pub(crate) fn take_miss(&self) -> bool {
+        self.was_blank.swap(false, SeqCst)
     }
 
     fn load(&self) -> Result<T> {

@@ -49,6 +49,10 @@ impl Content for Positions {
     fn store(&self, home: &Home, version: FilesVersion) -> Result<()> {
         home.write_json_if(FILE, self, version).map(drop)
     }
+
+    fn is_blank(&self) -> bool {
+        self.is_empty()
+    }
 }
 
 /// The next offset that a reader needs.
@@ -108,6 +112,11 @@ impl Readers {
     /// Returns whether the file is known to match the positions in memory.
     pub(super) fn are_stored(&self) -> bool {
         !*lock(&self.is_closed) && !self.file.as_ref().is_some_and(MetadataFile::is_in_doubt)
+    }
+
+    /// See [`MetadataFile::take_miss`].
+    pub(crate) fn take_miss(&self) -> bool {
+        self.file.as_ref().is_some_and(MetadataFile::take_miss)
     }
 
     pub(crate) fn all(&self) -> Result<Arc<Positions>> {

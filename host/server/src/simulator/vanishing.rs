@@ -115,3 +115,40 @@ impl Simulation {
         }
     }
 }
+
+#[test]
+fn an_alarm_ends_when_a_file_returns_unless_the_server_went_on_without_it() {
+    for file in ["state.json", "readers.json"] {
+        for is_missed in [false, true] {
+            let mut simulation = Simulation::new(super::plan::Plan::plain(), false);
+            simulation.start().unwrap();
+            let write_both = |simulation: &Simulation| {
+                for call in [
+                    Call::new("PUT", "/v1/stream/a".to_owned()),
+                    Call::new("DELETE", "/v1/summary/a".to_owned()),
+                    Call::new("PUT", "/v1/readers/r/a".to_owned())
+                        .body(r#"{"offset":0}"#.to_owned()),
+                ] {
+                    assert!(simulation.ask(&call).is_success(), "{call}");
+                }
+            };
+            let has_alarm = |simulation: &mut Simulation| {
+                simulation.server().tidy();
+                simulation.check_no_alarm().is_err()
+            };
+            write_both(&simulation);
+            assert!(!has_alarm(&mut simulation));
+            let path = directory(1).join(file);
+            let content = simulation.disk.read(&path).unwrap();
+            simulation.disk.remove_file(&path).unwrap();
+            assert!(has_alarm(&mut simulation), "{file}");
+            if is_missed {
+                simulation.end_process();
+                simulation.start().unwrap();
+                write_both(&simulation);
+            }
+            simulation.disk.write(&path, &content).unwrap();
+            assert_eq!(has_alarm(&mut simulation), is_missed, "{file}");
+        }
+    }
+}

@@ -44,6 +44,8 @@ pub(super) struct ConfigFile {
     pub(super) is_log_lost: AtomicBool,
     /// Whether the log was opened for writing without its last store.
     pub(super) has_lost_end: AtomicBool,
+    /// Whether the state was loaded without `state.json`.
+    pub(super) has_missed_state: AtomicBool,
     /// Whether the log has been opened for writing, which may have changed its files.
     pub(super) was_opened: AtomicBool,
     /// Queues the stream for a catalog that follows its changes.
@@ -82,6 +84,7 @@ impl ConfigFile {
             is_behind: AtomicBool::new(is_behind),
             open_inode: AtomicU64::new(0),
             has_lost_end: AtomicBool::new(false),
+            has_missed_state: AtomicBool::new(false),
             was_opened: AtomicBool::new(false),
             enqueue: OnceLock::new(),
             unreported: AtomicU8::new(0),

@@ -274,6 +274,16 @@ impl StreamPolicy {
         Ok(())
     }
 
+    fn load_checkpoint(&self, engine: &dyn Engine) -> Result<Checkpoint> {
+        let (home, own) = (self.file.home(), self.config.own_start());
+        let loaded = match self.needs_senders {
+            true => Checkpoint::load(engine, home, own, &[])?,
+            false => Checkpoint::load_to_read(engine, home, own)?,
+        };
+        (self.file.has_missed_state).fetch_or(loaded.had_no_file, Relaxed);
+        Ok(loaded)
+    }
+
     fn summary_offset(&self) -> Option<Offset> {
         self.summary.as_ref()?.offset
     }
@@ -364,10 +374,7 @@ impl Policy for StreamPolicy {
             None => {}
         }
         let (home, lowest) = (self.file.home(), engine.lowest_offset()?);
-        self.checkpoint = match (self.needs_senders, self.config.own_start()) {
-            (true, own) => Checkpoint::load(engine, home, own, &[])?,
-            (false, own) => Checkpoint::load_to_read(engine, home, own)?,
-        };
+        self.checkpoint = self.load_checkpoint(engine)?;
         self.following = home.is_joined().then(|| Following {
             lowest,
             ..Following::default()
@@ -742,8 +749,7 @@ impl StreamFiles for StreamPolicy {
         let is_due = end != next && !is_cheap_to_replay || self.checkpoint.is_stale;
         let stored = is_due.then(|| {
             if self.require_senders() {
-                let (home, own) = (self.file.home(), self.config.own_start());
-                self.checkpoint = Checkpoint::load(engine, home, own, &[])?;
+                self.checkpoint = self.load_checkpoint(engine)?;
             }
             self.store_checkpoint(engine)
         });

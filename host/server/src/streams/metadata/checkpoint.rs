@@ -67,6 +67,9 @@ pub(crate) struct Checkpoint {
     /// rewritten before offsets are reused.
     #[serde(skip)]
     pub(in crate::streams) is_stale: bool,
+    /// Whether there was no file to read.
+    #[serde(skip)]
+    pub(in crate::streams) had_no_file: bool,
     /// The size of the file when it was last written.
     #[serde(skip)]
     pub(in crate::streams) file_bytes: u64,
@@ -104,6 +107,10 @@ impl Checkpoint {
             .map(|it| home.parse_json::<Self>(FILE, &it))
             .transpose()
         {
+            Ok(None) => Self {
+                had_no_file: true,
+                ..Self::default()
+            },
             Ok(found) => found.filter(|it| it.version == VERSION).unwrap_or_default(),
             // A replay restores everything except removed records' effects.
             Err(error) => {

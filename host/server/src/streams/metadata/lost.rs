@@ -3,7 +3,7 @@
 //! The server, `verify`, `repair` and `snapshot` share these checks, so that they agree on what is damage.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     fs, io,
     ops::Range,
     path::{Path, PathBuf},
@@ -11,6 +11,7 @@ use std::{
 
 use proglog::{Offset, Options};
 use proglog_engine::numbers::StreamId;
+use serde::{Deserialize, Serialize};
 
 use super::{
     checkpoint::{self, Checkpoint},
@@ -52,21 +53,35 @@ pub(in crate::streams) fn last_lone_index(names: &[String]) -> Option<Offset> {
     indexes.filter(|it| !stores.contains(it)).max()
 }
 
-/// For each stream that was removed or replaced on purpose, a hash of the names of its removed directories.
-pub(in crate::streams) type Removals = HashMap<StreamId, u32>;
+/// The removed directories of each stream that was removed or replaced on purpose.
+pub(in crate::streams) type Removals = HashMap<StreamId, RemovedDirectories>;
+
+/// The number of a stream's removed directories in the low byte, and a hash of the newest one's name in the others.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::streams) struct RemovedDirectories(u32);
+
+impl RemovedDirectories {
+    /// Returns whether one was added since `before`. Older ones may have been erased.
+    pub(in crate::streams) fn exceed(self, before: Self) -> bool {
+        self.0 >> 8 != before.0 >> 8 || self.0 > before.0
+    }
+}
 
 pub(in crate::streams) fn removals(homes: &[Home]) -> Removals {
     let parse = |home: &Home| {
         let name = home.backend.path()?.file_name()?.to_str()?;
         let id = u64::from_str_radix(name.strip_prefix(REMOVED)?.get(..16)?, 16).ok()?;
-        Some((
-            StreamId(id),
-            u32::try_from(crate::hash(name.as_bytes()) >> 32).ok()?,
-        ))
+        let removed_ms = name[REMOVED.len()..]
+            .split('-')
+            .nth(1)
+            .and_then(|it| it.parse::<u64>().ok());
+        let hash = u32::try_from(crate::hash(name.as_bytes()) >> 40).ok()?;
+        Some((removed_ms, StreamId(id), hash))
     };
     let mut removals = Removals::new();
-    for (id, hash) in homes.iter().filter_map(parse) {
-        *removals.entry(id).or_default() ^= hash;
+    for (_, id, hash) in BTreeSet::from_iter(homes.iter().filter_map(parse)) {
+        let found = removals.entry(id).or_default();
+        found.0 = (hash << 8) | ((found.0 & 0xff) + 1).min(0xff);
     }
     removals
 }

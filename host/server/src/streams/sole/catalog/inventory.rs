@@ -12,7 +12,11 @@ use crate::{
     served::{Bounds, READERS_FILE},
     streams::{
         Config,
-        metadata::{checkpoint, lost, summary},
+        metadata::{
+            checkpoint,
+            lost::{self, RemovedDirectories},
+            summary,
+        },
     },
 };
 
@@ -50,12 +54,23 @@ pub(in crate::streams) struct Inventory {
     lasting: u16,
     /// The stamp of the other files, or 0 without a summary. Whatever withdraws a summary first changes one of them.
     beside_summary: u32,
-    /// The [hash](lost::removals) of the removed directories that have the stream's id although it exists, as after a restore.
-    pub(super) removals: u32,
+    /// The removed directories that have the stream's id although it exists, as after a restore.
+    pub(super) removals: RemovedDirectories,
     pub(super) lost: u16,
+    /// The stamp of the copies that repairs have kept, or 0 without any.
+    repairs: u32,
 }
 
-type Stored = (Option<Offset>, u32, u16, u32, u32, u16);
+#[derive(Serialize, Deserialize)]
+struct Stored(
+    Option<Offset>,
+    u32,
+    u16,
+    u32,
+    RemovedDirectories,
+    u16,
+    #[serde(default)] u32,
+);
 
 impl Inventory {
     /// Returns the present inventory of the stream in `home`, or `None` if its directory has no stream or cannot be read.
@@ -64,16 +79,20 @@ impl Inventory {
         let names = disk.names(path).ok()?;
         let has = |file: &str| names.iter().any(|it| it == file);
         let first = lost::first_base(&names).filter(|_| has(CONFIG_FILE))?;
-        let stamp = || {
-            let counts = |it: &str| {
-                it.ends_with(lost::STORE) || [CONFIG_FILE, checkpoint::FILE].contains(&it)
-            };
-            u32::try_from(disk.stamp(path, counts).ok()? >> 32).ok()
+        let stamp_of = |counts: fn(&str) -> bool| match names.iter().any(|it| counts(it)) {
+            true => u32::try_from(disk.stamp(path, counts).ok()? >> 32).ok(),
+            false => Some(0),
         };
-        // A repair keeps a copy of the file that it removes.
+        let stamp = || {
+            stamp_of(|it| {
+                it.ends_with(lost::STORE) || [CONFIG_FILE, checkpoint::FILE].contains(&it)
+            })
+        };
+        // A repair keeps a new copy of the file that it removes.
+        let repairs = stamp_of(|it| it.contains(".damaged-"))?;
         let lacks = |file: &str| {
             let copy = format!("{file}.damaged-");
-            !has(file) && !names.iter().any(|it| it.starts_with(&copy))
+            repairs == self.repairs || !names.iter().any(|it| it.starts_with(&copy))
         };
         let was_lost = |part| self.lost & part != 0;
         // A removal takes the index too, unless it is interrupted.
@@ -89,6 +108,7 @@ impl Inventory {
             lost: self.lost & COVERED | missing.map_or(0, |_| SEGMENT),
             stores: u32::try_from(names.iter().filter(|it| it.ends_with(lost::STORE)).count())
                 .ok()?,
+            repairs,
             ..self.emptied()
         };
         let has_fewer = now.stores < self.stores && self.first.is_none_or(|it| it == first);
@@ -152,12 +172,20 @@ impl Inventory {
         }
     }
 
-    /// Keeps the losses of `before` that the server's own writes have covered.
-    pub(super) fn after_writes(mut self, before: Self) -> Self {
-        if before.lost & self.lasting != 0 {
-            self.lost |= METADATA;
+    /// Keeps the losses of `before` that the server's own writes may have covered. `was_missed` says whether the server
+    /// has gone on without one of the [`LASTING`] files. Otherwise that file is whole, whoever has put it back.
+    pub(super) fn after_writes(
+        mut self,
+        before: Self,
+        was_opened: bool,
+        was_missed: impl Fn(&str) -> bool,
+    ) -> Self {
+        for (bit, file) in LASTING {
+            if self.lasting & bit != 0 && was_missed(file) && before.lost & bit != 0 {
+                self.lost |= METADATA;
+            }
         }
-        if before.lost & !self.lost & SHORT != 0 {
+        if was_opened && before.lost & !self.lost & SHORT != 0 {
             self.lost |= END;
         }
         self
@@ -214,7 +242,7 @@ impl Inventory {
         Self::after(self.removals)
     }
 
-    pub(super) fn after(removals: u32) -> Self {
+    pub(super) fn after(removals: RemovedDirectories) -> Self {
         Self {
             removals,
             ..Self::default()
@@ -277,7 +305,9 @@ impl Inventory {
 }
 
 impl From<Stored> for Inventory {
-    fn from((first, stores, lasting, beside_summary, removals, lost): Stored) -> Self {
+    fn from(
+        Stored(first, stores, lasting, beside_summary, removals, lost, repairs): Stored,
+    ) -> Self {
         Self {
             first,
             stores,
@@ -285,19 +315,21 @@ impl From<Stored> for Inventory {
             beside_summary,
             removals,
             lost,
+            repairs,
         }
     }
 }
 
 impl From<Inventory> for Stored {
     fn from(it: Inventory) -> Self {
-        (
+        Self(
             it.first,
             it.stores,
             it.lasting,
             it.beside_summary,
             it.removals,
             it.lost,
+            it.repairs,
         )
     }
 }

@@ -16,9 +16,13 @@ use crate::{
     home::CONFIG_FILE,
     lock,
     metrics::METRICS,
+    served::READERS_FILE,
     streams::{
         Stream, home_of,
-        metadata::lost::{self, Removals},
+        metadata::{
+            checkpoint,
+            lost::{self, Removals},
+        },
         sole::Sole,
     },
 };
@@ -304,21 +308,20 @@ impl Sole {
                 .filter(|it| it.lost & !before.lost == 0)
                 .or_else(|| log.between_commits(look_again))
         })?;
-        let has_written = file.was_opened.load(SeqCst);
-        Some((
-            before,
-            if has_written {
-                now.after_writes(before)
-            } else {
-                now
-            },
-        ))
+        let was_opened = file.was_opened.load(SeqCst);
+        // Each flag is cleared once its file exists, because a new stream begins without these files.
+        let was_missed = |name: &str| match name {
+            checkpoint::FILE => file.has_missed_state.swap(false, SeqCst) && was_opened,
+            READERS_FILE => log.readers.take_miss(),
+            _ => was_opened,
+        };
+        Some((before, now.after_writes(before, was_opened, was_missed)))
     }
 
     /// Keeps these removed directories from explaining a later loss of a stream that exists.
     pub(in crate::streams) fn note_replaced(&self, name: &str, removed: &Removals) {
-        if let Some(Some(&hash)) = self.catalog.with_row(name, |it| removed.get(&it.id)) {
-            self.catalog.revise(name, |_| Inventory::after(hash));
+        if let Some(Some(&found)) = self.catalog.with_row(name, |it| removed.get(&it.id)) {
+            self.catalog.revise(name, |_| Inventory::after(found));
         }
     }
 

@@ -126,7 +126,7 @@ impl Row {
     pub(super) fn is_among(&self, removals: &Removals) -> bool {
         removals
             .get(&self.id)
-            .is_some_and(|&it| it != self.inventory.removals)
+            .is_some_and(|it| it.exceed(self.inventory.removals))
     }
 
     pub(super) fn set_stamp(&mut self, stamp: u64) -> Update {
