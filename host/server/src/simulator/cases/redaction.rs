@@ -155,3 +155,30 @@ fn a_resumed_redaction_reaches_a_repaired_fork_and_spares_later_summaries() {
         source.len() < 3 * crate::simulator::log::VALUE_BYTES
     });
 }
+
+#[test]
+fn a_waiting_redaction_outlasts_the_deletion_of_its_stream() {
+    let redact = |simulation: &mut Simulation| drop(simulation.attempt(A, Change::Redact(1)));
+    at_each_operation(DiskFault::Crash, with_fork, redact, |simulation, ()| {
+        simulation.end_process();
+        let file = directory(B).join(CONFIG_FILE);
+        let sound = simulation.disk.read(&file).unwrap();
+        simulation.disk.write(&file, b"damaged").unwrap();
+        simulation.start().unwrap();
+        let source = simulation.call("GET", "").1;
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        assert!(
+            simulation
+                .ask(&Call::new("DELETE", path("removed", A)))
+                .is_success()
+        );
+        simulation.restart_without_unsynced();
+        simulation.server().tidy();
+        let is_waiting = simulation.call("GET", "").0 == 410;
+        simulation.end_process();
+        simulation.disk.write(&file, &sound).unwrap();
+        simulation.start().unwrap();
+        assert_eq!(simulation.ask(&text_call("GET", B, "")).body, source);
+        is_waiting
+    });
+}

@@ -217,8 +217,17 @@ impl Sole {
         stream.source(|name| self.find(name))
     }
 
+    /// A damaged fork counts only while a redaction waits, which would be forgotten with the fork's sources.
     pub(super) fn has_forks(&self, source: &Stream) -> bool {
         self.catalog.has_fork(source.config.id, |it| !it.is_damaged)
+            || self.catalog.has_fork(source.config.id, |_| true) && self.awaits_fork(source)
+    }
+
+    fn awaits_fork(&self, stream: &Stream) -> bool {
+        stream.file.with(|it| !it.waiting_redactions.is_empty())
+            || self
+                .source_of(stream)
+                .is_some_and(|it| self.awaits_fork(&it))
     }
 
     /// Returns the error that makes the named stream unreadable, if any.
