@@ -2,7 +2,7 @@
 
 use super::{A, B, ERROR, FULL, at_each_operation, text_call};
 use crate::{
-    home::{REMOVED, disk::Disk},
+    home::{CONFIG_FILE, REMOVED, disk::Disk},
     simulator::{
         client::Call, clock::SECOND_MS, damage::directory, faults::Outage, model::NEXT, plan::Plan,
         request::Change, simulation::Simulation, volume::DiskFault,
@@ -166,4 +166,17 @@ fn a_stream_that_a_client_has_found_expired_stays_so_after_a_kill() {
             assert_eq!(simulation.call("GET", "").0, 404, "{method}");
         }
     }
+}
+
+#[test]
+fn a_fork_that_is_found_damaged_before_the_catalog_is_read_frees_its_sources_name() {
+    let mut simulation = Simulation::scripted(|plan| plan.seems_large = true);
+    simulation.fill(A, 1);
+    simulation.fork(A, B);
+    simulation.shut_down(None).unwrap();
+    simulation.flip_bit(&directory(B), CONFIG_FILE, 10, 1);
+    simulation.start().unwrap();
+    assert_eq!(simulation.ask(&text_call("GET", B, "")).status, 500);
+    assert_eq!(simulation.call("DELETE", "").0, 204);
+    assert_eq!(simulation.call("PUT", "").0, 201);
 }

@@ -105,6 +105,7 @@ pub(crate) enum Stage {
 enum Event {
     Loaded(Weak<Stream>, bool),
     Removed(String, Option<Removal>),
+    Damaged(String),
 }
 
 impl CatalogState {
@@ -335,14 +336,7 @@ impl OwnCatalog {
     /// Hides a stream from lists until it can be loaded.
     pub(in crate::streams) fn note_damage(&self, name: &str) {
         self.revise(name, Inventory::without_beginning);
-        self.change(name, |state| {
-            state
-                .index
-                .edit(name, |row| match row.stream.strong_count() {
-                    0 if !mem::replace(&mut row.is_damaged, true) => row.forget_files(),
-                    _ => Update::None,
-                })
-        });
+        self.apply(name, Event::Damaged(name.to_owned()));
     }
 
     /// Has a stream read by its next check, which comes soon, and named once that works.

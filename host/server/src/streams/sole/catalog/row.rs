@@ -185,6 +185,12 @@ impl CatalogState {
             Event::Loaded(stream, is_changed) => {
                 stream.upgrade().inspect(|it| self.connect(it, is_changed));
             }
+            Event::Damaged(name) => self
+                .index
+                .edit(&name, |row| match row.stream.strong_count() {
+                    0 if !mem::replace(&mut row.is_damaged, true) => row.forget_files(),
+                    _ => Update::None,
+                }),
             Event::Removed(name, cause) => {
                 let row = self.index.remove(&name, cause, self.time.now_ms());
                 row.inspect(|it| _ = self.expired.remove(&(it.id, it.life)));
