@@ -1,6 +1,6 @@
 //! An outbox in Rust ships to a server.
 
-use proglog::{Log, MemoryBackend, Offset, Options};
+use proglog::{Fault, FaultBackend, Log, MemoryBackend, Offset, Options};
 use proglog_harness::Server;
 use proglog_host::{Engine, ErrorKind, Mode, RemoteAccess, RemoteLog};
 use tempfile::{TempDir, tempdir};
@@ -95,4 +95,35 @@ fn events_stay_while_the_server_is_down() {
     let orders = remote(&server, "/v1/stream/orders");
     assert_eq!(outbox.ship_to(&orders).unwrap(), 5001);
     assert!(values(&orders) == ["a", &large, &"c".repeat(5000)].concat().as_bytes());
+}
+
+#[test]
+fn a_restored_outbox_that_is_opened_on_a_full_disk_skips_no_event() -> proglog::Result<()> {
+    let open = |disk: &FaultBackend| Log::open_on(disk.clone(), Options::new());
+    let mut is_reached = false;
+    for step in 0.. {
+        let (disk, destination) = (FaultBackend::new(), FaultBackend::new());
+        let (original, orders) = (open(&disk)?, open(&destination)?);
+        original.append("a")?;
+        original.ship_to(&orders)?;
+        let restored = disk.power_cut(0);
+        original.append("b")?;
+        original.ship_to(&orders)?;
+        let (cursor, at) = (restored.get("proglog.outbox"), restored.operations() + step);
+        restored.fail(at, Fault::Full);
+        let Ok(log) = open(&restored) else { continue };
+        if restored.operations() <= at {
+            break;
+        }
+        is_reached |= (0..8).any(|seed| restored.power_cut(seed).get("proglog.outbox") == cursor);
+        restored.heal();
+        log.append("c")?;
+        for seed in 0..8 {
+            let orders = open(&destination.killed())?;
+            open(&restored.power_cut(seed))?.ship_to(&orders)?;
+            assert_eq!(orders.read(Offset(2))?.value(), b"c", "step {step}");
+        }
+    }
+    assert!(is_reached, "no opening has failed to store its new source");
+    Ok(())
 }
