@@ -281,6 +281,14 @@ fn a_vanished_file_shows_until_a_repair(engine: &str) {
             warnings
         );
     }
+    let copy = site.beside("copy");
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 1);
+    let (code, said) = site.run("restore", &[&copy, &"--dir", &site.dir]);
+    assert_eq!(
+        (code, said.matches("not be copied").count()),
+        (1, 3),
+        "{said}"
+    );
     assert_eq!(site.run("repair", &[&site.dir]).0, 1);
     site.start();
     site.assert_losses(0);
@@ -355,4 +363,89 @@ fn a_segment_that_vanishes_with_its_index_shows_after_a_kill(engine: &str) {
     }
     site.start();
     site.assert_losses(2);
+}
+
+#[test]
+fn a_mirror_keeps_its_copy_of_what_has_vanished() {
+    let mut site = stopped("native");
+    let copy = site.beside("mirror");
+    let mut mirror = crate::journal::mirror(&site.dir, &copy);
+    let mut catch_up = || mirror.catch_up(&mut |_| ControlFlow::Continue(()));
+    let have_summaries = || {
+        ["summary", "0.store", "1.store"]
+            .map(|it| copy.join(format!("streams/{it}/summary")).exists())
+    };
+    catch_up().unwrap();
+    fs::remove_file(site.file("summary", "summary")).unwrap();
+    fs::remove_dir_all(site.file("z", "")).unwrap();
+    assert_eq!(site.run("redact", &[&site.file("0.store", ""), &"0"]).0, 0);
+    site.start();
+    site.ok("DELETE /v1/records/1.store?before=2", "");
+    assert_eq!(site.produce("summary", "p", 3, "1"), 200);
+    site.stop();
+    catch_up().unwrap();
+    assert_eq!(have_summaries(), [true, false, false]);
+    site.start();
+    site.ok("DELETE /v1/summary/summary", "");
+    catch_up().unwrap();
+    assert_eq!(have_summaries(), [false; 3]);
+    site.create("z", &[], "3");
+    assert_eq!(
+        catch_up().unwrap_err().kind(),
+        proglog_host::ErrorKind::Conflict
+    );
+    assert_eq!(site.run("tail", &[&copy.join("streams/z")]).1, "1\n2\n");
+}
+
+#[test]
+fn a_restored_or_copied_directory_shows_what_vanishes_before_its_first_start() {
+    let mut site = stopped("native");
+    let [snapshot, restored, copied] = ["snapshot", "restored", "copied"].map(|it| site.beside(it));
+    assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
+    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &restored]).0, 0);
+    let copy = Command::new("cp")
+        .arg("-a")
+        .args([&site.dir, &copied])
+        .status();
+    assert!(copy.unwrap().success());
+    for directory in [restored, copied] {
+        site.dir = directory;
+        fs::remove_dir_all(site.file("z", "")).unwrap();
+        for name in ["0.store", "state.json", "summary"] {
+            fs::remove_file(site.file(name, name)).unwrap();
+        }
+        site.start();
+        site.assert_losses(4);
+        let changes = site.ok("GET /v1/changes?prefix=z", "").to_string();
+        assert!(changes.contains("unreadable"), "{changes}");
+        site.stop();
+    }
+}
+
+#[test]
+fn an_earlier_repair_or_restore_explains_no_loss() {
+    let mut site = stopped("native");
+    let (copy, files) = (site.beside("copy"), ["summary", "readers.json"]);
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 0);
+    for file in files {
+        assert_eq!(
+            site.run("restore", &[&copy, &"--dir", &site.dir, &"--stream", &"z"])
+                .0,
+            0
+        );
+        fs::write(site.file(file, &format!("{file}.damaged-1")), "old").unwrap();
+    }
+    site.start();
+    site.stop();
+    let streams = fs::read_dir(site.dir.join("streams"))
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    let replaced = streams.filter(|it| it.to_string_lossy().contains(".removed-"));
+    fs::remove_dir_all(replaced.min().unwrap()).unwrap();
+    fs::remove_dir_all(site.file("z", "")).unwrap();
+    files
+        .iter()
+        .for_each(|it| fs::remove_file(site.file(it, it)).unwrap());
+    site.start();
+    site.assert_losses(3);
 }

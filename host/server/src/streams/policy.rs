@@ -274,6 +274,16 @@ impl StreamPolicy {
         Ok(())
     }
 
+    fn load_checkpoint(&self, engine: &dyn Engine) -> Result<Checkpoint> {
+        let (home, own) = (self.file.home(), self.config.own_start());
+        let loaded = match self.needs_senders {
+            true => Checkpoint::load(engine, home, own, &[])?,
+            false => Checkpoint::load_to_read(engine, home, own)?,
+        };
+        (self.file.has_missed_state).fetch_or(loaded.had_no_file, Relaxed);
+        Ok(loaded)
+    }
+
     fn summary_offset(&self) -> Option<Offset> {
         self.summary.as_ref()?.offset
     }
@@ -364,10 +374,7 @@ impl Policy for StreamPolicy {
             None => {}
         }
         let (home, lowest) = (self.file.home(), engine.lowest_offset()?);
-        self.checkpoint = match (self.needs_senders, self.config.own_start()) {
-            (true, own) => Checkpoint::load(engine, home, own, &[])?,
-            (false, own) => Checkpoint::load_to_read(engine, home, own)?,
-        };
+        self.checkpoint = self.load_checkpoint(engine)?;
         self.following = home.is_joined().then(|| Following {
             lowest,
             ..Following::default()
@@ -563,13 +570,18 @@ impl Policy for StreamPolicy {
                 // `changed` lowers this to the present size.
                 self.checkpoint.compacted_bytes = u64::MAX;
             }
-            Change::StoreSummary | Change::WithdrawSummary => self.read_summary()?,
+            Change::StoreSummary => self.read_summary()?,
+            Change::WithdrawSummary => {
+                self.read_summary()?;
+                // A mirror may have copied the last revision while the summary was still there.
+                self.checkpoint.revise();
+            }
             // A cut needs no new revision here: the recovery after it has started one.
             Change::CutAfter(_) | Change::RemoveBefore(_) => {}
             Change::ReplaceState | Change::Configure => {}
         }
         self.changed(engine)?;
-        if let Change::Redact(_) | Change::Compact = change {
+        if let Change::Redact(_) | Change::Compact | Change::WithdrawSummary = change {
             self.store_checkpoint(engine)?;
         }
         Ok(())
@@ -737,8 +749,7 @@ impl StreamFiles for StreamPolicy {
         let is_due = end != next && !is_cheap_to_replay || self.checkpoint.is_stale;
         let stored = is_due.then(|| {
             if self.require_senders() {
-                let (home, own) = (self.file.home(), self.config.own_start());
-                self.checkpoint = Checkpoint::load(engine, home, own, &[])?;
+                self.checkpoint = self.load_checkpoint(engine)?;
             }
             self.store_checkpoint(engine)
         });

@@ -126,7 +126,7 @@ impl Row {
     pub(super) fn is_among(&self, removals: &Removals) -> bool {
         removals
             .get(&self.id)
-            .is_some_and(|&it| it != self.inventory.removals)
+            .is_some_and(|it| it.exceed(self.inventory.removals))
     }
 
     pub(super) fn set_stamp(&mut self, stamp: u64) -> Update {
@@ -185,6 +185,12 @@ impl CatalogState {
             Event::Loaded(stream, is_changed) => {
                 stream.upgrade().inspect(|it| self.connect(it, is_changed));
             }
+            Event::Damaged(name) => self
+                .index
+                .edit(&name, |row| match row.stream.strong_count() {
+                    0 if !mem::replace(&mut row.is_damaged, true) => row.forget_files(),
+                    _ => Update::None,
+                }),
             Event::Removed(name, cause) => {
                 let row = self.index.remove(&name, cause, self.time.now_ms());
                 row.inspect(|it| _ = self.expired.remove(&(it.id, it.life)));
