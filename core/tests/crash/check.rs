@@ -51,6 +51,7 @@ fn gaps_are_vouched_for(disk: &Disk) -> Result<(), String> {
         let frame = store.get(..8 + length as usize);
         let gap = frame.and_then(Gap::from_frame);
         let index = files.get(&format!("{base}.index"));
+        let index = index.or_else(|| files.get(&format!("{base}.index.next")));
         if gap.is_some_and(|gap| gap.first.to_string() != base)
             && !index.is_some_and(|index| index.starts_with(&[0; 12]))
         {
@@ -65,7 +66,9 @@ fn gaps_are_vouched_for(disk: &Disk) -> Result<(), String> {
 /// If the last segment opens without a scan, a scan must find the same records and leave the same stores.
 fn opens_as_by_a_scan(disk: &Disk, workload: Workload) -> Result<(), String> {
     let files = disk.files();
-    let bases = files.keys().filter_map(|name| name.strip_suffix(".store"));
+    let bases = files
+        .keys()
+        .filter_map(|name| name.trim_end_matches(".next").strip_suffix(".store"));
     let Some(last) = bases.filter_map(|base| base.parse::<u64>().ok()).max() else {
         return Ok(());
     };
