@@ -40,7 +40,8 @@ for (const [name, remove] of Object.entries(REMOVALS)) {
     assert.ok(!fs.existsSync(directory));
   });
 
-  if (!IS_WINDOWS) continue;
+  // A compaction leaves a held segment alone instead.
+  if (!IS_WINDOWS || name === "compact") continue;
   test(`a held file fails ${name}, and leaves the log usable`, async () => {
     const directory = join(scratch.path, `held-${name}`);
     await (await filled(directory)).close();

@@ -1,6 +1,6 @@
 //! Files that the log, a reader or another program has open while they are replaced or removed, which Windows restricts.
 
-use std::{io::ErrorKind, path::Path};
+use std::path::Path;
 
 use proglog::{
     Backend, Compaction, Durability, Error, FaultBackend, Log, NewRecord, Offset, Options, Result,
@@ -37,7 +37,10 @@ fn removals<B: Backend>() -> [Removal<B>; 5] {
         |log| log.truncate_after(Offset(1)),
         |log| log.reset(),
         |log| log.redact(Offset(3)).map(drop),
-        |log| log.compact(&Compaction::new()).map(drop),
+        |log| match log.compact(&Compaction::new())?.left_alone.pop() {
+            Some(left) => Err(Error::InvalidArgument(format!("{left:?}"))),
+            None => Ok(()),
+        },
     ]
 }
 
@@ -91,12 +94,9 @@ fn fails_harmlessly<B: Backend>(
     release: impl FnOnce(),
 ) -> Result<()> {
     let error = remove(log).unwrap_err();
-    assert!(
-        matches!(&error, Error::Io { source, .. } if source.kind() == ErrorKind::ResourceBusy),
-        "{error}"
-    );
-    log.append("later")?;
-    assert_eq!(count(log), 101);
+    assert!(error.to_string().contains("virus scanner"), "{error}");
+    assert_eq!(log.append("later")?, Offset(100));
+    assert_eq!(log.read(Offset(3))?.value(), b"value 3");
     release();
     remove(log)?;
     assert!(log.read(Offset(3)).is_err() && log.verify()?.is_sound());
