@@ -10,6 +10,7 @@ use std::{
 use serde_json::{Deserializer, Value};
 
 const PEM: &str = "-----BEGIN";
+const KEY_CHARS_MIN: usize = 64;
 
 /// Returns the path that stands for a variable, or else the existing file that it names. `None` if it is not set.
 pub fn of_variable(name: &str) -> Option<PathBuf> {
@@ -22,7 +23,10 @@ pub fn of_variable(name: &str) -> Option<PathBuf> {
 
 /// If `value` is no path, but the PEM text of a variable, returns the path that stands for that variable.
 pub fn of_pem(value: &str) -> Option<PathBuf> {
-    let (name, _) = env::vars_os().find(|it| it.1 == value && value.contains(PEM))?;
+    // A key may also have lost its first line, or be wrapped in base64, which has no dots.
+    let is_key = value.contains(PEM)
+        || value.len() >= KEY_CHARS_MIN && !value.contains('.') && !Path::new(value).exists();
+    let (name, _) = env::vars_os().find(|it| it.1 == value && is_key)?;
     of_variable(name.to_str()?)
 }
 

@@ -45,7 +45,7 @@ pub use reserve::default_reserve_bytes;
 pub use restore::{Restored, restore};
 #[doc(hidden)]
 pub use restore::{
-    archive::{remove_unpacked, restore_archive},
+    archive::{check_not_unpacking, remove_unpacked, restore_archive},
     restore_with,
 };
 #[doc(hidden)]

@@ -126,6 +126,13 @@ fn restore_from(
     })?;
     disk.create_root(server)?;
     let _lock = early_lock.map_or_else(lock, Ok)?;
+    if !snapshot
+        .canonicalize()
+        .is_ok_and(|it| it.iter().any(|name| name == archive::DIRECTORY))
+        && unpacked.is_none()
+    {
+        archive::remove_unpacked(server)?;
+    }
     let moved = unpacked.filter(|it| one.is_none() && it.can_move_to(server));
     if moved.is_none() {
         check_space(&*disk, &logs, server, one.is_none())?;

@@ -39,7 +39,7 @@ fn message(bytes: usize) -> String {
 
 #[test]
 fn an_archive_has_all_that_was_acknowledged_while_clients_write() {
-    let mut site = Site::new("native", &["--segment-bytes-max", "4K"]);
+    let mut site = Site::new("wasm", &["--segment-bytes-max", "4K"]);
     let restored = site.beside("restored");
     Crowd::during(&mut site, 8, 16, |site, crowd| {
         wait_until("the journal is in use", || {
@@ -247,6 +247,8 @@ fn neither_command_needs_room_for_a_second_copy() {
     assert_restores(&archive, &empty, &[]);
     // A restore that was interrupted before its last step can be repeated.
     fs::write(empty.join("proglog.unfinished"), "restore").unwrap();
+    assert_eq!(restore(b"", &empty, &[]).0, 1);
+    assert!(empty.join("streams/large/0.store").exists());
     assert_restores(&archive, &empty, &[]);
     assert_eq!(stored(&empty, "large").len(), 1);
 
@@ -270,4 +272,13 @@ fn a_server_removes_what_a_killed_restore_has_unpacked() {
     restore.kill();
     site.start();
     assert!(site.read("a") == "[1]" && !unpacked.exists());
+}
+
+#[test]
+fn no_server_starts_empty_after_a_killed_restore() {
+    let volume = tempfile::tempdir().unwrap();
+    fs::create_dir(volume.path().join("streams.restoring")).unwrap();
+    let started =
+        proglog_harness::Server::try_start(crate::program::serve("native", volume.path(), &[]));
+    assert!(started.is_err_and(|it| it.contains("has not ended")));
 }

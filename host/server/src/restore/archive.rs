@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-const DIRECTORY: &str = "streams.restoring";
+pub(super) const DIRECTORY: &str = "streams.restoring";
 const DISK: FileSystem = FileSystem(EngineKind::Native);
 
 /// Like [`restore_with`](super::restore_with), for an archive. That must fit beside the server's present data.
@@ -44,16 +44,18 @@ pub fn restore_archive(
         path,
     };
     check_places(&DISK, &unpacked.path, server)?;
-    // An interrupted restore has given up the old logs, and its own would take the room for this one.
+    // An interrupted restore has given up the old logs, and its own may take the room for this one.
     let mark = Home::directory(EngineKind::Native, server).mark()?;
-    if stream.is_none() && mark.as_deref() == Some(MARK.as_bytes()) {
-        remove_logs(&DISK, server)?;
-    }
+    let make_room = || match stream.is_none() && mark.as_deref() == Some(MARK.as_bytes()) {
+        true => remove_logs(&DISK, server),
+        false => Ok(()),
+    };
     unpack(
         &DISK,
         input,
         &unpacked.path,
         stream.and_then(directory_name).as_deref(),
+        &make_room,
     )?;
     restore_from(
         &unpacked.path,
@@ -76,10 +78,29 @@ pub fn restore_archive(
     })
 }
 
+/// Fails if a restore into a directory without logs has not ended, because a server would then start empty.
+pub fn check_not_unpacking(server: &Path) -> Result<()> {
+    let path = server.join(DIRECTORY);
+    match path.exists() && lost::has_no_store(&DISK, server) {
+        true => Err(super::refuse(format!(
+            "a restore into {} has not ended; wait for it or repeat it, or remove {} to start without records",
+            server.display(),
+            path.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
 /// Removes what an interrupted restore has unpacked. The caller must hold the lock of the server's directory.
 pub fn remove_unpacked(server: &Path) -> Result<()> {
     let path = server.join(DIRECTORY);
     DISK.metadata(&path)
+        .inspect(|_| {
+            tracing::warn!(
+                "removing {}, which an interrupted restore has left",
+                path.display()
+            )
+        })
         .map_or(Ok(()), |_| DISK.remove(&path))
         .map_err(|it| failed("remove", &path, &it))
 }

@@ -32,11 +32,13 @@ const LEFT_FREE: Space = Space {
 };
 
 /// Unpacks into the empty directory `to`, and syncs nothing. With `only`, skips the streams in other directories.
+/// Calls `make_room` if a file does not fit.
 pub(super) fn unpack(
     disk: &dyn Disk,
     input: &mut dyn Read,
     to: &Path,
     only: Option<&str>,
+    make_room: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let (allowed, mut buffer) = (Cell::new(HEADER_BYTES_MAX), vec![0; BUFFER_BYTES]);
     let mut archive = Archive::new(Input {
@@ -53,7 +55,8 @@ pub(super) fn unpack(
             .and_then(|it| it.iter().next());
         if only.zip(stream).is_none_or(|(only, it)| it == only) || is_shared(&mut entry) {
             let bytes = entry.size().saturating_add(LEFT_FREE.bytes);
-            if !disk.space(to).free.covers(Space { bytes, ..LEFT_FREE }) {
+            let fits = || disk.space(to).free.covers(Space { bytes, ..LEFT_FREE });
+            if !fits() && !make_room().map(|()| fits())? {
                 return Err(unwritable(to, &io::ErrorKind::StorageFull.into()));
             }
             create(&mut entry, to, &name, &mut buffer)?;

@@ -28,7 +28,7 @@ use proglog_host::{
     http::{App, GRACE, Guards, HttpOptions},
     limit_memory,
 };
-use proglog_server::{default_reserve_bytes, remove_unpacked};
+use proglog_server::{check_not_unpacking, default_reserve_bytes, remove_unpacked};
 use tokio::{
     net::{TcpListener, TcpSocket, lookup_host},
     runtime::Builder,
@@ -254,6 +254,9 @@ impl Serve {
         let rules = rules.map_err(|error| Failure::new("invalid_argument", error))?;
         let tls = self.tls()?;
         let engine = self.engine.with_cache(memory_max / 16);
+        if !engine.is_in_cluster(&self.dir) {
+            check_not_unpacking(&self.dir)?;
+        }
         let (log, home) = open_to_serve(&engine, &self.dir, self.storage.options(), self.join)?;
         let log = Arc::new(log);
         if !engine.is_in_cluster(&self.dir)

@@ -32,10 +32,9 @@ pub(crate) enum LogFormat {
 
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum LogLevel {
-    /// Only errors, such as a full disk
-    Error,
     /// Errors and warnings
-    #[value(alias = "warning")]
+    // No level hides the warnings, because they tell of an open server.
+    #[value(alias = "warning", alias = "error")]
     Warn,
     /// Failures, recoveries and other operational events
     #[default]
@@ -47,7 +46,6 @@ pub(crate) enum LogLevel {
 /// Logs on standard error from now on.
 pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
     let level = match level {
-        LogLevel::Error => LevelFilter::ERROR,
         LogLevel::Warn => LevelFilter::WARN,
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Debug => LevelFilter::DEBUG,

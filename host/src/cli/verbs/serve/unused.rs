@@ -37,7 +37,8 @@ impl Serve {
         let mut names = Cluster::ALL
             .into_iter()
             .filter(|_| !self.engine.is_in_cluster(&self.dir))
-            .map(Cluster::name);
+            .map(Cluster::name)
+            .filter(|it| !variables::is_empty(&format!("{it}-url")));
         let (setting, name) = names.find_map(|it| Some((given(&format!("{it}-url"))?, it)))?;
         Some(format!(
             "{setting} has no effect: all records go to the directory {}, which a container loses unless it is a volume; \
@@ -91,7 +92,7 @@ impl Serve {
         let is_url = meant.is_some() && option.ends_with("-url");
         let why = match option {
             // This is the condition `database_unused`.
-            _ if is_url && used.is_none() => return None,
+            _ if is_url && used.is_none() && !variables::is_empty(option) => return None,
             _ if meant.is_some() && meant != used => &format!("without --engine {}", meant?.name()),
             _ if is_url && self.dir.to_str().and_then(Cluster::of_url).is_some() => {
                 "because --dir is a URL"

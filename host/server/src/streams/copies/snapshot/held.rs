@@ -79,10 +79,18 @@ impl HeldLog {
         let cursor = unless_missing(fs::read(log.join(OUTBOX_FILE))).map_err(unreadable)?;
         held.files
             .extend(cursor.map(|it| (OUTBOX_FILE.to_owned(), HeldFile::Bytes(it))));
+        let last_before = open_to_read(log, Options::new())?
+            .segments()
+            .last()
+            .map(|it| it.base);
         let mut opened = open_segments(&files_to_read(log)?, log).map_err(unreadable)?;
         let mut segments = open_to_read(log, Options::new())?.segments();
         // Leave out the segments that were begun meanwhile. No batch spans two segments.
         let last = opened.keys().next_back().copied();
+        // A listing can miss a store that is being replaced.
+        if last < last_before {
+            return Ok(None);
+        }
         segments.retain(|it| Some(it.base) <= last);
         let mut after = None;
         // Go backwards: if an index has entries, then the earlier ones are complete.
