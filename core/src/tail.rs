@@ -244,7 +244,8 @@ mod tests {
     fn populating_ends_on_request_and_survives_a_cut_of_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4 << 20).unwrap();
-        let mut tail = Tail::mapped(memmap2::MmapRaw::map_raw(file.as_file()).unwrap(), 0);
+        let share = crate::system::AddressShare::take(4 << 20).unwrap();
+        let mut tail = Tail::mapped(memmap2::MmapRaw::map_raw(file.as_file()).unwrap(), share, 0);
         let pages = tail.pages();
         tail.spare()[..5].copy_from_slice(b"frame");
         drop(tail);
