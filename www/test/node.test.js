@@ -82,12 +82,12 @@ test("a directory is the native one's, byte for byte, and goes both ways", async
   // Files that do not belong to the log are left alone, even if their names are not valid UTF-8.
   writeFileSync(join(directory, "notes.txt"), "not the log's");
   const unlike = Buffer.concat([Buffer.from(`${directory}/`), Buffer.from([0xff, 0xfe])]);
-  writeFileSync(unlike, "");
+  if (!IS_WINDOWS) writeFileSync(unlike, "");
   const beside = await Log.open(directory);
   assert.equal(beside.nextOffset, 62n);
   await (await Log.import(join(scratch.path, "beside"), await beside.export())).close();
   await beside.close();
-  fs.unlinkSync(unlike);
+  if (!IS_WINDOWS) fs.unlinkSync(unlike);
   assert.deepEqual(readDirectory(join(scratch.path, "beside")), readDirectory(directory));
   await Log.delete(directory);
   assert.deepEqual(readdirSync(directory), ["notes.txt"]);

@@ -28,6 +28,7 @@ export class Scratch {
 export class Server {
   #process;
   #exited;
+  #directory;
   /** @type {import("node:child_process").ChildProcess[]} */
   #proxies = [];
 
@@ -64,6 +65,7 @@ export class Server {
    * @param {string} program
    */
   constructor(directory, args, listen, stderr, program) {
+    this.#directory = directory;
     this.#process = spawn(program, ["serve", "--dir", directory, "--listen", listen, ...args], {
       stdio: ["ignore", "pipe", stderr],
     });
@@ -82,8 +84,10 @@ export class Server {
   }
 
   /** Stops the server, and returns its exit code. */
-  stop() {
-    return this.#end("SIGTERM");
+  async stop() {
+    const code = await this.#end("SIGTERM");
+    // On Windows, every signal kills.
+    return process.platform === "win32" ? spawnSync(PROGRAM, ["checkpoint", this.#directory]).status : code;
   }
 
   /** Stops the server as Ctrl-C does, and returns its exit code. */

@@ -122,7 +122,7 @@ export function intercept(t, answer) {
 
 /** Returns a device's files that contain `text`. @param {string} device @param {string} text */
 export function filesWith(device, text) {
-  const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
+  const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile() && entry.name !== "proglog.lock");
   return files.map((entry) => join(entry.parentPath, entry.name)).filter((file) => readFileSync(file).includes(text));
 }
 
@@ -131,7 +131,7 @@ export function filesWith(device, text) {
  * @param {string} device @param {string} text @param {RegExp} where
  */
 export function damage(device, text, where) {
-  const files = filesWith(device, text).filter((file) => where.test(file));
+  const files = filesWith(device, text).filter((file) => where.test(file.replaceAll("\\", "/")));
   assert.ok(files.length > 0);
   for (const file of files) writeFileSync(file, readFileSync(file, "latin1").replace(text, text.toUpperCase()), "latin1");
 }
