@@ -74,6 +74,8 @@ pub struct Mirror {
     /// The ids of mirrored streams that were removed from the source, keyed by name. If a new stream reuses one of
     /// these names, its copy replaces the old copy.
     removed: BTreeMap<String, StreamId>,
+    /// The names of the streams that have vanished from the original. Their copies stay.
+    lost: BTreeSet<String>,
     progress: Mirrored,
     /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
     changes: Option<Changes>,
@@ -144,6 +146,7 @@ impl Mirror {
             options,
             pairs: BTreeMap::new(),
             removed: BTreeMap::new(),
+            lost: BTreeSet::new(),
             progress: Mirrored::default(),
             changes: None,
             is_marked: None,
@@ -379,7 +382,7 @@ impl Mirror {
         };
         let gone = self.pairs.extract_if(.., is_gone);
         let gone = gone.filter_map(|(stream, _)| stream).collect();
-        self.removed.extend(losses::without_lost(&self.from, gone));
+        self.note_gone(gone);
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
                 && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
@@ -390,7 +393,12 @@ impl Mirror {
             let id = stream.as_ref().map(|(_, id)| *id);
             let modified = modified(&from);
             let opened = Pair::open(from.clone(), to, id, &self.options, mark);
+            let was_lost = stream.as_ref().is_some_and(|it| self.lost.contains(&it.0));
             match unless_removed(opened, &from, id) {
+                // A new stream has taken the name. That must not stop the others.
+                Err(error) if error.kind() == ErrorKind::Conflict && was_lost => {
+                    self.skipped.insert(from.to_string(), error);
+                }
                 Err(error) if error.kind() == ErrorKind::Corrupt && id.and(modified).is_some() => {
                     self.damaged_since.insert(from.to_string(), modified);
                     self.skipped.insert(from.to_string(), error);

@@ -5,25 +5,30 @@ use std::mem;
 use proglog_engine::numbers::StreamId;
 use serde_json::Value;
 
-use super::{ChangedFiles, Pair};
+use super::{ChangedFiles, Mirror, Pair};
 use crate::{
-    Home, Result,
+    Result,
     streams::{
         metadata::{checkpoint, summary},
         sole::catalog::find_losses,
     },
 };
 
-/// Returns those of the streams that are `gone` from `server` whose loss its catalog does not show.
-pub(super) fn without_lost(
-    server: &Home,
-    mut gone: Vec<(String, StreamId)>,
-) -> Vec<(String, StreamId)> {
-    if !gone.is_empty() {
-        let losses = find_losses(server).unwrap_or_default();
-        gone.retain(|(name, _)| losses.binary_search_by(|it| it.name.cmp(name)).is_err());
+impl Mirror {
+    /// Notes each stream that is `gone` from the original as lost, if its catalog says so, or else as removed.
+    pub(super) fn note_gone(&mut self, gone: Vec<(String, StreamId)>) {
+        if gone.is_empty() {
+            return;
+        }
+        let losses = find_losses(&self.from).unwrap_or_default();
+        for (name, id) in gone {
+            if losses.binary_search_by(|it| it.name.cmp(&name)).is_ok() {
+                self.lost.insert(name);
+            } else {
+                self.removed.insert(name, id);
+            }
+        }
     }
-    gone
 }
 
 impl Pair {

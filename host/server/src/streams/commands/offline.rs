@@ -97,7 +97,8 @@ fn remove_in<T>(
                 home.backend.remove(summary::FILE)?;
                 // A mirror may have copied the last revision while the summary was still there.
                 checkpoint.revise();
-                checkpoint.store(log, &home)?;
+                // Ignore errors: the summary is gone, so the redaction must go on.
+                let _ = checkpoint.store(log, &home);
             }
             summary::remove_leftover(&home)?;
         }
