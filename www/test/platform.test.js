@@ -114,6 +114,8 @@ for (const engine of ["wasm", "native"]) {
 
     shell(`proglog restore ${data}-copy --dir ${data} --stream nul && proglog restore ${data}-copy --dir ${data}`);
     shell(`proglog snapshot ${data} - > ${data}.tar && proglog restore - --dir ${data} < ${data}.tar`);
+    const stream = [data, "streams", "con"].join(PROGRAM.includes("windows") ? "\\" : "/");
+    shell(`proglog delete '${stream}.fork' && proglog undelete '${stream}.fork' && proglog tail '${stream}'`);
     for (const program of [PROGRAM, OTHER, PROGRAM]) {
       server = await serve(t, data, options, program);
       await check();

@@ -4,11 +4,11 @@ use std::{env, ffi::OsString};
 
 use clap::Command;
 
-use crate::cli::{secrets, variables::typed};
+use crate::cli::{secrets, system::without_device, variables::typed};
 
 /// Returns the program's arguments. A variable whose value needs a change becomes an option.
 pub(crate) fn prepared(command: &Command) -> Vec<OsString> {
-    let mut words = Vec::from_iter(env::args_os());
+    let mut words = Vec::from_iter(env::args_os().map(without_device));
     let Some(verb) = words.get(1).and_then(|it| command.find_subcommand(it)) else {
         return words;
     };

@@ -74,7 +74,7 @@ pub(crate) fn hidden(message: &str) -> String {
 
 fn has_token(value: &str) -> bool {
     let mut runs = value.split(|it: char| !it.is_ascii_alphanumeric() && !"+/-_".contains(it));
-    runs.any(|it| it.len() >= TOKEN_BYTES_MIN)
+    runs.any(|it| it.len() >= TOKEN_BYTES_MIN) || value.contains("password=")
 }
 
 /// Returns whether a value is a URL, a file's usual name, or a path that begins in an existing directory.

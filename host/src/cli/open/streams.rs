@@ -96,7 +96,7 @@ impl EngineArgs {
 
     /// Parses the URL of a stream. Connects to nothing yet.
     pub(crate) fn stream(&self, url: &str) -> Result<NamedStream, Failure> {
-        let in_directory = url.trim_end_matches('/').rsplit_once("/streams/");
+        let in_directory = crate::cli::system::split_at_streams(url);
         if let Some((server, name)) = in_directory.filter(|it| self.is_directory(it.0))
             && let Some(name) = DirectStreams::unescape(name)
         {
