@@ -1,5 +1,5 @@
 // Tests the program for another system. tests/platforms/run sets PROGLOG_BIN to a script that starts it in its emulator, and
-// PROGLOG_OTHER_BIN to a program for this machine.
+// OTHER_PROGRAM to a program for this machine.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -11,7 +11,7 @@ import { after, test } from "node:test";
 import { PROGRAM, Scratch, Server } from "./program.js";
 import { passSuiteAlone } from "./protocol.js";
 
-const OTHER = process.env["PROGLOG_OTHER_BIN"] ?? assert.fail("run `make test-platforms`");
+const OTHER = process.env["OTHER_PROGRAM"] ?? assert.fail("run `make test-platforms`");
 /** Windows reserves some of these, and ignores case and final dots. Wine 8 cannot resolve a path of over 260 characters. */
 const NAMES = ["chat", "Chat", "con", "nul", "aux.txt", "com1", "dot.", "a/b:c", "é"];
 
