@@ -424,7 +424,6 @@ mod tests {
     #[test]
     fn only_regular_files_are_opened() {
         let (directory, sandbox) = sandbox(Mode::Write);
-        let elsewhere = tempfile::NamedTempFile::new().unwrap();
         fs::create_dir(directory.path().join("0.store")).unwrap();
         assert_eq!(
             open(&sandbox, "0.store", OFlags::empty(), false),
@@ -432,6 +431,7 @@ mod tests {
         );
         #[cfg(unix)]
         {
+            let elsewhere = tempfile::NamedTempFile::new().unwrap();
             let link = directory.path().join("link");
             std::os::unix::fs::symlink(elsewhere.path(), &link).unwrap();
             assert_eq!(

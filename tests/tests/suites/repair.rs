@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::Path,
 };
 
@@ -393,7 +392,7 @@ impl Round<'_> {
 
     #[cfg(unix)]
     fn inodes(&self) -> BTreeMap<String, u64> {
-        use std::os::unix::fs::MetadataExt;
+        use std::{fs, os::unix::fs::MetadataExt};
         let inode = |name: &String| fs::metadata(self.directory.join(name)).unwrap().ino();
         let names = self.before.keys();
         names.map(|name| (name.clone(), inode(name))).collect()

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options, Retention};
+use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options};
 use proglog_engine::{native::NativeLog, reopening::PAUSE};
 use tempfile::TempDir;
 
@@ -285,6 +285,7 @@ fn all_is_synced_from_then_on() {
 }
 
 /// Replaces the log's directory with a snapshot of it.
+#[cfg(unix)]
 fn replace_directory(directory: &Path) {
     let backup = directory.with_extension("backup");
     let reader = proglog::Log::open_read_only(directory, Options::new()).unwrap();
@@ -322,7 +323,7 @@ fn no_change_is_confirmed_in_a_replaced_directory() {
         ("truncate_before", |log| log.truncate_before(Offset(2))),
         ("truncate_after", |log| log.truncate_after(Offset(0))),
         ("retention", |log| {
-            log.enforce_retention_with(&Retention::new().bytes_max(1), None)
+            log.enforce_retention_with(&proglog::Retention::new().bytes_max(1), None)
         }),
         ("redact", |log| log.redact(Offset(0)).map(drop)),
         ("reset", |log| log.reset()),

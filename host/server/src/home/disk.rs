@@ -244,7 +244,7 @@ impl Disk for FileSystem {
     }
 
     fn remove_file(&self, file: &Path) -> io::Result<()> {
-        with_current(file, |it| system::remove_file(it))
+        system::remove_file(system::current_path(file).as_path())
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
