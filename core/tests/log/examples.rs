@@ -206,6 +206,7 @@ fn an_audit_log_shows_that_it_was_rewritten() {
         copy.append(entry).unwrap();
     }
     copy.close().unwrap();
+    drop(log);
     fs::remove_dir_all(&path).unwrap();
     fs::rename(&rewritten, &path).unwrap();
     let output = run(&mut audit(&["check"]));

@@ -77,7 +77,11 @@ fn a_snapshot_that_shares_the_file_is_told() -> Result<()> {
         log.append(&format!("record {n}"))?;
     }
     log.snapshot(&copy)?;
-    assert!(log.redact(Offset(3))?, "the first segment is shared");
+    assert_eq!(
+        log.redact(Offset(3))?,
+        cfg!(unix),
+        "only Unix shares the first segment"
+    );
     assert!(!log.redact(Offset(3 + 1))?, "its new file is not");
     let copy = Log::open(copy, options())?;
     assert_eq!(copy.read(Offset(3))?.value(), b"record 3");

@@ -293,7 +293,7 @@ fn check_destination(
         Ok(entries) if is_marked(destination) && entries.iter().all(is_copied) => {}
         Ok(_) => return refuse("is not empty; give a new or empty directory"),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
+        Err(e) if e.kind() == io::ErrorKind::NotADirectory || destination.is_file() => {
             return refuse("is a file; give a new or empty directory");
         }
         Err(e) => return Err(failed("open directory", destination, e).into()),

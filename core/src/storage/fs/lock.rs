@@ -4,6 +4,8 @@ use std::path::Path;
 
 use super::system::Lock;
 use crate::Result;
+#[cfg(not(target_os = "wasi"))]
+use crate::{Error, storage::fs::show};
 
 /// The advisory lock of a log's directory. The operating system releases it when this value is dropped or when the
 /// process ends, however it ends.
@@ -28,9 +30,6 @@ impl DirectoryLock {
     /// of this log, [`Error::Io`] if locking fails.
     #[cfg(not(target_os = "wasi"))]
     pub fn acquire(directory: impl AsRef<Path>) -> Result<Self> {
-        use super::show;
-        use crate::Error;
-
         let directory = directory.as_ref();
         let failed = |action, e: std::io::Error| match e.kind() {
             std::io::ErrorKind::WouldBlock => Error::Locked {
