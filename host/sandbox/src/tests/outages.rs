@@ -4,7 +4,7 @@ use std::{
     cell::Cell,
     fs,
     panic::{AssertUnwindSafe, catch_unwind},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
@@ -286,7 +286,7 @@ fn all_is_synced_from_then_on() {
 
 /// Replaces the log's directory with a snapshot of it.
 #[cfg(unix)]
-fn replace_directory(directory: &Path) {
+fn replace_directory(directory: &std::path::Path) {
     let backup = directory.with_extension("backup");
     let reader = proglog::Log::open_read_only(directory, Options::new()).unwrap();
     reader.snapshot(&backup).unwrap();
