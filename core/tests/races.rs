@@ -48,7 +48,7 @@ fn value(tag: u64, bytes: usize) -> Vec<u8> {
 }
 
 fn filler(tag: u64, at: usize) -> u8 {
-    tag.to_be_bytes()[at % 8] ^ at.to_be_bytes()[7]
+    tag.to_be_bytes()[at % 8] ^ at.to_le_bytes()[0]
 }
 
 /// Returns the tag of a record. Panics if the rest of its value does not match the tag.
