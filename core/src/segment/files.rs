@@ -59,7 +59,7 @@ pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
 /// Returns whether `name` is that of a file that nothing needs: a store that version 0.1.0 preallocated, or a file that
 /// was being removed on Windows.
 pub(crate) fn is_waste(name: &str) -> bool {
-    base_of(name, ".prepared").is_some() || base_of(name, ".deleted").is_some()
+    base_of(name, ".prepared").is_some() || base_of(name, ".proglog.deleted").is_some()
 }
 
 /// Returns the name of the `n`th copy of a segment's store that a repair kept.

@@ -173,14 +173,16 @@ fn a_replacement_that_windows_left_unfinished_loses_nothing() -> Result<()> {
             directory.join(format!("{name}.next")),
         )
         .unwrap();
-        std::fs::write(directory.join("7.deleted"), "old").unwrap();
+        std::fs::write(directory.join("7.proglog.deleted"), "old").unwrap();
+        std::fs::write(directory.join("7.deleted"), "the user's").unwrap();
         let reader = Log::open_read_only(&directory, options())?;
         assert_eq!(count(&reader), 100, "{name}");
         let copy = root.path().join(&name);
         reader.snapshot(&copy)?;
         assert_eq!(count(&Log::open(&copy, options())?), 100, "{name}");
         assert_eq!(count(&Log::open(&directory, options())?), 100, "{name}");
-        assert!(directory.join(name).exists() && !directory.join("7.deleted").exists());
+        assert!(directory.join("7.deleted").exists());
+        assert!(directory.join(name).exists() && !directory.join("7.proglog.deleted").exists());
     }
     Ok(())
 }

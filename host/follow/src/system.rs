@@ -1,4 +1,4 @@
-//! What differs between operating systems, apart from the watcher. Outside Unix, files cannot be followed.
+//! Platform-specific code, apart from the watcher. Outside Unix, files cannot be followed.
 #![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 
 use std::fs::{DirEntry, File, Metadata};

@@ -1,4 +1,4 @@
-//! What differs between operating systems in a guest's directory.
+//! Platform-specific code for a guest's directory.
 //!
 //! On Unix, the host works through the directory's handle, because the path may come to mean another directory. On Windows
 //! it cannot, and the log's own backend knows how to deal with files that are open or held.

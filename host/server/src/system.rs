@@ -1,4 +1,4 @@
-//! What differs between operating systems, beyond what [`proglog::system`] has for the log.
+//! Platform-specific code, beyond what [`proglog::system`] has for the log.
 #![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 
 #[cfg(unix)]

@@ -1,4 +1,4 @@
-//! What differs between operating systems: signals, standard streams and limits.
+//! Platform-specific code: signals, standard streams and limits.
 
 #[cfg(unix)]
 mod unix;

@@ -28,11 +28,11 @@ import { IS_WINDOWS, checkUnheld, isFileName, removeAll, syncDirectory, unlink, 
 import { exists, list } from "./wasi.js";
 
 /** Files in the directory that an export leaves out; see core/FORMAT.md. */
-const NOT_COPIED = /^(\d+\.deleted|sources-\d|proglog\.(lock|outbox))$/;
+const NOT_COPIED = /^(\d+\.proglog\.deleted|sources-\d|proglog\.(lock|outbox))$/;
 /** Read limit for the files that sources.js writes. Valid files are always smaller. */
 const SOURCES_BYTES_MAX = 1 << 20;
 /** The names of a log's files, and of files that an interrupted operation can leave; see core/FORMAT.md. */
-const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|deleted)|sources-\d|proglog\.(lock|outbox))$/;
+const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|proglog\.deleted)|sources-\d|proglog\.(lock|outbox))$/;
 /** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 

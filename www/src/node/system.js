@@ -65,7 +65,7 @@ function syncPath(path, flags) {
  */
 export function unlink(path) {
   if (!IS_WINDOWS || lstatSync(path).isDirectory()) return unlinkSync(path);
-  const waste = join(dirname(path), `${crypto.getRandomValues(new BigUint64Array(1))}.deleted`);
+  const waste = join(dirname(path), `${crypto.getRandomValues(new BigUint64Array(1))}.proglog.deleted`);
   whileHeld(() => renameSync(path, waste));
   whileHeld(() => unlinkSync(waste));
 }

@@ -1,4 +1,4 @@
-//! What differs between operating systems. The public items are for proglog's own programs, and may change.
+//! Platform-specific code. The public items are for proglog's own programs, and may change.
 
 #[cfg(not(target_family = "wasm"))]
 mod address_space;
@@ -47,9 +47,9 @@ pub struct Space {
 #[cfg(not(target_family = "wasm"))]
 #[derive(Debug)]
 pub struct Amount {
-    /// What this user may still take.
+    /// The amount available to this user.
     pub free: u64,
-    /// What is free or used.
+    /// The capacity of the file system.
     pub total: u64,
 }
 

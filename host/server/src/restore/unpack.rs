@@ -25,7 +25,7 @@ use crate::{
 
 /// Limits what precedes a file's content, because long names and pax records are read into memory.
 const HEADER_BYTES_MAX: u64 = 1 << 20;
-/// What the rest of a restore needs, for its mark and its directories.
+/// The space left free for the restore's marker file and directories.
 const LEFT_FREE: Space = Space {
     bytes: 64 << 10,
     inodes: 4,

@@ -1,4 +1,4 @@
-//! What Windows has of the things in unix.rs.
+//! Signals, standard streams and limits on Windows. unix.rs documents the functions.
 
 use std::{
     fs::File,

@@ -273,7 +273,10 @@ pub(crate) fn unlink(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
     }
-    let waste = path.with_file_name(format!("{}.deleted", RandomState::new().hash_one(path)));
+    let waste = path.with_file_name(format!(
+        "{}.proglog.deleted",
+        RandomState::new().hash_one(path)
+    ));
     // While this is open, nobody can begin to hold the file.
     let _claim = open_to_remove(path)?;
     fs::rename(path, &waste)?;

@@ -33,7 +33,7 @@ pub(crate) enum LogFormat {
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum LogLevel {
     /// Errors and warnings
-    // No level hides the warnings, because they tell of an open server.
+    // Warnings are always logged, because one of them reports a server without access control.
     #[value(alias = "warning", alias = "error")]
     Warn,
     /// Failures, recoveries and other operational events
