@@ -34,6 +34,16 @@ pub(crate) fn unwatched(error: std::io::Error) -> Failure {
     Failure::new("io", format!("could not watch for signals: {error}"))
 }
 
+/// Keeps glibc from reserving 64 MiB of address space for each thread. The program has its own allocator.
+pub(crate) fn keep_to_one_c_heap() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[allow(unsafe_code, reason = "rustix does not have this call")]
+    // SAFETY: the call takes only numbers, and no other thread runs yet.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+}
+
 /// Runs the program with the stack that Unix gives its main thread. That of Windows may have only 1 MiB.
 pub(crate) fn with_large_stack(main: fn() -> ExitCode) -> ExitCode {
     let spawn = || thread::Builder::new().stack_size(8 << 20).spawn(main).ok();

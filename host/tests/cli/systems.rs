@@ -11,7 +11,7 @@ use crate::program::{printed, run, serve, stderr};
 /// The limits are in KiB. The first is that of a Raspberry Pi, where 128 sandboxes could reserve their 4 GiB.
 #[test]
 fn a_server_works_in_little_address_space() {
-    for limit in [512 << 20, 3 << 20] {
+    for limit in [512 << 20, 3 << 20, 512 << 10] {
         let directory = tempdir().unwrap();
         let mut shell = piped("sh");
         let script =
@@ -19,8 +19,6 @@ fn a_server_works_in_little_address_space() {
         shell
             .args(["-c", &script, env!("CARGO_BIN_EXE_proglog")])
             .arg(directory.path());
-        // The C library reserves 64 MiB for each of its heaps, and makes more of them on a larger machine.
-        shell.env("MALLOC_ARENA_MAX", "8");
         let server = Server::start(shell);
         // The journal takes no message of this size, so each stream opens its sandbox.
         let message = format!("[{:?}]", "x".repeat(100_000));
