@@ -197,8 +197,13 @@ impl ServedLog {
     }
 
     /// Stores the tail of a log that is being deleted, so that its journal entries can be voided. If its stores cannot take
-    /// the tail and `may_be_dropped` is set, tries to save it in [`TAIL_FILE`], and records the deletion in the journal instead.
-    pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
+    /// the tail and `may_be_dropped` is set, records the deletion in the journal instead, and saves the tail in [`TAIL_FILE`] or
+    /// else with `save_apart`.
+    pub(crate) fn store_own_tail(
+        self: &Arc<Self>,
+        may_be_dropped: bool,
+        save_apart: impl FnOnce(&[u8]) -> Result<()>,
+    ) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         let Some((member, home, path)) = self.journaled().filter(|_| self.has_tail()) else {
             return Ok(());
@@ -211,17 +216,20 @@ impl ServedLog {
         if !journal.is_out_of_space() && self.ready(writer).is_ok() {
             return Ok(());
         }
-        let has_files = || !matches!(journal.disk.exists(&path.join(CONFIG_FILE)), Ok(false));
-        let save = || {
-            let frames = self.view.borrow().tail.joined();
-            home.backend.write(TAIL_FILE, &frames).inspect_err(|error| {
+        let can_return = !journal.is_out_of_space()
+            && !matches!(journal.disk.exists(&path.join(CONFIG_FILE)), Ok(false));
+        let frames = self.view.borrow().tail.joined();
+        let mut is_saved = can_return && home.backend.write(TAIL_FILE, &frames).is_ok();
+        journal.delete(self, member)?;
+        // Do this only now, so that no such file ever belongs to a stream that still exists.
+        if can_return && !is_saved {
+            let saved = save_apart(&frames).inspect_err(|error| {
                 tracing::warn!(
                     "{home} is deleted, and its newest records cannot be brought back: {error}"
                 );
-            })
-        };
-        let is_saved = !journal.is_out_of_space() && has_files() && save().is_ok();
-        journal.delete(self, member)?;
+            });
+            is_saved = saved.is_ok();
+        }
         writer.staging = None;
         // The files lack the dropped tail, so stop serving reads from them.
         self.drop_engine(writer);

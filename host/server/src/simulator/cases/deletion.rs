@@ -131,12 +131,26 @@ fn a_stream_that_is_deleted_while_its_files_fail_comes_back_whole() {
 }
 
 #[test]
-fn a_stream_whose_directory_cannot_be_written_is_deleted() {
-    let mut simulation = with_tail();
-    simulation.disk.volume().broken = Some(directory(A));
-    assert_eq!(simulation.call("DELETE", "").0, 204);
-    simulation.restart_without_unsynced();
-    assert_eq!(simulation.call("GET", "").0, 404);
+fn a_stream_whose_directory_cannot_be_written_comes_back_whole_or_is_erased_whole() {
+    for (method, status) in [("POST", 200), ("DELETE", 404)] {
+        let mut simulation = with_tail();
+        simulation.disk.volume().broken = Some(directory(A));
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.restart_without_unsynced();
+        assert_eq!(simulation.call("GET", "").0, 404);
+        let has_tail = |it: &Simulation| {
+            let names = it.disk.names(directory(A).parent().unwrap()).unwrap();
+            names.iter().any(|it| it.starts_with(".tail"))
+        };
+        assert!(has_tail(&simulation));
+        simulation.ask(&Call::new(method, "/v1/removed/a".to_owned()));
+        let found = simulation.call("GET", "");
+        assert!(
+            found.0 == status && (status == 404 || found.1 == "one two"),
+            "{found:?}"
+        );
+        assert!(!has_tail(&simulation));
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ pub(in crate::streams) mod erasure;
 pub(crate) mod files;
 pub(in crate::streams) mod kept;
 pub(in crate::streams) mod space;
+pub(super) mod tail_apart;
 
 use std::{
     collections::BTreeMap,
@@ -16,6 +17,7 @@ use std::{
 use proglog_engine::numbers::Life;
 use tokio::sync::{Semaphore, oneshot};
 
+use self::tail_apart::TailApart;
 use super::{Sole, catalog::Stage};
 use crate::{
     ErrorKind, Home, Outcome, Result, ServerError, blocking, lock,
@@ -212,7 +214,9 @@ impl Sole {
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion(None)?;
         let has_forks = self.may_have_forks(stream);
-        log.store_own_tail(!has_forks)?;
+        log.store_own_tail(!has_forks, |it| {
+            TailApart::of(self.home(), stream.config.id).save(it)
+        })?;
         if !has_forks {
             // Ignore errors: the records are being deleted.
             let _ = log.close();

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 use proglog::Offset;
 use proglog_engine::numbers::StreamId;
 
-use super::{READ_AT_ONCE, Sole};
+use super::{READ_AT_ONCE, Sole, removal::tail_apart::TailApart};
 use crate::{
     Error, ErrorKind, Home, Result, blocking,
     home::CONFIG_FILE,
@@ -78,7 +78,10 @@ impl Sole {
         let config = Config::read_if_whole(home)?;
         if config.as_ref().is_none_or(|it| it.id == id) {
             (config.iter()).for_each(|it| self.settings.clock.note_life(it.lives.latest()));
-            if config.is_some() && home.backend.read_start(TAIL_FILE, 0)?.is_none() {
+            if config.is_some()
+                && home.backend.read_start(TAIL_FILE, 0)?.is_none()
+                && TailApart::of(self.home(), id).read()?.is_none()
+            {
                 // The stream must not be brought back without its tail. Ignore errors: an earlier release also dropped the
                 // tail if the directory could not be written.
                 let _ = home.backend.remove(CONFIG_FILE);

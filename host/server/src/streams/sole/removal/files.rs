@@ -19,6 +19,7 @@ use proglog_engine::{
     numbers::{Life, StreamId},
 };
 
+use super::tail_apart::TailApart;
 use crate::{
     ErrorKind, Home, Result, blocking,
     home::{CONFIG_FILE, REMOVED, UNFINISHED, disk::failed},
@@ -334,9 +335,21 @@ impl RemovedFiles {
             // Ignore errors: the next step meets them too.
             let _ = disk.remove_file(&path.join(CONFIG_FILE));
         }
+        self.tail_of(removed)?.map_or(Ok(()), |it| it.remove())?;
         home.delete()?;
         self.forget(removed);
         Ok(())
+    }
+
+    /// Returns the frames that were saved beside a stream's directory. A restore leaves an earlier directory with the same id.
+    fn tail_of(&self, removed: RemovedStream) -> Result<Option<TailApart>> {
+        let tail = TailApart::of(&self.server, removed.id);
+        let is_last = || {
+            lock(&self.kept)
+                .range((Excluded(removed), Unbounded))
+                .all(|it| it.0.id != removed.id)
+        };
+        Ok((!tail.files()?.is_empty() && is_last()).then_some(tail))
     }
 
     fn forget(&self, removed: RemovedStream) {
@@ -373,6 +386,13 @@ impl RemovedFiles {
 }
 
 impl Held<'_> {
+    /// Moves the stream's newest frames into its directory, if they were saved beside it.
+    pub(super) fn take_tail(&self) -> Result<()> {
+        self.removed_files
+            .tail_of(self.removed)?
+            .map_or(Ok(()), |it| it.move_to(&self.home))
+    }
+
     /// Returns the earliest known stream from which this one descends.
     pub(super) fn ancestor(&self) -> Option<StreamId> {
         Some(self.removed.source).filter(|it| ![UNKNOWN, StreamId(0)].contains(it))

@@ -237,9 +237,11 @@ impl Sole {
     pub(in crate::streams) fn hold_apart(&self, stream: &Stream) -> Outcome<Apart<'_>> {
         let held =
             RemovedStream::in_home(stream.file.home()).and_then(|it| self.removed_files.hold(it));
+        let held = held.ok_or(ServerError::Busy)?;
+        held.take_tail()?;
         Ok(Apart {
             log: stream.log(),
-            _held: held.ok_or(ServerError::Busy)?,
+            _held: held,
         })
     }
 
@@ -258,6 +260,7 @@ impl Sole {
             .and_then(|it| self.removed_files.hold(it))
             .ok_or_else(not_kept)?;
         let config = Config::read(&held.home)?.ok_or_else(not_kept)?;
+        held.take_tail()?;
         if held.home.backend.read_start(TAIL_FILE, 0)?.is_some() {
             let log = self.settings.open(&held.home, &config, Offset(0))?;
             Tail::store_saved(&*log, &held.home)?;
