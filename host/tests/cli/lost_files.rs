@@ -451,3 +451,56 @@ fn an_earlier_repair_or_restore_explains_no_loss() {
     site.start();
     site.assert_losses(3);
 }
+
+#[test]
+fn a_mirror_tells_a_vanished_stream_from_a_deleted_one_when_both_are_created_again() {
+    for is_catalog_late in [false, true] {
+        let (mut site, names) = (Site::new("native", &[]), ["vanished", "deleted"]);
+        names.iter().for_each(|it| site.create(it, &[], "1"));
+        site.stop();
+        let (copy, catalog) = (site.beside("mirror"), site.dir.join("streams.catalog"));
+        let mut mirror = crate::journal::mirror(&site.dir, &copy);
+        let mut catch_up = || mirror.catch_up(&mut |_| ControlFlow::Continue(()));
+        catch_up().unwrap();
+        fs::remove_dir_all(site.file("vanished", "")).unwrap();
+        site.start();
+        let earlier = fs::read(&catalog).unwrap();
+        site.ok("DELETE /v1/stream/deleted", "");
+        names.iter().for_each(|it| site.create(it, &[], "2"));
+        site.stop();
+        if is_catalog_late {
+            fs::write(&catalog, earlier).unwrap();
+        }
+        catch_up().unwrap_err();
+        let copied = names.map(|it| site.run("tail", &[&copy.join("streams").join(it)]).1);
+        assert_eq!(copied, ["1\n", "2\n"], "{is_catalog_late}");
+    }
+}
+
+#[test]
+fn an_incomplete_snapshot_that_is_served_shows_its_loss_until_a_repair() {
+    for lost in ["streams/a", "streams.manifest"] {
+        let mut site = Site::new("native", &[]);
+        ["a", "b"].iter().for_each(|it| site.create(it, &[], "1"));
+        site.stop();
+        let [snapshot, second] = ["snapshot", "second"].map(|it| site.beside(it));
+        assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
+        fs::rename(snapshot.join(lost), site.beside("lost")).unwrap();
+        site.dir = snapshot;
+        site.start();
+        site.stop();
+        site.start();
+        site.assert_losses(1);
+        assert_eq!(site.run("snapshot", &[&site.dir, &second]).0, 1);
+        assert_eq!(
+            site.run("restore", &[&second, &"--dir", &site.beside("new")])
+                .0,
+            1,
+            "{lost}"
+        );
+        site.stop();
+        assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+        site.start();
+        site.assert_losses(0);
+    }
+}

@@ -1,6 +1,6 @@
 //! Keeps the copy of a summary or a stream that has vanished from the original's directory.
 
-use std::mem;
+use std::{collections::BTreeMap, mem};
 
 use proglog_engine::numbers::StreamId;
 use serde_json::Value;
@@ -10,19 +10,20 @@ use crate::{
     Result,
     streams::{
         metadata::{checkpoint, summary},
-        sole::catalog::find_losses,
+        sole::catalog::find_vanished,
     },
 };
 
 impl Mirror {
     /// Notes each stream that is `gone` from the original as lost, if its catalog says so, or else as removed.
-    pub(super) fn note_gone(&mut self, gone: Vec<(String, StreamId)>) {
+    pub(super) fn note_gone(&mut self, gone: BTreeMap<String, StreamId>) {
         if gone.is_empty() {
             return;
         }
-        let losses = find_losses(&self.from).unwrap_or_default();
+        // After an error, keep the copies: they may be the only ones.
+        let vanished = find_vanished(&self.from, &gone).ok();
         for (name, id) in gone {
-            if losses.binary_search_by(|it| it.name.cmp(&name)).is_ok() {
+            if vanished.as_ref().is_none_or(|it| it.contains(&name)) {
                 self.lost.insert(name);
             } else {
                 self.removed.insert(name, id);

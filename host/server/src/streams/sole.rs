@@ -72,6 +72,8 @@ pub(crate) struct Sole {
     has_precautions: AtomicBool,
     /// Whether the directory is known to have no valid manifest of a snapshot.
     is_manifest_retired: AtomicBool,
+    /// Set if the directory began as an incomplete snapshot.
+    inherited_lack: Option<String>,
     /// Whether the server's directory was found replaced.
     is_replaced: AtomicBool,
     /// The number of streams that have lost all their stores.
@@ -110,6 +112,7 @@ impl Sole {
             spare: Mutex::default(),
             has_precautions: AtomicBool::new(false),
             is_manifest_retired: AtomicBool::new(false),
+            inherited_lack: None,
             is_replaced: AtomicBool::new(false),
             lost_logs: AtomicUsize::new(0),
         }

@@ -462,6 +462,7 @@ impl Selected {
                     format!("stream {name:?} could not be copied whole from its server"),
                 ))
             }));
+            lacked.extend(manifest::inherited_lacks(source));
         }
         Ok(Self {
             streams,

@@ -315,16 +315,20 @@ pub(crate) fn require_none(home: &Home, lacks: &Lacks) -> Result<()> {
     })
 }
 
-/// Reports and stores what a snapshot lacks, before a server changes its files.
-pub(crate) fn note_lacks(home: &Home) -> Result<()> {
+/// Reports and stores what a snapshot lacks, before a server changes its files. Returns the cause of a lasting alarm.
+pub(crate) fn note_lacks(home: &Home) -> Result<Option<String>> {
+    let mut inherited = inherited_lacks(home);
     if let Some((snapshot, lacked)) = Snapshot::at(home).zip(lacks(home)?)
         && let Err(error) = require_none(home, &lacked)
     {
         METRICS.report_damage("start", &error);
+        inherited.clone_from(&lacked);
         let manifest = snapshot.read()?.unwrap_or_default();
         snapshot.store(&Manifest { lacked, ..manifest })?;
     }
-    Ok(())
+    Ok(inherited.pop_first().map(|(_, lack)| {
+        format!("{lack}; restore a whole snapshot, or stop the server and accept the loss with `proglog repair`")
+    }))
 }
 
 /// Returns the losses that are stored in a directory's manifest, even if it was served since. `None` if it never was a snapshot.
@@ -338,19 +342,38 @@ pub(crate) fn earlier_lacks(home: &Home) -> Result<Option<Lacks>> {
     Ok(content.or(home.backend.read(SIGN)?).map(parse))
 }
 
+/// Returns what a server's directory lacked while it was a snapshot, until that is [accepted](accept_lacks).
+pub(crate) fn inherited_lacks(home: &Home) -> Lacks {
+    let is_served = home.disk.is_some() && Snapshot::at(home).is_none();
+    // Ignore errors: the streams work without a manifest.
+    let mut lacks = is_served
+        .then(|| earlier_lacks(home).ok()?)
+        .flatten()
+        .unwrap_or_default();
+    (lacks.values_mut())
+        .for_each(|it| it.insert_str(0, "this directory was an incomplete snapshot: "));
+    lacks
+}
+
 /// Drops the list of a snapshot that is being served or mirrored to. The file stays, because the signs do.
 pub(crate) fn retire(home: &Home) -> Result<()> {
+    retire_with(home, |lacked| lacked)
+}
+
+pub(crate) fn accept_lacks(home: &Home) -> Result<()> {
+    retire_with(home, |_| Lacks::new())
+}
+
+fn retire_with(home: &Home, kept: fn(Lacks) -> Lacks) -> Result<()> {
     if home.disk.is_some()
         && let Some(lacked) = earlier_lacks(home)?
     {
-        home.write_json(
-            FILE,
-            &Manifest {
-                lacked,
-                is_served: true,
-                ..Manifest::default()
-            },
-        )?;
+        let manifest = Manifest {
+            lacked: kept(lacked),
+            is_served: true,
+            ..Manifest::default()
+        };
+        home.write_json(FILE, &manifest)?;
     }
     Ok(())
 }

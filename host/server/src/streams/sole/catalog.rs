@@ -31,7 +31,7 @@ use proglog_engine::{
 
 pub use self::marks::mark_changed;
 pub(crate) use self::{
-    audit::{find_losses, lacks_of_served},
+    audit::{find_losses, find_vanished, lacks_of_served},
     file::FILE,
     restored::list_restored,
 };

@@ -28,7 +28,7 @@ impl Sole {
             tracing::info!("replayed the journal for {count} of the streams");
         }
         // Ignore errors: the streams work without a manifest.
-        let _ = manifest::note_lacks(self.home());
+        self.inherited_lack = manifest::note_lacks(self.home()).unwrap_or_default();
         let (clock, place) = (
             &self.settings.clock,
             self.home().disk.as_ref().zip(self.home().backend.path()),

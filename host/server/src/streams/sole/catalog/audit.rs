@@ -1,8 +1,10 @@
 //! Finds a directory's losses for a command, without writing. Its server may be running.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use percent_encoding::percent_decode_str;
 use proglog::{Clock, JournalOwner};
+use proglog_engine::numbers::StreamId;
 
 use super::{FILE, Inventory, OwnCatalog, index::text, marks::is_marked};
 use crate::{
@@ -24,14 +26,46 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Loss {
     pub(crate) name: String,
-    /// Whether a copy of the directory would not show the loss.
+    /// Whether a copy of the directory would not show the loss, by its files or an inherited manifest.
     pub(crate) is_hidden: bool,
     pub(crate) sentence: String,
 }
 
-/// Returns the losses, sorted by name.
+/// What an audit looks at.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    All,
+    /// All streams, even if the catalog's seal is broken, as by a transfer.
+    Unsealed,
+    /// Only the streams with these names. One counts as vanished even if another has taken its place.
+    Gone(&'a BTreeMap<String, StreamId>),
+}
+
+/// Returns the losses, sorted by name. A directory that began as a snapshot has also lost what that lacked.
 pub(crate) fn find_losses(server: &Home) -> Result<Vec<Loss>> {
-    find(server, false)
+    let mut losses = find(server, Scope::All)?;
+    losses.extend(
+        manifest::inherited_lacks(server)
+            .into_iter()
+            .map(|(name, lack)| Loss {
+                name: percent_decode_str(&name).decode_utf8_lossy().into_owned(),
+                is_hidden: false,
+                sentence: lack,
+            }),
+    );
+    losses.sort();
+    Ok(losses)
+}
+
+/// Returns the names of those streams that are `gone` without a removal.
+pub(crate) fn find_vanished(
+    server: &Home,
+    gone: &BTreeMap<String, StreamId>,
+) -> Result<BTreeSet<String>> {
+    Ok(find(server, Scope::Gone(gone))?
+        .into_iter()
+        .map(|it| it.name)
+        .collect())
 }
 
 /// Returns what a snapshot lacked when a server or a command began to use it, and what it has lost since.
@@ -39,29 +73,28 @@ pub(crate) fn lacks_of_served(snapshot: &Home) -> Result<Lacks> {
     let Some(mut lacks) = manifest::earlier_lacks(snapshot)? else {
         return Ok(Lacks::new());
     };
-    // A transfer breaks the catalog's seal.
-    let losses = find(snapshot, true)?.into_iter();
+    let losses = find(snapshot, Scope::Unsealed)?.into_iter();
     lacks.extend(losses.filter_map(|it| Some((directory_name(&it.name)?, it.sentence))));
     Ok(lacks)
 }
 
-fn find(server: &Home, is_trusted: bool) -> Result<Vec<Loss>> {
+fn find(server: &Home, scope: Scope<'_>) -> Result<Vec<Loss>> {
     let place = server.disk.as_deref().zip(server.backend.path());
     let Some((disk, _)) = place.filter(|(disk, path)| disk.identity(&path.join(FILE)).is_some())
     else {
         return Ok(Vec::new());
     };
-    let mut losses = find_once(disk, server, is_trusted)?;
+    let mut losses = find_once(disk, server, scope)?;
     if !losses.is_empty() {
         // Look twice: the server may have been removing a stream.
-        losses = &losses & &find_once(disk, server, is_trusted)?;
+        losses = &losses & &find_once(disk, server, scope)?;
     }
     Ok(Vec::from_iter(losses))
 }
 
-fn find_once(disk: &dyn Disk, server: &Home, is_trusted: bool) -> Result<BTreeSet<Loss>> {
+fn find_once(disk: &dyn Disk, server: &Home, scope: Scope<'_>) -> Result<BTreeSet<Loss>> {
     let catalog = OwnCatalog::detached(server);
-    catalog.peek(is_trusted);
+    catalog.peek(matches!(scope, Scope::Unsealed));
     let journal = server.backend.stream(JournalOwner::DIRECTORY);
     let has_journal = journal.path().is_some_and(|it| disk.identity(it).is_some());
     let (state, mut suspects, mut places) = (lock(&catalog.state), Vec::new(), HashSet::new());
@@ -76,6 +109,12 @@ fn find_once(disk: &dyn Disk, server: &Home, is_trusted: bool) -> Result<BTreeSe
         let Some(path) = home.backend.path() else {
             continue;
         };
+        places.insert(home.to_string());
+        let gone = match scope {
+            Scope::Gone(gone) if !gone.contains_key(&name) => continue,
+            Scope::Gone(gone) => gone.get(&name),
+            _ => None,
+        };
         // A stream that has never been at rest may be only in the journal.
         let must_exist = before.lacks_stream()
             || state.had_streams && (!has_journal || before != Inventory::default());
@@ -89,6 +128,9 @@ fn find_once(disk: &dyn Disk, server: &Home, is_trusted: bool) -> Result<BTreeSe
         };
         let is_same = || matches!(Config::read_if_whole(&home), Ok(Some(it)) if it.id == row.id && !it.is_deleted);
         let now = match before.renewed(disk, &home) {
+            _ if gone == Some(&row.id) => {
+                (before.lacks_stream() || state.had_streams).then(|| before.without_stream())
+            }
             Some(now) => (now.lost != 0 && is_same()).then_some(now),
             None => (must_exist && is_gone()).then(|| before.without_stream()),
         };
@@ -105,7 +147,6 @@ fn find_once(disk: &dyn Disk, server: &Home, is_trusted: bool) -> Result<BTreeSe
                 },
             ));
         }
-        places.insert(home.to_string());
     }
     if suspects.is_empty() {
         return Ok(BTreeSet::new());

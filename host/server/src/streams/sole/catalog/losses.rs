@@ -22,6 +22,7 @@ use crate::{
         metadata::{
             checkpoint,
             lost::{self, Removals},
+            manifest,
         },
         sole::Sole,
     },
@@ -73,7 +74,9 @@ impl Sole {
     /// Returns the cause of the condition `streams_lost`.
     pub(crate) fn streams_lost(&self) -> Option<String> {
         let index = &lock(&self.catalog.state).index;
-        let name = text(index.lost.first()?);
+        let Some(name) = index.lost.first().map(|it| text(it)) else {
+            return self.inherited_lack.clone();
+        };
         let (count, first) = (index.lost.len(), index.get(&name)?.inventory.loss(&name)?);
         Some(
             lost::vanished(&format!(
@@ -334,6 +337,7 @@ impl Sole {
                 false => self.catalog.revise(&name, Inventory::emptied),
             }
         }
+        manifest::accept_lacks(self.home())?;
         Ok(self.catalog.store(Occasion::Routine)?)
     }
 }
