@@ -107,7 +107,11 @@ impl Streams {
         // Ignore errors: a directory has no outages, and a journal error is recorded in `unreadable`.
         let _ = sole.start();
         sole.unreadable.extend(taken.err().map(|it| it.to_string()));
-        Self::new(Ownership::Sole(Arc::new(sole)))
+        let sole = Arc::new(sole);
+        // Without its thread, the journal is emptied at the stop.
+        sole.resume()
+            .unwrap_or_else(|error| tracing::warn!("{error}"));
+        Self::new(Ownership::Sole(sole))
     }
 
     /// Opens the streams of a server, like [`Streams::open`], in any home.
@@ -133,7 +137,9 @@ impl Streams {
         } else {
             let mut sole = Sole::new(server, options, limits, journal);
             sole.start()?;
-            Ownership::Sole(Arc::new(sole))
+            let sole = Arc::new(sole);
+            sole.resume()?;
+            Ownership::Sole(sole)
         }))
     }
 

@@ -26,7 +26,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
@@ -106,6 +106,9 @@ impl JournalLimits {
     }
 }
 
+/// [Adopts](Journal::adopt) some of the replayed tails. Returns `false` if none was left.
+type LoadReplayed = Box<dyn Fn() -> Result<bool> + Send + Sync>;
+
 pub(crate) struct Journal {
     this: Weak<Self>,
     pub(super) disk: Arc<dyn Disk>,
@@ -126,6 +129,8 @@ pub(crate) struct Journal {
     crowd: Crowd,
     /// The number of memberships created so far.
     members: AtomicU64,
+    /// A checkpoint first calls this, or it would remove entries that no log has.
+    load_replayed: OnceLock<LoadReplayed>,
     /// Held during a checkpoint. Take it before any log's `writer`.
     checkpointing: Mutex<()>,
     progress: Steps,
@@ -224,6 +229,7 @@ impl Journal {
             queue: Queue::default(),
             crowd: Crowd::new(limits.few_logs, limits.window_ms),
             members: AtomicU64::new(0),
+            load_replayed: OnceLock::new(),
             checkpointing: Mutex::default(),
             progress: Steps::default(),
             parts: Mutex::default(),
@@ -245,13 +251,16 @@ impl Journal {
         }
     }
 
-    /// Gives logs the tails that [`Journal::replay`] has returned, and lets checkpoints begin.
-    pub(crate) fn resume(&self, logs: Vec<(Arc<ServedLog>, Tail)>) -> Result<()> {
-        let parts = &mut *lock(&self.parts);
-        for (log, tail) in logs {
-            log.change_tail(|it| *it = tail);
-            parts.list(&log);
-        }
+    /// Gives a log the tail that [`Journal::replay`] has returned.
+    pub(crate) fn adopt(&self, log: &Arc<ServedLog>, tail: Tail) {
+        log.change_tail(|it| *it = tail);
+        lock(&self.parts).list(log);
+    }
+
+    /// Lets checkpoints begin.
+    pub(crate) fn resume(&self, load_replayed: LoadReplayed) -> Result<()> {
+        self.load_replayed.get_or_init(|| load_replayed);
+        let _parts = lock(&self.parts);
         match self.opening() {
             0 => Ok(()),
             _ => self.start_checkpoints(),

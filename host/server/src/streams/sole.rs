@@ -29,6 +29,7 @@ use proglog::Options;
 use self::{
     catalog::{Comparison, OwnCatalog},
     removal::{Deletion, files::RemovedFiles, space::Spare},
+    replay::Replayed,
 };
 use super::{
     Config, Settings, Stream,
@@ -54,8 +55,10 @@ pub(crate) struct Sole {
     pub(crate) journal: Option<Arc<Journal>>,
     /// Why the journal could not be read. No stream is served then, because each may lack records.
     journal_error: Option<Error>,
-    /// Streams that have records in the journal but were unreadable at startup. They are unavailable until a restart.
-    held_back: BTreeMap<String, Error>,
+    /// `None` once all of the journal's streams are loaded.
+    replayed: Mutex<Option<Arc<Replayed>>>,
+    /// Streams that have records in the journal but could not be loaded. They are unavailable until a restart.
+    held_back: Mutex<BTreeMap<String, Error>>,
     removed_files: RemovedFiles,
     pub(super) removed_kept: Mutex<Duration>,
     deletions: Queue<Deletion>,
@@ -81,7 +84,7 @@ pub(crate) struct Sole {
 }
 
 impl Sole {
-    /// Call [`Sole::start`] next.
+    /// Call [`Sole::start`] and [`Sole::resume`] next.
     pub(super) fn new(
         home: Home,
         options: Options,
@@ -102,7 +105,8 @@ impl Sole {
             settings,
             comparison: Comparison::default(),
             journal_error: None,
-            held_back: BTreeMap::new(),
+            replayed: Mutex::default(),
+            held_back: Mutex::default(),
             removed_kept: Mutex::new(REMOVED_KEPT_DEFAULT),
             deletions: Queue::default(),
             removing: RwLock::default(),

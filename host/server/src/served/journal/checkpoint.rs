@@ -179,6 +179,10 @@ impl Journal {
     /// Runs a checkpoint, and returns whether every log was written. Calls `between` at each point where requests could
     /// interleave, so that the simulator can inject some.
     pub(crate) fn run_checkpoint(&self, between: &mut dyn FnMut()) -> Result<bool> {
+        while self.load_replayed.get().map_or(Ok(false), |it| it())? {
+            self.progress.advance(1);
+            between();
+        }
         let _alone = lock(&self.checkpointing);
         // Try the old parts first, without ending the active one: on a full disk, deletions could not start a new part.
         if lock(&self.parts).lacks_space {

@@ -32,7 +32,7 @@ pub(crate) enum Unreadable {
 /// The journal's contents from the previous server run.
 #[derive(Default)]
 pub(crate) struct ReplayedJournal {
-    /// The tail of each log, by name. Pass each served log with such a tail to [`Journal::resume`].
+    /// The tail of each log, by name. Pass each served log with such a tail to [`Journal::adopt`].
     pub(crate) logs: HashMap<String, ReplayedLog>,
     /// The names and ids of the logs that [`Journal::delete`] has deleted. Remove their directories before resuming.
     pub(crate) deleted: BTreeMap<String, StreamId>,

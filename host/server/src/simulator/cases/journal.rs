@@ -2,7 +2,7 @@
 
 use proglog::Fault;
 
-use super::{A, ERROR, at_each_operation};
+use super::{A, B, ERROR, at_each_operation, text_call};
 use crate::{
     home::disk::Disk,
     simulator::{
@@ -232,4 +232,63 @@ fn the_journals_twin_is_not_created_where_a_moved_directory_was() {
     let answer = simulation.attempt(A, Change::Delete);
     assert_eq!(simulation.disk.identity(DIRECTORY.as_ref()), None);
     assert!(!answer.is_success());
+}
+
+/// Kills a server of many streams while its journal has the end of `a` and all of `b`, and starts it again.
+fn with_unloaded_streams() -> Simulation {
+    let mut simulation = Simulation::scripted(|plan| {
+        plan.use_journal();
+        plan.seems_large = true;
+    });
+    assert_eq!(simulation.call("PUT", "one ").0, 201);
+    simulation.server().tidy();
+    assert_eq!(simulation.call("POST", "two").0, 204);
+    assert_eq!(simulation.ask(&text_call("PUT", B, "new")).status, 201);
+    simulation.end_process();
+    simulation.start().unwrap();
+    assert!(!simulation.parts().is_empty());
+    assert!(
+        !["a", "b"]
+            .iter()
+            .any(|it| simulation.server().is_in_memory(it))
+    );
+    simulation
+}
+
+#[test]
+fn a_request_loads_only_its_own_stream_from_the_journal() {
+    let mut simulation = with_unloaded_streams();
+    assert_eq!(simulation.call("GET", "").1, "one two");
+    assert!(!simulation.server().is_in_memory("b"));
+}
+
+#[test]
+fn lists_and_changes_have_the_streams_that_are_not_loaded_yet() {
+    for route in ["/v1/streams", "/v1/changes"] {
+        let page = with_unloaded_streams().ask(&Call::new("GET", route.to_owned()));
+        assert!(
+            page.body.contains(r#""a""#) && page.body.contains(r#""b""#),
+            "{page}"
+        );
+    }
+}
+
+#[test]
+fn a_power_cut_in_the_first_checkpoint_spares_the_streams_that_were_not_loaded() {
+    let work = |it: &mut Simulation| (it.call("POST", "!").0, it.empty_journal().is_ok());
+    at_each_operation(
+        DiskFault::Crash,
+        with_unloaded_streams,
+        work,
+        |simulation, (status, _)| {
+            simulation.restart_without_unsynced();
+            let found = simulation.call("GET", "").1;
+            assert!(
+                found == "one two!" || status != 204 && found == "one two",
+                "{found}"
+            );
+            assert_eq!(simulation.ask(&text_call("GET", B, "")).body, "new");
+            status == 204
+        },
+    );
 }

@@ -146,8 +146,7 @@ impl Sole {
     /// Returns the home of a new stream, or the reason why no stream of this name can be created.
     pub(super) fn home_for(&self, name: &str) -> Outcome<Home> {
         self.check_not_replaced()?;
-        let error = self.journal_error.as_ref().or(self.held_back.get(name));
-        error.cloned().map_or(Ok(()), Err)?;
+        self.load_replayed(name)?;
         self.registry.home_for(name)
     }
 

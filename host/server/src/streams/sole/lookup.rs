@@ -96,8 +96,7 @@ impl Sole {
         let Ok(home) = home_of(self.home(), name) else {
             return Ok(self.registry.cached(name));
         };
-        let refusal = self.journal_error.as_ref().or(self.held_back.get(name));
-        refusal.cloned().map_or(Ok(()), Err)?;
+        self.load_replayed(name)?;
         loop {
             let named = self.registry.named();
             if named.contains_key(name)

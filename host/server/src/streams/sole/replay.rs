@@ -1,6 +1,12 @@
 //! Restores the streams' records and configurations from the journal of the previous server run.
+//!
+//! A start only reads the journal. Each of its streams is loaded at its first request, and all are before the catalog is read or a
+//! checkpoint begins.
 
-use std::sync::{Arc, atomic::Ordering::SeqCst};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicUsize, Ordering::SeqCst},
+};
 
 use proglog::Offset;
 use proglog_engine::numbers::StreamId;
@@ -14,15 +20,24 @@ use crate::{
     streams::{Config, Stream, home_of, stream::Origin},
 };
 
+const LOADED_PER_STEP: usize = if cfg!(test) { 1 } else { 512 };
+
+/// The streams that had entries in the journal at the start.
+pub(super) struct Replayed {
+    /// Sorted by name. A stream's lock is held while it is loaded, and then has `None`.
+    streams: Vec<(String, Mutex<Option<ReplayedLog>>)>,
+    /// At least this many of the first streams are loaded.
+    loaded: AtomicUsize,
+}
+
 impl Sole {
-    /// Registers the streams that have entries in the journal, each with its tail. Their files are written by the next
-    /// checkpoint. Returns their number.
-    pub(super) fn replay(&mut self, unreadable: Unreadable) -> Result<usize> {
-        let (mut count, mut tails) = (0, Vec::new());
-        let Some(journal) = self.journal.clone() else {
-            return Ok(count);
+    /// Reads the journal and finishes its deletions. Returns the number of streams that have entries left.
+    pub(super) fn replay(&self, unreadable: Unreadable) -> Result<usize> {
+        let Some(journal) = &self.journal else {
+            return Ok(0);
         };
         let replay = journal.replay(unreadable)?;
+        let mut count = replay.logs.len();
         for (name, id) in replay.deleted {
             let home = home_of(self.home(), &name)?;
             if let Err(error) = self.finish_deletion(&home, id) {
@@ -33,40 +48,89 @@ impl Sole {
                 self.catalog.remove(&name, None);
             }
         }
-        let mut logs = Vec::from_iter(replay.logs);
-        logs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        let restored = blocking::map(logs, READ_AT_ONCE, |(name, mut replayed)| {
-            let home = home_of(self.home(), &name)?;
-            Ok::<_, Error>((self.restore(&home, &mut replayed), name, home, replayed))
-        });
-        for restored in restored {
-            let (stream, name, home, ReplayedLog { id, tail }) = restored?;
-            let log = match stream {
-                Ok(None) => continue,
-                Ok(Some(stream)) => {
-                    self.register(&stream);
-                    stream.log()
-                }
-                Err(error) => {
-                    let message = format!(
-                        "{error}; the journal keeps the stream's newest records until the next start"
-                    );
-                    self.hold_back(&home, journal.member(id, &name), message)
-                }
-            };
-            count += 1;
-            tails.push((log, tail));
-        }
-        journal.resume(tails)?;
+        let logs = replay.logs.into_iter();
+        let mut streams = Vec::from_iter(logs.map(|(name, log)| (name, Mutex::new(Some(log)))));
+        streams.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let loaded = AtomicUsize::new(0);
+        *lock(&self.replayed) = Some(Arc::new(Replayed { streams, loaded }));
         Ok(count)
     }
 
+    /// Lets checkpoints begin.
+    pub(in crate::streams) fn resume(self: &Arc<Self>) -> Result<()> {
+        let this = Arc::downgrade(self);
+        let load = move || {
+            Ok(this
+                .upgrade()
+                .ok_or(proglog::Error::Closed)?
+                .load_next_replayed())
+        };
+        self.journal
+            .as_ref()
+            .map_or(Ok(()), |it| it.resume(Box::new(load)))
+    }
+
+    /// Loads some of the journal's streams. Returns `false` if all were loaded before.
+    pub(super) fn load_next_replayed(&self) -> bool {
+        let Some(replayed) = lock(&self.replayed).clone() else {
+            return false;
+        };
+        let first = replayed.loaded.load(SeqCst);
+        let next = Vec::from_iter(replayed.streams[first..].iter().take(LOADED_PER_STEP));
+        let end = first + next.len();
+        blocking::map(next, READ_AT_ONCE, |(name, entries)| {
+            self.load_entries(name, entries)
+        });
+        replayed.loaded.fetch_max(end, SeqCst);
+        lock(&self.replayed).take_if(|it| it.streams.len() == end);
+        true
+    }
+
+    /// Loads a stream if the journal has entries for it. Fails if the journal keeps the stream from being served.
+    pub(super) fn load_replayed(&self, name: &str) -> Result<()> {
+        let replayed = lock(&self.replayed).clone();
+        if let Some(Replayed { streams, .. }) = replayed.as_deref()
+            && let Ok(at) = streams.binary_search_by(|it| it.0.as_str().cmp(name))
+        {
+            self.load_entries(name, &streams[at].1);
+        }
+        let held_back = || lock(&self.held_back).get(name).cloned();
+        self.journal_error
+            .clone()
+            .or_else(held_back)
+            .map_or(Ok(()), Err)
+    }
+
+    /// Registers a stream with its tail, unless that is done. The next checkpoint writes its files.
+    fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>) {
+        let entries = &mut *lock(entries);
+        let (Some(mut replayed), Some(journal), Ok(home)) =
+            (entries.take(), &self.journal, home_of(self.home(), name))
+        else {
+            return;
+        };
+        match self.restore(&home, &mut replayed) {
+            Ok(None) => {}
+            Ok(Some(stream)) => {
+                journal.adopt(&stream.log(), replayed.tail);
+                self.register(&stream);
+            }
+            Err(error) => {
+                let why = format!(
+                    "{error}; the journal keeps the stream's newest records until the next start"
+                );
+                let log = self.hold_back(&home, journal.member(replayed.id, name), why);
+                journal.adopt(&log, replayed.tail);
+            }
+        }
+    }
+
     /// Refuses requests for a stream until a restart. Returns a placeholder log that keeps its entries in the journal.
-    fn hold_back(&mut self, home: &Home, member: Membership, why: String) -> Arc<ServedLog> {
+    fn hold_back(&self, home: &Home, member: Membership, why: String) -> Arc<ServedLog> {
         let error = Error::new(ErrorKind::Io, why);
-        self.unreadable.push(error.to_string());
+        self.report_unreadable(&error);
         lock(&self.registry.damaged).insert(home.to_string(), error.clone());
-        self.held_back.insert(member.name().to_owned(), error);
+        lock(&self.held_back).insert(member.name().to_owned(), error);
         ServedLog::held_back(home.clone(), member)
     }
 
@@ -104,8 +168,6 @@ impl Sole {
         let stream = self.stored_stream(config, home.clone(), origin);
         stream.file.may_lack_log.store(true, SeqCst);
         stream.is_replayed.store(true, SeqCst);
-        // Create the served log now, while the streams are being restored in parallel.
-        stream.log();
         Ok(Some(stream))
     }
 

@@ -5,9 +5,7 @@ use proglog_engine::home::STREAMS;
 
 use super::{Sole, catalog::Stage};
 use crate::{
-    Error, ErrorKind, Home, Mode, Result, lock,
-    served::Unreadable,
-    streams::{metadata::manifest, registry::named::Named},
+    Error, ErrorKind, Home, Mode, Result, lock, served::Unreadable, streams::metadata::manifest,
 };
 
 /// Up to this many streams are compared with the catalog before the server answers. That takes a few milliseconds.
@@ -17,9 +15,16 @@ impl Sole {
     /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable or
     /// the journal cannot be read.
     pub(in crate::streams) fn start(&mut self) -> Result<()> {
+        *lock(&self.found_unreadable) = Some(Vec::new());
+        let started = self.replay_and_compare();
+        let found = lock(&self.found_unreadable).take();
+        self.unreadable.extend(found.unwrap_or_default());
+        started
+    }
+
+    fn replay_and_compare(&mut self) -> Result<()> {
         self.catalog.begin_run();
         let count = self.replay(Unreadable::Refuse).inspect_err(|error| {
-            *self.registry.named() = Named::new();
             self.unreadable.push(error.to_string());
             self.journal_error = Some(error.clone());
             self.journal.iter().for_each(|it| it.abandon());
@@ -41,7 +46,6 @@ impl Sole {
         {
             return Ok(());
         }
-        *lock(&self.found_unreadable) = Some(Vec::new());
         match self.load_catalog(Stage::Compared) {
             Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
             loaded => loaded.unwrap_or_else(|error| self.report_unreadable(&error)),
@@ -53,8 +57,6 @@ impl Sole {
             clock.resume_from(self.last_append_ms());
         }
         self.finish_operations(&self.registry.all());
-        let found = lock(&self.found_unreadable).take();
-        self.unreadable.extend(found.unwrap_or_default());
         Ok(())
     }
 
@@ -66,8 +68,9 @@ impl Sole {
         unreadable: Unreadable,
     ) -> Result<u64> {
         server.backend.take_over()?;
-        let mut streams = Self::new(server, options, Default::default(), Default::default());
+        let streams = Self::new(server, options, Default::default(), Default::default());
         let replayed = streams.replay(unreadable)?;
+        while streams.load_next_replayed() {}
         streams.close_logs().map(|()| replayed as u64)
     }
 

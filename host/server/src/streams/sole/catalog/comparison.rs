@@ -44,6 +44,7 @@ impl Sole {
             let before = self.catalog.stage();
             match before {
                 stage if stage >= wanted => {}
+                Stage::Unread if self.load_next_replayed() => {}
                 Stage::Unread => self.catalog.read(false),
                 Stage::Read => *uncompared = self.list_streams()?,
                 _ if uncompared.is_empty() => self.finish_comparison(uncompared),
@@ -160,8 +161,8 @@ impl Sole {
         });
         // Loading puts a stream with unfinished work where `tidy` sees it.
         let loaded = gone.iter().map(|it| text(it)).chain(unfinished);
-        let loaded = loaded.chain(self.held_back.keys().cloned());
-        self.for_each(loaded.collect(), |name| {
+        let loaded = Vec::from_iter(loaded.chain(lock(&self.held_back).keys().cloned()));
+        self.for_each(loaded, |name| {
             let error = self
                 .load_or(&name, || self.judge_absence(&name, &removed))
                 .err()?;
