@@ -24,6 +24,8 @@ use proglog::{DirectoryLock, Options};
 use proglog_engine::home::STREAMS;
 use serde::Serialize;
 
+#[doc(hidden)]
+pub use crate::streams::copies::backlog::ask_for_checkpoint;
 pub use crate::streams::copies::backlog::{
     WAIT_MAX, check_server, report_waits_to, wait_for_stream,
 };

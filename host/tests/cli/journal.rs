@@ -170,6 +170,11 @@ fn readers_wait_for_a_running_server(engine: &str) {
         let note = reader.error_line();
         assert!(note.contains("waiting up to 120 seconds"), "{note}");
     }
+    assert!(
+        files_with(&site.file(".journal", ""), "")
+            .iter()
+            .any(|it| it.ends_with("wanted"))
+    );
     site.served().process.signal(Signal::CONT);
     for (reader, expected) in readers {
         let (code, printed, error) = reader.end();
@@ -718,4 +723,19 @@ fn a_read_only_log_reports_the_journal() {
     assert!(may_lack_records(&site.file(&old, "")) && !may_lack_records(&site.dir));
     assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
     assert!(!may_lack_records(&site.file(&old, "")));
+}
+
+#[test]
+fn quiet_appends_to_many_streams_share_checkpoints_until_a_command_asks_for_one() {
+    let site = Site::new("native", &[]);
+    let names = Vec::from_iter((0..20).map(|it| format!("s{it}")));
+    names.iter().for_each(|it| site.create(it, &[], ""));
+    let before = site.metric("checkpoints_total");
+    for name in &names {
+        assert_eq!(site.append(name, r#""quiet""#), 204);
+        thread::sleep(std::time::Duration::from_millis(80));
+    }
+    // Only a pause of over a second, as on a loaded machine, begins one.
+    assert!(site.metric("checkpoints_total") - before < 10);
+    assert_eq!(site.run("tail", &[&site.file("s19", "")]).1, "\"quiet\"\n");
 }

@@ -132,7 +132,8 @@ impl Worker for ServedLog {
             && let (Some(member), Some(this)) = (self.member(), self.this.upgrade())
             && self.prepare_to_stage()
         {
-            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);
+            let is_alone = jobs.len() == 1;
+            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), is_alone);
             return jobs.into_iter().for_each(submit);
         }
         let mut needs_maintenance = false;

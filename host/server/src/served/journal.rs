@@ -19,6 +19,7 @@ mod entry;
 mod observer;
 mod part;
 mod replay;
+mod schedule;
 mod workers;
 
 use std::{
@@ -57,12 +58,16 @@ const REMOVED: &str = ".removed";
 /// Lists the logs whose tails the last checkpoint could not store, for programs outside the server. The file is absent
 /// if the list is empty.
 const CARRIED_FILE: &str = "carried.json";
+/// An empty file in a part, by which a program outside the server asks for that part's checkpoint.
+const WANTED_FILE: &str = "wanted";
 
 /// When the journal is used, and how large it may become.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalLimits {
-    /// The journal is used only when more than this many logs are busy.
+    /// The journal is used while more than this many logs are busy.
     pub(crate) few_logs: u32,
+    /// It is also used, with rarer checkpoints, while more than this many were written within 600 windows.
+    pub(crate) many_logs: u32,
     /// Logs count as busy together if they get appends within the same window of this length.
     pub(crate) window_ms: u32,
     /// A larger append goes to its own log, because writing it twice would cost more than a sync.
@@ -84,6 +89,7 @@ impl Default for JournalLimits {
     fn default() -> Self {
         Self {
             few_logs: 4,
+            many_logs: 16,
             window_ms: 100,
             append_bytes_max: 64 << 10,
             bytes_max: BUDGET.journal_bytes_max,
@@ -200,6 +206,8 @@ pub(crate) struct Membership {
     listed_in: AtomicU64,
     /// The last window in which [`Crowd`] has counted the log.
     counted_in: AtomicU64,
+    /// The same for a write.
+    written_in: AtomicU64,
     /// Whether a thread of a checkpoint is working on the log.
     is_in_step: AtomicBool,
     /// Whether the log is on another file system, and so never uses the journal.
@@ -227,7 +235,7 @@ impl Journal {
             failure: Mutex::default(),
             is_simulated: blocking::is_simulated(),
             queue: Queue::default(),
-            crowd: Crowd::new(limits.few_logs, limits.window_ms),
+            crowd: Crowd::new(&limits),
             members: AtomicU64::new(0),
             load_replayed: OnceLock::new(),
             checkpointing: Mutex::default(),
@@ -246,6 +254,7 @@ impl Journal {
             key: entry::key(id, name),
             listed_in: AtomicU64::new(0),
             counted_in: AtomicU64::new(0),
+            written_in: AtomicU64::new(0),
             is_in_step: AtomicBool::new(false),
             is_apart: AtomicBool::new(false),
         }
@@ -270,6 +279,11 @@ impl Journal {
     /// Keeps a deletion in the journal until the next start, because the replay could not remove the log's directory.
     pub(crate) fn keep_deletion(&self, log: Arc<ServedLog>) {
         lock(&self.parts).deleting.push(log);
+    }
+
+    /// Returns whether many logs were written lately, and the journal keeps other programs from changing any.
+    pub(crate) fn is_usual(&self) -> bool {
+        self.opening() != 0 && self.crowd.pace().is_some()
     }
 
     pub(super) fn opening(&self) -> u64 {

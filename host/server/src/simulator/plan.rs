@@ -219,6 +219,7 @@ impl Plan {
         }
         self.journal = Some(JournalLimits {
             few_logs: pick(random, &[0, 0, 0, 0, 1, 2]).min((self.streams - 1).try_into().unwrap()),
+            many_logs: pick(&mut random.clone(), &[0, 1, 2, 16, 16]),
             // One to three steps, since each step takes a millisecond.
             window_ms: pick(random, &[1, 1, 3]),
             append_bytes_max: pick(random, &[120, 10_000, 10_000]),

@@ -81,6 +81,7 @@ impl Server {
         let has_tenants = journal.is_some();
         let journal = journal.unwrap_or(JournalLimits {
             few_logs: u32::MAX,
+            many_logs: u32::MAX,
             ..JournalLimits::default()
         });
         let streams = Streams::open_with(home, options, StreamLimits::default(), journal)?;

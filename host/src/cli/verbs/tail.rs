@@ -6,13 +6,13 @@ use std::{
     path::PathBuf,
     process::ExitCode,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use clap::Args;
 use proglog::{Next, Offset, Record};
 use proglog_follow::{Identity, identity};
-use proglog_host::{Engine, ErrorKind};
+use proglog_host::{Engine, ErrorKind, journal::ask_for_checkpoint};
 
 use crate::cli::{
     failure::{Done, Failure},
@@ -27,6 +27,8 @@ use crate::cli::{
     url::url_in,
 };
 
+/// How often `--follow` asks a stream's server for a checkpoint.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `--follow` checks whether the output is still open and the directory still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -146,8 +148,12 @@ impl Tail {
             }
             Err(removed(&self.dir))
         };
-        let mut subscription = log.subscribe(next);
+        let (mut subscription, mut asked) = (log.subscribe(next), Instant::now());
         while stopped.exit().is_none() && !is_closed(&io::stdout()) {
+            if asked.elapsed() > ASK_INTERVAL && !self.engine.is_remote(&self.dir) {
+                ask_for_checkpoint(&self.dir);
+                asked = Instant::now();
+            }
             let mut found = subscription.next_timeout(POLL_INTERVAL);
             // Check the directory explicitly: the engine reports no error while it still has the removed files open.
             check_directory()?;

@@ -6,14 +6,14 @@
 use std::{
     mem,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     thread,
     time::{Duration, Instant},
 };
 
-use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
+use super::{CARRIED_FILE, Entries, Journal, workers::HANG};
 use crate::{
     Error, ErrorKind, Result, ServerError,
     home::{SPARE_INODES, disk::failed},
@@ -22,20 +22,6 @@ use crate::{
     reserve::Space,
     served::ServedLog,
 };
-
-/// How often the background thread checks whether a checkpoint is due.
-const POLL_EVERY: Duration = Duration::from_millis(20);
-/// A checkpoint begins after this time without an append to the journal.
-const QUIET: Duration = Duration::from_millis(50);
-/// Under load, a checkpoint begins a second after the first entry, plus this much per log. This keeps checkpoints to a
-/// small share of the time.
-const DELAY_PER_LOG: Duration = Duration::from_millis(1);
-const DELAY_MIN: Duration = Duration::from_secs(1);
-const DELAY_MAX: Duration = Duration::from_secs(20);
-/// A checkpoint also begins once this many new logs need directories, because delaying those saves no work.
-const CREATED_MAX: usize = 1024;
-/// The pause after a checkpoint that failed, or could not write every log.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// The progress of the running checkpoint.
 #[derive(Default)]
@@ -71,72 +57,6 @@ impl Steps {
 }
 
 impl Journal {
-    /// Starts the thread that runs checkpoints for as long as the journal's directory exists.
-    pub(super) fn start_checkpoints(&self) -> Result<()> {
-        if self.is_simulated || self.has_thread.swap(true, SeqCst) {
-            return Ok(());
-        }
-        let (journal, builder) = (self.this.clone(), thread::Builder::new());
-        let started = builder
-            .name("proglog-journal".into())
-            .spawn(move || run(&journal));
-        started.map(drop).map_err(|error| {
-            self.has_thread.store(false, SeqCst);
-            Error::new(ErrorKind::Io, format!("could not start a thread: {error}"))
-        })
-    }
-
-    /// Runs a checkpoint in a simulation, where the journal has no background thread.
-    pub(crate) fn tidy(&self) {
-        if self.is_simulated {
-            // Ignore errors: the next call tries again.
-            let _ = self.checkpoint();
-        }
-    }
-
-    /// Returns whether a checkpoint should begin, or `None` if the journal's thread should end.
-    fn is_due(&self) -> Option<bool> {
-        let parts = lock(&self.parts);
-        if parts.claim.is_none() {
-            self.has_thread.store(false, SeqCst);
-            return None;
-        }
-        // A checkpoint now would use up the space that was just freed for a removal.
-        if parts.lacks_space && self.is_out_of_space() {
-            return Some(false);
-        }
-        let Some((first, last)) = parts.appended.zip(parts.used) else {
-            return Some(!parts.ended.is_empty() || !self.lingers(&parts));
-        };
-        let logs = u32::try_from(parts.dirty.len()).unwrap_or(u32::MAX);
-        Some(
-            last.elapsed() > QUIET
-                || parts.created >= CREATED_MAX.max(parts.dirty.len() / 2)
-                || first.elapsed() > (DELAY_MIN + DELAY_PER_LOG * logs).min(DELAY_MAX)
-                || parts.bytes() > self.limits.bytes_max / 5 * 3,
-        )
-    }
-
-    /// On a full disk, waits until a running or overdue checkpoint succeeds or runs out of space. Otherwise that
-    /// checkpoint, such as the first after a start, could use up the space freed for a removal.
-    pub(crate) fn wait_for_attempt(&self) {
-        let began = Instant::now();
-        let is_attempting = || {
-            let parts = lock(&self.parts);
-            self.has_thread.load(SeqCst) && !parts.ended.is_empty() && !parts.lacks_space
-        };
-        while is_attempting() && self.is_out_of_space() && began.elapsed() < RETRY_AFTER {
-            thread::sleep(POLL_EVERY);
-        }
-    }
-
-    pub(super) fn lingers(&self, parts: &Parts) -> bool {
-        !self.crowd.is_dispersed()
-            && parts
-                .used
-                .is_some_and(|it| it.elapsed() < self.limits.linger)
-    }
-
     /// Waits until the journal may grow. During a checkpoint, the remaining capacity is released in proportion to its
     /// progress, so that appends slow down instead of stopping. Returns `false` if no checkpoint makes progress.
     pub(super) fn wait_for_room(&self) -> bool {
@@ -363,17 +283,5 @@ impl Journal {
         METRICS.journal_bytes.set(parts.bytes());
         METRICS.checkpoints.inc_by((count > 0).into());
         Ok(())
-    }
-}
-
-fn run(journal: &Weak<Journal>) {
-    thread::sleep(POLL_EVERY);
-    while let Some(journal) = journal.upgrade()
-        && let Some(is_due) = journal.is_due()
-    {
-        // Discard the error: `Journal::failure` reports it.
-        let has_failed = is_due && journal.run_checkpoint(&mut || ()) != Ok(true);
-        drop(journal);
-        thread::sleep(if has_failed { RETRY_AFTER } else { POLL_EVERY });
     }
 }

@@ -27,7 +27,7 @@ impl Membership {
     /// open, closed logs can be read without opening them for writing. Returns `Journal::opening`.
     pub(in crate::served) fn opening_to_read(&self) -> u64 {
         match self.journal.opening() {
-            0 if self.journal.crowd.join(self) => self.journal.open().unwrap_or(0),
+            0 if self.journal.crowd.join(self, false) => self.journal.open().unwrap_or(0),
             opening => opening,
         }
     }
@@ -39,7 +39,7 @@ impl ServedLog {
         self.member().is_some_and(|member| {
             let bytes_max = member.journal.limits.append_bytes_max;
             !member.is_apart.load(Relaxed)
-                && member.journal.crowd.join(member)
+                && member.journal.crowd.join(member, true)
                 && request.journal_bytes().is_some_and(|it| it <= bytes_max)
         })
     }

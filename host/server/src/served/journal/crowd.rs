@@ -1,47 +1,67 @@
-//! Decides whether so many logs are busy that they should share the journal.
+//! Decides whether logs should share the journal: because several are busy at once, or many were written lately.
+//!
+//! The second rule leaves small servers alone, since released programs read their directories without regard to a journal.
 
 use std::{
+    collections::VecDeque,
     mem,
     sync::{
         Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::Membership;
+use super::{JournalLimits, Membership};
 use crate::lock;
 
 /// How many windows the journal stays enabled after many logs were busy, or disabled after a failure.
 const WINDOWS_HELD: u64 = 10;
+/// A log counts as written lately for this many windows.
+const WINDOWS_LATELY: u64 = 600;
 
 /// Counts the busy logs. Races between threads only shift the moment at which the journal is first used.
 pub(super) struct Crowd {
     few_logs: u32,
-    window_ms: u128,
+    many_logs: u32,
+    window_ms: u32,
     began: Instant,
     /// The current window, and the names of the first logs that were busy in it.
     busy: Mutex<(u64, Vec<Box<str>>)>,
     crowded_until: AtomicU64,
+    /// The logs that were written last, each with its window, oldest first.
+    written: Mutex<VecDeque<(Box<str>, u64)>>,
+    /// The window from which no more than `many_logs` were written lately.
+    usual_until: AtomicU64,
     paused_until: AtomicU64,
 }
 
 impl Crowd {
-    pub(super) fn new(few_logs: u32, window_ms: u32) -> Self {
+    pub(super) fn new(limits: &JournalLimits) -> Self {
         Self {
-            few_logs,
-            window_ms: window_ms.into(),
+            few_logs: limits.few_logs,
+            many_logs: limits.many_logs,
+            window_ms: limits.window_ms,
             began: Instant::now(),
             busy: Mutex::default(),
             crowded_until: AtomicU64::new(0),
+            written: Mutex::default(),
+            usual_until: AtomicU64::new(0),
             paused_until: AtomicU64::new(0),
         }
     }
 
     /// Counts a log as busy, and returns whether it should use the journal.
-    pub(super) fn join(&self, log: &Membership) -> bool {
+    pub(super) fn join(&self, log: &Membership, is_write: bool) -> bool {
         let now = self.now();
+        if is_write
+            && log.written_in.swap(now, Relaxed) != now
+            && self.usual_until.load(Relaxed) < now + WINDOWS_LATELY
+        {
+            self.note_write(log.name(), now);
+        }
         if log.counted_in.swap(now, Relaxed) != now
             && self.crowded_until.load(Relaxed) < now + WINDOWS_HELD
         {
@@ -57,7 +77,29 @@ impl Crowd {
                 self.crowded_until.store(now + WINDOWS_HELD, Relaxed);
             }
         }
-        now < self.crowded_until.load(Relaxed) && now >= self.paused_until.load(Relaxed)
+        let until = self
+            .crowded_until
+            .load(Relaxed)
+            .max(self.usual_until.load(Relaxed));
+        (self.paused_until.load(Relaxed)..until).contains(&now)
+    }
+
+    fn note_write(&self, name: &str, now: u64) {
+        let written = &mut *lock(&self.written);
+        written.retain(|it| *it.0 != *name);
+        written.push_back((name.into(), now));
+        if let Some(extra) = (written.len() - 1).checked_sub(self.many_logs as usize) {
+            written.drain(..extra);
+            self.usual_until
+                .store(written[0].1 + WINDOWS_LATELY, Relaxed);
+        }
+    }
+
+    /// Returns how long it took to write to the last many logs, or `None` unless the journal is the usual way for that reason.
+    pub(super) fn pace(&self) -> Option<Duration> {
+        let written = (self.now() < self.usual_until.load(Relaxed)).then(|| lock(&self.written))?;
+        let windows = written.back()?.1.saturating_sub(written.front()?.1);
+        Some(Duration::from_millis(windows * u64::from(self.window_ms)))
     }
 
     /// Disables the journal for [`WINDOWS_HELD`] windows.
@@ -77,6 +119,7 @@ impl Crowd {
 
     /// Returns the number of the current window, from 1 on.
     fn now(&self) -> u64 {
-        1 + u64::try_from(self.began.elapsed().as_millis() / self.window_ms).unwrap_or(0)
+        1 + u64::try_from(self.began.elapsed().as_millis() / u128::from(self.window_ms))
+            .unwrap_or(0)
     }
 }

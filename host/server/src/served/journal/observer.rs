@@ -1,4 +1,4 @@
-//! Reads the state of a journal from outside its server. Writes nothing.
+//! Reads the state of a journal from outside its server, and asks for checkpoints.
 
 use std::{
     collections::BTreeSet,
@@ -6,10 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{DirectoryLock, JournalOwner};
+use proglog::{DirectoryLock, FsBackend, JournalOwner};
 
 use super::{
-    CARRIED_FILE,
+    CARRIED_FILE, WANTED_FILE,
     entry::Entry,
     part::Findings,
     replay::{list_parts, read_parts, unreadable_error},
@@ -51,6 +51,14 @@ impl Observer {
     /// Returns whether the part exists, or `true` if the check fails.
     pub(crate) fn has_part(&self, number: u64) -> bool {
         self.0.join(number.to_string()).try_exists().unwrap_or(true)
+    }
+
+    /// Asks a running server not to put off the checkpoint of a part.
+    pub(crate) fn ask_for_checkpoint(&self, part: u64) {
+        if self.is_in_use() {
+            // Ignore errors: the checkpoint only comes later for a user who may not write.
+            let _ = FsBackend::create_file(&self.0.join(part.to_string()).join(WANTED_FILE), 0o666);
+        }
     }
 
     /// Reads all parts. Returns `None` if they cannot be listed, or if one was removed meanwhile: its entries may have

@@ -7,6 +7,7 @@ use crate::{
     home::disk::Disk,
     simulator::{
         client::Call,
+        clock::SECOND_MS,
         journal::JOURNAL,
         request::Change,
         server::{DIRECTORY, RECORD_BYTES_MAX},
@@ -291,4 +292,23 @@ fn a_power_cut_in_the_first_checkpoint_spares_the_streams_that_were_not_loaded()
             status == 204
         },
     );
+}
+
+#[test]
+fn quiet_appends_use_the_journal_only_while_many_streams_were_written_lately() {
+    let mut simulation = Simulation::scripted(|plan| plan.journal = Some(Default::default()));
+    let is_journaled = |simulation: &mut Simulation, method, number| {
+        simulation.empty_journal().unwrap();
+        simulation.advance(SECOND_MS);
+        let call = Call::new(method, format!("/v1/stream/s{number}")).body("text/plain", "x");
+        assert!(simulation.ask(&call).is_success());
+        !simulation.parts().is_empty()
+    };
+    for method in ["PUT", "POST"] {
+        assert!((0..16).all(|it| !is_journaled(&mut simulation, method, it)));
+    }
+    assert!(is_journaled(&mut simulation, "PUT", 16));
+    assert!((0..17).all(|it| is_journaled(&mut simulation, "POST", it)));
+    simulation.advance(60 * SECOND_MS);
+    assert!(!is_journaled(&mut simulation, "POST", 0));
 }

@@ -42,6 +42,13 @@ pub fn wait_for_stream(directory: &Path) -> Result<()> {
     }
 }
 
+/// Asks a stream's server, if it has one, to write the newest records to the stream's directory soon. Does not wait.
+pub fn ask_for_checkpoint(directory: &Path) {
+    if let Ok(Some(backlog)) = Backlog::of_stream(directory) {
+        backlog.ask();
+    }
+}
+
 /// Checks that a server's streams can be read without a call of [`checkpoint`](crate::journal::checkpoint). Does not wait.
 ///
 /// # Errors
@@ -154,9 +161,15 @@ impl Backlog {
             if !go_on() {
                 break;
             }
+            self.ask();
             thread::sleep(POLL_EVERY);
         }
         Ok(())
+    }
+
+    fn ask(&self) {
+        self.last_part
+            .inspect(|&it| self.journal.ask_for_checkpoint(it));
     }
 
     /// Returns whether the records still await a checkpoint.

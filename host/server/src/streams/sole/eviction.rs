@@ -1,11 +1,28 @@
 //! Takes unused streams out of memory, and leaves their last state in the catalog.
 
-use std::sync::{Arc, atomic::Ordering::SeqCst};
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
 
 use super::Sole;
-use crate::streams::Stream;
+use crate::{budget::BUDGET, streams::Stream};
+
+/// How long an idle stream may stay in memory for its next append.
+const SPARED_FOR: Duration = Duration::from_secs(10 * 60);
+/// One stream is spared for this much of the journal's memory, which is then mostly unused. It takes far less.
+const JOURNAL_BYTES_PER_SPARED: u64 = 32 << 10;
 
 impl Sole {
+    /// Returns whether an idle stream stays in memory, because loading it would take most of an append's time.
+    pub(super) fn is_spared(&self, stream: &Stream) -> bool {
+        self.journal.as_ref().is_some_and(|it| it.is_usual())
+            && stream.was_used()
+            && stream.unused_for() < Some(SPARED_FOR)
+            && self.registry.named().len() as u64
+                <= BUDGET.journal_bytes_max / JOURNAL_BYTES_PER_SPARED
+    }
+
     /// Evicts a stream unless it is in use or has work left. Returns whether it was evicted.
     pub(super) fn evict(&self, stream: &Arc<Stream>) -> bool {
         let log = stream.awake_log();

@@ -43,7 +43,7 @@ impl Sole {
             self.stop_if_replaced(&stream);
             stream.compact_if_due();
             self.catalog.note_use(&stream);
-            if stream.is_idle() && !self.evict(&stream) {
+            if stream.is_idle() && (self.is_spared(&stream) || !self.evict(&stream)) {
                 stream.awake_log().inspect(|it| it.close_if_unused());
             }
         }
