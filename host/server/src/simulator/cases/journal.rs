@@ -251,7 +251,7 @@ fn with_unloaded_streams() -> Simulation {
     assert!(
         !["a", "b"]
             .iter()
-            .any(|it| simulation.server().is_in_memory(it))
+            .any(|it| simulation.server().has_in_memory(it))
     );
     simulation
 }
@@ -260,7 +260,7 @@ fn with_unloaded_streams() -> Simulation {
 fn a_request_loads_only_its_own_stream_from_the_journal() {
     let mut simulation = with_unloaded_streams();
     assert_eq!(simulation.call("GET", "").1, "one two");
-    assert!(!simulation.server().is_in_memory("b"));
+    assert!(!simulation.server().has_in_memory("b"));
 }
 
 #[test]
@@ -300,7 +300,9 @@ fn quiet_appends_use_the_journal_only_while_many_streams_were_written_lately() {
     let is_journaled = |simulation: &mut Simulation, method, number| {
         simulation.empty_journal().unwrap();
         simulation.advance(SECOND_MS);
-        let call = Call::new(method, format!("/v1/stream/s{number}")).body("text/plain", "x");
+        let call = Call::new(method, format!("/v1/stream/s{number}"))
+            .body("x".to_owned())
+            .header("content-type", Some("text/plain"));
         assert!(simulation.ask(&call).is_success());
         !simulation.parts().is_empty()
     };
