@@ -1,6 +1,7 @@
 //! The workloads that the benchmark runs against a server.
 
 mod among;
+mod ordinary;
 
 use std::{
     cell::{Cell, RefCell},
@@ -50,6 +51,11 @@ pub enum Work {
     /// Appends one message at a time, to streams chosen at random.
     Append {
         streams: usize,
+    },
+    /// Like `Append`, at random times and `rate` times a second.
+    Ordinary {
+        streams: usize,
+        rate: f64,
     },
     /// Like `Append`, then kills and restarts proglog under that load, then restarts it with idle streams.
     AppendAndRestart {
@@ -132,6 +138,7 @@ impl Load<'_> {
             Work::AppendJoined { streams } => self.append_joined(streams).await,
             Work::AppendBesideChecks { streams } => self.append_beside_checks(streams).await,
             Work::AppendFollowed { streams } => self.append_followed(streams).await,
+            Work::Ordinary { streams, rate } => self.append_ordinarily(streams, rate).await,
             Work::AskBackend => self.ask_backend().await,
             Work::AppendBatches => self.append_batches().await,
             Work::Create { streams } => self.create(streams).await,

@@ -55,7 +55,15 @@ pub fn of_server() -> Vec<Row> {
     let (all, http) = (&[Wasm, Native, Peer, Redis, Nats(1)], &[Wasm, Native, Peer]);
     let append = |streams| Work::Append { streams };
     let of_users = |id, rule, work, title, goal| Row { has_jwts: true, rule, ..row(id, 64, work, &[Wasm, Native], &[(title, Rate, goal)]) };
+    let ordinary = |id, rate, title| row(id, 1, Work::Ordinary { streams: 1000, rate }, &[Wasm, Native, Peer, Redis], &[
+        (title, P50Ms, Ratio(1.0)),
+        ("flushes of the disk for each", Flushes, AtMost(1.2)),
+        ("bytes to the disk for each of its own", DeviceBytes, Ratio(1.0)),
+        ("processor time of each, µs", ProcessorUs, Ratio(1.0 / 1.5)),
+    ]);
     vec![
+        ordinary("quiet-20", 20.0, "median of an append, ms: 20 a second, 1,000 streams"),
+        ordinary("quiet-100", 100.0, "median of an append, ms: 100 a second, 1,000 streams"),
         row("1-client", 1, append(1), all, &[("appends a second: 1 client, 1 stream", Rate, Ratio(1.2))]),
         row("1-stream", 64, append(1), all, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
         row("64-streams", 64, append(64), all, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
@@ -76,7 +84,7 @@ pub fn of_server() -> Vec<Row> {
                 ("appends a second: 64 clients, 100,000 streams", Rate, RatioToRow(0.7, "1k-streams")),
                 ("peak memory, MiB: 100,000 busy streams", MemoryMibMax, AtMost(512.0)),
                 ("memory of an idle stream, bytes", IdleStreamBytes, AtMost(1024.0)),
-                ("from a start after kill -9 to a read and an append, ms", RestartMs, AtMost(2000.0)),
+                ("from a start after kill -9 to a read and an append, ms", RestartMs, AtMost(1500.0)),
             ])
         },
         // 19,000 streams keep the peer within a limit of 20,000 file descriptors.

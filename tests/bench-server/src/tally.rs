@@ -30,6 +30,10 @@ pub enum Figure {
     Seconds,
     /// The number of journal checkpoints during the measurement.
     Turnovers,
+    /// The flushes of the disk for a unit.
+    Flushes,
+    /// The bytes written to the disk for each byte of the messages.
+    DeviceBytes,
     MemoryMibMax,
     IdleStreamBytes,
     RestartMs,
