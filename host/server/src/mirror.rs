@@ -377,12 +377,15 @@ impl Mirror {
                 self.erased.entry(config.id).or_insert(Some(config));
             }
         }
-        let is_gone = |stream: &_, pair: &mut Pair| {
-            found.remove(stream).is_none() && due.is_none_or(|it| it.get(&pair.name) == Some(&true))
-        };
-        let gone = self.pairs.extract_if(.., is_gone);
-        let gone = gone.filter_map(|(stream, _)| stream).collect();
-        self.note_gone(gone);
+        let gone = self.pairs.iter().filter(|(stream, pair)| {
+            found.remove(*stream).is_none()
+                && due.is_none_or(|it| it.get(&pair.name) == Some(&true))
+        });
+        let gone = gone.filter_map(|it| it.0.clone()).collect();
+        self.note_gone(&gone)?;
+        for stream in gone {
+            self.pairs.remove(&Some(stream));
+        }
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
                 && let Some(&old) = self.removed.get(name).filter(|old| *old != id)

@@ -16,19 +16,16 @@ use crate::{
 
 impl Mirror {
     /// Notes each stream that is `gone` from the original as lost, if its catalog says so, or else as removed.
-    pub(super) fn note_gone(&mut self, gone: BTreeMap<String, StreamId>) {
+    pub(super) fn note_gone(&mut self, gone: &BTreeMap<String, StreamId>) -> Result<()> {
         if gone.is_empty() {
-            return;
+            return Ok(());
         }
-        // After an error, keep the copies: they may be the only ones.
-        let vanished = find_vanished(&self.from, &gone).ok();
-        for (name, id) in gone {
-            if vanished.as_ref().is_none_or(|it| it.contains(&name)) {
-                self.lost.insert(name);
-            } else {
-                self.removed.insert(name, id);
-            }
-        }
+        let vanished = find_vanished(&self.from, gone)?;
+        let removed = gone.iter().filter(|it| !vanished.contains(it.0));
+        self.removed
+            .extend(removed.map(|(name, id)| (name.clone(), *id)));
+        self.lost.extend(vanished);
+        Ok(())
     }
 }
 

@@ -324,7 +324,10 @@ pub(crate) fn note_lacks(home: &Home) -> Result<Option<String>> {
         METRICS.report_damage("start", &error);
         inherited.clone_from(&lacked);
         let manifest = snapshot.read()?.unwrap_or_default();
-        snapshot.store(&Manifest { lacked, ..manifest })?;
+        let stored = snapshot.store(&Manifest { lacked, ..manifest });
+        stored.unwrap_or_else(|error| {
+            tracing::warn!("{error}; the next start may not report that loss")
+        });
     }
     Ok(inherited.pop_first().map(|(_, lack)| {
         format!("{lack}; restore a whole snapshot, or stop the server and accept the loss with `proglog repair`")

@@ -97,6 +97,12 @@ impl Sole {
             .and_then(|()| self.registry.cached(name));
         match (self.get(name), found) {
             (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
+                // Only a stream that is known to have no forks can go without storing its tail.
+                if stream.is_replayed.load(SeqCst)
+                    && self.journal.as_ref().is_some_and(|it| it.is_out_of_space())
+                {
+                    self.load_forks()?;
+                }
                 if ends.is_some() && !stream.is_leaving() {
                     stream.log().begin_deletion(ends)?;
                 }
@@ -215,7 +221,7 @@ impl Sole {
         log.begin_deletion(None)?;
         let has_forks = self.may_have_forks(stream);
         log.store_own_tail(!has_forks, |it| {
-            TailApart::of(self.home(), stream.config.id).save(it)
+            TailApart::of(self.home(), stream.config.id, 0).map_or(Ok(()), |apart| apart.save(it))
         })?;
         if !has_forks {
             // Ignore errors: the records are being deleted.

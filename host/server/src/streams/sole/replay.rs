@@ -144,7 +144,7 @@ impl Sole {
             (config.iter()).for_each(|it| self.settings.clock.note_life(it.lives.latest()));
             if config.is_some()
                 && home.backend.read_start(TAIL_FILE, 0)?.is_none()
-                && TailApart::of(self.home(), id).read()?.is_none()
+                && !TailApart::of(self.home(), id, 0).is_some_and(|it| it.is_saved())
             {
                 // The stream must not be brought back without its tail. Ignore errors: an earlier release also dropped the
                 // tail if the directory could not be written.

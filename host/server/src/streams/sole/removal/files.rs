@@ -148,6 +148,8 @@ impl RemovedFiles {
                 if renamed.is_ok() || disk.identity(path).is_none() {
                     lock(&self.kept).entry(removed).or_default();
                     self.note_name(removed, config.filter(|_| !is_unfinished(path)));
+                    // Ignore errors: the file is also found under its first name.
+                    let _ = self.tail_of(removed).map(|it| it.add_time());
                 }
                 renamed?;
             }
@@ -335,21 +337,14 @@ impl RemovedFiles {
             // Ignore errors: the next step meets them too.
             let _ = disk.remove_file(&path.join(CONFIG_FILE));
         }
-        self.tail_of(removed)?.map_or(Ok(()), |it| it.remove())?;
+        self.tail_of(removed).map_or(Ok(()), |it| it.remove())?;
         home.delete()?;
         self.forget(removed);
         Ok(())
     }
 
-    /// Returns the frames that were saved beside a stream's directory. A restore leaves an earlier directory with the same id.
-    fn tail_of(&self, removed: RemovedStream) -> Result<Option<TailApart>> {
-        let tail = TailApart::of(&self.server, removed.id);
-        let is_last = || {
-            lock(&self.kept)
-                .range((Excluded(removed), Unbounded))
-                .all(|it| it.0.id != removed.id)
-        };
-        Ok((!tail.files()?.is_empty() && is_last()).then_some(tail))
+    fn tail_of(&self, removed: RemovedStream) -> Option<TailApart> {
+        TailApart::of(&self.server, removed.id, removed.removed_ms)
     }
 
     fn forget(&self, removed: RemovedStream) {
@@ -389,7 +384,7 @@ impl Held<'_> {
     /// Moves the stream's newest frames into its directory, if they were saved beside it.
     pub(super) fn take_tail(&self) -> Result<()> {
         self.removed_files
-            .tail_of(self.removed)?
+            .tail_of(self.removed)
             .map_or(Ok(()), |it| it.move_to(&self.home))
     }
 
