@@ -7,7 +7,10 @@ use std::{
 };
 
 use super::{Journal, Parts, WANTED_FILE};
-use crate::{Error, ErrorKind, Result, lock};
+use crate::{
+    Error, ErrorKind, Result, lock,
+    reserve::{INODES_PER_STREAM, Space},
+};
 
 /// How often the background thread checks whether a checkpoint is due.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -113,9 +116,19 @@ impl Journal {
             .filter(|_| is_sound)
             .map(|it| it.number);
         drop(parts);
+        // A mirror asks all the time.
+        let is_wanted = |part| pending.age > DELAY_MIN && self.is_wanted(part);
         is_large
             || pending.is_due(pace)
-            || pending.is_due(None) && active.is_none_or(|it| self.is_wanted(it))
+            || pending.is_due(None) && (self.is_disk_tight() || active.is_none_or(is_wanted))
+    }
+
+    /// Returns whether the tails, or the inodes that are promised to new logs until a checkpoint, could run the disk short.
+    fn is_disk_tight(&self) -> bool {
+        !self.reserve.headroom().has(Space {
+            bytes: 2 * self.limits.bytes_max,
+            inodes: 2 * INODES_PER_STREAM * CREATED_MAX as u64,
+        })
     }
 
     /// Returns whether another program waits for a part or its twin.

@@ -18,6 +18,8 @@ impl Sole {
     pub(super) fn is_spared(&self, stream: &Stream) -> bool {
         self.journal.as_ref().is_some_and(|it| it.is_usual())
             && stream.was_used()
+            && !stream.file.may_lack_log.load(SeqCst)
+            && self.streams_lost().is_none()
             && stream.unused_for() < Some(SPARED_FOR)
             && self.registry.named().len() as u64
                 <= BUDGET.journal_bytes_max / JOURNAL_BYTES_PER_SPARED

@@ -135,7 +135,7 @@ impl Sole {
                 on_absence();
                 return Ok(None);
             };
-            let stream = self.stored_stream(config, home, Origin::Files);
+            let stream = self.stored_stream(config, home);
             self.register_in(&mut named, &stream, false);
             return Ok(Some(stream));
         }
@@ -177,18 +177,13 @@ impl Sole {
     }
 
     /// Builds the [`Stream`] for a stored stream. Records its life number, and charges it to its owner.
-    pub(super) fn stored_stream(
-        &self,
-        mut config: Config,
-        home: Home,
-        origin: Origin,
-    ) -> Arc<Stream> {
+    pub(super) fn stored_stream(&self, mut config: Config, home: Home) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
         let recalled = self.catalog.recall(&config);
         let (resting, usage) = recalled.unzip();
         let charge = || self.settings.accounts.count_stored(&mut config);
         let usage = usage.flatten().or_else(charge);
-        self.new_stream(config, home, origin, (usage, resting))
+        self.new_stream(config, home, Origin::Files, (usage, resting))
     }
 
     /// Puts a new or changed stream into memory and the catalog.

@@ -1,11 +1,14 @@
 //! Restores the streams' records and configurations from the journal of the previous server run.
 //!
-//! A start only reads the journal. Each of its streams is loaded at its first request, and all are before the catalog is read or a
+//! A start only reads the journal. Each of its streams is loaded at its first request, and all are before the streams are listed or a
 //! checkpoint begins.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicUsize, Ordering::SeqCst},
+use std::{
+    mem,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
 };
 
 use proglog::Offset;
@@ -48,6 +51,7 @@ impl Sole {
                 self.catalog.remove(&name, None);
             }
         }
+        (replay.logs.keys()).try_for_each(|it| home_of(self.home(), it).map(drop))?;
         let logs = replay.logs.into_iter();
         let mut streams = Vec::from_iter(logs.map(|(name, log)| (name, Mutex::new(Some(log)))));
         streams.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -104,15 +108,18 @@ impl Sole {
     /// Registers a stream with its tail, unless that is done. The next checkpoint writes its files.
     fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>) {
         let entries = &mut *lock(entries);
-        let (Some(mut replayed), Some(journal), Ok(home)) =
-            (entries.take(), &self.journal, home_of(self.home(), name))
+        let (Some(replayed), Some(journal), Ok(home)) =
+            (entries.as_mut(), &self.journal, home_of(self.home(), name))
         else {
             return;
         };
-        match self.restore(&home, &mut replayed) {
+        match self
+            .restore(&home, replayed)
+            .or_else(|_| self.restore(&home, replayed))
+        {
             Ok(None) => {}
             Ok(Some(stream)) => {
-                journal.adopt(&stream.log(), replayed.tail);
+                journal.adopt(&stream.log(), mem::take(&mut replayed.tail));
                 self.register(&stream);
             }
             Err(error) => {
@@ -120,9 +127,10 @@ impl Sole {
                     "{error}; the journal keeps the stream's newest records until the next start"
                 );
                 let log = self.hold_back(&home, journal.member(replayed.id, name), why);
-                journal.adopt(&log, replayed.tail);
+                journal.adopt(&log, mem::take(&mut replayed.tail));
             }
         }
+        *entries = None;
     }
 
     /// Refuses requests for a stream until a restart. Returns a placeholder log that keeps its entries in the journal.
@@ -158,14 +166,17 @@ impl Sole {
 
     /// Returns the stream of a replayed tail. Sets the tail's description if `stream.json` needs rewriting.
     fn restore(&self, home: &Home, replayed: &mut ReplayedLog) -> Result<Option<Arc<Stream>>> {
-        let Some((config, origin)) = self.config_of(home, replayed)? else {
+        let Some((mut config, origin)) = self.config_of(home, replayed)? else {
             return Ok(None);
         };
         // Rewrite the file even if it looks current: a checkpoint may have written it without a sync.
         replayed.tail.description = (origin == Origin::Journal)
             .then(|| config.content(home))
             .transpose()?;
-        let stream = self.stored_stream(config, home.clone(), origin);
+        self.settings.clock.note_life(config.lives.latest());
+        // Take nothing from the stream's row, which may not know of the tail.
+        let usage = self.settings.accounts.count_stored(&mut config);
+        let stream = self.new_stream(config, home.clone(), origin, (usage, None));
         stream.file.may_lack_log.store(true, SeqCst);
         stream.is_replayed.store(true, SeqCst);
         Ok(Some(stream))

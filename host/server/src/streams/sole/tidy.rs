@@ -122,6 +122,7 @@ impl Sole {
 
     pub(in crate::streams) fn close(&self) -> Result<()> {
         if !self.settings.is_closed.load(SeqCst) {
+            while self.load_next_replayed() {}
             self.list_expired();
             self.finish_operations(&self.registry.all());
             self.store_trace();

@@ -19,7 +19,6 @@ use crate::{
         Config, Stream, home_of,
         metadata::{checkpoint, lost, summary},
         sole::{READ_AT_ONCE, Sole},
-        stream::Origin,
     },
 };
 
@@ -44,8 +43,8 @@ impl Sole {
             let before = self.catalog.stage();
             match before {
                 stage if stage >= wanted => {}
-                Stage::Unread if self.load_next_replayed() => {}
                 Stage::Unread => self.catalog.read(false),
+                Stage::Read if self.load_next_replayed() => {}
                 Stage::Read => *uncompared = self.list_streams()?,
                 _ if uncompared.is_empty() => self.finish_comparison(uncompared),
                 _ => {
@@ -239,7 +238,7 @@ impl Sole {
             );
             return Err(Error::new(ErrorKind::Io, message));
         }
-        let stream = self.stored_stream(config, home.clone(), Origin::Files);
+        let stream = self.stored_stream(config, home.clone());
         self.register_in(&mut named, &stream, true);
         Ok(())
     }
