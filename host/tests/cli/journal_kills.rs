@@ -18,7 +18,7 @@ use crate::{
 on_both_engines!(what_was_answered_is_there_once_after_many_kills);
 
 fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
-    let streams = proglog_seeds::variable("KILL", "STREAMS").unwrap_or(200);
+    let streams = proglog_seeds::variable("KILL", "STREAMS").unwrap_or(300);
     let mut random = proglog_seeds::first();
     // Allow fewer file descriptors than there are streams.
     let mut site = Site::new(engine, &["--descriptors-max", "128"]);
@@ -26,7 +26,11 @@ fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
     let clients = (streams / 150).clamp(8, 48);
     let acknowledged = Crowd::during(&mut site, clients, streams, |site, crowd| {
         for round in 0..proglog_seeds::variable("KILL", "ROUNDS").unwrap_or(3) {
-            // Spread the kills around a checkpoint, which starts after a second, or later with many streams.
+            // Spread the kills around a checkpoint, which starts after a second if it is asked for, or later with many streams.
+            eventually("the journal", || {
+                (site.metric("journal_bytes") > 0).then_some(())
+            });
+            proglog_host::journal::ask_for_checkpoint(&site.file("s0", ""));
             let ms = next_random(&mut random) % (1500 + streams / 2);
             thread::sleep(Duration::from_millis(ms));
             eventually("the journal", || {

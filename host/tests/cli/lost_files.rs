@@ -135,7 +135,16 @@ fn each_costs_one_stream(engine: &str, damage: fn(&Path), harmless: &[&str]) {
         );
         site.start();
         FILES.iter().for_each(|it| assert_sound(&site, it));
-        assert_eq!(site.end(Signal::TERM).matches("proglog repair").count(), 0);
+        assert_eq!(
+            site.ok("GET /healthz", "")["conditions"],
+            json!(is_incomplete.then_some(["streams_lost"]))
+        );
+        let logged = site.end(Signal::TERM);
+        let mut alarms = logged.lines().filter(|it| it.contains("proglog repair"));
+        assert!(
+            alarms.all(|it| is_incomplete && it.contains("could not be copied")),
+            "{logged}"
+        );
     }
 }
 

@@ -258,7 +258,7 @@ fn with_unloaded_streams() -> Simulation {
 
 #[test]
 fn a_request_loads_only_its_own_stream_from_the_journal() {
-    let mut simulation = with_unloaded_streams();
+    let simulation = with_unloaded_streams();
     assert_eq!(simulation.call("GET", "").1, "one two");
     assert!(!simulation.server().has_in_memory("b"));
 }
