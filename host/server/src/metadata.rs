@@ -300,6 +300,7 @@ pub fn is_metadata_name(name: &str) -> bool {
         GAPS_FILE,
         SIGNING_KEY_FILE,
         reserve::FILE,
+        crate::served::JOURNAL_SIGN,
         manifest::FILE,
         manifest::SIGN,
         crate::streams::sole::catalog::FILE,

@@ -56,7 +56,10 @@ pub(crate) use self::{
     edition::{check_edition, edition_of, rewritable},
     group_commit::CommitGroups,
     joined::{Need, Peers},
-    journal::{Journal, JournalLimits, Membership, Observer, ReplayedLog, Unreadable},
+    journal::{
+        Journal, JournalLimits, Membership, Observer, ReplayedLog, SIGN_FILE as JOURNAL_SIGN,
+        Unreadable,
+    },
     open_logs::{descriptor_for_connection, limit_senders},
     policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
     queue::{Queue, Worker, submit},

@@ -739,3 +739,74 @@ fn quiet_appends_to_many_streams_share_checkpoints_until_a_command_asks_for_one(
     assert!(site.metric("checkpoints_total") - before < 10);
     assert_eq!(site.run("tail", &[&site.file("s19", "")]).1, "\"quiet\"\n");
 }
+
+#[test]
+fn files_that_vanish_below_a_tail_stay_a_loss_until_a_repair() {
+    for (lost, is_put_back) in [
+        ("", false),
+        ("", true),
+        ("0.store", false),
+        ("0.store", true),
+    ] {
+        let (mut site, mut attempt) = (Site::new("native", &[]), 0);
+        let name = eventually("a record that only the journal has", || {
+            attempt += 1;
+            let name = format!("s{attempt}");
+            site.create(&name, &[], r#""first""#);
+            site.stop();
+            site.start();
+            // A cursor makes the server store its catalog.
+            site.ok("GET /v1/changes", "");
+            [0, 1]
+                .iter()
+                .for_each(|it| make_busy(&site, 2 * attempt + it));
+            assert_eq!(site.append(&name, r#""second""#), 204);
+            site.end(Signal::KILL);
+            let is_ready = files_with(&site.file(&name, ""), r#""second""#).is_empty();
+            if is_ready {
+                fs::rename(site.file(&name, lost), site.beside("lost")).unwrap();
+            }
+            site.start();
+            is_ready.then_some(name)
+        });
+        site.stop();
+        if is_put_back {
+            fs::rename(site.beside("lost"), site.file(&name, lost)).unwrap();
+        }
+        site.start();
+        assert!(
+            !site.ok("GET /healthz", "")["conditions"].is_null(),
+            "{lost} {is_put_back}"
+        );
+        site.stop();
+        assert_eq!(
+            files_with(&site.dir, r#""second""#)
+                .iter()
+                .filter(|it| it.parent() == Some(&site.dir))
+                .count(),
+            1
+        );
+        for (verb, code) in [("verify", 1), ("repair", 1), ("verify", 0)] {
+            let (found, said) = site.run(verb, &[&site.dir]);
+            assert_eq!(found, code, "{lost} {is_put_back} {verb}: {said}");
+        }
+    }
+}
+
+#[test]
+fn a_start_warns_once_of_a_journal_that_has_vanished() {
+    for is_lost in [false, true] {
+        let mut site = Frozen::killed("native").site;
+        match is_lost {
+            true => fs::remove_dir_all(site.file(".journal", "")).unwrap(),
+            false => assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0),
+        }
+        for expected in [is_lost, false] {
+            site.start();
+            assert_eq!(
+                site.end(Signal::TERM).contains(".journal is gone"),
+                expected
+            );
+        }
+    }
+}

@@ -508,6 +508,11 @@ fn an_incomplete_snapshot_that_is_served_shows_its_loss_until_a_repair() {
             "{lost}"
         );
         site.stop();
+        assert_eq!(
+            site.run("repair", &[&site.dir, &"--to", &site.beside("repaired")])
+                .0,
+            1
+        );
         assert_eq!(site.run("repair", &[&site.dir]).0, 1);
         site.start();
         site.assert_losses(0);

@@ -58,6 +58,8 @@ const REMOVED: &str = ".removed";
 /// Lists the logs whose tails the last checkpoint could not store, for programs outside the server. The file is absent
 /// if the list is empty.
 const CARRIED_FILE: &str = "carried.json";
+/// An empty file in the server's directory while it has a journal, so that a start notices the journal's loss.
+pub(crate) const SIGN_FILE: &str = "streams.journaled";
 /// An empty file in a part, by which a program outside the server asks for that part's checkpoint.
 const WANTED_FILE: &str = "wanted";
 
@@ -327,7 +329,14 @@ impl Journal {
         if claim.0.is_none() {
             claim.0 = Some(disk.lock_directory(&self.path)?);
         }
+        // Ignore errors: the journal must work on a full disk.
+        let _ = disk.write_unsynced(&self.streams.with_file_name(SIGN_FILE), &[]);
         Ok(())
+    }
+
+    fn remove_sign(&self) {
+        // Ignore errors: the next start then warns needlessly.
+        let _ = self.server.backend.remove(SIGN_FILE);
     }
 
     /// Creates a directory below the server's, durably, unless it exists.
@@ -497,6 +506,7 @@ impl Journal {
         self.opening.store(0, SeqCst);
         // Windows cannot remove a directory that is locked.
         *held = None;
+        self.remove_sign();
         if self.disk.identity(&self.path).is_some() {
             let removed = self.disk.remove_directory(&self.path);
             removed.map_err(|error| failed("remove", &self.path, &error))?;

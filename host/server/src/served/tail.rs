@@ -60,7 +60,7 @@ impl Tail {
     }
 
     /// Returns the offset of the first record, if there is one.
-    pub(super) fn start(&self) -> Option<Offset> {
+    pub(crate) fn start(&self) -> Option<Offset> {
         Some(self.pieces.first()?.offsets.start)
     }
 

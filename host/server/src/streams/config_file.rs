@@ -308,7 +308,7 @@ impl ConfigFile {
     fn replaced(&self) -> Error {
         let home = self.home();
         let message = format!(
-            "{home} was moved, removed or replaced while the server ran; restart the server"
+            "{home} was moved, removed or replaced while the server ran; put it back if you can, then restart the server"
         );
         Error::new(ErrorKind::Io, message)
     }

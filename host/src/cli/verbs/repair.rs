@@ -113,7 +113,7 @@ impl Repair {
         let mut root = self.repair(dir, false)?;
         // Report what was done even if a stream fails, and go on with the others.
         let mut failures = Vec::new();
-        root.missing = metadata::missing_from_server(dir).unwrap_or_default();
+        root.missing = metadata::missing_from_server(&self.dir).unwrap_or_default();
         let streams = metadata::stream_directories(dir).map_err(|it| failures.push(it.into()));
         for directory in streams.unwrap_or_default() {
             match self.repair(&directory, true) {
@@ -123,8 +123,12 @@ impl Repair {
                 }
             }
         }
-        if !self.dry_run && !root.missing.is_empty() && failures.is_empty() {
-            failures.extend(metadata::accept_losses(dir).err().map(Failure::from));
+        if !self.dry_run && self.to.is_none() && !root.missing.is_empty() {
+            if failures.is_empty() {
+                failures.extend(metadata::accept_losses(dir).err().map(Failure::from));
+            }
+            // Do not report a loss as given up while its alarm stays.
+            root.missing.retain(|_| failures.is_empty());
         }
         let logs = || [&root].into_iter().chain(&root.streams);
         let printed = match self.json {

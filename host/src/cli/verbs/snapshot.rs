@@ -98,9 +98,8 @@ impl Snapshot {
         }
         damaged.iter().skip(1).for_each(|it| note(&it.to_string()));
         damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
-            let streams = count(damaged.len() as u64, "stream");
             Err(Failure::damaged(format!(
-                "{first}; the copy lacks all or part of {streams}, and has everything else"
+                "{first}; the copy lacks all or part of each stream named here, and has everything else"
             )))
         })
     }

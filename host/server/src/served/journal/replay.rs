@@ -10,7 +10,7 @@ use std::{
 use proglog_engine::numbers::StreamId;
 
 use super::{
-    Journal, REMOVED, ReplayedLog,
+    Journal, REMOVED, ReplayedLog, SIGN_FILE,
     entry::Entry,
     part::{Findings, read_part},
 };
@@ -36,6 +36,7 @@ pub(crate) struct ReplayedJournal {
     pub(crate) logs: HashMap<String, ReplayedLog>,
     /// The names and ids of the logs that [`Journal::delete`] has deleted. Remove their directories before resuming.
     pub(crate) deleted: BTreeMap<String, StreamId>,
+    pub(crate) is_damaged: bool,
 }
 
 impl Journal {
@@ -57,6 +58,18 @@ impl Journal {
     pub(crate) fn replay(&self, unreadable: Unreadable) -> Result<ReplayedJournal> {
         let mut replay = ReplayedJournal::default();
         let Some(listed) = list_parts(&*self.disk, &self.path)? else {
+            if self
+                .disk
+                .identity(&self.streams.with_file_name(SIGN_FILE))
+                .is_some()
+            {
+                tracing::warn!(
+                    "{} is gone; unless an earlier version has emptied it, streams lack their newest records; if this \
+                     directory is a copy, copy it again with its hidden files",
+                    self.path.display()
+                );
+                self.remove_sign();
+            }
             return Ok(replay);
         };
         let parts = &mut *lock(&self.parts);
@@ -72,6 +85,7 @@ impl Journal {
         for (number, found) in all {
             let path = self.part_path(number);
             if !found.is_sound() {
+                replay.is_damaged = true;
                 let message = format!(
                     "{} is damaged; the appends in its lost bytes are missing from their streams; check whether \
                      the disk is failing",

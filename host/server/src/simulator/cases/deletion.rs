@@ -142,6 +142,20 @@ fn a_stream_whose_directory_cannot_be_written_comes_back_whole_or_is_erased_whol
             let names = it.disk.names(directory(A).parent().unwrap()).unwrap();
             names.iter().any(|it| it.starts_with(".tail"))
         };
+        let streams = simulation
+            .disk
+            .subdirectories(directory(A).parent().unwrap())
+            .unwrap();
+        simulation.disk.volume().broken = streams
+            .into_iter()
+            .find(|it| it.to_string_lossy().contains(REMOVED));
+        assert_eq!(
+            simulation
+                .ask(&Call::new("DELETE", "/v1/removed/a".to_owned()))
+                .status,
+            500
+        );
+        simulation.disk.volume().heal();
         assert!(has_tail(&simulation));
         simulation.ask(&Call::new(method, "/v1/removed/a".to_owned()));
         let found = simulation.call("GET", "");

@@ -106,6 +106,7 @@ enum Event {
     Loaded(Weak<Stream>, bool),
     Removed(String, Option<Removal>),
     Damaged(String),
+    LostEnd(String, StreamId),
 }
 
 impl CatalogState {
@@ -337,6 +338,11 @@ impl OwnCatalog {
     pub(in crate::streams) fn note_damage(&self, name: &str) {
         self.revise(name, Inventory::without_beginning);
         self.apply(name, Event::Damaged(name.to_owned()));
+    }
+
+    /// Raises the alarm for a stream's last records, also before the file is read.
+    pub(in crate::streams) fn note_lost_end(&self, name: &str, id: StreamId) {
+        self.apply(name, Event::LostEnd(name.to_owned(), id));
     }
 
     /// Has a stream read by its next check, which comes soon, and named once that works.

@@ -20,7 +20,7 @@ use crate::{
     home::CONFIG_FILE,
     lock,
     served::{Membership, ReplayedLog, ServedLog, TAIL_FILE, Unreadable},
-    streams::{Config, Stream, home_of, stream::Origin},
+    streams::{Config, Stream, home_of, metadata::lost, stream::Origin},
 };
 
 const LOADED_PER_STEP: usize = if cfg!(test) { 1 } else { 512 };
@@ -31,6 +31,8 @@ pub(super) struct Replayed {
     streams: Vec<(String, Mutex<Option<ReplayedLog>>)>,
     /// At least this many of the first streams are loaded.
     loaded: AtomicUsize,
+    /// Whether the journal has lost no entries.
+    is_sound: bool,
 }
 
 impl Sole {
@@ -56,7 +58,11 @@ impl Sole {
         let mut streams = Vec::from_iter(logs.map(|(name, log)| (name, Mutex::new(Some(log)))));
         streams.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let loaded = AtomicUsize::new(0);
-        *lock(&self.replayed) = Some(Arc::new(Replayed { streams, loaded }));
+        *lock(&self.replayed) = Some(Arc::new(Replayed {
+            streams,
+            loaded,
+            is_sound: !replay.is_damaged,
+        }));
         Ok(count)
     }
 
@@ -83,7 +89,7 @@ impl Sole {
         let next = Vec::from_iter(replayed.streams[first..].iter().take(LOADED_PER_STEP));
         let end = first + next.len();
         blocking::map(next, READ_AT_ONCE, |(name, entries)| {
-            self.load_entries(name, entries)
+            self.load_entries(name, entries, replayed.is_sound)
         });
         replayed.loaded.fetch_max(end, SeqCst);
         lock(&self.replayed).take_if(|it| it.streams.len() == end);
@@ -93,10 +99,12 @@ impl Sole {
     /// Loads a stream if the journal has entries for it. Fails if the journal keeps the stream from being served.
     pub(super) fn load_replayed(&self, name: &str) -> Result<()> {
         let replayed = lock(&self.replayed).clone();
-        if let Some(Replayed { streams, .. }) = replayed.as_deref()
+        if let Some(Replayed {
+            streams, is_sound, ..
+        }) = replayed.as_deref()
             && let Ok(at) = streams.binary_search_by(|it| it.0.as_str().cmp(name))
         {
-            self.load_entries(name, &streams[at].1);
+            self.load_entries(name, &streams[at].1, *is_sound);
         }
         let held_back = || lock(&self.held_back).get(name).cloned();
         self.journal_error
@@ -106,17 +114,18 @@ impl Sole {
     }
 
     /// Registers a stream with its tail, unless that is done. The next checkpoint writes its files.
-    fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>) {
+    fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>, is_sound: bool) {
         let entries = &mut *lock(entries);
         let (Some(replayed), Some(journal), Ok(home)) =
             (entries.as_mut(), &self.journal, home_of(self.home(), name))
         else {
             return;
         };
-        match self
-            .restore(&home, replayed)
-            .or_else(|_| self.restore(&home, replayed))
-        {
+        let mut restore = || match is_sound && self.lacks_stores(&home, replayed) {
+            true => self.set_tail_aside(name, replayed).map(|()| None),
+            false => self.restore(name, &home, replayed),
+        };
+        match restore().or_else(|_| restore()) {
             Ok(None) => {}
             Ok(Some(stream)) => {
                 journal.adopt(&stream.log(), mem::take(&mut replayed.tail));
@@ -165,8 +174,13 @@ impl Sole {
     }
 
     /// Returns the stream of a replayed tail. Sets the tail's description if `stream.json` needs rewriting.
-    fn restore(&self, home: &Home, replayed: &mut ReplayedLog) -> Result<Option<Arc<Stream>>> {
-        let Some((mut config, origin)) = self.config_of(home, replayed)? else {
+    fn restore(
+        &self,
+        name: &str,
+        home: &Home,
+        replayed: &mut ReplayedLog,
+    ) -> Result<Option<Arc<Stream>>> {
+        let Some((mut config, origin)) = self.config_of(name, home, replayed)? else {
             return Ok(None);
         };
         // Rewrite the file even if it looks current: a checkpoint may have written it without a sync.
@@ -186,8 +200,9 @@ impl Sole {
     /// stores the stream's records at once and returns `None`.
     fn config_of(
         &self,
+        name: &str,
         home: &Home,
-        ReplayedLog { id, tail }: &ReplayedLog,
+        replayed @ ReplayedLog { id, tail }: &ReplayedLog,
     ) -> Result<Option<(Config, Origin)>> {
         let described = tail.description.as_ref().map(|it| Config::parse(it, home));
         let found = match described.transpose()?.flatten() {
@@ -212,13 +227,27 @@ impl Sole {
             }
             Err(error) => return Err(error),
             // Somebody has removed or replaced the stream's directory.
-            Ok(_) => {
-                tracing::warn!(
-                    "{home} was removed or replaced, but the journal has records of its stream"
-                );
-                tail.set_aside(self.home(), &format!("stream-{id:016x}-"))?;
-            }
+            Ok(_) => self.set_tail_aside(name, replayed)?,
         }
         Ok(None)
+    }
+
+    /// Returns whether the stores that a tail continues have vanished. A new log in their place would hide that.
+    fn lacks_stores(&self, home: &Home, replayed: &ReplayedLog) -> bool {
+        let place = self.home().disk.as_deref().zip(home.backend.path());
+        replayed.tail.start() > Some(Offset(0))
+            && place.is_some_and(|(disk, path)| {
+                lost::has_no_store(disk, path) || matches!(disk.exists(path), Ok(false))
+            })
+    }
+
+    /// Saves the records of a stream without its files. It lacks them even if those come back.
+    fn set_tail_aside(&self, name: &str, ReplayedLog { id, tail }: &ReplayedLog) -> Result<()> {
+        tracing::warn!(
+            "the files of stream {name:?} were removed or replaced, but the journal has records of it"
+        );
+        tail.set_aside(self.home(), &format!("stream-{id:016x}-"))?;
+        self.catalog.note_lost_end(name, *id);
+        Ok(())
     }
 }

@@ -191,6 +191,12 @@ impl CatalogState {
                     0 if !mem::replace(&mut row.is_damaged, true) => row.forget_files(),
                     _ => Update::None,
                 }),
+            Event::LostEnd(name, id) => self.index.edit(&name, |row| {
+                if row.id == id {
+                    row.inventory = row.inventory.without_end();
+                }
+                Update::Store
+            }),
             Event::Removed(name, cause) => {
                 let row = self.index.remove(&name, cause, self.time.now_ms());
                 row.inspect(|it| _ = self.expired.remove(&(it.id, it.life)));

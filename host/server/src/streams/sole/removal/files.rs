@@ -337,6 +337,10 @@ impl RemovedFiles {
             // Ignore errors: the next step meets them too.
             let _ = disk.remove_file(&path.join(CONFIG_FILE));
         }
+        // Keep the tail for as long as the stream can be brought back.
+        if !matches!(home.read_start(CONFIG_FILE, 0), Ok(None)) {
+            home.delete()?;
+        }
         self.tail_of(removed).map_or(Ok(()), |it| it.remove())?;
         home.delete()?;
         self.forget(removed);
