@@ -742,11 +742,11 @@ fn quiet_appends_to_many_streams_share_checkpoints_until_a_command_asks_for_one(
 
 #[test]
 fn files_that_vanish_below_a_tail_stay_a_loss_until_a_repair() {
-    for (lost, is_put_back) in [
-        ("", false),
-        ("", true),
-        ("0.store", false),
-        ("0.store", true),
+    for (lost, is_put_back, by_command) in [
+        ("", false, false),
+        ("", true, true),
+        ("0.store", false, true),
+        ("0.store", true, false),
     ] {
         let (mut site, mut attempt) = (Site::new("native", &[]), 0);
         let name = eventually("a record that only the journal has", || {
@@ -765,6 +765,7 @@ fn files_that_vanish_below_a_tail_stay_a_loss_until_a_repair() {
             let is_ready = files_with(&site.file(&name, ""), r#""second""#).is_empty();
             if is_ready {
                 fs::rename(site.file(&name, lost), site.beside("lost")).unwrap();
+                assert!(!by_command || site.run("checkpoint", &[&site.dir]).0 == 1);
             }
             site.start();
             is_ready.then_some(name)

@@ -57,6 +57,8 @@ pub(crate) struct Sole {
     journal_error: Option<Error>,
     /// `None` once all of the journal's streams are loaded.
     replayed: Mutex<Option<Arc<Replayed>>>,
+    /// Whether the catalog's file lacks an alarm that the replay has raised.
+    has_lost_ends: AtomicBool,
     /// Streams that have records in the journal but could not be loaded. They are unavailable until a restart.
     held_back: Mutex<BTreeMap<String, Error>>,
     removed_files: RemovedFiles,
@@ -106,6 +108,7 @@ impl Sole {
             comparison: Comparison::default(),
             journal_error: None,
             replayed: Mutex::default(),
+            has_lost_ends: AtomicBool::new(false),
             held_back: Mutex::default(),
             removed_kept: Mutex::new(REMOVED_KEPT_DEFAULT),
             deletions: Queue::default(),

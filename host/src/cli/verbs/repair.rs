@@ -123,9 +123,12 @@ impl Repair {
                 }
             }
         }
-        if root.missing.is_empty() && !root.streams.is_empty() {
+        if !root.streams.is_empty() {
             // A stream's other losses show only once it has a store and a configuration again.
-            root.missing = metadata::missing_from_server(&self.dir).unwrap_or_default();
+            root.missing
+                .extend(metadata::missing_from_server(&self.dir).unwrap_or_default());
+            root.missing.sort();
+            root.missing.dedup();
         }
         if !self.dry_run && self.to.is_none() && !root.missing.is_empty() {
             if failures.is_empty() {

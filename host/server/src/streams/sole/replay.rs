@@ -14,7 +14,7 @@ use std::{
 use proglog::Offset;
 use proglog_engine::numbers::StreamId;
 
-use super::{READ_AT_ONCE, Sole, removal::tail_apart::TailApart};
+use super::{READ_AT_ONCE, Sole, catalog::Stage, removal::tail_apart::TailApart};
 use crate::{
     Error, ErrorKind, Home, Result, blocking,
     home::CONFIG_FILE,
@@ -70,14 +70,22 @@ impl Sole {
     pub(in crate::streams) fn resume(self: &Arc<Self>) -> Result<()> {
         let this = Arc::downgrade(self);
         let load = move || {
-            Ok(this
-                .upgrade()
-                .ok_or(proglog::Error::Closed)?
-                .load_next_replayed())
+            let this = this.upgrade().ok_or(proglog::Error::Closed)?;
+            let has_loaded = this.load_next_replayed();
+            this.store_lost_ends().map(|()| has_loaded)
         };
         self.journal
             .as_ref()
             .map_or(Ok(()), |it| it.resume(Box::new(load)))
+    }
+
+    /// Stores the alarms for tails that were set aside. After the next checkpoint, no replay would raise them again.
+    pub(super) fn store_lost_ends(&self) -> Result<()> {
+        if self.has_lost_ends.swap(false, SeqCst) {
+            self.load_catalog(Stage::Read)?;
+            self.store_catalog();
+        }
+        Ok(())
     }
 
     /// Loads some of the journal's streams. Returns `false` if all were loaded before.
@@ -248,6 +256,7 @@ impl Sole {
         );
         tail.set_aside(self.home(), &format!("stream-{id:016x}-"))?;
         self.catalog.note_lost_end(name, *id);
+        self.has_lost_ends.store(true, SeqCst);
         Ok(())
     }
 }

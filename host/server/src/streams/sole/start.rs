@@ -1,5 +1,7 @@
 //! The start of a single server.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use proglog::{Offset, Options};
 use proglog_engine::home::STREAMS;
 
@@ -71,6 +73,11 @@ impl Sole {
         let streams = Self::new(server, options, Default::default(), Default::default());
         let replayed = streams.replay(unreadable)?;
         while streams.load_next_replayed() {}
+        if streams.has_lost_ends.load(SeqCst) {
+            streams.catalog.is_command.store(true, SeqCst);
+            streams.catalog.begin_run();
+            streams.store_lost_ends()?;
+        }
         streams.close_logs().map(|()| replayed as u64)
     }
 
