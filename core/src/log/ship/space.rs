@@ -5,6 +5,8 @@
 //! * Only whole segments can be removed, so an outbox begins them early on a disk that cannot hold a full one.
 
 use std::sync::MutexGuard;
+#[cfg(unix)]
+use std::{sync::Arc, thread, time::Duration};
 
 use super::outbox::OUTBOX_BYTES;
 use crate::{
@@ -131,10 +133,31 @@ impl<B: Backend> Shared<B> {
                 if below > self.segments.load().active().base {
                     self.free_prepared()?;
                 }
+                #[cfg(unix)]
+                let files = Some(Arc::clone(self.writer()?.active().reader()))
+                    .filter(|_| self.worker.is_employed());
                 self.remove_segments_before(&removing, below)?;
+                #[cfg(unix)]
+                if let Some(files) = files {
+                    self.close_if_removed(files);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Waits until the background threads have let go of a removed segment's files, because their space is free only once they are closed.
+    /// Gives up after a while, since a reader may have them too.
+    #[cfg(unix)]
+    fn close_if_removed(&self, files: Arc<crate::log::SegmentFiles<B::File>>) {
+        let is_removed = files.base() < self.segments.load().lowest();
+        for _ in 0..500 {
+            if !is_removed || Arc::strong_count(&files) == 1 {
+                break;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        drop(files);
     }
 
     /// Frees all prepared space by sealing the segments. Creates no file: the next append begins a new segment.
