@@ -726,7 +726,7 @@ fn a_read_only_log_reports_the_journal() {
 }
 
 #[test]
-fn quiet_appends_to_many_streams_share_checkpoints_until_a_command_asks_for_one() {
+fn quiet_appends_to_many_streams_share_checkpoints() {
     let site = Site::new("native", &[]);
     let names = Vec::from_iter((0..20).map(|it| format!("s{it}")));
     names.iter().for_each(|it| site.create(it, &[], ""));

@@ -95,7 +95,7 @@ impl Crowd {
         }
     }
 
-    /// Returns how long it took to write to the last many logs, or `None` unless the journal is the usual way for that reason.
+    /// Returns the time between the oldest and the newest entry of `written`, if over `many_logs` were written lately.
     pub(super) fn pace(&self) -> Option<Duration> {
         let written = (self.now() < self.usual_until.load(Relaxed)).then(|| lock(&self.written))?;
         let windows = written.back()?.1.saturating_sub(written.front()?.1);

@@ -23,7 +23,7 @@ const QUIET: Duration = Duration::from_millis(50);
 const DELAY_PER_LOG: Duration = Duration::from_millis(1);
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(20);
-/// About what a checkpoint writes besides the records: for a new part, and for the last blocks of each log's files.
+/// The approximate overhead of a checkpoint: a new part, and the last blocks of each log's files.
 const COST_BYTES: u64 = 1 << 20;
 const COST_BYTES_PER_LOG: u64 = 8 << 10;
 /// A checkpoint also begins once this many new logs need directories, because delaying those saves no work.
@@ -116,7 +116,7 @@ impl Journal {
             .filter(|_| is_sound)
             .map(|it| it.number);
         drop(parts);
-        // A mirror asks all the time.
+        // Honour at most one request a second, because a following mirror asks continuously.
         let is_wanted = |part| pending.age > DELAY_MIN && self.is_wanted(part);
         is_large
             || pending.is_due(pace)

@@ -10,7 +10,7 @@ use crate::{budget::BUDGET, streams::Stream};
 
 /// How long an idle stream may stay in memory for its next append.
 const SPARED_FOR: Duration = Duration::from_secs(10 * 60);
-/// One stream is spared for this much of the journal's memory, which is then mostly unused. It takes far less.
+/// Limits the number of idle streams in memory, in proportion to the journal's budget, which a quiet server hardly uses.
 const JOURNAL_BYTES_PER_SPARED: u64 = 32 << 10;
 
 impl Sole {

@@ -31,7 +31,7 @@ pub(crate) struct Loss {
     pub(crate) sentence: String,
 }
 
-/// What an audit looks at.
+/// The streams that an audit checks.
 #[derive(Clone, Copy)]
 enum Scope<'a> {
     All,
