@@ -18,6 +18,7 @@ use std::{
     io,
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
+    sync::OnceLock,
 };
 
 use rustix::process::{Resource, getrlimit};
@@ -41,6 +42,8 @@ pub const MOVES_OPEN_FILES: bool = true;
 pub(crate) struct Directory {
     /// Kept open, so that it can be synced even when file descriptors run out.
     handle: File,
+    /// The handle's device and inode when they were first needed.
+    identity: OnceLock<Option<(u64, u64)>>,
     syncs: sync::SharedSyncs,
     /// The owner of new files, if the log is open for writing.
     owner: Option<Owner>,
@@ -50,15 +53,18 @@ impl Directory {
     pub(crate) fn open(path: &Path, is_writer: bool) -> io::Result<Self> {
         Ok(Self {
             handle: File::open(path)?,
+            identity: OnceLock::new(),
             syncs: sync::SharedSyncs::default(),
             owner: is_writer.then(|| Owner::of_log(path)).transpose()?,
         })
     }
 
     pub(crate) fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let known = self.identity.get_or_init(|| identity(&self.handle).ok());
         // Append `.`, so that a symbolic link to the directory is followed.
         match identity_at(&path.join(".")) {
-            Ok(found) => Ok(found == identity(&self.handle)?),
+            // Ask again after a mismatch: some file systems renumber an open directory.
+            Ok(found) => Ok(Some(found) == *known || found == identity(&self.handle)?),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(e),
         }
