@@ -88,8 +88,8 @@ pub struct Limits {
     /// Maximum size of the module's memory in bytes, at most 4 GiB. An append needs a few times the size of its
     /// records.
     pub memory_bytes_max: u64,
-    /// Maximum duration of a call. Opening, verifying, compacting and enforcing retention may take longer, in
-    /// proportion to the size of the directory.
+    /// Maximum duration of a call, which is checked ten times a second. Opening, verifying, compacting and enforcing
+    /// retention may take longer, in proportion to the size of the directory.
     pub call_timeout: Duration,
 }
 

@@ -12,13 +12,12 @@ use std::{
 use wasmtime::Engine;
 
 /// The interval at which the engine's epoch increases while calls are running.
-const TICK: Duration = Duration::from_millis(10);
+const TICK: Duration = Duration::from_millis(100);
 /// The ticker thread parks once the number of idle ticks exceeds this value. The delay avoids having to wake the thread
 /// for each call when calls are frequent.
-const IDLE_TICKS: u32 = 1;
+const IDLE_TICKS: u32 = 4;
 
-/// Advances the engines' epochs while calls are running. After two idle ticks, the ticker thread sleeps until the next
-/// call.
+/// Advances the engines' epochs while calls are running. After a few idle ticks, its thread sleeps until the next call.
 pub(super) struct Ticker {
     shared: Arc<Shared>,
     thread: Thread,

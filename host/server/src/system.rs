@@ -1,6 +1,11 @@
 //! Platform-specific code, beyond what [`proglog::system`] has for the log.
 #![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 
+#[cfg_attr(target_os = "linux", path = "system/alarm_linux.rs")]
+mod alarm;
+
+pub(crate) use self::alarm::Alarm;
+
 #[cfg(unix)]
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
 use std::{

@@ -7,13 +7,13 @@ use std::{
         Arc, LazyLock, Mutex, Weak,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    thread::{self, Builder, JoinHandle},
+    thread::Builder,
     time::Duration,
 };
 
 use tokio::runtime::Handle;
 
-use crate::lock;
+use crate::{lock, system::Alarm};
 
 /// The longest time for which a blocked thread can delay other requests.
 const WAKE_EVERY: Duration = Duration::from_millis(10);
@@ -21,8 +21,13 @@ const WAKE_EVERY: Duration = Duration::from_millis(10);
 static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 /// The runtime of every thread that has ever taken the permit.
 static RUNTIMES: Mutex<Vec<Weak<Handle>>> = Mutex::new(Vec::new());
-static WATCHER: LazyLock<Option<JoinHandle<()>>> =
-    LazyLock::new(|| Builder::new().spawn(watch).ok());
+/// Runs while the permit is held.
+static ALARM: LazyLock<Option<Arc<Alarm>>> = LazyLock::new(|| {
+    let alarm = Arc::new(Alarm::new(WAKE_EVERY).ok()?);
+    let watched = Arc::clone(&alarm);
+    Builder::new().spawn(move || watch(&watched)).ok()?;
+    Some(alarm)
+});
 
 thread_local! {
     /// Registers this thread's runtime until the thread ends.
@@ -36,36 +41,33 @@ thread_local! {
 }
 
 /// Permission to block a runtime thread without first moving its tasks to another thread. Only one thread has it at a time.
-pub(super) struct BlockingPermit(());
+pub(super) struct BlockingPermit(&'static Alarm);
 
 impl BlockingPermit {
     pub(super) fn take() -> Option<Self> {
-        let watcher = WATCHER.as_ref()?;
+        let alarm = ALARM.as_deref()?;
         RUNTIME.with(|_| ());
         (!IS_TAKEN.swap(true, SeqCst)).then(|| {
-            watcher.thread().unpark();
-            Self(())
+            alarm.set_running(true);
+            Self(alarm)
         })
     }
 }
 
 impl Drop for BlockingPermit {
     fn drop(&mut self) {
+        self.0.set_running(false);
         IS_TAKEN.store(false, SeqCst);
     }
 }
 
 /// While the permit is held, wakes another runtime thread by spawning an empty task. The blocked thread may have been
 /// polling all sockets and timers, so another thread must take that over.
-fn watch() {
+fn watch(alarm: &Alarm) {
     loop {
-        thread::sleep(WAKE_EVERY);
-        match IS_TAKEN.load(SeqCst) {
-            true => lock(&RUNTIMES)
-                .iter()
-                .filter_map(Weak::upgrade)
-                .for_each(|it| drop(it.spawn(async {}))),
-            false => thread::park(),
+        alarm.wait();
+        for runtime in lock(&RUNTIMES).iter().filter_map(Weak::upgrade) {
+            runtime.spawn(async {});
         }
     }
 }
