@@ -201,7 +201,7 @@ pub fn goals(outcomes: &[Outcome]) -> String {
     text
 }
 
-/// Returns a table of proglog's ratios to [`PEERS`]. Includes only rows in which most of those peers were measured.
+/// Returns a table of proglog's ratios to [`PEERS`].
 fn peers(outcomes: &[Outcome]) -> String {
     let mut text = format!(
         "## Peers\n\n\
@@ -215,7 +215,7 @@ fn peers(outcomes: &[Outcome]) -> String {
             let (ours, theirs) = (outcome.of(PROGLOG.name)?, outcome.of(peer)?);
             advantage(ours, theirs, outcome.row.unit)
         });
-        if ratios.iter().flatten().count() > PEERS.len() / 2 {
+        if ratios.iter().any(Option::is_some) {
             let cells = ratios.map(|ratio| ratio.map_or("-".to_owned(), Spread::ratio_text));
             let _ = writeln!(text, "| {} | {} |", outcome.row.title, cells.join(" | "));
         }

@@ -361,6 +361,19 @@ fn syncs() -> Vec<Row> {
             ),
             RESERVED,
         ),
+        Row {
+            note: "In the plot before, okaywal writes into 64 MiB of zeros that it has prepared before the clock starts. Here \
+                   those are used up, and all records are kept.",
+            ..row(
+                "synced_later",
+                "Append, synced, 1 KiB, 1 thread, after 65 MiB",
+                Unit::Records,
+                Workload::SyncedLater,
+                &[],
+                &[peers::OKAYWAL, peers::RAFT_ENGINE],
+                vec![at_least("≥ okaywal", 1.0, &[peers::OKAYWAL])],
+            )
+        },
         with_eights(beside(
             row(
                 "synced_8",

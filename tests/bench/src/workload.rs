@@ -46,6 +46,8 @@ pub enum Workload {
     Synced {
         threads: u64,
     },
+    /// Synced appends of one thread, once the space that was prepared at the opening is used up.
+    SyncedLater,
     /// Synced appends of tasks on one thread, which each await one append at a time.
     Awaited {
         tasks: u64,
@@ -122,7 +124,9 @@ impl Workload {
     pub fn promise(self) -> Promise {
         match self {
             Self::Append { promise, .. } => promise,
-            Self::Synced { .. } | Self::Awaited { .. } | Self::BatchSync => Promise::Synced,
+            Self::Synced { .. } | Self::SyncedLater | Self::Awaited { .. } | Self::BatchSync => {
+                Promise::Synced
+            }
             Self::OpenKilled(_) | Self::LongestAppendInRemoval => Promise::Written,
             _ => Promise::Buffered,
         }
@@ -242,6 +246,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::LongestAppendInRemoval => longest_append_in_removal(kind, given),
         Workload::Synced { threads: 1 } => synced(kind, given),
         Workload::Synced { threads } => synced_shared(kind, given, threads),
+        Workload::SyncedLater => synced_later(kind, given),
         Workload::Awaited { tasks } => awaited(kind, given, tasks),
         Workload::Scan { verify_once } => scan(kind, given, verify_once),
         Workload::Random { threads } => random(kind, given, threads),
@@ -366,6 +371,21 @@ fn synced(kind: &Kind, given: &Given<'_>) -> Result<f64> {
         subject.append_all(&values, range)?;
     }
     let per_second = stage.per_second();
+    subject.close()?;
+    Ok(per_second)
+}
+
+/// Like [`synced`], after 65 MiB of records. It takes long enough for proglog to prepare more space several times.
+fn synced_later(kind: &Kind, given: &Given<'_>) -> Result<f64> {
+    let setup = given.setup(Promise::Synced, 1 << 10, given.scaled(6 * MIB));
+    let (values, filler) = (Values::new(setup.value_bytes), vec![1; 1 << 20]);
+    let mut subject = (kind.open)(&setup)?;
+    settle(given.directory)?;
+    // Without a pause, proglog prepares no space after records of this size.
+    (0..65).try_for_each(|_| subject.append(&filler))?;
+    let start = Instant::now();
+    subject.append_all(&values, 0..setup.records)?;
+    let per_second = setup.records as f64 / start.elapsed().as_secs_f64();
     subject.close()?;
     Ok(per_second)
 }
