@@ -78,7 +78,7 @@ impl Journal {
     }
 
     /// Returns how long to wait before asking again, zero if a checkpoint should begin, or `None` if the thread should end.
-    fn time_to_wait(&self) -> Option<Duration> {
+    pub(crate) fn time_to_wait(&self) -> Option<Duration> {
         let (pace, parts) = (self.crowd.pace(), lock(&self.parts));
         if parts.claim.is_none() {
             self.has_thread.store(false, SeqCst);

@@ -294,16 +294,20 @@ fn a_power_cut_in_the_first_checkpoint_spares_the_streams_that_were_not_loaded()
     );
 }
 
+fn write_to(simulation: &mut Simulation, method: &'static str, number: u32) {
+    let call = Call::new(method, format!("/v1/stream/s{number}"))
+        .body("x".to_owned())
+        .header("content-type", Some("text/plain"));
+    assert!(simulation.ask(&call).is_success());
+}
+
 #[test]
 fn quiet_appends_use_the_journal_only_while_many_streams_were_written_lately() {
     let mut simulation = Simulation::scripted(|plan| plan.journal = Some(Default::default()));
     let is_journaled = |simulation: &mut Simulation, method, number| {
         simulation.empty_journal().unwrap();
         simulation.advance(SECOND_MS);
-        let call = Call::new(method, format!("/v1/stream/s{number}"))
-            .body("x".to_owned())
-            .header("content-type", Some("text/plain"));
-        assert!(simulation.ask(&call).is_success());
+        write_to(simulation, method, number);
         !simulation.parts().is_empty()
     };
     for method in ["PUT", "POST"] {
@@ -313,4 +317,40 @@ fn quiet_appends_use_the_journal_only_while_many_streams_were_written_lately() {
     assert!((0..17).all(|it| is_journaled(&mut simulation, "POST", it)));
     simulation.advance(60 * SECOND_MS);
     assert!(!is_journaled(&mut simulation, "POST", 0));
+}
+
+/// Returns a server that has created a stream each second, from `s0` to `s59`. Only the last three are in its journal.
+fn quiet_server() -> Simulation {
+    let mut simulation = Simulation::scripted(|plan| plan.journal = Some(Default::default()));
+    for number in 0..60 {
+        if number == 57 {
+            simulation.empty_journal().unwrap();
+        }
+        for method in ["PUT", "POST"] {
+            write_to(&mut simulation, method, number);
+        }
+        simulation.advance(SECOND_MS);
+    }
+    simulation
+}
+
+#[test]
+fn a_quiet_server_puts_its_checkpoint_off_until_a_reader_asks() {
+    let simulation = quiet_server();
+    let (journal, runtime) = (simulation.server().journal(), simulation.server().runtime());
+    let _entered = runtime.enter();
+    assert!(!journal.time_to_wait().unwrap().is_zero());
+    let wanted = simulation.parts()[0].join("wanted");
+    simulation.disk.write_unsynced(&wanted, &[]).unwrap();
+    assert!(journal.time_to_wait().unwrap().is_zero());
+}
+
+#[test]
+fn idle_streams_stay_in_memory_only_while_many_are_written() {
+    let mut simulation = quiet_server();
+    simulation.server().tidy();
+    assert!(simulation.server().has_in_memory("s0"));
+    simulation.advance(120 * SECOND_MS);
+    simulation.server().tidy();
+    assert!(!simulation.server().has_in_memory("s0"));
 }
