@@ -175,7 +175,7 @@ export class Keeper {
       return remote.request(`changes?${query}`, {}, SILENT_MS_MAX, signal, (piece) => win() && pieces.push(piece));
     }));
     if (answer.status === 501 || (answer.status === 404 && !since)) {
-      throw Object.assign(failure(answer, "it has no feed of changes; `keep` needs proglog 0.4.0 with a directory or PostgreSQL"), { kind: "Unsupported" });
+      throw Object.assign(failure(answer, "it has no feed of changes; `keep` needs proglog 0.4.0 or later, with a directory or PostgreSQL"), { kind: "Unsupported" });
     }
     checked(answer);
     const page = JSON.parse(textOf(join(pieces)));
