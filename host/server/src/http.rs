@@ -33,7 +33,6 @@ mod readers;
 mod record_formats;
 mod records;
 mod removed;
-mod repoll;
 mod routes;
 mod serve;
 mod settings;

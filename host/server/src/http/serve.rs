@@ -16,7 +16,6 @@ use super::{
     App,
     http1::{self, Connection, Io},
     http2,
-    repoll::repolling,
     socket::{HEAD_WAIT, Lender, Socket, WRITE_WAIT},
 };
 use crate::{
@@ -129,7 +128,7 @@ async fn serve_within(
         let (watcher, app) = (stopping.subscribe(), app.clone());
         connections.spawn(async move {
             let _connected = Counted::new(&METRICS.connections);
-            tenant::connection(repolling(serve_connection(Box::pin(stream), app, watcher))).await;
+            tenant::connection(serve_connection(Box::pin(stream), app, watcher)).await;
             drop(place);
         });
         while connections.try_join_next().is_some() {}
