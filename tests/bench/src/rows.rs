@@ -363,7 +363,7 @@ fn syncs() -> Vec<Row> {
         ),
         Row {
             note: "In the plot before, okaywal writes into 64 MiB of zeros that it has prepared before the clock starts. Here \
-                   those are used up, and all records are kept.",
+                   those are used up, and all records are kept: okaywal grows its file, and proglog prepares more space.",
             ..row(
                 "synced_later",
                 "Append, synced, 1 KiB, 1 thread, after 65 MiB",

@@ -4,7 +4,7 @@
 
 use std::{
     sync::{
-        Arc, LazyLock, Mutex, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread::Builder,
@@ -15,19 +15,14 @@ use tokio::runtime::Handle;
 
 use crate::{lock, system::Alarm};
 
-/// The longest time for which a blocked thread can delay other requests.
+/// The longest time for which one use of the permit can delay other requests.
 const WAKE_EVERY: Duration = Duration::from_millis(10);
 
 static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 /// The runtime of every thread that has ever taken the permit.
 static RUNTIMES: Mutex<Vec<Weak<Handle>>> = Mutex::new(Vec::new());
 /// Runs while the permit is held.
-static ALARM: LazyLock<Option<Arc<Alarm>>> = LazyLock::new(|| {
-    let alarm = Arc::new(Alarm::new(WAKE_EVERY).ok()?);
-    let watched = Arc::clone(&alarm);
-    Builder::new().spawn(move || watch(&watched)).ok()?;
-    Some(alarm)
-});
+static ALARM: OnceLock<Arc<Alarm>> = OnceLock::new();
 
 thread_local! {
     /// Registers this thread's runtime until the thread ends.
@@ -41,24 +36,30 @@ thread_local! {
 }
 
 /// Permission to block a runtime thread without first moving its tasks to another thread. Only one thread has it at a time.
-pub(super) struct BlockingPermit(&'static Alarm);
+pub(super) struct BlockingPermit(());
 
 impl BlockingPermit {
     pub(super) fn take() -> Option<Self> {
-        let alarm = ALARM.as_deref()?;
         RUNTIME.with(|_| ());
-        (!IS_TAKEN.swap(true, SeqCst)).then(|| {
-            alarm.set_running(true);
-            Self(alarm)
-        })
+        let permit = (!IS_TAKEN.swap(true, SeqCst)).then(|| Self(()))?;
+        ALARM.get().or_else(start_watcher)?.set_running(true);
+        Some(permit)
     }
 }
 
 impl Drop for BlockingPermit {
     fn drop(&mut self) {
-        self.0.set_running(false);
+        ALARM.get().inspect(|it| it.set_running(false));
         IS_TAKEN.store(false, SeqCst);
     }
+}
+
+/// Returns `None` if descriptors or threads are short. The permit's next holder then tries again.
+fn start_watcher() -> Option<&'static Arc<Alarm>> {
+    let alarm = Arc::new(Alarm::new(WAKE_EVERY).ok()?);
+    let watched = Arc::clone(&alarm);
+    Builder::new().spawn(move || watch(&watched)).ok()?;
+    Some(ALARM.get_or_init(|| alarm))
 }
 
 /// While the permit is held, wakes another runtime thread by spawning an empty task. The blocked thread may have been
