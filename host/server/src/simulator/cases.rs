@@ -2,6 +2,7 @@
 //!
 //! The model checks each [`Change`] as in a random run. It does not see a plain [`Call`]. A script that fails prints its trace.
 
+mod changes;
 mod cuts;
 mod deletion;
 mod expiry;

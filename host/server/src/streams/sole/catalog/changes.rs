@@ -133,9 +133,9 @@ impl Index {
             None => {
                 let (found, reached) = self.changes(names, cursor.position, count);
                 if cursor.pass.is_none() || reached == self.position {
-                    // Store all that was visited if more follows. The next page could not advance otherwise.
+                    // If more follows, store all. A row that has left the visited positions would return there after a kill.
                     let last = match reached < self.position {
-                        true => reached,
+                        true => self.position,
                         false => found.last().map_or(0, |it| it.0),
                     };
                     cursor.seen = cursor.seen.max(cursor.position).max(last);
