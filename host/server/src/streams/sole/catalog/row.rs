@@ -147,7 +147,8 @@ impl Row {
         match mem::replace(&mut self.end, end) {
             before if before == end => Update::None,
             // Keep the stamp if the end was only unknown. An append begins a new life then, which changes the files.
-            None => Update::Name,
+            // Store the new position, because a start does not name a stream whose stamp is right.
+            None if self.stamp != 0 => Update::NameAndStore,
             _ => Update::Name.and(self.set_stamp(0)),
         }
     }
