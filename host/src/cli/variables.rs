@@ -88,9 +88,10 @@ pub(crate) fn with_variables(message: &str) -> String {
         let is_read = is_server()
             || Cluster::of_option(&option).is_some()
             || matches!(&*option, "ca" | "cert" | "key");
+        // Other commands print many offsets and counts, which a number matches by chance.
+        let is_telling = !value.is_empty() && (is_server() || value.parse::<u64>().is_err());
         if is_read
-            && words()
-                .any(|it| it.strip_prefix("--") == Some(&option) || it == value && !it.is_empty())
+            && words().any(|it| it.strip_prefix("--") == Some(&option) || it == value && is_telling)
         {
             named += &match value.is_empty() {
                 true => empty_advice(&name),

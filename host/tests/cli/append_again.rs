@@ -19,7 +19,8 @@ on_both_engines!(
 /// Appends lines as the producer `day`.
 fn append(log: &NewLog, args: &[&str], input: &[u8]) -> Output {
     let mut command = log.verb("append", &[&"--producer-id", &"day"]);
-    command.args(args);
+    // No error may blame this variable for an offset of the same value.
+    command.args(args).env("PROGLOG_NATS_REPLICAS", "3");
     run(command, input)
 }
 
