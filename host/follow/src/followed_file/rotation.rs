@@ -85,6 +85,15 @@ impl FollowedFile {
             let mut skipped = Vec::new();
             let next = family.after(last, &passed, &mut skipped)?;
             // Finish the parts of the link's old target before resuming the target that it was switched back to.
+            // The times of the two targets' parts can alternate, so look past those of the other.
+            if former.is_some()
+                && last.is_some_and(|it| self.is_beside_target(it))
+                && let Some(other) =
+                    next.filter(|it| !family.is_current(it) && !self.is_beside_target(it))
+            {
+                passed.push(other.clone());
+                continue;
+            }
             let is_left = next.is_none_or(|it| family.is_current(it) || !self.is_beside_target(it));
             let resumed = former.take_if(|_| is_left || self.sequence() == 0);
             let next = resumed.as_ref().map(|it| &it.0).or(next);

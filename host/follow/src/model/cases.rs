@@ -90,3 +90,23 @@ fn a_release_that_was_read_is_not_read_again_after_a_rollback_and_a_kill() {
         &[MOVE, CatchUp, Store, ROLL_BACK, ROTATE, CatchUp, kill],
     );
 }
+
+#[test]
+fn a_release_is_finished_although_the_next_one_has_a_part_from_between_its_own() {
+    check(
+        DEPLOYED,
+        &[
+            CatchUp,
+            MOVE,
+            ROTATE,
+            write(),
+            CatchUp,
+            Store,
+            ROLL_BACK,
+            ROTATE,
+            CatchUp,
+            Store,
+            ROLL_BACK,
+        ],
+    );
+}
