@@ -237,6 +237,7 @@ impl Simulation {
         let mut outcomes = model.outcomes(request);
         if let Change::Redact(offset) = request.change
             && self.is_failing()
+            && model.logs[request.name].is_some()
             && answer.json()["copies_left"] == true
             && outcomes.iter().any(|(expected, _)| answer.is_as(expected))
         {
