@@ -226,12 +226,10 @@ impl Simulation {
             false => self.shut_down(None)?,
         }
         content = self.disk.read(&file).unwrap_or(content);
-        // A catalog that falls back to the time of a loss cannot know that the file has returned.
-        let ways: &[_] = match self.had_loss {
-            true => &["lost", "unsealed"],
-            false => &["lost", "cut", "flipped", "old", "unsealed"],
-        };
-        let (at, what) = (random.usize(..content.len()), pick(random, ways));
+        let (at, what) = (
+            random.usize(..content.len()),
+            pick(random, &["lost", "cut", "flipped", "old", "unsealed"]),
+        );
         self.note(format_args!("killed: {is_killed}; the catalog is {what}"));
         content[at] ^= 1 << random.u8(..8);
         let spoiled = match what {

@@ -66,8 +66,6 @@ pub(super) struct Simulation {
     pub(super) may_lose: bool,
     /// Whether to call `tidy_server` after the next start, to clean up after a fault.
     pub(super) needs_tidy: bool,
-    /// Whether a file has vanished and returned.
-    pub(super) had_loss: bool,
     /// The requests and faults so far, if tracing is on.
     pub(super) trace: Option<Vec<String>>,
 }
@@ -94,7 +92,6 @@ impl Simulation {
             is_crowded: false,
             may_lose: false,
             needs_tidy: false,
-            had_loss: false,
             trace: traces.then(Vec::new),
         }
     }

@@ -69,7 +69,7 @@ impl Simulation {
             .ancestors()
             .take(2)
             .for_each(|it| self.disk.sync_directory(it).unwrap());
-        (self.needs_tidy, self.had_loss) = (true, true);
+        self.needs_tidy = true;
         self.start_and_settle(|log| log.synced)
     }
 
