@@ -76,7 +76,7 @@ pub(super) struct RemovedStream {
     pub(super) removed_ms: u64,
     id: StreamId,
     /// The stream's last life number. A new stream with the same name must not reuse it.
-    pub(super) life: Life,
+    life: Life,
     /// For a fork, the id of a stream that it descends from, or [`UNKNOWN`]. 0 for other streams.
     source: StreamId,
 }

@@ -20,9 +20,6 @@ use crate::{
     },
 };
 
-/// The time of a removal can be a little ahead, to make its directory's name unique.
-const CLOCK_SLACK_MS: u64 = 1000;
-
 /// A removed stream that can be brought back.
 #[derive(Serialize)]
 pub(crate) struct KeptStream {
@@ -112,7 +109,8 @@ impl Sole {
             return self.undelete_in_place(old);
         }
         let removed = self
-            .removals_of(name)
+            .removed_files
+            .named(name)
             .into_iter()
             .rfind(|it| is_wanted(it.removed_ms));
         let (held, mut config) = self.hold(removed)?;
@@ -148,19 +146,6 @@ impl Sole {
         }
         let stream = self.register_again(config, home, usage);
         Ok(moved.map(|()| stream)?)
-    }
-
-    /// Returns the removed streams of this name, in the order of their removals.
-    fn removals_of(&self, name: &str) -> Vec<RemovedStream> {
-        let mut all = self.removed_files.named(name);
-        // If the clock was set back, lives tell the order better than times.
-        if all
-            .last()
-            .is_some_and(|it| it.removed_ms > self.wall_ms() + CLOCK_SLACK_MS)
-        {
-            all.sort_by_key(|it| it.life);
-        }
-        all
     }
 
     fn undelete_in_place(&self, old: &Stream) -> Outcome<Arc<Stream>> {
@@ -240,7 +225,7 @@ impl Sole {
         if let Some(in_place) = self.without_ending(name)? {
             return Ok(Some(in_place));
         }
-        let Some(removed) = self.removals_of(name).pop() else {
+        let Some(removed) = self.removed_files.named(name).pop() else {
             return Ok(None);
         };
         let home = self.removed_files.home_of(removed);
