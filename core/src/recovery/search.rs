@@ -263,9 +263,11 @@ impl<F: BackendFile> Scan<'_, F> {
         {
             if position > start
                 && position < self.window.length()
-                && self
-                    .frame_aside(position)?
-                    .is_some_and(|(framed, _)| framed.first() == offset && self.may_come(&framed))
+                && let Some((framed, whole)) = self.frame_aside(position)?
+                // Any eight zeros read as an empty record at offset 0, so they do not show that the entry is right.
+                && whole > LENGTH_BYTES as u64
+                && framed.first() == offset
+                && self.may_come(&framed)
             {
                 return Ok(Some((position, offset)));
             }

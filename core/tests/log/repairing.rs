@@ -307,3 +307,27 @@ fn a_directory_in_the_way_of_a_kept_store_is_passed_over() -> Result<()> {
     assert_eq!(kept.file.as_deref(), Some("0.store.damaged-2"));
     Ok(())
 }
+
+#[test]
+fn a_first_entry_that_leads_to_zeros_costs_no_intact_record() -> Result<()> {
+    let backend = MemoryBackend::new();
+    let log = Log::open_on(backend.clone(), options())?;
+    for value in ["damaged", "one", "two"] {
+        log.append(value)?;
+    }
+    log.close()?;
+    let mut files = files(&backend);
+    let store = files.get_mut("0.store").unwrap();
+    store[12] ^= 1;
+    store.resize(4096, 0);
+    files.get_mut("0.index").unwrap().truncate(2 * 12);
+    for bit in 0..16 {
+        files.get_mut("0.index").unwrap()[4..12].copy_from_slice(&(1_u64 << bit).to_be_bytes());
+        let backend = memory(&files);
+        let repair = Log::repair_on(backend.clone(), options())?;
+        assert_eq!(repair.offsets_lost(), 1, "{bit}: {repair:?}");
+        let log = Log::open_on(backend, options())?;
+        assert_eq!(log.read(Offset(2))?.value(), b"two");
+    }
+    Ok(())
+}
