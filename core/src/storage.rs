@@ -216,7 +216,7 @@ pub trait BackendFile {
     /// does not try again but poisons itself.
     fn sync(&self) -> io::Result<()>;
 
-    /// Syncs the file, and returns whether stable storage then has its length, and the same `bytes` as reads return.
+    /// Syncs the file, and returns `true` if stable storage then has its length, and the same `bytes` as reads return.
     /// After a failed write-back a cache may hold bytes that no sync writes, so the comparison must bypass all caches.
     /// A backend that cannot do that returns `false`, and need not sync. Recovery then copies the file.
     ///
@@ -224,7 +224,7 @@ pub trait BackendFile {
     ///
     /// # Errors
     ///
-    /// The errors of [`BackendFile::sync`].
+    /// The errors of [`BackendFile::sync`], and any error for bytes that differ. The log then opens only if it can copy the file.
     fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
         let _ = bytes;
         Ok(false)

@@ -315,7 +315,7 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Writes the bytes from position `from` on again. Replaces the store with a copy if possible, because ext4 can lose
-    /// even bytes that are rewritten in place. Only a copy makes up for a `failed_sync`.
+    /// even bytes that are rewritten in place. So only a copy makes up for a `failed_sync`, now or earlier.
     fn write_again(
         backend: &B,
         base: Offset,
@@ -339,8 +339,9 @@ impl<B: Backend> Segment<B> {
         }
         failed_sync.map_or(Ok(()), Err)?;
         match store.write_again(from) {
-            // The log must open on a full disk too, so that it can be truncated.
-            Err(e) if e.is_for_want_of_space() => {}
+            // The log must open on a full disk too, so that it can be truncated. But a sync that finds no space has
+            // dropped the bytes, and the next one would succeed without them.
+            Err(e) if e.is_of("write") && e.is_for_want_of_space() => {}
             written => written?,
         }
         Ok(store)

@@ -13,7 +13,7 @@ pub use self::power::PowerCuts;
 use super::{
     Access, Backend, BackendFile,
     replace::{held, write_cut_copy},
-    unreadable::unreadable,
+    unreadable::{unreadable, unwritten},
 };
 
 /// The default size of a sector, which a disk writes completely or not at all.
@@ -588,7 +588,8 @@ impl BackendFile for FaultFile {
             [bytes.start, bytes.end].map(|at| usize::try_from(at).unwrap_or(usize::MAX));
         let Content { now, durable, .. } = &self.disk.disk().files[self.file];
         let end = end.min(now.len());
-        Ok(now.len() == durable.len() && now.get(start..end) == durable.get(start..end))
+        let is_same = now.len() == durable.len() && now.get(start..end) == durable.get(start..end);
+        is_same.then_some(true).ok_or_else(unwritten)
     }
 
     fn sync(&self) -> io::Result<()> {

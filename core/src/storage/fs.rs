@@ -468,9 +468,13 @@ impl BackendFile for FsFile {
     /// the bytes finds it.
     #[cfg(all(target_os = "wasi", target_env = "p1"))]
     fn sync_and_compare(&self, bytes: std::ops::Range<u64>) -> io::Result<bool> {
+        use rustix::io::Errno;
         let question = format!("durable-{}-{}", bytes.start, bytes.end);
         let found = system::identity_at(&self.path.join(question));
-        Ok(found.ok() == Some(self.identity()?))
+        match found.as_ref().err().and_then(Errno::from_io_error) {
+            Some(Errno::IO | Errno::NOSPC | Errno::DQUOT) => Err(super::unreadable::unwritten()),
+            _ => Ok(found.ok() == Some(self.identity()?)),
+        }
     }
 
     #[cfg(target_os = "linux")]

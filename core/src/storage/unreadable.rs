@@ -23,6 +23,13 @@ pub(crate) fn unreadable() -> io::Error {
     io::Error::from_raw_os_error(NUMBER)
 }
 
+/// Returns the error for bytes that the cache has, and the disk lacks.
+pub(crate) fn unwritten() -> io::Error {
+    io::Error::other(
+        "an earlier write did not reach the disk; free space for a copy of this file, or restart the machine",
+    )
+}
+
 /// Reads from `position` on until `buffer` is full or the file ends, and returns the number of bytes. If the disk
 /// cannot read a block, its bytes are `0xff` in `buffer`, and `bad` is called with the position of the first of them.
 ///

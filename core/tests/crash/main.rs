@@ -23,7 +23,7 @@ use proglog::{
 };
 
 use self::{
-    sabotage::Bug,
+    sabotage::{Bug, Disk, Prepares},
     search::{Failure, Rules, Stats, search},
     workload::Workload,
 };
@@ -229,6 +229,35 @@ fn an_index_that_a_full_disk_failed_to_sync_is_written_again() -> Result<(), Err
         for state in disk.power_cuts(64, 0) {
             let log = Log::open_on(state, options())?;
             assert_eq!(log.next_offset(), Offset(3), "stop {stop}");
+        }
+    }
+    Ok(())
+}
+
+/// A thinly provisioned disk takes a write in place, and finds no space only at the sync.
+#[test]
+fn a_recovery_whose_sync_finds_no_space_confirms_nothing() -> Result<(), Error> {
+    for stop in 0.. {
+        let disk = Disk::new(FaultBackend::new(), Bug::None, Prepares::Unmapped);
+        let log = Log::open_on(disk.clone(), options())?;
+        log.append("first")?;
+        log.append_with("second", Durability::Written)?;
+        disk.kill(log);
+        let files = &disk.inner;
+        files.fail(files.operations(), Fault::Full);
+        assert!(files.open("other", Access::Create).is_err());
+        let failing = files.operations() + stop;
+        files.fail(failing, Fault::Full);
+        let opened = Log::open_on(disk.clone(), options());
+        if let Ok(log) = &opened {
+            for state in files.power_cuts(64, 0) {
+                let next = Log::open_on(state, options())?.scan(..).flatten().count();
+                assert_eq!(Offset(next as u64), log.durable_offset(), "stop {stop}");
+            }
+        }
+        if files.operations() <= failing {
+            assert!(opened.is_ok() && stop > 0);
+            break;
         }
     }
     Ok(())

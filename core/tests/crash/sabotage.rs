@@ -384,7 +384,10 @@ impl BackendFile for DiskFile {
         if self.disk.prepares == Prepares::Unmapped {
             return Ok(false);
         }
-        Ok(self.inner.sync_and_compare(bytes)? || self.disk.bug == Bug::TrustsCache)
+        match self.disk.bug {
+            Bug::TrustsCache => self.inner.sync().map(|()| true),
+            _ => self.inner.sync_and_compare(bytes),
+        }
     }
 
     /// Maps at most `MAPPED_BYTES` of the file, even if `bytes` is larger.

@@ -92,6 +92,25 @@ fn a_failed_write_back_is_made_up_for_wherever_the_last_entry_leads() -> Result<
 }
 
 #[test]
+fn a_full_disk_does_not_make_recovery_confirm_what_a_sync_has_lost() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = with_unconfirmed(&disk, &[6; 1000])?;
+    disk.fail(disk.operations(), Fault::Full);
+    assert!(log.sync().is_err());
+    drop(log);
+    let refusal = Log::open_on(disk.clone(), options()).unwrap_err();
+    assert!(refusal.to_string().contains("free space"), "{refusal}");
+    let reader = Log::open_read_only_on(disk.clone(), options())?;
+    assert_eq!(reader.scan(..).count(), 6);
+    disk.heal();
+    let log = Log::open_on(disk.clone(), options())?;
+    assert_eq!(log.durable_offset(), Offset(6));
+    let log = Log::open_on(disk.power_cut(0), options())?;
+    assert_eq!(log.read(Offset(5))?.value(), [6; 1000]);
+    Ok(())
+}
+
+#[test]
 fn an_entry_that_leads_into_a_value_cuts_nothing() -> Result<()> {
     let other = with_unconfirmed(&FaultBackend::new(), b"")?.read(Offset(4))?;
     let (disk, frame) = (FaultBackend::new(), other.frame());

@@ -199,6 +199,14 @@ impl Disk {
         self.state().fault = Some(fault);
     }
 
+    /// Returns whether all writes of files fail until the disk is healed.
+    pub(crate) fn keeps_failing_files(&self) -> bool {
+        self.state().fault.is_some_and(|it| {
+            (it.operation, it.after) == (Operation::WriteFiles, 0)
+                && matches!(it.failure, Failure::UntilHealed | Failure::NoSpace)
+        })
+    }
+
     /// Makes a page unreadable.
     pub(crate) fn damage(&self, page: u64) {
         self.state().bad_page = Some(page);

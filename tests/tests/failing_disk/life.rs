@@ -263,6 +263,12 @@ impl<'a> Life<'a> {
         match self.try_to(task) {
             Ok(seen) => self.held.after(task, &seen),
             Err(_) => {
+                if self.machine.disk.keeps_failing_files() {
+                    // Only the first opening is told of the earlier failure. The one after healing checks the log.
+                    for _ in 0..2 {
+                        let _ = self.try_to(&self.opening());
+                    }
+                }
                 self.forgive()?;
                 if self.rng.bool() {
                     self.process = None;
@@ -275,10 +281,9 @@ impl<'a> Life<'a> {
         }
     }
 
-    /// Opens the log, and checks what it holds. `stopped_in` is the task that was interrupted, if there was one.
-    fn open(&mut self, stopped_in: Option<&Task>) -> Result<(), String> {
+    fn opening(&self) -> Task {
         let (directory, segment_bytes) = (self.machine.directory(), self.plan.segment_bytes);
-        let task = match self.plan.trusts_cache {
+        match self.plan.trusts_cache {
             true => Task::OpenTrusting {
                 directory,
                 segment_bytes,
@@ -289,9 +294,13 @@ impl<'a> Life<'a> {
                 to_write: true,
                 segment_bytes,
             },
-        };
+        }
+    }
+
+    /// Opens the log, and checks what it holds. `stopped_in` is the task that was interrupted, if there was one.
+    fn open(&mut self, stopped_in: Option<&Task>) -> Result<(), String> {
         loop {
-            if let Ok(seen) = self.try_to(&task) {
+            if let Ok(seen) = self.try_to(&self.opening()) {
                 return self.held.after_stop(stopped_in, &seen);
             }
             self.forgive()?;

@@ -89,7 +89,7 @@ pub(crate) fn of_planted_recovery(kind: FileSystem, native: bool) -> Result<(), 
 
 /// Returns faults of an append's first write, each with the number of appends before it.
 fn failed_writes() -> impl Iterator<Item = (u64, Fault)> {
-    let faults = [Failure::Once, Failure::Torn].map(|failure| Fault {
+    let faults = [Failure::Once, Failure::Torn, Failure::NoSpace].map(|failure| Fault {
         operation: Operation::WriteFiles,
         after: 0,
         failure,

@@ -56,7 +56,7 @@ impl BackendFile for Trusting<FsFile> {
         self.0.sync()
     }
 
-    fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
-        self.0.sync_and_compare(bytes).map(|_| true)
+    fn sync_and_compare(&self, _: Range<u64>) -> io::Result<bool> {
+        self.0.sync().map(|()| true)
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use memmap2::{Advice, MmapMut};
 use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
 
-use crate::storage::unreadable::BLOCK_BYTES;
+use crate::storage::unreadable::{BLOCK_BYTES, unwritten};
 
 /// The size of a direct read: one huge page. Direct reads have no read-ahead, so small ones are slow.
 const DIRECT_BYTES_MAX: usize = 2 << 20;
@@ -74,7 +74,10 @@ pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<boo
         return Ok(false);
     }
     super::sync::all(file)?;
-    Ok(compare(file, &direct, bytes) == Some(true))
+    match compare(file, &direct, bytes) {
+        Some(false) => Err(unwritten()),
+        same => Ok(same.is_some()),
+    }
 }
 
 /// Returns whether ext4 honours `O_DIRECT` for this file. It does not with `data=journal`, inline data or software
