@@ -208,3 +208,22 @@ fn a_fork_that_is_found_damaged_before_the_catalog_is_read_frees_its_sources_nam
     assert_eq!(simulation.call("DELETE", "").0, 204);
     assert_eq!(simulation.call("PUT", "").0, 201);
 }
+
+#[test]
+fn the_last_removal_is_undone_although_the_clock_was_set_back() {
+    for restarts in [false, true] {
+        let mut simulation = Simulation::scripted(|_| ());
+        for message in ["first", "second", "third"] {
+            assert_eq!(simulation.call("PUT", message).0, 201);
+            assert_eq!(simulation.call("DELETE", "").0, 204);
+            simulation.time.jump(-60_000);
+            if restarts {
+                simulation.restart_without_unsynced();
+            }
+        }
+        simulation.time.correct();
+        let undelete = Call::new("POST", "/v1/removed/a".to_owned());
+        assert!(simulation.ask(&undelete).is_success());
+        assert_eq!(simulation.call("GET", "").1, "third");
+    }
+}

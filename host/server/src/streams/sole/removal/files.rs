@@ -37,6 +37,8 @@ const UNKNOWN: StreamId = StreamId(u64::MAX);
 /// A round of deletions ends after this many have failed.
 const FAILURES_MAX: usize = 100;
 const DELETED_PER_SYNC: usize = 1024;
+/// A removal time that is this far in the future comes from a wrong clock.
+pub(super) const AHEAD_MS_MAX: u64 = 24 * clock::HOUR_MS;
 
 pub(crate) struct RemovedFiles {
     server: Home,
@@ -134,6 +136,9 @@ impl RemovedFiles {
         if let Some(first) = first.filter(|it| it.id != removed.id) {
             removed.source = first.fork.as_ref().map_or(first.id, |_| UNKNOWN);
         }
+        if let Some(config) = config {
+            removed.removed_ms = self.after_last_removal(&config.name, removed.removed_ms, now_ms);
+        }
         // A restored stream has the id of the one that it has replaced.
         while disk
             .identity(&path.with_file_name(removed.name()))
@@ -156,6 +161,19 @@ impl RemovedFiles {
             Ok(())
         });
         self.note(renamed.map_err(|error| failed("remove", path, &error)))
+    }
+
+    /// Returns a time from `removed_ms` on that keeps a name's removals in order, although the clock may have been set back.
+    fn after_last_removal(&self, name: &str, removed_ms: u64, now_ms: u64) -> u64 {
+        // Check this first, because the search by name reads files.
+        let newest_ms = lock(&self.kept).keys().next_back().map(|it| it.removed_ms);
+        if newest_ms <= Some(now_ms) {
+            return removed_ms;
+        }
+        let later = self.named(name).into_iter().map(|it| it.removed_ms + 1);
+        later
+            .filter(|&it| it < now_ms + AHEAD_MS_MAX)
+            .fold(removed_ms, u64::max)
     }
 
     fn note_name(&self, removed: RemovedStream, config: Option<&Config>) {

@@ -2,6 +2,7 @@
 
 use std::{cell::Cell, mem, sync::atomic::Ordering::SeqCst, time::Duration};
 
+use super::files::AHEAD_MS_MAX;
 use crate::{
     ErrorKind, Outcome, Result, ServerError,
     budget::BUDGET,
@@ -52,7 +53,7 @@ impl Sole {
         }
         let is_low = || self.is_disk_low();
         self.delete_removed_while(0, |it| go_on() && (self.is_kept_enough(it) || is_low()))?;
-        self.delete_removed_while(wall_ms + 24 * HOUR_MS, |it| {
+        self.delete_removed_while(wall_ms + AHEAD_MS_MAX, |it| {
             go_on() && self.is_kept_enough(it)
         })
     }
@@ -61,8 +62,8 @@ impl Sole {
     pub(super) fn is_kept_enough(&self, removed_ms: u64) -> bool {
         let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
         let kept = *lock(&self.removed_kept);
-        // A removal time far in the future comes from a wrong clock. Measure such files' age from server startup.
-        if removed_ms >= wall_ms + 24 * HOUR_MS {
+        // Without a usable time, measure the files' age from server startup.
+        if removed_ms >= wall_ms + AHEAD_MS_MAX {
             return clock.uptime() >= kept;
         }
         // The trusted clock takes an hour to accept a forward jump, so use the wall clock for shorter periods.
