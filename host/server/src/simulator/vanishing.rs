@@ -152,3 +152,39 @@ fn an_alarm_ends_when_a_file_returns_unless_the_server_went_on_without_it() {
         }
     }
 }
+
+#[test]
+fn a_damaged_catalog_does_not_bring_back_a_loss_that_has_ended() {
+    for tenths in 1..10 {
+        let mut simulation = Simulation::new(super::plan::Plan::plain(), false);
+        simulation.start().unwrap();
+        let summary = |method, query: &str| Call::new(method, format!("/v1/summary/a{query}"));
+        let creation = Call::new("PUT", "/v1/stream/a".to_owned()).body("one".to_owned());
+        let created = simulation.ask(&creation);
+        let end = created.header(super::model::NEXT).unwrap();
+        let removals = simulation
+            .ask(&Call::new("GET", "/v1/removals/a".to_owned()))
+            .json();
+        let revision = removals["revision"].as_str().unwrap();
+        let end = format!("?offset={end}&revision={revision}");
+        let stored = simulation.ask(&summary("PUT", &end).body("all".to_owned()));
+        assert!(stored.is_success(), "{stored}");
+        simulation.server().tidy();
+        let path = directory(1).join("summary");
+        let content = simulation.disk.read(&path).unwrap();
+        simulation.disk.remove_file(&path).unwrap();
+        simulation.server().tidy();
+        assert!(simulation.check_no_alarm().is_err());
+        simulation.disk.write(&path, &content).unwrap();
+        simulation.server().tidy();
+        assert!(simulation.ask(&summary("DELETE", "")).is_success());
+        simulation.shut_down(None).unwrap();
+        let path = Path::new(DIRECTORY).join(crate::streams::sole::catalog::FILE);
+        let content = simulation.disk.read(&path).unwrap();
+        let cut = &content[..content.len() * tenths / 10];
+        simulation.disk.write(&path, cut).unwrap();
+        simulation.start().unwrap();
+        simulation.server().tidy();
+        simulation.check_no_alarm().unwrap();
+    }
+}

@@ -40,7 +40,7 @@ pub(in crate::streams) struct Index {
     pub(super) horizon: u64,
     /// When to search for old removals again.
     forget_ms: u64,
-    /// Whether the file has names that it should no longer keep.
+    /// Whether the file has names that it should no longer keep, or a loss that has ended. Damage to the later rows would bring that back.
     pub(super) has_forgotten: bool,
 }
 
@@ -84,6 +84,7 @@ impl Index {
     pub(super) fn insert(&mut self, name: &str, mut row: Row, now_ms: u64) {
         self.now_ms = now_ms;
         row.position = self.next_position();
+        self.has_forgotten |= !has_loss(&row) && self.lost.contains(name.as_bytes());
         let name = self.put(name, row);
         self.unstored.insert(name);
     }
@@ -108,7 +109,7 @@ impl Index {
         cause: Option<Removal>,
         now_ms: u64,
     ) -> Option<Row> {
-        self.get(name)?;
+        self.has_forgotten |= has_loss(self.get(name)?);
         self.now_ms = now_ms;
         let (row, position) = (self.take(name), self.next_position());
         let removed = RemovedRow {
@@ -157,9 +158,9 @@ impl Index {
         };
         let update = edit(row);
         match has_loss(row) {
-            true => self.lost.insert(Arc::clone(&name)),
-            false => self.lost.remove(&name),
-        };
+            true => _ = self.lost.insert(Arc::clone(&name)),
+            false => self.has_forgotten |= self.lost.remove(&name),
+        }
         set_key(&mut self.by_check, &name, check, check_of(row));
         set_key(&mut self.by_source, &name, source, source_of(row));
         if update >= Update::Name {
