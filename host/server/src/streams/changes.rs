@@ -77,8 +77,15 @@ impl Streams {
             }
             Change::Removed(name, cause) => Ok((name, Changed::Removed(cause))),
         });
+        let streams: Vec<_> = described.into_iter().collect::<Outcome<_>>()?;
+        // The cursor passes an unreadable stream, so the next start must know to name it again.
+        if let Ownership::Sole(sole) = &self.ownership
+            && streams.iter().any(|it| matches!(it.1, Changed::Unreadable))
+        {
+            sole.store_catalog();
+        }
         Ok(ChangePage {
-            streams: described.into_iter().collect::<Outcome<_>>()?,
+            streams,
             cursor: scope + &cursor,
             is_reset,
             is_up_to_date,

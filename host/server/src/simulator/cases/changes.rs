@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{A, B, text_call};
-use crate::simulator::{client::Call, simulation::Simulation};
+use crate::simulator::{client::Call, damage::directory, simulation::Simulation};
 
 #[test]
 fn a_crash_between_two_pages_hides_no_stream_that_was_only_read() {
@@ -30,5 +30,30 @@ fn a_crash_between_two_pages_hides_no_stream_that_was_only_read() {
         simulation.restart_after_power_cut(0);
         follow(&simulation, 100);
         assert_eq!(Vec::from_iter(named), ["a", "b"]);
+    }
+}
+
+#[test]
+fn a_stream_that_was_unreadable_is_named_again_after_a_restart() {
+    for is_killed in [false, true] {
+        let mut simulation = Simulation::scripted(|_| ());
+        assert_eq!(simulation.call("PUT", "one").0, 201);
+        // The catalog now stores the stream without its end.
+        simulation.restart_after_power_cut(0);
+        simulation.server().tidy();
+        simulation.disk.volume().unreadable = Some((directory(A).join("0.store"), 0..1));
+        let first = Call::new("GET", "/v1/changes".to_owned());
+        let first = simulation.ask(&first).json();
+        assert_eq!(first["changes"][0]["unreadable"], true, "{first}");
+        match is_killed {
+            true => simulation.end_process(),
+            false => simulation.shut_down(None).unwrap(),
+        }
+        simulation.disk.volume().unreadable = None;
+        simulation.start().unwrap();
+        let next = format!("/v1/changes?since={}", first["cursor"].as_str().unwrap());
+        let next = simulation.ask(&Call::new("GET", next)).json();
+        assert_eq!(next["reset"], false);
+        assert!(next["changes"][0]["revision"].is_string(), "{next}");
     }
 }

@@ -345,13 +345,13 @@ impl OwnCatalog {
         self.apply(name, Event::LostEnd(name.to_owned(), id));
     }
 
-    /// Has a stream read by its next check, which comes soon, and named once that works.
+    /// Has a stream read by its next check, which comes soon, and named once that works, or at the next start.
     pub(in crate::streams) fn read_again(&self, name: &str) {
         let state = &mut *lock(&self.state);
         let check_ms = state.time.check_ms_after(RETAIN_EVERY);
         state.index.edit(name, |row| {
             (row.must_be_read, row.check_ms) = (true, row.check_ms.min(check_ms));
-            Update::None
+            row.set_stamp(0)
         });
     }
 

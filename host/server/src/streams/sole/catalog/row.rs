@@ -130,6 +130,8 @@ impl Row {
     }
 
     pub(super) fn set_stamp(&mut self, stamp: u64) -> Update {
+        // A start does not name a stream whose stamp is right.
+        let stamp = if self.must_be_read { 0 } else { stamp };
         match mem::replace(&mut self.stamp, stamp) == stamp {
             true => Update::None,
             false => Update::Store,
