@@ -30,6 +30,7 @@ on_both_engines!(
     copies_of_a_busy_server_have_what_was_acknowledged,
     a_redacted_message_is_in_no_file,
     records_of_a_foreign_writer_are_kept_beside_those_of_the_journal,
+    records_that_only_the_index_lacks_are_no_damage,
     a_damaged_record_of_the_journal_becomes_a_gap,
     a_lost_block_or_file_costs_only_its_appends,
     a_repair_gives_up_what_the_disk_cannot_read,
@@ -412,6 +413,27 @@ fn records_of_a_foreign_writer_are_kept_beside_those_of_the_journal(engine: &str
         );
         assert!(logged.contains(aside), "{logged}");
     });
+}
+
+/// A power cut while a stream is closed can keep its `state.json` and the journal, and take the last index entries.
+fn records_that_only_the_index_lacks_are_no_damage(engine: &str) {
+    let Frozen { mut site, old, .. } = Frozen::killed(engine);
+    let (journal, copy) = (site.file(".journal", ""), site.beside("copy"));
+    let copied = Command::new("cp")
+        .arg("-R")
+        .args([&journal, &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    site.start();
+    // This writes `state.json`.
+    assert!(site.served().status(&format!("DELETE /v1/summary/{old}")) < 300);
+    site.stop();
+    fs::rename(copy, journal).unwrap();
+    let index = site.file(&old, "0.index");
+    fs::write(&index, &fs::read(&index).unwrap()[..2 * 12]).unwrap();
+    site.start();
+    assert_eq!(site.read(&old), json!(ALL).to_string());
+    assert_eq!(site.metric("damage_found_total"), 0);
 }
 
 fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {

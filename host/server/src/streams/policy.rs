@@ -352,10 +352,9 @@ impl StreamPolicy {
             .file
             .update(|config| config.cutting = Some(Box::new(intent.clone())))?)
     }
-}
 
-impl Policy for StreamPolicy {
-    fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
+    /// Like [`Policy::recover`], but reports no missing records.
+    fn rebuild(&mut self, engine: &dyn Engine) -> Outcome<()> {
         self.unbound = match self.file.bind(engine, &self.settings.clock) {
             Err(error) if error.kind() == ErrorKind::Full => Some(error),
             bound => bound.map(|()| None)?,
@@ -379,9 +378,6 @@ impl Policy for StreamPolicy {
             lowest,
             ..Following::default()
         });
-        if let (Some(offsets), None) = (self.checkpoint.lost(), &self.config.cutting) {
-            METRICS.report_damage(&home.to_string(), &lost::short_log(&offsets));
-        }
         // Ignore errors: a redaction tries again.
         let _ = summary::remove_leftover(home);
         self.read_summary()?;
@@ -390,6 +386,16 @@ impl Policy for StreamPolicy {
         // Count all stored bytes toward the next retention run. Otherwise a stream that gets only a few appends each
         // time it is opened would never reach the threshold.
         self.bytes_since_retention = self.store_bytes;
+        Ok(())
+    }
+}
+
+impl Policy for StreamPolicy {
+    fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.rebuild(engine)?;
+        if let (Some(offsets), None) = (self.checkpoint.lost(), &self.config.cutting) {
+            METRICS.report_damage(&self.file.home().to_string(), &lost::short_log(&offsets));
+        }
         Ok(())
     }
 
@@ -692,7 +698,8 @@ impl StreamFiles for StreamPolicy {
         if self.file.get().cutting.is_some() {
             return Ok(false);
         }
-        self.recover(engine)?;
+        // The tail may have what `engine` lacks. The checkpoint is stale then, and opening the log reports a real loss.
+        self.rebuild(engine)?;
         if self.summary_offset() > Some(self.checkpoint.next) {
             return Ok(false);
         }
