@@ -14,7 +14,7 @@ use std::{
     ops::Range,
 };
 
-use crate::{Limitation, Tail, Views, segment::CUT_SUFFIX};
+use crate::{Limitation, Tail, Views};
 
 /// A directory in which a log keeps its files. It can be in the file system ([`FsBackend`](crate::FsBackend)), in
 /// memory ([`MemoryBackend`](crate::MemoryBackend)), or in any storage for which you implement this trait. All
@@ -100,8 +100,7 @@ pub trait Backend: fmt::Debug {
     /// The file has either its old or its new length.
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
         if self.copy_for_cut(name, bytes)? {
-            replace::replace(self, &format!("{name}{CUT_SUFFIX}"), name)?;
-            return self.sync_directory();
+            return replace::replace_by_cut_copy(self, name);
         }
         let file = self.open(name, Access::Write)?;
         file.set_len(bytes)?;

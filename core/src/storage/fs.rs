@@ -22,7 +22,10 @@ pub use lock::DirectoryLock;
 #[cfg(not(target_family = "wasm"))]
 pub use unfinished::CopyOwner;
 
-use super::{Access, Backend, BackendFile, replace::write_cut_copy};
+use super::{
+    Access, Backend, BackendFile,
+    replace::{replace_by_cut_copy, write_cut_copy},
+};
 use crate::{Error, Limitation, Result};
 #[cfg(unix)]
 use crate::{Tail, Views};
@@ -335,6 +338,11 @@ impl Backend for FsBackend {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.require_in_place()?;
         system::rename_unless_open(&self.directory.join(from), &self.directory.join(to))
+    }
+
+    fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
+        self.copy_for_cut(name, bytes)?;
+        replace_by_cut_copy(self, name)
     }
 
     /// Always makes the copy. Readers of the old file, even in other processes, can go on, and learn of the replacement

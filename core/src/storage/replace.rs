@@ -65,6 +65,12 @@ pub(crate) fn write_cut_copy<B: Backend>(
     copied.map(|()| true)
 }
 
+/// Durably replaces a file by the copy that [`Backend::copy_for_cut`] has made.
+pub(crate) fn replace_by_cut_copy<B: Backend + ?Sized>(backend: &B, name: &str) -> io::Result<()> {
+    replace(backend, &format!("{name}{CUT_SUFFIX}"), name)?;
+    backend.sync_directory()
+}
+
 /// Opens a file. A reader gets the new file of a replacement that is under way, or was interrupted.
 pub(crate) fn open_current<B: Backend>(
     backend: &B,

@@ -19,7 +19,9 @@ use crate::{Error, storage::fs::show};
 /// [`FsBackend::open`](super::FsBackend::open) takes this lock itself. Only a program that writes to the directory in
 /// another way needs to take it, such as the host of a wasm module.
 #[derive(Debug)]
-pub struct DirectoryLock(Lock);
+pub struct DirectoryLock {
+    lock: Lock,
+}
 
 impl DirectoryLock {
     /// Takes the lock of an existing directory, or fails at once.
@@ -39,13 +41,14 @@ impl DirectoryLock {
         };
         let opened = Lock::open(directory).map_err(|e| failed("open directory", e))?;
         let lock = Lock::take(directory, opened).map_err(|e| failed("lock", e))?;
+        let this = Self { lock };
         // Check for a journal after locking. A server creates its journal and then tests the lock, so at least one of
         // the two processes notices the other.
         match super::journal::is_foreign_beside(directory) {
             true => Err(Error::Journaled {
                 directory: show(directory),
             }),
-            false => Ok(Self(lock)),
+            false => Ok(this),
         }
     }
 
@@ -56,11 +59,18 @@ impl DirectoryLock {
     /// None.
     #[cfg(target_os = "wasi")]
     pub fn acquire(_directory: impl AsRef<Path>) -> Result<Self> {
-        Ok(Self(Lock))
+        Ok(Self { lock: Lock })
     }
 
     /// Returns whether the lock is known to keep out writers on other machines and mounts too.
     pub(super) fn keeps_out_all(&self) -> bool {
-        self.0.keeps_out_all()
+        self.lock.keeps_out_all()
+    }
+}
+
+#[cfg(not(target_os = "wasi"))]
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        self.lock.release();
     }
 }

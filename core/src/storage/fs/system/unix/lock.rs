@@ -46,12 +46,10 @@ impl Lock {
     pub(crate) fn keeps_out_all(&self) -> bool {
         self.keeps_out_all
     }
-}
 
-impl Drop for Lock {
     /// Unlocks explicitly. Closing the files is not enough if another thread is spawning a process, because the child
     /// shares the descriptors between `fork` and `exec`.
-    fn drop(&mut self) {
+    pub(crate) fn release(&mut self) {
         // Unlock the file first. Otherwise another process could lock the directory and then fail to lock the file.
         if let Some(file) = self.file.take() {
             let _ = lock_bytes(&file, FlockOperation::NonBlockingUnlock);

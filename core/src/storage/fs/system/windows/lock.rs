@@ -40,11 +40,9 @@ impl Lock {
     pub(crate) fn keeps_out_all(&self) -> bool {
         true
     }
-}
 
-impl Drop for Lock {
     /// Unlocks explicitly, because Windows may take a while to unlock a closed file.
-    fn drop(&mut self) {
+    pub(crate) fn release(&mut self) {
         // SAFETY: the call takes no pointers, and the handle is open.
         unsafe { UnlockFile(self.0.as_raw_handle(), 0, POSITION_HIGH, 1, 0) };
     }
@@ -61,6 +59,7 @@ pub(crate) fn is_empty_and_unlocked(directory: &Path) -> bool {
         entry.file_name() == LOCK_FILE
             && File::open(entry.path())
                 .and_then(|it| Lock::take(directory, it))
+                .map(|mut it| it.release())
                 .is_ok()
     };
     fs::read_dir(directory).is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_free_lock)))
