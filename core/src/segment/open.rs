@@ -338,6 +338,10 @@ impl<B: Backend> Segment<B> {
             }
         }
         failed_sync.map_or(Ok(()), Err)?;
+        if store.is_shared()? {
+            // It has not been compared yet, in the hope of a copy.
+            store.sync_and_compare(from..store.len())?;
+        }
         match store.write_again(from) {
             // The log must open on a full disk too, so that it can be truncated. But a sync that finds no space has
             // dropped the bytes, and the next one would succeed without them.

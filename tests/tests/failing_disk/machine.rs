@@ -129,7 +129,7 @@ impl Machine {
     }
 
     /// Fills the disk until only `free_bytes` are free.
-    fn fill(&self, free_bytes: u64) {
+    pub(crate) fn fill(&self, free_bytes: u64) {
         let filler = File::create(self.path("filler")).unwrap();
         let (mut filled, mut more) = (0, 256 << 20);
         while more >= PAGE_BYTES as u64 {
@@ -161,13 +161,25 @@ impl Machine {
         self.path("log")
     }
 
+    /// Mounts an overlay that writes to the directory of the log, as a container does.
+    pub(crate) fn overlay(&self) -> Result<Mounted, String> {
+        let [lower, upper, work, merged] = ["lower", "log", "work", "merged"].map(|name| {
+            fs::create_dir_all(self.path(name)).unwrap();
+            self.path(name).display().to_string()
+        });
+        run(&format!(
+            "mount -t overlay -o lowerdir={lower},upperdir={upper},workdir={work} overlay {merged}"
+        ))?;
+        Ok(Mounted(merged.into()))
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join("mounted").join(name)
     }
 }
 
 /// A mounted file system. Dropping it unmounts the file system.
-struct Mounted(PathBuf);
+pub(crate) struct Mounted(pub(crate) PathBuf);
 
 impl Drop for Mounted {
     fn drop(&mut self) {

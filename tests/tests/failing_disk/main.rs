@@ -26,6 +26,8 @@ mod served;
 mod streams;
 #[cfg(target_os = "linux")]
 mod trusting;
+#[cfg(target_os = "linux")]
+mod unwritten;
 
 #[cfg(not(target_os = "linux"))]
 fn main() {}
@@ -73,6 +75,10 @@ fn trials(may_mount: bool) -> Vec<libtest_mimic::Trial> {
                     search::of_planted_recovery,
                 );
             }
+            add(
+                "lost_bytes_are_not_confirmed_on_a_full_disk",
+                unwritten::wait_for_space,
+            );
             add("busy_streams_lose_nothing", search::of_server);
             add("a_bad_sector_is_read_around", sectors::read_around);
         }

@@ -48,7 +48,7 @@ pub(crate) fn read_at(file: &File, buffer: &mut [u8], position: u64) -> Option<u
 /// See [`BackendFile::sync_and_compare`](crate::BackendFile::sync_and_compare).
 ///
 /// Many file systems accept `O_DIRECT` and still serve the cache, so only known ones are trusted. These exclude
-/// overlayfs, which hides the file system below it.
+/// overlayfs, which hides the file system below it. A difference counts on all of them.
 pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<bool> {
     const EXT: u32 = 0xef53;
     const XFS: u32 = 0x5846_5342;
@@ -58,25 +58,25 @@ pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<boo
         clippy::unnecessary_cast,
         reason = "its type differs between platforms, and the number has 32 bits"
     )]
-    let direct = match fstatfs(file).map(|found| found.f_type as u32) {
+    let is_trusted = match fstatfs(file).map(|found| found.f_type as u32) {
         // The cache is the storage.
         Ok(TMPFS) => return Ok(true),
-        Ok(XFS) => open_direct(file),
-        Ok(EXT) if reports_direct_reads(file) => open_direct(file),
-        _ => None,
+        Ok(XFS) => true,
+        Ok(EXT) => reports_direct_reads(file),
+        _ => false,
     };
-    let Some(direct) = direct else {
+    let Some(direct) = open_direct(file) else {
         return Ok(false);
     };
     // Store the length again, because no read shows the disk's. XFS keeps the old one after a failed write, even if the
     // bytes have arrived.
-    if (file.metadata().and_then(|found| file.set_len(found.len()))).is_err() {
-        return Ok(false);
-    }
+    let stored_length = file.metadata().and_then(|found| file.set_len(found.len()));
     super::sync::all(file)?;
-    match compare(file, &direct, bytes) {
+    let first = compare(file, &direct, bytes.clone());
+    // On ext4, the first direct read after a failed write fails with that write's error.
+    match first.or_else(|| compare(file, &direct, bytes)) {
         Some(false) => Err(unwritten()),
-        same => Ok(same.is_some()),
+        _ => Ok(first.is_some() && is_trusted && stored_length.is_ok()),
     }
 }
 
@@ -108,7 +108,9 @@ fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
         let blocks = part.next_multiple_of(size_of::<Block>());
         let read = direct.read_at(&mut of_disk[..blocks], position).ok()?;
         if read != part {
-            return Some(false);
+            // FUSE may return less than the file has.
+            let rest = direct.read_at(of_disk, position + read as u64);
+            return (!matches!(rest, Ok(1..))).then_some(false);
         }
         for of_disk in of_disk[..read].chunks(CACHED_BYTES_MAX) {
             let of_cache = &mut of_cache[..of_disk.len()];
