@@ -60,7 +60,7 @@ impl Streams {
         };
         let Changes {
             streams,
-            cursor,
+            mut cursor,
             is_reset,
             is_up_to_date,
             ends_reset,
@@ -78,11 +78,10 @@ impl Streams {
             Change::Removed(name, cause) => Ok((name, Changed::Removed(cause))),
         });
         let streams: Vec<_> = described.into_iter().collect::<Outcome<_>>()?;
-        // The cursor passes an unreadable stream, so the next start must know to name it again.
         if let Ownership::Sole(sole) = &self.ownership
             && streams.iter().any(|it| matches!(it.1, Changed::Unreadable))
         {
-            sole.store_catalog();
+            cursor = sole.catalog.pass_unreadable(cursor);
         }
         Ok(ChangePage {
             streams,

@@ -71,7 +71,7 @@ impl Sole {
         loaded.is_err() || has_time()
     }
 
-    pub(in crate::streams) fn store_catalog(&self) {
+    pub(super) fn store_catalog(&self) {
         // Ignore errors: the streams work without it, and their own writes report a failing disk.
         let _ = self.catalog.store(Occasion::Routine);
     }

@@ -78,6 +78,17 @@ impl OwnCatalog {
         })
     }
 
+    /// Returns the cursor for a page with an unreadable stream, which the next start must know to name again. Until that is
+    /// stored, cursors work only in this run.
+    pub(in crate::streams) fn pass_unreadable(&self, cursor: String) -> String {
+        if self.store(Occasion::Routine).is_ok() {
+            return cursor;
+        }
+        lock(&self.stored).position = None;
+        let run = !lock(&self.state).time.runs.last().map_or(0, |it| it.id);
+        Cursor::parse(&cursor).map_or(cursor, |it| Cursor { run, ..it }.to_string())
+    }
+
     fn change_of(&self, state: &CatalogState, name: &Name) -> Option<Change> {
         match state.index.rows().get(name) {
             Some(row) if row.facts.is_deleted => {
