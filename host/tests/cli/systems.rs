@@ -11,7 +11,7 @@ use crate::program::{printed, run, serve, stderr};
 /// The limits are in KiB. The first is that of a Raspberry Pi, where 128 sandboxes could reserve their 4 GiB.
 #[test]
 fn a_server_works_in_little_address_space() {
-    for limit in [512 << 20, 3 << 20, 768 << 10] {
+    for limit in [512 << 20, 3 << 20, 512 << 10] {
         let directory = tempdir().unwrap();
         let mut shell = piped("sh");
         let script =
