@@ -294,7 +294,7 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
     own(&built)?;
     // Otherwise the server would remove the stream again, if it had expired when the server stopped.
     seal::unlist_expired(to, config.id)?;
-    let removed_files = RemovedFiles::new(to.clone());
+    let removed_files = RemovedFiles::read(to)?;
     let now_ms = proglog::Clock::default().now_ms().unwrap_or_default();
     let replaced = Config::read_if_whole(&home).ok().flatten();
     removed_files.add(&home, replaced.as_ref(), now_ms)?;

@@ -15,6 +15,7 @@ use crate::{
 on_both_engines!(
     everything_is_put_back_and_the_journal_is_discarded,
     one_stream_is_put_back_and_the_replaced_one_is_kept,
+    a_replaced_stream_is_the_last_removed_although_the_clock_was_set_back,
     the_guides_restore_works_on_a_mount_point,
     a_snapshot_leaves_the_reserve_alone,
     an_incomplete_snapshot_is_refused_even_after_a_repair,
@@ -123,6 +124,30 @@ fn one_stream_is_put_back_and_the_replaced_one_is_kept(engine: &str) {
         "",
     );
     assert_eq!(site.read("shop/b"), r#"["saved","later"]"#);
+}
+
+fn a_replaced_stream_is_the_last_removed_although_the_clock_was_set_back(engine: &str) {
+    const FUTURE_MS: u64 = 9_000_000_000_000;
+    let (mut site, snapshot) = with_snapshot(engine);
+    site.end(Signal::TERM);
+    let restore = || {
+        site.run(
+            "restore",
+            &[&snapshot, &"--dir", &site.dir, &"--stream", &"a"],
+        )
+        .0
+    };
+    assert_eq!(restore(), 0);
+    let streams = site.dir.join("streams");
+    let names = fs::read_dir(&streams).unwrap();
+    let mut names = names.map(|it| it.unwrap().file_name().into_string().unwrap());
+    let name = names.find(|it| it.starts_with(".removed-")).unwrap();
+    let ahead = name.replace(name.split('-').nth(2).unwrap(), &FUTURE_MS.to_string());
+    fs::rename(streams.join(name), streams.join(ahead)).unwrap();
+    assert_eq!(restore(), 0);
+    site.start();
+    let removed = site.ok("GET /v1/removed", "");
+    assert_eq!(removed["streams"][1]["removed_ms"], FUTURE_MS + 1);
 }
 
 fn an_incomplete_snapshot_is_refused_even_after_a_repair(engine: &str) {

@@ -4,8 +4,16 @@ use super::{A, B, ERROR, FULL, at_each_operation, text_call};
 use crate::{
     home::{CONFIG_FILE, REMOVED, disk::Disk},
     simulator::{
-        client::Call, clock::SECOND_MS, damage::directory, faults::Outage, model::NEXT, plan::Plan,
-        request::Change, simulation::Simulation, volume::DiskFault,
+        client::Call,
+        clock::{DAY_MS, SECOND_MS},
+        damage::directory,
+        faults::Outage,
+        model::NEXT,
+        plan::Plan,
+        removed::KEPT_MS,
+        request::Change,
+        simulation::Simulation,
+        volume::DiskFault,
     },
 };
 
@@ -226,4 +234,70 @@ fn the_last_removal_is_undone_although_the_clock_was_set_back() {
         assert!(simulation.ask(&undelete).is_success());
         assert_eq!(simulation.call("GET", "").1, "third");
     }
+}
+
+#[test]
+fn a_removal_after_one_that_is_dated_next_year_is_the_last_and_is_kept_as_usual() {
+    for (quarters, is_kept) in [(0, true), (3, true), (5, false)] {
+        let mut simulation = Simulation::scripted(|_| ());
+        simulation.time.jump((365 * DAY_MS).cast_signed());
+        assert_eq!(simulation.call("PUT", "older").0, 201);
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.time.correct();
+        simulation.advance(KEPT_MS / 2);
+        assert_eq!(simulation.call("PUT", "newer").0, 201);
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.advance(quarters * KEPT_MS / 4);
+        simulation.server().tidy();
+        let undelete = Call::new("POST", "/v1/removed/a".to_owned());
+        assert_eq!(simulation.ask(&undelete).is_success(), is_kept);
+        assert_eq!(simulation.call("GET", "").1 == "newer", is_kept);
+    }
+}
+
+#[test]
+fn a_removal_that_waits_for_a_fork_is_the_last_although_the_clock_was_set_back() {
+    let mut simulation = Simulation::scripted(|_| ());
+    assert_eq!(simulation.call("PUT", "older").0, 201);
+    assert_eq!(simulation.call("DELETE", "").0, 204);
+    simulation.time.jump(-60_000);
+    assert_eq!(simulation.call("PUT", "newer").0, 201);
+    let fork = text_call("PUT", B, "").header("stream-forked-from", Some("/v1/stream/a"));
+    assert_eq!(simulation.ask(&fork).status, 201);
+    assert_eq!(simulation.call("DELETE", "").0, 204);
+    simulation.advance(120 * SECOND_MS);
+    assert_eq!(simulation.ask(&text_call("DELETE", B, "")).status, 204);
+    simulation.server().tidy();
+    let undelete = Call::new("POST", "/v1/removed/a".to_owned());
+    assert!(simulation.ask(&undelete).is_success());
+    assert_eq!(simulation.call("GET", "").1, "newer");
+}
+
+#[test]
+fn a_deletion_that_a_start_finishes_is_the_last_although_the_clock_was_set_back() {
+    let prepare = || {
+        let mut simulation = with_tail();
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.time.jump(-60_000);
+        assert_eq!(simulation.call("PUT", "three ").0, 201);
+        simulation.empty_journal().unwrap();
+        assert_eq!(simulation.call("POST", "four").0, 204);
+        simulation.disk.volume().broken = Some(directory(A));
+        simulation
+    };
+    let delete = |simulation: &mut Simulation| simulation.call("DELETE", "").0;
+    at_each_operation(DiskFault::Crash, prepare, delete, |simulation, _| {
+        simulation.end_process();
+        simulation.disk.volume().heal();
+        let was_in_place = simulation.disk.exists(&directory(A)).unwrap();
+        simulation.start().unwrap();
+        simulation.restart_without_unsynced();
+        // The newer stream is not kept if the crash came before its tail was saved.
+        let removed = simulation.ask(&Call::new("GET", "/v1/removed".to_owned()));
+        let keeps_both = removed.json()["streams"][1].is_object();
+        if keeps_both {
+            assert_eq!(undelete_after_restart(simulation).1, "three four");
+        }
+        was_in_place && keeps_both
+    });
 }

@@ -4,6 +4,7 @@
 //! checkpoint begins.
 
 use std::{
+    cell::LazyCell,
     mem,
     sync::{
         Arc, Mutex,
@@ -14,7 +15,11 @@ use std::{
 use proglog::Offset;
 use proglog_engine::numbers::StreamId;
 
-use super::{READ_AT_ONCE, Sole, catalog::Stage, removal::tail_apart::TailApart};
+use super::{
+    READ_AT_ONCE, Sole,
+    catalog::Stage,
+    removal::{files::RemovedFiles, tail_apart::TailApart},
+};
 use crate::{
     Error, ErrorKind, Home, Result, blocking,
     home::CONFIG_FILE,
@@ -43,9 +48,15 @@ impl Sole {
         };
         let replay = journal.replay(unreadable)?;
         let mut count = replay.logs.len();
+        // The server's own list of removed streams is filled only after the start. Ignore errors: only the order needs this one.
+        let earlier = LazyCell::new(|| RemovedFiles::read(self.home()).ok());
+        let removal_ms = |name: &str| {
+            let now_ms = self.wall_ms();
+            (earlier.as_ref()).map_or(now_ms, |it| it.after_last_removal(name, now_ms))
+        };
         for (name, id) in replay.deleted {
             let home = home_of(self.home(), &name)?;
-            if let Err(error) = self.finish_deletion(&home, id) {
+            if let Err(error) = self.finish_deletion(&home, id, removal_ms) {
                 let why = format!("{error}; the stream was deleted, and the next start removes it");
                 journal.keep_deletion(self.hold_back(&home, journal.member(id, &name), why));
                 count += 1;
@@ -160,7 +171,12 @@ impl Sole {
     }
 
     /// Removes the directory of a stream that was deleted in the journal.
-    fn finish_deletion(&self, home: &Home, id: StreamId) -> Result<()> {
+    fn finish_deletion(
+        &self,
+        home: &Home,
+        id: StreamId,
+        removal_ms: impl Fn(&str) -> u64,
+    ) -> Result<()> {
         // Record the removal in the trace, because the stream may leave no directory behind as evidence.
         self.settings.clock.forget_removals();
         // A checkpoint that has failed may have left a directory without a whole configuration.
@@ -175,8 +191,10 @@ impl Sole {
                 // tail if the directory could not be written.
                 let _ = home.backend.remove(CONFIG_FILE);
             }
-            self.removed_files
-                .add(home, config.as_ref(), self.wall_ms())?;
+            let removed_ms = config
+                .as_ref()
+                .map_or(self.wall_ms(), |it| removal_ms(&it.name));
+            self.removed_files.add(home, config.as_ref(), removed_ms)?;
         }
         self.removed_files.sync()
     }

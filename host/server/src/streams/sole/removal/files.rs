@@ -37,8 +37,6 @@ const UNKNOWN: StreamId = StreamId(u64::MAX);
 /// A round of deletions ends after this many have failed.
 const FAILURES_MAX: usize = 100;
 const DELETED_PER_SYNC: usize = 1024;
-/// A removal time that is this far in the future comes from a wrong clock.
-pub(super) const AHEAD_MS_MAX: u64 = 24 * clock::HOUR_MS;
 
 pub(crate) struct RemovedFiles {
     server: Home,
@@ -63,6 +61,8 @@ struct Entry {
     name: Option<Arc<str>>,
     /// Whether a thread is deleting the files, or [holds](RemovedFiles::hold) them.
     is_taken: bool,
+    /// What the clock showed when this server removed the stream.
+    added_ms: Option<u64>,
 }
 
 /// Keeps the files of a removed stream from being deleted, until it is dropped.
@@ -97,6 +97,14 @@ impl RemovedFiles {
         }
     }
 
+    /// Finds the removed streams of a server that is not running.
+    pub(crate) fn read(server: &Home) -> Result<Self> {
+        let (files, homes) = (Self::new(server.clone()), server.streams()?);
+        let removed = homes.iter().filter_map(RemovedStream::in_home);
+        lock(&files.kept).extend(removed.map(|it| (it, Entry::default())));
+        Ok(files)
+    }
+
     pub(in crate::streams) fn count(&self) -> usize {
         lock(&self.kept).len() + lock(&self.leftovers).len()
     }
@@ -104,7 +112,8 @@ impl RemovedFiles {
     /// Registers a discarded home, and returns the last life of its stream.
     pub(in crate::streams) fn adopt(&self, home: &Home) -> Life {
         if let Some(removed) = RemovedStream::in_home(home) {
-            lock(&self.kept).entry(removed).or_default();
+            let is_named = lock(&self.kept).entry(removed).or_default().name.is_some();
+            *lock(&self.has_all_names) &= is_named;
             return removed.life;
         }
         lock(&self.leftovers).insert(home.to_string(), home.clone());
@@ -136,8 +145,8 @@ impl RemovedFiles {
         if let Some(first) = first.filter(|it| it.id != removed.id) {
             removed.source = first.fork.as_ref().map_or(first.id, |_| UNKNOWN);
         }
-        if let Some(config) = config {
-            removed.removed_ms = self.after_last_removal(&config.name, removed.removed_ms, now_ms);
+        if let Some(config) = config.filter(|it| !it.is_erased) {
+            removed.removed_ms = self.after_last_removal(&config.name, removed.removed_ms);
         }
         // A restored stream has the id of the one that it has replaced.
         while disk
@@ -151,7 +160,7 @@ impl RemovedFiles {
                 // The rename may happen despite an error.
                 let renamed = disk.rename(path, &path.with_file_name(removed.name()));
                 if renamed.is_ok() || disk.identity(path).is_none() {
-                    lock(&self.kept).entry(removed).or_default();
+                    lock(&self.kept).entry(removed).or_default().added_ms = Some(now_ms);
                     self.note_name(removed, config.filter(|_| !is_unfinished(path)));
                     // Ignore errors: the file is also found under its first name.
                     let _ = self.tail_of(removed).map(|it| it.add_time());
@@ -164,16 +173,21 @@ impl RemovedFiles {
     }
 
     /// Returns a time from `removed_ms` on that keeps a name's removals in order, although the clock may have been set back.
-    fn after_last_removal(&self, name: &str, removed_ms: u64, now_ms: u64) -> u64 {
+    pub(in crate::streams) fn after_last_removal(&self, name: &str, removed_ms: u64) -> u64 {
         // Check this first, because the search by name reads files.
         let newest_ms = lock(&self.kept).keys().next_back().map(|it| it.removed_ms);
-        if newest_ms <= Some(now_ms) {
+        if newest_ms <= Some(removed_ms) {
             return removed_ms;
         }
         let later = self.named(name).into_iter().map(|it| it.removed_ms + 1);
-        later
-            .filter(|&it| it < now_ms + AHEAD_MS_MAX)
-            .fold(removed_ms, u64::max)
+        later.fold(removed_ms, u64::max)
+    }
+
+    /// Returns whether this server gave the time `removed_ms` to a stream while its clock showed one that `selects` accepts.
+    pub(super) fn was_added(&self, removed_ms: u64, selects: impl Fn(u64) -> bool) -> bool {
+        (lock(&self.kept).range(RemovedStream::first_at(removed_ms)..))
+            .take_while(|it| it.0.removed_ms == removed_ms)
+            .any(|it| it.1.added_ms.is_some_and(&selects))
     }
 
     fn note_name(&self, removed: RemovedStream, config: Option<&Config>) {
@@ -314,10 +328,7 @@ impl RemovedFiles {
         is_due: impl Fn(u64) -> bool,
         prepare: impl Fn(),
     ) -> Result<()> {
-        let first = RemovedStream {
-            removed_ms: from_ms,
-            ..RemovedStream::default()
-        };
+        let first = RemovedStream::first_at(from_ms);
         let (mut from, mut errors) = (Included(first), Vec::new());
         while errors.len() < FAILURES_MAX {
             let oldest = |count| {
@@ -475,6 +486,13 @@ pub(in crate::streams) fn completed_trace(server: &Home) -> Result<Option<Vec<u8
 }
 
 impl RemovedStream {
+    fn first_at(removed_ms: u64) -> Self {
+        Self {
+            removed_ms,
+            ..Self::default()
+        }
+    }
+
     fn of(config: Option<&Config>, removed_ms: u64) -> Self {
         Self {
             removed_ms: config.and_then(|it| it.removed_ms).unwrap_or(removed_ms),

@@ -2,7 +2,6 @@
 
 use std::{cell::Cell, mem, sync::atomic::Ordering::SeqCst, time::Duration};
 
-use super::files::AHEAD_MS_MAX;
 use crate::{
     ErrorKind, Outcome, Result, ServerError,
     budget::BUDGET,
@@ -27,6 +26,8 @@ const ROOM_TO_CREATE: Space = Space {
 };
 /// The most removed streams that one creation deletes to free space.
 const DELETED_TO_CREATE_MAX: usize = 256;
+/// A removal time that is this far in the future comes from a wrong clock.
+const AHEAD_MS_MAX: u64 = 24 * HOUR_MS;
 
 /// The disk space that is set aside for removals on a full disk.
 #[derive(Default)]
@@ -62,9 +63,10 @@ impl Sole {
     pub(super) fn is_kept_enough(&self, removed_ms: u64) -> bool {
         let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
         let kept = *lock(&self.removed_kept);
-        // Without a usable time, measure the files' age from server startup.
+        // Without a usable time, measure the files' age from server startup, or from their removal by this server.
         if removed_ms >= wall_ms + AHEAD_MS_MAX {
-            return clock.uptime() >= kept;
+            let is_recent = |added_ms| Duration::from_millis(wall_ms.abs_diff(added_ms)) < kept;
+            return clock.uptime() >= kept && !self.removed_files.was_added(removed_ms, is_recent);
         }
         // The trusted clock takes an hour to accept a forward jump, so use the wall clock for shorter periods.
         let now_ms = match kept < Duration::from_millis(HOUR_MS) {
