@@ -72,11 +72,9 @@ pub(crate) fn sync_and_compare(file: &File, bytes: Range<u64>) -> io::Result<boo
     // bytes have arrived.
     let stored_length = file.metadata().and_then(|found| file.set_len(found.len()));
     super::sync::all(file)?;
-    let first = compare(file, &direct, bytes.clone());
-    // On ext4, the first direct read after a failed write fails with that write's error.
-    match first.or_else(|| compare(file, &direct, bytes)) {
+    match compare(file, &direct, bytes) {
         Some(false) => Err(unwritten()),
-        _ => Ok(first.is_some() && is_trusted && stored_length.is_ok()),
+        same => Ok(same.is_some() && is_trusted && stored_length.is_ok()),
     }
 }
 
@@ -88,7 +86,7 @@ fn reports_direct_reads(file: &File) -> bool {
     })
 }
 
-/// Returns whether both descriptors read the same in all blocks that `bytes` touches, or `None` if a read fails.
+/// Returns whether both descriptors read the same in all blocks that `bytes` touches, or `None` if that is unknown.
 fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
     let mut position = bytes.start - bytes.start % BLOCK_BYTES;
     let end = bytes.end.checked_next_multiple_of(BLOCK_BYTES)?;
@@ -106,7 +104,14 @@ fn compare(cached: &File, direct: &File, bytes: Range<u64>) -> Option<bool> {
     while position < end {
         let part = usize::try_from(end - position).map_or(chunk_bytes, |it| it.min(chunk_bytes));
         let blocks = part.next_multiple_of(size_of::<Block>());
-        let read = direct.read_at(&mut of_disk[..blocks], position).ok()?;
+        let read = match direct.read_at(&mut of_disk[..blocks], position) {
+            // On ext4, direct reads keep failing after a failed write. A bad sector fails the cached read too.
+            Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::ENOSPC)) => {
+                cached.read_exact_at(&mut of_disk[..part], position).ok()?;
+                return Some(false);
+            }
+            read => read.ok()?,
+        };
         if read != part {
             // FUSE may return less than the file has.
             let rest = direct.read_at(of_disk, position + read as u64);
