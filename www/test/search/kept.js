@@ -13,6 +13,8 @@ const KEPT = STREAMS.filter((name) => name.startsWith("notes/"));
 const FOREIGN = KEPT.filter((name) => name.includes("foreign"));
 
 export class Kept {
+  /** The notes whose streams were closed at some time. @type {Set<string>} */
+  closed = new Set();
   #below;
   #host;
   #count = 0;
@@ -72,6 +74,7 @@ export class Kept {
     const removal = [`stream/${stream}`, `records/${stream}?offset=0`, `records/${stream}?after=0`][lot];
     if (removal) return `DELETE ${removal}: ${(await this.#host.ask(removal, { method: "DELETE" })).status}`;
     await this.#host.ask(`stream/${stream}`, { method: "PUT", headers });
+    if (lot === 3) this.closed.add(stream);
     const closing = lot === 3 ? { "stream-closed": "true" } : {};
     const { status } = await this.#host.ask(`stream/${stream}`, { method: "POST", headers: { ...headers, ...closing }, body: this.#text() });
     return `POST ${stream}${lot === 3 ? ", closing" : ""}: ${status}`;

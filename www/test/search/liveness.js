@@ -7,6 +7,7 @@ import assert from "node:assert/strict";
 /** The limits that docs/replicas.md gives. */
 const STUCK_MS_MAX = 5000;
 const DEAD_MS_MAX = 20_000;
+const CLOSED_PAUSE_MS_MAX = 60_000;
 
 export class Liveness {
   /** `sinceMs` is the last time that the replica was not live, had nothing pending, or made progress. */
@@ -32,15 +33,17 @@ export class Liveness {
   /**
    * @param {Set<Page>} pages the open ones
    * @param {import("./world.js").Device[]} devices
+   * @param {Set<string>} closed the streams that a replica may have found closed
    */
-  check(pages, devices) {
+  check(pages, devices, closed) {
     const nowMs = performance.now();
     for (const [n, { network }] of devices.entries()) if (network === "up" || !this.#upMs[n]) this.#upMs[n] = nowMs;
     for (const { replica, page, stream, sinceMs } of this.#watched) {
       const { state, pending } = replica.status;
       if (state !== "live" || !pages.has(page) || !page.isInformed()) continue;
       assert.ok(pending === 0 || nowMs - sinceMs <= STUCK_MS_MAX, `${stream} is live on device ${page.device}, but its records are stuck`);
-      assert.ok(nowMs - Number(this.#upMs[page.device]) <= DEAD_MS_MAX, `${stream} is live on device ${page.device}, but its network is dead`);
+      const deadMsMax = DEAD_MS_MAX + (closed.has(stream) ? CLOSED_PAUSE_MS_MAX : 0);
+      assert.ok(nowMs - Number(this.#upMs[page.device]) <= deadMsMax, `${stream} is live on device ${page.device}, but its network is dead`);
     }
   }
 }

@@ -145,7 +145,7 @@ export class Run {
     for (const device of this.#devices) isBusy = (await device.deliver()) || isBusy;
     await tick();
     if (this.#failures.length > 0) throw this.#failures[0];
-    this.#liveness.check(this.#pages, this.#devices);
+    this.#liveness.check(this.#pages, this.#devices, this.#kept.closed);
     return isBusy;
   }
 
