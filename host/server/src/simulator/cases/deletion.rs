@@ -243,6 +243,10 @@ fn a_removal_after_one_that_is_dated_next_year_is_the_last_and_is_kept_as_usual(
         simulation.time.jump((365 * DAY_MS).cast_signed());
         assert_eq!(simulation.call("PUT", "older").0, 201);
         assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.advance(SECOND_MS);
+        for method in ["PUT", "DELETE"] {
+            assert!(simulation.ask(&text_call(method, B, "")).is_success());
+        }
         simulation.time.correct();
         simulation.advance(KEPT_MS / 2);
         assert_eq!(simulation.call("PUT", "newer").0, 201);
@@ -252,6 +256,8 @@ fn a_removal_after_one_that_is_dated_next_year_is_the_last_and_is_kept_as_usual(
         let undelete = Call::new("POST", "/v1/removed/a".to_owned());
         assert_eq!(simulation.ask(&undelete).is_success(), is_kept);
         assert_eq!(simulation.call("GET", "").1 == "newer", is_kept);
+        let other = Call::new("POST", "/v1/removed/b".to_owned());
+        assert_eq!(simulation.ask(&other).is_success(), quarters == 0);
     }
 }
 
@@ -265,6 +271,12 @@ fn a_removal_that_waits_for_a_fork_is_the_last_although_the_clock_was_set_back()
     let fork = text_call("PUT", B, "").header("stream-forked-from", Some("/v1/stream/a"));
     assert_eq!(simulation.ask(&fork).status, 201);
     assert_eq!(simulation.call("DELETE", "").0, 204);
+    let listed = simulation
+        .ask(&Call::new("GET", "/v1/removed".to_owned()))
+        .json();
+    let [older_ms, newer_ms] =
+        [0, 1].map(|it| listed["streams"][it]["removed_ms"].as_u64().unwrap());
+    assert_eq!(newer_ms, older_ms + 1);
     simulation.advance(120 * SECOND_MS);
     assert_eq!(simulation.ask(&text_call("DELETE", B, "")).status, 204);
     simulation.server().tidy();

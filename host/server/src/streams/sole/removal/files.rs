@@ -258,6 +258,11 @@ impl RemovedFiles {
         lock(&self.kept).keys().next().map(|it| it.removed_ms)
     }
 
+    pub(super) fn times_from(&self, from_ms: u64) -> BTreeSet<u64> {
+        let (kept, first) = (lock(&self.kept), RemovedStream::first_at(from_ms));
+        kept.range(first..).map(|it| it.0.removed_ms).collect()
+    }
+
     /// Returns `None` if the files are gone, or another thread has taken them.
     pub(super) fn hold(&self, removed: RemovedStream) -> Option<Held<'_>> {
         (self.set_taken(removed, true) == Some(false)).then(|| Held {

@@ -67,7 +67,9 @@ impl Sole {
                 name.starts_with(prefix) && !is_full
             });
         let in_place = self.registry.all().into_iter().filter_map(|it| {
-            let removed_ms = kept_since(&it).filter(|_| is_wanted(&it.config.name))?;
+            let removed_ms = self
+                .kept_since(&it)
+                .filter(|_| is_wanted(&it.config.name))?;
             Some((it.config.name.clone(), removed_ms, it.file.home().clone()))
         });
         found.extend(in_place);
@@ -96,7 +98,10 @@ impl Sole {
         let home = self.home_for(name)?;
         let is_wanted = |ms: u64| removed_ms.is_none_or(|it| it == ms);
         let present = self.without_ending(name)?;
-        if present.as_deref().and_then(kept_since).is_none()
+        if present
+            .as_deref()
+            .and_then(|it| self.kept_since(it))
+            .is_none()
             && self.removed_files.named(name).is_empty()
         {
             return Err(not_kept());
@@ -104,7 +109,7 @@ impl Sole {
         let _no_redaction = (self.redacting.write()).unwrap_or_else(PoisonError::into_inner);
         if let Some(old) = present
             .as_ref()
-            .filter(|it| kept_since(it).is_some_and(is_wanted))
+            .filter(|it| self.kept_since(it).is_some_and(is_wanted))
         {
             return self.undelete_in_place(old);
         }
@@ -268,16 +273,20 @@ impl Sole {
         }
         Ok((held, config))
     }
-}
 
-/// Returns when a stream was removed, if it is kept in its place.
-fn kept_since(stream: &Stream) -> Option<u64> {
-    let is_kept = stream.is_deleted() && stream.file.home().backend.path().is_some();
-    is_kept.then(|| {
-        stream
+    /// Returns when a stream was removed, if it is kept in its place. That makes it the last of its name.
+    fn kept_since(&self, stream: &Stream) -> Option<u64> {
+        if !stream.is_deleted() || stream.file.home().backend.path().is_none() {
+            return None;
+        }
+        let removed_ms = stream
             .file
-            .with(|it| it.removed_ms.filter(|_| !it.is_erased))
-    })?
+            .with(|it| it.removed_ms.filter(|_| !it.is_erased))?;
+        Some(
+            self.removed_files
+                .after_last_removal(&stream.config.name, removed_ms),
+        )
+    }
 }
 
 pub(in crate::streams) fn not_kept() -> ServerError {

@@ -54,9 +54,11 @@ impl Sole {
         }
         let is_low = || self.is_disk_low();
         self.delete_removed_while(0, |it| go_on() && (self.is_kept_enough(it) || is_low()))?;
-        self.delete_removed_while(wall_ms + AHEAD_MS_MAX, |it| {
-            go_on() && self.is_kept_enough(it)
-        })
+        // Streams with such times do not fall due in order.
+        for from_ms in self.removed_files.times_from(wall_ms + AHEAD_MS_MAX) {
+            self.delete_removed_while(from_ms, |it| go_on() && self.is_kept_enough(it))?;
+        }
+        Ok(())
     }
 
     /// Returns whether the time is over for which a stream that was removed at `removed_ms` is kept.
