@@ -148,7 +148,7 @@ impl Stream {
             let policy = Box::new(StreamPolicy::new(settings, &self.file));
             let sharing = match &self.commits {
                 Commits::Sole(journal) => {
-                    // Use the journal only if the directory is named after the stream: a replay looks nowhere else.
+                    // Use the journal only if the directory is named after the stream: a released replay looks nowhere else.
                     let journal = journal.as_ref().filter(|_| self.is_in_place());
                     Sharing::Sole(journal.map(|it| it.member(*id, name)))
                 }

@@ -354,3 +354,30 @@ fn idle_streams_stay_in_memory_only_while_many_are_written() {
     simulation.server().tidy();
     assert!(!simulation.server().has_in_memory("s0"));
 }
+
+#[test]
+fn a_directory_that_is_renamed_after_a_crash_gets_its_records_from_the_journal() {
+    for (stored, begins_life) in [("", false), ("one ", false), ("one ", true)] {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", stored).0, 201);
+        simulation.empty_journal().unwrap();
+        if begins_life {
+            simulation.restart_without_unsynced();
+        }
+        assert_eq!(simulation.call("POST", "two").0, 204);
+        assert_eq!(simulation.call("POST", "cut").0, 204);
+        simulation.end_process();
+        let renamed = "/server/streams/a-restored".as_ref();
+        simulation.disk.rename(STREAM.as_ref(), renamed).unwrap();
+        simulation
+            .disk
+            .sync_directory("/server/streams".as_ref())
+            .unwrap();
+        simulation.start().unwrap();
+        assert_eq!(simulation.call("GET", "").1, format!("{stored}twocut"));
+        let cut = format!("/v1/records/a?after={}", u8::from(!stored.is_empty()));
+        assert!(simulation.ask(&Call::new("DELETE", cut)).is_success());
+        simulation.restart_without_unsynced();
+        assert_eq!(simulation.call("GET", "").1, format!("{stored}two"));
+    }
+}

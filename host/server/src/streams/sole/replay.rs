@@ -5,9 +5,10 @@
 
 use std::{
     cell::LazyCell,
+    collections::HashMap,
     mem,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
 };
@@ -24,6 +25,7 @@ use crate::{
     Error, ErrorKind, Home, Result, blocking,
     home::CONFIG_FILE,
     lock,
+    metrics::METRICS,
     served::{Membership, ReplayedLog, ServedLog, TAIL_FILE, Unreadable},
     streams::{Config, Stream, home_of, metadata::lost, stream::Origin},
 };
@@ -38,6 +40,8 @@ pub(super) struct Replayed {
     loaded: AtomicUsize,
     /// Whether the journal has lost no entries.
     is_sound: bool,
+    /// The directories that do not have their streams' names. Read once a stream's own is missing.
+    renamed: OnceLock<HashMap<StreamId, Vec<Home>>>,
 }
 
 impl Sole {
@@ -73,6 +77,7 @@ impl Sole {
             streams,
             loaded,
             is_sound: !replay.is_damaged,
+            renamed: OnceLock::new(),
         }));
         Ok(count)
     }
@@ -108,7 +113,7 @@ impl Sole {
         let next = Vec::from_iter(replayed.streams[first..].iter().take(LOADED_PER_STEP));
         let end = first + next.len();
         blocking::map(next, READ_AT_ONCE, |(name, entries)| {
-            self.load_entries(name, entries, replayed.is_sound)
+            self.load_entries(name, entries, &replayed)
         });
         replayed.loaded.fetch_max(end, SeqCst);
         lock(&self.replayed).take_if(|it| it.streams.len() == end);
@@ -118,12 +123,10 @@ impl Sole {
     /// Loads a stream if the journal has entries for it. Fails if the journal keeps the stream from being served.
     pub(super) fn load_replayed(&self, name: &str) -> Result<()> {
         let replayed = lock(&self.replayed).clone();
-        if let Some(Replayed {
-            streams, is_sound, ..
-        }) = replayed.as_deref()
+        if let Some(all @ Replayed { streams, .. }) = replayed.as_deref()
             && let Ok(at) = streams.binary_search_by(|it| it.0.as_str().cmp(name))
         {
-            self.load_entries(name, &streams[at].1, *is_sound);
+            self.load_entries(name, &streams[at].1, all);
         }
         let held_back = || lock(&self.held_back).get(name).cloned();
         self.journal_error
@@ -133,16 +136,21 @@ impl Sole {
     }
 
     /// Registers a stream with its tail, unless that is done. The next checkpoint writes its files.
-    fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>, is_sound: bool) {
+    fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>, all: &Replayed) {
         let entries = &mut *lock(entries);
         let (Some(replayed), Some(journal), Ok(home)) =
             (entries.as_mut(), &self.journal, home_of(self.home(), name))
         else {
             return;
         };
-        let mut restore = || match is_sound && self.lacks_stores(&home, replayed) {
-            true => self.set_tail_aside(name, replayed).map(|()| None),
-            false => self.restore(name, &home, replayed),
+        let mut restore = || match self.renamed_home(&home, replayed, all) {
+            Some(renamed) => self
+                .store_in_renamed(name, renamed, replayed)
+                .map(|()| None),
+            None if all.is_sound && self.lacks_stores(&home, replayed) => {
+                self.set_tail_aside(name, replayed).map(|()| None)
+            }
+            None => self.restore(name, &home, replayed),
         };
         match restore().or_else(|_| restore()) {
             Ok(None) => {}
@@ -256,6 +264,66 @@ impl Sole {
             Ok(_) => self.set_tail_aside(name, replayed)?,
         }
         Ok(None)
+    }
+
+    /// Returns the one directory that has the files of a stream, if it needs them and its `home` is gone.
+    fn renamed_home<'a>(
+        &self,
+        home: &Home,
+        ReplayedLog { id, tail }: &ReplayedLog,
+        all: &'a Replayed,
+    ) -> Option<&'a Home> {
+        let (disk, path) = self.home().disk.as_deref().zip(home.backend.path())?;
+        let needs_files = tail.start() > Some(Offset(0)) || tail.description.is_none();
+        if !needs_files || disk.exists(path).ok()? {
+            return None;
+        }
+        match all
+            .renamed
+            .get_or_init(|| self.find_renamed())
+            .get(id)?
+            .as_slice()
+        {
+            [only] if !lost::has_no_store(disk, only.backend.path()?) => Some(only),
+            _ => None,
+        }
+    }
+
+    /// Ignores errors: a tail whose files are not found is set aside.
+    fn find_renamed(&self) -> HashMap<StreamId, Vec<Home>> {
+        let mut renamed = HashMap::<_, Vec<_>>::new();
+        for home in self.home().streams().unwrap_or_default() {
+            if matches!(home.backend.is_discarded(), Ok(false))
+                && let Ok(Some(config)) = Config::read(&home)
+                && home_of(self.home(), &config.name)
+                    .is_ok_and(|it| it.backend.path() != home.backend.path())
+            {
+                renamed.entry(config.id).or_default().push(home);
+            }
+        }
+        renamed
+    }
+
+    /// Stores a tail at once, because a stream in a renamed directory does not use the journal.
+    fn store_in_renamed(&self, name: &str, home: &Home, replayed: &ReplayedLog) -> Result<()> {
+        let Some((config, origin)) = self.config_of(name, home, replayed)? else {
+            return Ok(());
+        };
+        let engine = self.settings.open(home, &config, Offset(0))?;
+        let next = engine.next_offset()?;
+        if let Some(start) = replayed.tail.start().filter(|&it| it > next) {
+            // This is an older copy. Leave it as it is, because the stream's own directory may come back.
+            METRICS.report_damage(&home.to_string(), &lost::short_log(&(next..start)));
+            engine.close()?;
+            return self.set_tail_aside(name, replayed);
+        }
+        if origin == Origin::Journal {
+            config.write(home)?;
+        }
+        replayed.tail.store(&*engine, home)?;
+        engine.close()?;
+        // Otherwise another replay could undo a cut.
+        self.void_entries(&[name])
     }
 
     /// Returns whether the stores that a tail continues have vanished. A new log in their place would hide that.
