@@ -804,6 +804,43 @@ test("a pending record stays when it gets the offset of a gap, after a cut that 
   assert.deepEqual([new Set(hasMine), replica.shown], [new Set([true]), ["first", "mine"]]);
 });
 
+test("a record that is pulled only after the server has lost it is not passed over by the next", async (t) => {
+  await ask("PUT", "stream/overtaken", ["first"]);
+  /** The events that are on their way to the device. @type {Uint8Array[] | undefined} */
+  let delayed;
+  /** @type {ReadableStreamDefaultController | undefined} */
+  let events;
+  let [stale, requests] = [Buffer.alloc(0), 0];
+  intercept(t, async (url, init, real) => {
+    if (url.endsWith("/follow") && !events) {
+      const [response, body] = [await real(), new ReadableStream({ start: (controller) => void (events = controller) })];
+      response.body?.pipeTo(new WritableStream({ write: (piece) => void (delayed ? delayed.push(piece) : events?.enqueue(piece)) })).catch(() => {});
+      return new Response(body, response);
+    }
+    if (!url.includes("/producers/") || (requests === 0 && !hasRecords(url, init))) return undefined;
+    const answer = await real();
+    if (++requests === 1) {
+      await until(() => /"frames":"[^"][^]*\n\n$/.test(`${(stale = Buffer.concat(delayed ?? []))}`));
+      await ask("DELETE", "records/overtaken?after=0");
+      return new Response("", { status: 503 });
+    } else if (requests === 2) {
+      events?.enqueue(stale);
+      await until(() => replica.shown.includes("mine"));
+      await replica.append("later");
+    } else if (requests === 3) {
+      events?.close();
+    }
+    return answer;
+  });
+  const replica = await open("overtaken", "overtaken", { resend: true });
+  await replica.settled();
+  delayed = [];
+  await replica.append("mine");
+  await until(() => replica.shown.includes("later"));
+  await replica.settled();
+  assert.deepEqual(await messages("overtaken"), ["first", "mine", "later"]);
+});
+
 test("a record that was sent again is not shown twice when its original arrives late, and is summarized", async (t) => {
   await ask("PUT", "stream/late", ["first"]);
   const [replica, other] = [await open("late", "late-a", { resend: true }), await open("late", "late-b")];

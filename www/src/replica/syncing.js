@@ -483,8 +483,10 @@ export class Syncing {
   *#advance() {
     yield OPEN;
     if (this.#isPushed || !this.#mayPush) return;
-    const [copy, last] = [this.#copy, this.#last];
+    const copy = this.#copy;
     const { state, next, pending } = copy;
+    // A late notice can confirm records that the server has lost since. A push after an earlier record would hide that.
+    const last = Number(this.#last?.sequence) >= state.receipt.sequence ? this.#last : undefined;
     const first = pending[0]?.offset ?? Infinity;
     const isAhead = last !== undefined && last.sequence >= first;
     const hasConflict = copy.conflict() !== undefined;
