@@ -71,6 +71,30 @@ impl Patroni {
         });
         primary.unwrap()
     }
+
+    fn wait_for_standbys(&self, except: Option<usize>) {
+        let mut deadline = Some(Instant::now() + FOLLOW_WAIT);
+        wait_until("the standbys follow", || {
+            let leader = self.wait_for_primary(except);
+            let status = self.members[leader].ask("primary");
+            let follows = |node: usize| {
+                let mut standbys = (0..2).map(|it| &status["replication"][it]);
+                standbys.any(|it| {
+                    it["application_name"] == format!("n{node}") && it["state"] == "streaming"
+                })
+            };
+            let astray = Vec::from_iter(
+                (0..3).filter(|&it| it != leader && Some(it) != except && !follows(it)),
+            );
+            if deadline.take_if(|it| *it < Instant::now()).is_some() {
+                // An asynchronous standby that was ahead of the new primary cannot follow it.
+                for &node in &astray {
+                    self.members[node].postgres.control("replace");
+                }
+            }
+            astray.is_empty()
+        });
+    }
 }
 
 impl Member {
@@ -124,6 +148,8 @@ impl Storage for Patroni {
                     "node {primary} is the primary after {:.1?}",
                     began.elapsed()
                 );
+                // Nothing is committed without a standby.
+                self.wait_for_standbys(self.deposed);
             }
             None => thread::sleep(Duration::from_secs(9)),
         }
@@ -153,22 +179,9 @@ impl Storage for Patroni {
     }
 
     fn wait_until_healthy(&self) {
-        let mut deadline = Some(Instant::now() + FOLLOW_WAIT);
-        wait_until("both standbys follow, one of them synchronously", || {
-            let leader = self.leader();
-            let status = self.members[leader].ask("primary");
-            if deadline.take_if(|it| *it < Instant::now()).is_some() {
-                // An asynchronous standby that was ahead of the new primary cannot follow it.
-                let follows = |node: usize| {
-                    let name = format!("n{node}");
-                    (0..2).any(|it| status["replication"][it]["application_name"] == name)
-                };
-                for node in (0..3).filter(|&it| it != leader && !follows(it)) {
-                    self.members[node].postgres.control("replace");
-                }
-            }
-            (0..2).all(|it| status["replication"][it]["state"] == "streaming")
-                && self.members.iter().any(|it| !it.ask("sync").is_null())
+        self.wait_for_standbys(None);
+        wait_until("one standby follows synchronously", || {
+            self.members.iter().any(|it| !it.ask("sync").is_null())
         });
     }
 }
