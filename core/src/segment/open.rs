@@ -339,7 +339,7 @@ impl<B: Backend> Segment<B> {
         }
         failed_sync.map_or(Ok(()), Err)?;
         if store.is_shared()? {
-            // It has not been compared yet, in the hope of a copy.
+            // The caller has not compared a shared store, because it expected a copy.
             store.sync_and_compare(from..store.len())?;
         }
         match store.write_again(from) {

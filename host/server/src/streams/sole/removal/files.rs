@@ -61,7 +61,7 @@ struct Entry {
     name: Option<Arc<str>>,
     /// Whether a thread is deleting the files, or [holds](RemovedFiles::hold) them.
     is_taken: bool,
-    /// What the clock showed when this server removed the stream.
+    /// The wall time of the removal, if this server made it. `removed_ms` can be later.
     added_ms: Option<u64>,
 }
 
@@ -183,7 +183,7 @@ impl RemovedFiles {
         later.fold(removed_ms, u64::max)
     }
 
-    /// Returns whether this server gave the time `removed_ms` to a stream while its clock showed one that `selects` accepts.
+    /// Returns whether `selects` accepts the `added_ms` of any stream with this `removed_ms`.
     pub(super) fn was_added(&self, removed_ms: u64, selects: impl Fn(u64) -> bool) -> bool {
         (lock(&self.kept).range(RemovedStream::first_at(removed_ms)..))
             .take_while(|it| it.0.removed_ms == removed_ms)
