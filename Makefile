@@ -22,7 +22,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
-.PHONY: help run dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
+.PHONY: help run demo dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
 	fuzz instructions instructions-update logrotate openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -34,6 +34,12 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 	@echo '==> Building the server (some minutes at first), then serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
 	@exec cargo run --release --package proglog-host $(if $(filter nats postgres,$(ENGINE)),--features $(ENGINE)) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
+
+# Not `PORT`, because many shells set that for another program.
+DEMO_PORT ?= 8090
+
+demo: setup-rust setup-node ## build the browser demo as static files in target/demo, and serve it on http://127.0.0.1:8090 (DEMO_PORT=)
+	@exec node www/demo.js target/demo '$(DEMO_PORT)'
 
 # The systems to build for, separated by spaces: see packaging/dist. Not `?=`, because other tools set TARGET.
 dist: TARGET =
