@@ -1,5 +1,6 @@
 // An open log of the wasm module, for browsers and Node.js.
 
+import { LENGTH_BYTES } from "../frame.js";
 import { invalid } from "./check.js";
 import { ProglogError, receiveError, sendError } from "./error.js";
 import { check, openHandle, unpack, withBytes } from "./exports.js";
@@ -13,6 +14,9 @@ import { check, openHandle, unpack, withBytes } from "./exports.js";
  */
 
 const DAY_MS = 24 * 60 * 60 * 1000;
+/** The protobuf tags of a record's fields `value` and `timestamp_ms`. */
+const VALUE_TAG = 0x0a;
+const TIMESTAMP_TAG = 0x28;
 
 /**
  * The module's host environment. In Node.js it is a `Wasi`.
@@ -44,11 +48,16 @@ export class ExportedLog {
   }
 
   /**
-   * @param {Uint8Array} request
+   * Appends a batch, and returns its first offset. Calls the export `append` if its parameters can express the batch, and
+   * `append_batch` otherwise. Both store the same bytes.
+   *
+   * @param {Uint8Array} request as `encodeBatch` returned it
    * @param {number} promise
    * @param {bigint} expected
    */
   appendEntries(request, promise, expected) {
+    const lone = loneValue(request);
+    if (lone) return this.#given(lone.value, (pointer, length) => this.#number("append", pointer, length, lone.timestampMs, promise, expected));
     return this.#given(request, (pointer, length) => this.#number("append_batch", pointer, length, promise, expected));
   }
 
@@ -227,6 +236,32 @@ export class ExportedLog {
       throw receiveError({ ...sent, message: message.replaceAll(this.#name, this.#runner.directory) });
     }
   }
+}
+
+/**
+ * Returns the value and the timestamp of an encoded batch, or undefined unless it is one record with no other field.
+ * Runs for every append, so it reads only these two fields instead of calling `decodeFrame`.
+ *
+ * @param {Uint8Array} request
+ */
+function loneValue(request) {
+  let at = LENGTH_BYTES;
+  /** Consumes a tag and the varint after it. Returns 0 if the field is omitted. @param {number} tag */
+  const take = (tag) => {
+    if (request[at] !== tag) return 0;
+    at++;
+    for (let number = 0, scale = 1; ; scale *= 0x80) {
+      const byte = request[at++] ?? 0;
+      number += (byte & 0x7f) * scale;
+      if (byte < 0x80) return number;
+    }
+  };
+  const length = take(VALUE_TAG);
+  const start = at;
+  at += length;
+  const timestampMs = take(TIMESTAMP_TAG);
+  if (at !== request.length || !Number.isSafeInteger(timestampMs)) return undefined;
+  return { value: request.subarray(start, start + length), timestampMs: BigInt(timestampMs) };
 }
 
 /**

@@ -16,6 +16,7 @@ import { ProglogError } from "./error.js";
  * @property {(pointer: number, length: number) => number} dealloc
  * @property {(name: number, nameLength: number, flags: number, segmentBytesMax: bigint,
  *   indexBytesMax: bigint, recordBytesMax: bigint, initialOffset: bigint) => number} open
+ * @property {(handle: number, value: number, valueLength: number, timestampMs: bigint, promise: number, expected: bigint) => bigint} append
  * @property {(handle: number, batch: number, batchLength: number, promise: number, expected: bigint) => bigint} append_batch
  * @property {(handle: number, frames: number, framesLength: number) => number} append_frames
  * @property {(handle: number, gaps: number, gapsLength: number) => bigint} apply_gaps
