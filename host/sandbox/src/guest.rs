@@ -39,6 +39,8 @@ pub(super) struct GuestOpener {
     pub(super) directory: PathBuf,
     pub(super) limits: Limits,
     pub(super) restarts: Arc<AtomicU64>,
+    #[cfg(feature = "test-guests")]
+    pub(super) call_counts: Arc<crate::call_counts::CallCounts>,
 }
 
 /// Maximum number of bytes of frames that are requested at once.
@@ -92,6 +94,8 @@ pub(super) struct Guest {
     _address_space: Option<AddressShare>,
     memory: Memory,
     exports: Exports,
+    #[cfg(feature = "test-guests")]
+    call_counts: Arc<crate::call_counts::CallCounts>,
     limits: Limits,
     options: Options,
     /// The size of the memory right after instantiation.
@@ -167,6 +171,8 @@ impl Guest {
             _address_space,
             memory,
             exports,
+            #[cfg(feature = "test-guests")]
+            call_counts: Arc::clone(&opener.call_counts),
             limits: *limits,
             options: options.clone(),
             request: Span::default(),

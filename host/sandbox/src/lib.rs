@@ -1,5 +1,7 @@
 //! Runs a log in a wasm module under wasmtime: see [`WasmLog`].
 
+#[cfg(feature = "test-guests")]
+mod call_counts;
 mod directory;
 mod files;
 mod guest;
@@ -181,6 +183,8 @@ impl WasmLog {
             directory: proglog::FsBackend::anchored(directory),
             limits,
             restarts: Arc::default(),
+            #[cfg(feature = "test-guests")]
+            call_counts: Arc::default(),
         };
         Reopening::open(opener, mode, options).map(|inner| Self { inner })
     }
@@ -188,6 +192,15 @@ impl WasmLog {
     #[doc(hidden)]
     pub fn report_to(&self, reporter: OutageReporter) {
         self.inner.report_to(reporter);
+    }
+
+    /// Returns a function that reports how often this log has called the exports `append` and `read`, in that order.
+    /// The function keeps working after the log has been moved into a server.
+    #[cfg(feature = "test-guests")]
+    #[doc(hidden)]
+    pub fn call_counter(&self) -> impl Fn() -> [u64; 2] + use<> {
+        let counts = Arc::clone(&self.inner.opener().call_counts);
+        move || counts.get()
     }
 
     fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {

@@ -11,6 +11,8 @@ mod server;
 
 mod clocks;
 mod debug;
+#[cfg(feature = "test-guests")]
+mod export_calls;
 mod frames;
 mod live;
 mod log;

@@ -44,7 +44,14 @@ impl Guest {
         let _call = runtime.ticker.call();
         let timeout = self.limits.call_timeout;
         self.store.set_epoch_deadline(ticker::epochs(timeout));
-        let result = export(&self.exports).call(&mut self.store, params);
+        let function = export(&self.exports);
+        #[cfg(feature = "test-guests")]
+        if std::ptr::addr_eq(function, &self.exports.append) {
+            self.call_counts.count_append();
+        } else if std::ptr::addr_eq(function, &self.exports.read) {
+            self.call_counts.count_read();
+        }
+        let result = function.call(&mut self.store, params);
         result.map_err(|error| {
             let words = self.store.data().guest_stderr.text();
             Fault::Broken(match (error.downcast_ref::<Trap>(), words) {
