@@ -29,8 +29,14 @@ const BYTES_PER_RECORD: u64 = 1 << 10;
 const RECORDS_MAX_MIN: u64 = 100_000;
 /// The memory that is allowed for each cached stream, without its engine's buffers.
 const CACHED_STREAM_BYTES: usize = 16 << 10;
-/// Upper bound on the file descriptor limit. Also used as the limit if the system sets none.
+/// Upper bound on the file descriptor limit.
 const DESCRIPTORS_MAX: usize = 1 << 20;
+/// The limit if the system reports none. macOS still enforces `kern.maxfilesperproc`, by default at least 10,240.
+const DESCRIPTORS_IF_UNLIMITED: usize = if cfg!(target_os = "macos") {
+    10_240
+} else {
+    DESCRIPTORS_MAX
+};
 /// The address space for each open log. Its sandbox or its threads take about a quarter of that.
 const LOG_ADDRESS_BYTES: u64 = 32 << 20;
 
@@ -241,7 +247,7 @@ fn descriptors_max() -> usize {
     if let Some(limit) = proglog::system::descriptor_limit() {
         return usize::try_from(limit).map_or(DESCRIPTORS_MAX, |it| it.min(DESCRIPTORS_MAX));
     }
-    DESCRIPTORS_MAX
+    DESCRIPTORS_IF_UNLIMITED
 }
 
 #[cfg(test)]

@@ -83,7 +83,8 @@ pub(crate) fn file_of(stream: &impl AsFd) -> io::Result<File> {
 /// Returns whether the output's reader has closed the pipe. Polling is needed because nothing is printed while the log
 /// is idle, so no write error would reveal the closed pipe.
 pub(crate) fn is_closed(output: &impl AsFd) -> bool {
-    let mut output = [PollFd::new(output, PollFlags::empty())];
+    // macOS reports nothing about a descriptor for which no event is requested.
+    let mut output = [PollFd::new(output, PollFlags::OUT)];
     let polled = poll(&mut output, Some(&Timespec::default()));
     let closed = PollFlags::ERR | PollFlags::HUP;
     polled.is_ok() && output[0].revents().intersects(closed)
@@ -92,9 +93,31 @@ pub(crate) fn is_closed(output: &impl AsFd) -> bool {
 /// Sets the soft limit on file descriptors to `wanted`, or to the hard limit if `None`. It often starts at only 1,024.
 pub(crate) fn set_file_limit(wanted: Option<u64>) {
     let mut limit = getrlimit(Resource::Nofile);
-    limit.current = wanted.into_iter().chain(limit.maximum).min();
+    let bounds = wanted.into_iter().chain(limit.maximum);
+    #[cfg(target_os = "macos")]
+    let bounds = bounds.chain(files_per_process_max());
+    limit.current = bounds.min();
     // Ignore an error: if the system refuses the new limit, the server just handles fewer connections.
     let _ = setrlimit(Resource::Nofile, limit);
+}
+
+/// Returns the limit that macOS enforces although it reports the hard limit as unlimited.
+#[cfg(target_os = "macos")]
+#[allow(unsafe_code, reason = "rustix does not have this call")]
+fn files_per_process_max() -> Option<u64> {
+    let mut count: libc::c_int = 0;
+    let mut bytes = size_of_val(&count);
+    // SAFETY: the name is a C string, `count` has room for `bytes` bytes, and no new value is passed.
+    let status = unsafe {
+        libc::sysctlbyname(
+            c"kern.maxfilesperproc".as_ptr(),
+            (&raw mut count).cast(),
+            &raw mut bytes,
+            std::ptr::null_mut(),
+            0,
+        )
+    };
+    u64::try_from(count).ok().filter(|_| status == 0)
 }
 
 /// Returns the cure if this user may not write to a server's directory because it belongs to another.
