@@ -23,7 +23,7 @@ fn proglog(verb: &str, log: &Path, file: &Path, options: &[&str]) -> bool {
     #[cfg(not(fuzzing))]
     {
         let examples = std::env::current_exe().unwrap().with_file_name("");
-        let mut program = std::process::Command::new(examples.join("../proglog"));
+        let mut program = proglog_harness::piped(examples.join("../proglog"));
         let ended = program.args(arguments).output().unwrap().status;
         assert!(matches!(ended.code(), Some(0..=6)), "{ended}");
         ended.success()

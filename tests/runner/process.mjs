@@ -6,6 +6,9 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
+// This also isolates the scripts, doctests and unit tests, which do not do that themselves.
+import "../../www/test/environment.js";
+
 export const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 
 /** How long to wait for the rest of a program's output. A process that it has left behind may keep the pipes open. */

@@ -25,6 +25,10 @@ const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const VECTORS = join(WWW, "..", "tests", "vectors");
 const ENTRY = JSON.stringify(new URL("../src/node.js", import.meta.url).href);
 const IS_WINDOWS = process.platform === "win32";
+/** macOS has bsdtar, and Homebrew installs GNU tar as `gtar`. */
+const GNU_TAR = ["tar", "gtar"].find((name) => spawnSync(name, ["--version"], { encoding: "utf8" }).stdout?.includes("GNU tar"));
+const GNU_FORMAT = GNU_TAR ? "gnu" : "gnutar";
+const PERL = spawnSync("sh", ["-c", "command -v perl"], { encoding: "utf8" }).stdout?.trim();
 
 const scratch = new Scratch();
 after(() => scratch.remove());
@@ -129,7 +133,7 @@ parentPort.postMessage(\`\${await log.append("from a thread")}\`);`;
   await once(worker, "message");
 });
 
-test("without the program flock, perl takes the lock", async () => {
+test("without the program flock, perl takes the lock", { skip: !PERL && "needs perl" }, async () => {
   const directory = join(scratch.path, "perl");
   const locked = { kind: "Locked" };
   const path = process.env["PATH"];
@@ -142,7 +146,7 @@ test("without the program flock, perl takes the lock", async () => {
   }
   const bin = join(scratch.path, "bin");
   mkdirSync(bin);
-  fs.symlinkSync(spawnSync("sh", ["-c", "command -v perl"], { encoding: "utf8" }).stdout.trim(), join(bin, "perl"));
+  fs.symlinkSync(PERL, join(bin, "perl"));
   process.env["PATH"] = bin;
   try {
     const log = await Log.open(directory);
@@ -354,14 +358,14 @@ test("what is deleted is the log's own, and nothing is by a link", async () => {
   assert.deepEqual(readdirSync(join(directory, "12.store")), ["kept"]);
 });
 
-test("an archive that is not of one log is refused, and nothing is written", async () => {
+test("an archive that is not of one log is refused, and nothing is written", async (t) => {
   const source = join(scratch.path, "archived");
   const log = await Log.open(source, { segmentBytesMax: 100 });
   for (let n = 0; n < 20; n++) await log.append(`record ${n}`);
   await log.close();
   const archive = join(scratch.path, "archive.tar");
   const tar = (/** @type {string[]} */ ...args) => {
-    const { status, stderr } = spawnSync("tar", ["-f", archive, "-C", source, ...args], { encoding: "utf8" });
+    const { status, stderr } = spawnSync(GNU_TAR ?? "tar", ["-f", archive, "-C", source, ...args], { encoding: "utf8" });
     assert.equal(status, 0, stderr);
     return readFileSync(archive);
   };
@@ -383,13 +387,16 @@ test("an archive that is not of one log is refused, and nothing is written", asy
   await isRefused(tar("-c", "a-hard-link", "0.store"), /is a link/);
   fs.unlinkSync(join(source, "a-hard-link"));
   fs.truncateSync(join(source, "0.store"), 1 << 20);
-  for (const version of ["0.0", "0.1", "1.0"]) {
-    await isRefused(tar("-c", "--sparse", `--sparse-version=${version}`, "--format=posix", "."), /holes/);
-  }
-  await isRefused(tar("-c", "--sparse", "--format=gnu", "."), /holes/);
+  await t.test("in each format for sparse files", { skip: !GNU_TAR && "needs GNU tar" }, async () => {
+    for (const version of ["0.0", "0.1", "1.0"]) {
+      await isRefused(tar("-c", "--sparse", `--sparse-version=${version}`, "--format=posix", "."), /holes/);
+    }
+    await isRefused(tar("-c", "--sparse", "--format=gnu", "."), /holes/);
+  });
   // A link is allowed if its name is not that of a log's file.
   fs.symlinkSync("0.store", join(source, "first"));
-  const whole = tar("-c", ".");
+  // In its default format, bsdtar would keep the holes.
+  const whole = tar("-c", `--format=${GNU_FORMAT}`, ".");
   await (await Log.import(target, whole)).close();
   // An `ArrayBuffer` of another realm is accepted. Some test runners run each test in a realm of its own.
   const elsewhere = runInNewContext("(bytes) => Uint8Array.from(bytes).buffer")(whole);
@@ -451,9 +458,9 @@ test("an archive has all files, however long their paths", async () => {
   for (const bytes of [92, 93, 120, 300]) {
     const path = `${"a/".repeat(bytes / 2)}${bytes % 2 ? "b" : ""}`.replace(/\/$/, "b");
     fs.cpSync(source, join(scratch.path, "within", path), { recursive: true });
-    for (const format of ["gnu", "posix", "ustar"]) {
+    for (const format of [GNU_FORMAT, "posix", "ustar"]) {
       if (format === "ustar" && bytes > 120) continue;
-      const tar = spawnSync("tar", ["-c", `--format=${format}`, "-C", join(scratch.path, "within"), path], { maxBuffer: 1 << 30 });
+      const tar = spawnSync(GNU_TAR ?? "tar", ["-c", `--format=${format}`, "-C", join(scratch.path, "within"), path], { maxBuffer: 1 << 30 });
       assert.equal(tar.status, 0, `${tar.stderr}`);
       const target = join(scratch.path, `${format}-${bytes}`);
       const copy = await Log.import(target, tar.stdout);

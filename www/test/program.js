@@ -10,6 +10,8 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
+import "./environment.js";
+
 export const PROGRAM =
   process.env["PROGLOG_BIN"] ?? fail("set PROGLOG_BIN to the program `proglog`, or run `make test`");
 

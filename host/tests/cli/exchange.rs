@@ -302,7 +302,8 @@ fn memory_does_not_grow_with_the_log() {
         "'{program}' export --engine native '{}' | python3 -c '
 import resource, subprocess, sys
 code = subprocess.call(sys.argv[1:])
-print(\"peak\", resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss, file=sys.stderr)
+units_per_kib = 1024 if sys.platform == \"darwin\" else 1
+print(\"peak\", resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss // units_per_kib, file=sys.stderr)
 sys.exit(code)' '{program}' import --engine native '{}'",
         dir.display(),
         copy.display()

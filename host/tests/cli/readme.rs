@@ -428,7 +428,7 @@ fn with_addresses(command: &str, server: Option<&Server>) -> String {
     let command = command.replace("127.0.0.1:8082", "127.0.0.1:0");
     match server {
         Some(server) => command
-            .replace("curl ", "curl -sS ")
+            .replace("curl ", "curl -q -sS ")
             .replace("localhost:8080", server.address()),
         None => command,
     }

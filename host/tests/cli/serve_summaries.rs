@@ -8,8 +8,9 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
-    program::on_both_engines,
+    program::{on_both_engines, proglog},
     served::{Site, at},
+    terminal::answer_prompt,
 };
 
 on_both_engines!(
@@ -174,18 +175,9 @@ fn a_redaction_can_keep_the_only_copy_of_a_state(engine: &str) {
             "[[0,0]]"
         );
     }
-    for (typed, status) in [("", 200), ("y", 404)]
-        .into_iter()
-        .filter(|_| cfg!(target_os = "linux"))
-    {
-        let mut terminal = std::process::Command::new("sh");
-        terminal.args([
-            "-c",
-            r#"echo "$0" | script -qc "'$1' redact $2 1" /dev/null"#,
-        ]);
-        terminal.args([typed, env!("CARGO_BIN_EXE_proglog"), &site.url("f")]);
-        let shown = String::from_utf8(terminal.output().unwrap().stdout).unwrap();
-        assert!(shown.contains("[y/N]"), "{shown}");
+    for (typed, status) in [("", 200), ("y", 404)] {
+        let redact = proglog(engine, "redact", &[&site.url("f"), &"1"]);
+        answer_prompt(redact, "[y/N]", typed);
         assert_eq!(site.send("GET /v1/summary/f", &[], "").status(), status);
     }
     assert_eq!(site.run("redact", &[&site.url("s"), &"1"]).0, 0);

@@ -1,7 +1,9 @@
 //! Starts programs and servers for the tests, and waits for them. Its functions fail a test by panicking.
 //!
-//! The crate depends on no other crate of proglog, so that the tests of each can use it.
+//! The crate depends on no other crate of proglog, so that the tests of each can use it. Using it also isolates
+//! a test program from the variables of the user's shell: see `environment.rs`.
 
+mod environment;
 mod running;
 mod server;
 

@@ -12,10 +12,11 @@ use ureq::{
     http::{Request, Response},
 };
 
-use crate::{PATIENCE, Running, wait_until};
-
-/// The variable that stands in for `--listen`.
-const LISTEN: &str = "PROGLOG_LISTEN";
+use crate::{
+    PATIENCE, Running,
+    environment::{ANY_PORT, LISTEN},
+    wait_until,
+};
 
 /// A server that listens. Dropping it kills the server.
 pub struct Server {
@@ -38,7 +39,7 @@ impl Server {
     pub fn try_start(mut command: impl BorrowMut<Command>) -> Result<Self, String> {
         let serve: &mut Command = command.borrow_mut();
         if serve.get_envs().all(|(name, _)| name != LISTEN) {
-            serve.env(LISTEN, "127.0.0.1:0");
+            serve.env(LISTEN, ANY_PORT);
         }
         // The server would warn of the tests' own variables.
         for (name, _) in std::env::vars_os() {
