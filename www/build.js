@@ -1,5 +1,5 @@
 // Builds dist/: the wasm modules, the code that loads the browser's module, the inline entries (everything in
-// one file), and the type declarations.
+// one file), and the type declarations. With `--any-size`, it does not check their sizes, which vary with the version of zlib.
 
 import { execFileSync } from "node:child_process";
 import { readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
@@ -47,6 +47,7 @@ export default function init(options: { module_or_path: URL | string | Response 
 optimize("proglog_bg.wasm");
 await bundleInline();
 declareTypes();
+if (process.argv.includes("--any-size")) process.exit();
 
 const growth = sizeOf("proglog_bg.wasm") - GZIPPED_BYTES;
 sizeOf("proglog_wasi.wasm");

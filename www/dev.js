@@ -9,14 +9,8 @@ import { dirname, extname, join, normalize } from "node:path";
 import { pipeline } from "node:stream";
 import { fileURLToPath } from "node:url";
 
-/** @type {Record<string, string>} */
-const TYPES = {
-  ".html": "text/html; charset=utf-8",
-  ".js": "text/javascript; charset=utf-8",
-  ".css": "text/css; charset=utf-8",
-  ".svg": "image/svg+xml",
-  ".wasm": "application/wasm",
-};
+import { TYPES } from "./static_demo.js";
+
 /** Headers copied from the real server's page, so that the same security policy applies in development. */
 const PASSED_ON = ["content-security-policy", "referrer-policy", "x-content-type-options"];
 
@@ -34,6 +28,8 @@ async function fileOf({ method, url = "/", headers }) {
   const bytes = await readFile(join(here, "page", path))
     .catch(() => readFile(join(here, path)))
     .catch(() => undefined);
+  // Resolve the package's name, as the server's bundler does.
+  if (bytes && extname(path) === ".js") return { type, bytes: Buffer.from(`${bytes}`.replace(' from "proglog";', ' from "/src/index.js";')) };
   return bytes && { type, bytes };
 }
 

@@ -1,52 +1,36 @@
-// This browser's log, which all tabs of the site share. Wraps the package's `Log` and remembers its worker, so that the
-// page can kill it.
+// This browser's demo log, which all tabs of the site share. Wraps the package's `Log`, which a deletion replaces.
 
-import { Log } from "../src/index.js";
+import { Log } from "proglog";
+import { ENTRY_BYTES } from "./dump.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("../frame.js").NewRecord} NewRecord */
-/** @typedef {import("../src/index.js").Durability} Durability */
 
 const NAME = "page";
-/** This limit is small, so that the page soon has more than one segment to show. */
-const SEGMENT_BYTES_MAX = 64 << 10;
+/** A segment's index is full after this many records, so the ninth append begins the third segment. */
+export const SEGMENT_RECORDS = 4;
+const LIMITS = { indexBytesMax: SEGMENT_RECORDS * ENTRY_BYTES, segmentBytesMax: 4 << 10 };
+/** How often a waiting read compares the log's cached offsets and role. A subscription reports only new records. */
+const POLL_MS = 100;
+
+/** Starts `proglog/worker`. The server and the static demo both have it at this path. */
+export function startWorker() {
+  return new Worker(new URL("../src/worker.js", import.meta.url), { type: "module", name: "proglog" });
+}
 
 export class BrowserLog {
   /** @type {Log | undefined} */
   #log;
-  /** The workers since the last kill. After a slow start, the one in use may not be the latest. @type {Worker[]} */
-  #workers = [];
 
   name = NAME;
-  /** @type {Durability} */
-  durability = "synced";
-  /** Called after each single append, with its duration. @type {(durability: Durability, ms: number) => void} */
-  onAppended = () => {};
 
   async open() {
-    this.#log = await Log.open(NAME, {
-      segmentBytesMax: SEGMENT_BYTES_MAX,
-      worker: () => {
-        const worker = new Worker(new URL("../src/worker.js", import.meta.url), { type: "module", name: "proglog" });
-        this.#workers.push(worker);
-        return worker;
-      },
-    });
-  }
-
-  /** Whether this tab's worker has the log's files open. */
-  get isLeader() {
-    return this.#open.role === "leader";
+    this.#log = await Log.open(NAME, { ...LIMITS, worker: startWorker });
   }
 
   /** "leader" if the files are open in this tab, "follower" if in another. Undefined while the log is closed. */
   get role() {
     return this.#log?.role;
-  }
-
-  /** Kills this tab's worker, even in the middle of a write. The log then starts another. */
-  kill() {
-    for (const worker of this.#workers.splice(0)) worker.terminate();
   }
 
   /** Deletes the log, then opens it again. Opens it even if the deletion failed because another tab has it open. */
@@ -56,41 +40,33 @@ export class BrowserLog {
     // A log that cannot be closed can still be deleted.
     await log.close().catch(() => {});
     try {
-      await Log.delete(NAME);
+      await Log.delete(NAME, { worker: startWorker });
     } finally {
       await this.open();
     }
   }
 
-  /**
-   * Appends a record with the durability chosen on the page.
-   *
-   * @param {NewRecord} record
-   * @returns {Promise<bigint>}
-   */
+  /** @param {NewRecord} record */
   async append({ value, ...options }) {
-    const { durability } = this;
-    const began = performance.now();
-    const offset = await this.#open.append(value, { ...options, durability });
-    this.onAppended(durability, performance.now() - began);
-    return offset;
+    return this.#open.append(value, options);
+  }
+
+  /** @param {bigint} offset */
+  async read(offset) {
+    return this.#open.read(offset);
+  }
+
+  /** Removes the oldest segment, and returns its summary. */
+  async removeOldestSegment() {
+    const [oldest] = await this.segments();
+    if (!oldest || oldest.next === oldest.base) throw new Error("This log has no records to remove");
+    await this.#open.truncateBefore(oldest.next);
+    return oldest;
   }
 
   /**
-   * Appends the records concurrently, one append each, so that they share flushes.
+   * With `waits`, a read at the end of the log returns when any tab has changed the log, possibly without records.
    *
-   * @param {NewRecord[]} records
-   * @param {Durability} [durability]
-   * @returns {Promise<bigint>} the offset of the first record
-   */
-  async appendEach(records, durability = this.durability) {
-    const log = this.#open;
-    const appended = records.map(({ value, ...options }) => log.append(value, { ...options, durability }));
-    const [first = 0n] = await Promise.all(appended);
-    return first;
-  }
-
-  /**
    * @param {bigint} from
    * @param {number} bytesMax
    * @param {{ waits?: boolean }} [options]
@@ -98,10 +74,8 @@ export class BrowserLog {
    */
   async readBatch(from, bytesMax, { waits = false } = {}) {
     const log = this.#open;
-    const records = await log.readBatch(from, bytesMax);
-    if (records.length > 0 || !waits) return records;
-    for await (const _ of log.subscribe({ from })) break;
-    return log.readBatch(from, bytesMax);
+    if (waits && from === log.nextOffset) await untilChanged(log);
+    return log.readBatch(waits && from < log.lowestOffset ? log.lowestOffset : from, bytesMax);
   }
 
   async offsets() {
@@ -128,11 +102,6 @@ export class BrowserLog {
     return this.#open.readFile(name, position, bytes);
   }
 
-  /** Returns the report of the latest recovery scan. */
-  async recoveryReport() {
-    return this.#open.recoveryReport();
-  }
-
   /**
    * Sends all records to a server, and new ones as they are appended, until the signal is aborted.
    *
@@ -151,5 +120,17 @@ export class BrowserLog {
   get #open() {
     if (!this.#log) throw new Error("this browser’s log is not open; wait a moment, or reload the page");
     return this.#log;
+  }
+}
+
+/** Waits until a log's offsets or this tab's role have changed. @param {Log} log */
+async function untilChanged(log) {
+  const state = () => `${log.lowestOffset} ${log.nextOffset} ${log.durableOffset} ${log.role}`;
+  const [before, changed] = [state(), new AbortController()];
+  const timer = setInterval(() => state() === before || changed.abort(), POLL_MS);
+  try {
+    await log.subscribe({ from: log.nextOffset, signal: changed.signal }).next();
+  } finally {
+    clearInterval(timer);
   }
 }

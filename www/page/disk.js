@@ -2,9 +2,12 @@
 
 import { decodeFrame } from "../frame.js";
 import { BrowserLog } from "./browser.js";
-import { copyOf, find, pause } from "./dom.js";
+import { browserCalls, serverCalls } from "./calls.js";
+import { Controls } from "./controls.js";
+import { control, copyOf, find, pause } from "./dom.js";
 import { Dump, ENTRY_BYTES } from "./dump.js";
-import { showHosts } from "./hosts.js";
+import { HAS_SERVER, front } from "./front.js";
+import { Host } from "./hosts.js";
 import { Latency } from "./latency.js";
 import { Panel } from "./panel.js";
 import { Picture } from "./picture.js";
@@ -13,11 +16,12 @@ import { readRecord } from "./record_search.js";
 import { SERVER_URL, Server, appendBody } from "./server.js";
 import { session } from "./session.js";
 import { Shipping } from "./shipping.js";
+import { Status } from "./status.js";
 import { Storage } from "./storage.js";
 import { nameText, offsetOf, reason } from "./text.js";
+import { withTrialLog } from "./trial_log.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
-/** @typedef {import("../src/index.js").Durability} Durability */
 
 const OPEN_AGAIN_MS = 1000;
 const WHERE_OPEN = { leader: "files open in this tab", follower: "files open in another tab" };
@@ -31,54 +35,65 @@ const server = new Server();
 const browser = new Panel(find(root, ".logs"), {
   title: "This browser",
   about: "The core runs as a wasm module in a worker and keeps its files in the origin private file system. All tabs share the log.",
-  append: (record) => browserLog.append(record),
-  appendEach: (records) => browserLog.appendEach(records),
   readBatch: (from, bytesMax, options) => browserLog.readBatch(from, bytesMax, options),
   offsets: () => browserLog.offsets(),
   whereOpen: () => browserLog.role && WHERE_OPEN[browserLog.role],
   onChoose: (record) => void choose(record.offset),
-  onDurability: (durability) => (browserLog.durability = /** @type {Durability} */ (durability)),
+  onChange({ lowestOffset, nextOffset }) {
+    if (chosen !== undefined && (chosen < lowestOffset || chosen >= nextOffset)) forget();
+    else void picture.update();
+  },
 });
 
-/** @type {import("./panel.js").Subject} */
-const serverLog = {
+const remote = new Panel(find(root, ".logs"), {
   title: "The server",
   about: "The server stores records in the same format. This is its log at /, with what other clients append. For a stream’s bytes, choose a record under Streams.",
-  append: ({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key)),
-  async appendEach(records) {
-    const offsets = await Promise.all(
-      records.map(({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key))),
-    );
-    return offsets.reduce((min, offset) => (offset < min ? offset : min));
-  },
   readBatch: (from, bytesMax, options) => server.readBatch(from, bytesMax, options),
   offsets: () => server.offsets(),
-  onChoose(record) {
-    chooseOfServer("The server", record);
-    remote.mark(record.offset);
-  },
-  appendCommand: (value, key) => `curl ${SERVER_URL === `${location.origin}/` ? location.origin : SERVER_URL} -d '${appendBody(value, key)}'`,
-  readCommand: (offset) => `curl '${SERVER_URL}?offset=${offset}'`,
-};
-const remote = new Panel(find(root, ".logs"), serverLog);
+  onChoose: chooseOfServerLog,
+});
 
+const browserHost = new Host("browser", () => opening.then(() => browserCalls(browserLog)));
+const serverHost = new Host("server", async () => serverCalls(server));
+const hosts = HAS_SERVER ? [browserHost, serverHost] : [browserHost];
+const controls = new Controls(find(front, ".controls"), hosts);
+const picture = new Picture(find(front, ".picture"), browserLog);
+const note = new Status(find(front, ".picture .status"));
 const dump = new Dump(section("bytes"));
-const picture = new Picture(section("bytes"), browserLog);
-const latency = new Latency(section("latency"), (value) => browserLog.append({ value }));
 const shipping = new Shipping(section("shipping"), browserLog, SERVER_URL);
 const storage = new Storage(section("shipping"), browserLog, {
   onDelete: () => shipping.stop(),
   onReopened() {
     forget();
+    note.say("");
+    browserHost.clear();
+    browserHost.showLast();
     browser.follow();
   },
 });
-new PowerCutDemo(section("plug"), browserLog, (state) => {
-  browser.showState(state);
-  void storage.show();
-});
+new Latency(section("latency"), withTrialLog);
+new PowerCutDemo(section("plug"));
 
-browserLog.onAppended = (durability, ms) => latency.add(durability, ms);
+browserHost.onRecord = ({ offset }, action) => {
+  note.say("");
+  if (action === "read") browser.reveal(offset);
+  void choose(offset);
+};
+browserHost.onRead = async (offset) => {
+  const offsets = await browserLog.offsets().catch(() => undefined);
+  if (!offsets || (offset >= offsets.lowestOffset && offset < offsets.nextOffset)) return;
+  forget();
+  note.say(offset < offsets.lowestOffset ? `The segment with offset ${offset} was removed.` : `No segment has offset ${offset} yet.`);
+};
+serverHost.onRecord = (record, action) => {
+  const { offset, value, key = new Uint8Array() } = record;
+  if (action === "read") remote.reveal(offset);
+  remote.showCommand(action === "read" ? `curl '${SERVER_URL}?offset=${offset}'` : `curl ${SERVER_URL} -d '${appendBody(value, key)}'`);
+  if (controls.target === "server") chooseOfServerLog(record);
+};
+control(front, "remove").addEventListener("click", () => {
+  removing = removing.then(() => note.tell(removeOldestSegment));
+});
 picture.onChoose = (offset) => void choose(offset, true);
 picture.onPoint = (offset) => {
   const shown = offset ?? chosen;
@@ -91,6 +106,14 @@ let chosen;
 let shows = 0;
 /** The latest attempt to open this browser's log. */
 let opening = Promise.resolve();
+/** The latest removal. Each waits for the one before, so that two clicks remove two segments. */
+let removing = Promise.resolve();
+
+async function removeOldestSegment() {
+  await opening;
+  const { base, next } = await browserLog.removeOldestSegment();
+  return `Deleted ${base}.index and ${base}.store. The log now begins at offset ${next}.`;
+}
 
 /**
  * Selects a record of this browser's log, and shows it in the list, the picture and the dump.
@@ -121,14 +144,20 @@ async function choose(offset, isNear = false) {
  * @param {LogRecord} record
  */
 function chooseOfServer(log, record) {
-  shows++;
   forget();
-  browser.mark(undefined);
   dump.show(log, record);
 }
 
+/** @param {LogRecord} record a record of the server's log at `/` */
+function chooseOfServerLog(record) {
+  chooseOfServer("The server", record);
+  remote.mark(record.offset);
+}
+
 function forget() {
+  shows++;
   chosen = undefined;
+  browser.mark(undefined);
   void picture.show(undefined);
   dump.clear();
 }
@@ -141,7 +170,7 @@ function forget() {
 async function showBytes(offset) {
   const show = ++shows;
   try {
-    const [record] = await browserLog.readBatch(offset, 1);
+    const record = await browserLog.read(offset);
     if (!record) return;
     const { segment, position } = await browserLog.locate(record.offset);
     const at = Number(record.offset - segment) * ENTRY_BYTES;
@@ -198,16 +227,20 @@ async function chooseOfStream(name, offset, signal) {
   section("bytes").scrollIntoView();
 }
 
-addEventListener("focus", () => browser.look());
 void openBrowserLog();
 
 /** @type {import("./main.js").OpenView} */
 export function open(parent, signal) {
   parent.append(root);
-  showHosts(find(parent, ".front"), { browser: () => opening.then(() => browserLog), server: async () => serverLog }, signal);
+  for (const button of front.querySelectorAll("button")) button.disabled = false;
+  for (const host of hosts) host.showLast();
+  if (!HAS_SERVER) return () => {};
   if (session.allows("read", "/")) remote.follow();
   else remote.showState("failed", "This token may not read the log at /; log in with one that may.");
   signal.addEventListener("abort", () => {
+    // Forget the results, because the next login may lack the right to read them.
+    for (const host of hosts) host.clear();
+    remote.showCommand("");
     remote.stop();
     shipping.stop();
   });

@@ -1,115 +1,141 @@
-// The top of the view "The log": one form that appends and reads in both hosts, and each host's results and bytes.
+// A host's card on the first screen: its latest append and read, and the bytes of the record.
 
-import { toBytes } from "../frame.js";
-import { control, element, find } from "./dom.js";
+import { literal } from "./calls.js";
+import { element, find } from "./dom.js";
+import { front } from "./front.js";
 import { Status } from "./status.js";
-import { OFFSET_MAX, counted, hex, offsetOf, size, textOf } from "./text.js";
+import { counted, hex } from "./text.js";
 
-/** @typedef {Pick<import("./panel.js").Subject, "append" | "readBatch" | "offsets">} Log */
+/** @typedef {import("../frame.js").LogRecord} LogRecord */
+/** @typedef {import("./calls.js").Calls} Calls */
+/** @typedef {import("./calls.js").Entered} Entered */
 
 /** Longer fields are truncated for display. */
 const FIELD_BYTES_MAX = 64;
 
-/**
- * Enables the forms until `signal` is aborted.
- *
- * @param {HTMLElement} root the element `front` of index.html
- * @param {Record<"browser" | "server", () => Promise<Log>>} logs each waits until its log is open
- * @param {AbortSignal} signal
- */
-export function showHosts(root, logs, signal) {
-  const hosts = Object.entries(logs).map(([name, log]) => new Host(find(root, `[data-host=${name}]`), log, signal));
-  for (const call of /** @type {const} */ (["append", "read"])) {
-    const form = find(root, `form[name=${call}]`);
-    const submit = (/** @type {Event} */ event) => {
-      event.preventDefault();
-      for (const host of hosts) host[call](control(form, "argument").value);
-    };
-    form.addEventListener("submit", submit, { signal });
-    find(form, "button").removeAttribute("disabled");
-  }
-}
-
-class Host {
+export class Host {
   #root;
-  #log;
+  #empty;
+  #calls;
   /** Settles when the latest call is done. Calls run in order, and do not wait for the other host. */
   #last = Promise.resolve();
 
+  name;
+  /** Called with each record that the user has appended or read. @type {(record: LogRecord, action: "append" | "read") => void} */
+  onRecord = () => {};
+  /** Called when the user reads an offset, before the result is known. @type {(offset: bigint) => void} */
+  onRead = () => {};
+
   /**
-   * @param {HTMLElement} root
-   * @param {() => Promise<Log>} log
-   * @param {AbortSignal} signal
+   * @param {"browser" | "server"} name
+   * @param {() => Promise<Calls>} calls waits until the log is open
    */
-  constructor(root, log, signal) {
-    this.#root = root;
-    this.#log = log;
-    // Forget the results, because the next login may lack the right to read them.
-    const empty = root.cloneNode(true);
-    signal.addEventListener("abort", () => root.replaceWith(empty));
-    this.read("");
+  constructor(name, calls) {
+    this.name = name;
+    this.#root = find(front, `[data-host=${name}]`);
+    this.#empty = this.#root.cloneNode(true);
+    this.#calls = calls;
   }
 
-  /** Appends a record, and reads it back. @param {string} text */
-  append(text) {
-    this.#run(async (log) => {
-      const value = toBytes(text);
-      const offset = await log.append({ value });
-      this.#showCall("append", literal(value), `offset ${offset}`);
-      return this.#read(log, offset);
+  /** Removes all results. Those of unfinished calls will not be shown either. */
+  clear() {
+    const empty = /** @type {HTMLElement} */ (this.#empty.cloneNode(true));
+    this.#root.replaceWith(empty);
+    this.#root = empty;
+  }
+
+  /** Shows the log's last record, without calling `onRecord`. */
+  showLast() {
+    this.#run(undefined, lastOffset);
+  }
+
+  /** Appends a record, and reads it back. @param {Entered} record */
+  append(record) {
+    this.#run("append", async (calls, card) => {
+      const { call, offset } = await calls.append(record).catch(showFailure(card, "append"));
+      showCall(card, "append", call, `offset ${offset}`);
+      return offset;
     });
   }
 
-  /** @param {string} text an offset, or empty for the last record */
-  read(text) {
-    this.#run(async (log) => {
-      if (text.trim() === "") {
-        const { lowestOffset, nextOffset } = await log.offsets();
-        return nextOffset > lowestOffset ? this.#read(log, nextOffset - 1n) : "No records yet. Append one to see its bytes.";
-      }
-      const offset = offsetOf(text);
-      if (offset === undefined) throw new RangeError(`An offset is a whole number from 0 to ${OFFSET_MAX}`);
-      return this.#read(log, offset);
+  /**
+   * Appends a record several times, and reads the last one back.
+   *
+   * @param {Entered} record
+   * @param {number} times
+   */
+  appendMany(record, times) {
+    this.#run("append", async (calls, card) => {
+      const offsets = await calls.appendEach(Array(times).fill(record)).catch(showFailure(card, "append"));
+      const last = offsets.reduce((a, b) => (a > b ? a : b));
+      showCall(card, "append", ["", counted(times, "record")], `up to offset ${last}`);
+      return last;
     });
   }
 
-  /** @param {(log: Log) => Promise<string>} call returns the new status */
-  #run(call) {
-    const status = new Status(find(this.#root, ".status"));
-    this.#last = this.#last.then(() => status.tell(() => this.#log().then(call)));
+  /** @param {bigint | undefined} offset undefined for the last record */
+  read(offset) {
+    this.#run("read", async (calls) => offset ?? lastOffset(calls));
   }
 
   /**
-   * @param {Log} log
-   * @param {bigint} offset
+   * @param {"append" | "read" | undefined} action
+   * @param {(calls: Calls, card: HTMLElement) => Promise<bigint | undefined>} begin returns the offset to read and show
    */
-  async #read(log, offset) {
-    const [record] = await log.readBatch(offset, 1);
-    if (record?.offset !== offset) throw new RangeError(`This log has no record ${offset}`);
-    this.#showCall("read", `${offset}`, literal(record.value));
-    const rows = record.parts.map(({ field, start, end }) => {
-      const digits = hex(record.frame.subarray(start, Math.min(end, start + FIELD_BYTES_MAX))).replace(/..(?!$)/g, "$& ");
-      const shown = element("span", {}, end - start > FIELD_BYTES_MAX ? `${digits} …` : digits);
-      return element("div", { "data-field": field }, element("dt", {}, field), element("dd", {}, shown));
-    });
-    find(this.#root, "dl").replaceChildren(...rows);
-    return `Record ${offset} is a frame of ${counted(record.frame.length, "byte")}:`;
-  }
-
-  /**
-   * @param {string} name
-   * @param {string} argument
-   * @param {string} result
-   */
-  #showCall(name, argument, result) {
-    const call = element("span", {}, element("b", {}, name), `(${argument})`);
-    find(this.#root, `[data-call=${name}]`).replaceChildren(call, " → ", element("samp", {}, result));
+  #run(action, begin) {
+    const card = this.#root;
+    const run = async () => {
+      const calls = await this.#calls();
+      const offset = await begin(calls, card);
+      if (offset === undefined && action) throw new RangeError("This log has no records; append one first");
+      if (offset === undefined) return "Append or read a record to see its bytes.";
+      if (action === "read") this.onRead(offset);
+      const { call, value, record } = await calls.read(offset).catch(showFailure(card, "read"));
+      showCall(card, "read", call, literal(value));
+      find(card, "dl").replaceChildren(...fieldsOf(record));
+      if (action && card === this.#root) this.onRecord(record, action);
+      return `Record ${offset} is a frame of ${counted(record.frame.length, "byte")}:`;
+    };
+    this.#last = this.#last.then(() => new Status(find(card, ".status")).tell(run));
   }
 }
 
-/** Returns a value as quoted text, or its size if it is binary. @param {Uint8Array} value */
-function literal(value) {
-  const isCut = value.length > FIELD_BYTES_MAX;
-  const text = textOf(value.subarray(0, FIELD_BYTES_MAX), isCut);
-  return text === undefined ? size(value.length) : JSON.stringify(isCut ? `${text}…` : text);
+/** @param {Calls} calls */
+async function lastOffset(calls) {
+  const { lowestOffset, nextOffset } = await calls.offsets();
+  return nextOffset > lowestOffset ? nextOffset - 1n : undefined;
+}
+
+/**
+ * @param {HTMLElement} card
+ * @param {"append" | "read"} line
+ * @param {import("./calls.js").Call} call
+ * @param {string} result
+ */
+function showCall(card, line, [name, argument], result) {
+  const call = element("span", {}, element("b", {}, name), argument);
+  find(card, `[data-call=${line}]`).replaceChildren(call, " → ", element("samp", {}, result));
+}
+
+/**
+ * Returns an error handler that removes the previous call from the card, and throws the error again.
+ *
+ * @param {HTMLElement} card
+ * @param {"append" | "read"} line
+ * @returns {(error: unknown) => never}
+ */
+function showFailure(card, line) {
+  return (error) => {
+    find(card, `[data-call=${line}]`).replaceChildren(element("i", {}, `Could not ${line}`));
+    throw error;
+  };
+}
+
+/** @param {LogRecord} record */
+function fieldsOf({ parts, frame }) {
+  return parts.map(({ field, start, end }) => {
+    const digits = hex(frame.subarray(start, Math.min(end, start + FIELD_BYTES_MAX))).replace(/..(?!$)/g, "$& ");
+    const shown = element("span", {}, end - start > FIELD_BYTES_MAX ? `${digits} …` : digits);
+    return element("div", { "data-field": field }, element("dt", {}, field), element("dd", {}, shown));
+  });
 }

@@ -33,14 +33,14 @@ export class Latency {
 
   /**
    * @param {HTMLElement} section
-   * @param {(value: Uint8Array) => Promise<unknown>} append
+   * @param {typeof import("./trial_log.js").withTrialLog} withLog
    */
-  constructor(section, append) {
+  constructor(section, withLog) {
     this.#section = section;
     this.#chart = find(section, ".chart");
     this.#status = find(section, ".status");
     const button = /** @type {HTMLButtonElement} */ (find(section, "[name=measure]"));
-    button.addEventListener("click", () => this.#measure(button, append));
+    button.addEventListener("click", () => this.#measure(button, withLog));
     new ResizeObserver(() => this.#drawSoon()).observe(this.#chart);
     this.#draw();
   }
@@ -60,17 +60,24 @@ export class Latency {
 
   /**
    * @param {HTMLButtonElement} button
-   * @param {(value: Uint8Array) => Promise<unknown>} append
+   * @param {typeof import("./trial_log.js").withTrialLog} withLog
    */
-  async #measure(button, append) {
+  async #measure(button, withLog) {
     button.disabled = true;
     this.#status.classList.remove("failed");
     this.#status.textContent = "Appending …";
     try {
       const value = crypto.getRandomValues(new Uint8Array(VALUE_BYTES));
-      const began = performance.now();
-      for (let n = 0; n < MEASURED; n++) await append(value);
-      const ms = performance.now() - began;
+      const durability = /** @type {Durability} */ (find(this.#section, ":checked").getAttribute("value"));
+      const ms = await withLog(async (log) => {
+        const began = performance.now();
+        for (let n = 0; n < MEASURED; n++) {
+          const called = performance.now();
+          await log.append(value, { durability });
+          this.add(durability, performance.now() - called);
+        }
+        return performance.now() - began;
+      });
       const speed = count((MEASURED * 1000) / ms);
       this.#status.textContent = `${MEASURED} records of ${VALUE_BYTES} bytes in ${duration(ms)}: ${speed} a second.`;
     } catch (error) {

@@ -2,6 +2,7 @@
 
 import { currentAddress } from "./address.js";
 import { element, find } from "./dom.js";
+import { HAS_SERVER, front } from "./front.js";
 import { Login } from "./login.js";
 import { session } from "./session.js";
 import { nameText, reason } from "./text.js";
@@ -24,8 +25,6 @@ const VIEWS = [
 ];
 
 const main = find(document, "main");
-/** The top of the first view. It is not in a template, so that it shows before any script has run. */
-const front = find(main, ".front");
 /** The style sheets of the views that were opened. @type {Map<string, Promise<unknown>>} */
 const styles = new Map();
 /** @type {{ view: View, left: AbortController, show?: ShowAddress } | undefined} */
@@ -33,14 +32,14 @@ let shown;
 
 function route() {
   const address = currentAddress();
-  const view = VIEWS.find(({ name }) => name === address.view) ?? VIEWS[0];
+  const view = VIEWS.find(({ name }) => HAS_SERVER && name === address.view) ?? VIEWS[0];
   document.title = `${nameText(address.name) || view.title} · proglog`;
   for (const link of document.querySelectorAll(".masthead nav a")) {
     if (link.getAttribute("data-view") === view.name) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   if (view !== VIEWS[0]) front.remove();
-  if (!session.grant) leave();
+  if (HAS_SERVER && !session.grant) leave();
   else if (shown?.view === view) shown.show?.(address);
   else void open(view);
 }
@@ -83,4 +82,4 @@ function loadStyle(href) {
 
 addEventListener("hashchange", route);
 route();
-void new Login(main, route).enter();
+if (HAS_SERVER) void new Login(main, route).enter();

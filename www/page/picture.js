@@ -1,44 +1,35 @@
-// Draws a log's segments, and the index entries and frames of one segment.
+// The picture of the browser's log: its segments, the index and store of one of them, and the way that a read takes.
 
-import { element, find, svg } from "./dom.js";
+import { SEGMENT_RECORDS } from "./browser.js";
+import { element, find, replaceIfChanged, setText } from "./dom.js";
 import { ENTRY_BYTES } from "./dump.js";
+import { drawLanes } from "./lanes.js";
+import { excerptText } from "./records.js";
 import { count, counted, size } from "./text.js";
 
 /** @typedef {import("../src/report.js").SegmentSummary} SegmentSummary */
+/** @typedef {import("./lanes.js").Frame} Frame */
 
-/**
- * The log whose files are drawn.
- *
- * @typedef {object} Drawn
- * @property {() => Promise<SegmentSummary[]>} segments
- * @property {(offset: bigint) => Promise<{ segment: bigint, position: bigint }>} locate
- * @property {(name: string, position: number, bytes: number) => Promise<Uint8Array>} readFile
- */
-
-/**
- * A record that is drawn. `isIndexed` tells whether the index has its entry.
- *
- * @typedef {{ offset: bigint, position: number, bytes: number, isIndexed: boolean }} Frame
- */
-
-/** The smallest width of an index entry in pixels. It limits how many records fit into the picture. */
-const ENTRY_WIDTH = 18;
-const FRAMES_MAX = 64;
-const INDEX = { y: 24, height: 18 };
-const STORE = { y: 92, height: 30 };
-const HEIGHT = STORE.y + STORE.height + 22;
+/** The parts of the picture that a read passes, in order. Each lights up `STEP_MS` after the one before. */
+const WAY = [".slots .marked", ".marked .finds", ".marked .entry", ".marked .leads", ".marked .stored"];
+const STEP_MS = 130;
 
 export class Picture {
   #root;
   #segments;
   #lanes;
-  #files;
+  #steps;
+  #log;
   /** @type {bigint | undefined} */
   #chosen;
-  /** @type {Frame[]} */
-  #frames = [];
-  /** Counts the calls of `#draw`, so that a call can detect a newer one and discard its own result. */
-  #drawing = 0;
+  /** The segment whose files are drawn. @type {{ base: bigint, frames: Frame[] }} */
+  #shown = { base: 0n, frames: [] };
+  /** The lanes without marks. They are replaced only if they change, so that an animation continues. */
+  #markup = "";
+  /** Settles when the latest update is done. */
+  #updated = Promise.resolve();
+  #isUpdateQueued = false;
+  #isNewChoice = false;
 
   /**
    * Called with the offset of the record under the pointer, and with undefined when the pointer leaves.
@@ -54,163 +45,140 @@ export class Picture {
   onChoose = () => {};
 
   /**
-   * @param {Element} section
-   * @param {Drawn} files
+   * @param {HTMLElement} root the section `picture` of index.html
+   * @param {import("./browser.js").BrowserLog} log
    */
-  constructor(section, files) {
-    this.#files = files;
-    this.#root = find(section, ".picture");
-    this.#segments = find(this.#root, ".segments");
-    this.#lanes = find(this.#root, ".lanes");
-    let width = 0;
+  constructor(root, log) {
+    this.#log = log;
+    this.#root = root;
+    this.#segments = find(root, ".segments [role=group]");
+    this.#lanes = find(root, ".lanes");
+    this.#steps = Array.from(root.querySelectorAll(".steps span"), (line) => ({ line, general: line.textContent ?? "" }));
     new ResizeObserver(() => {
-      if (this.#lanes.clientWidth === width) return;
-      width = this.#lanes.clientWidth;
-      void this.#draw();
-    }).observe(this.#root);
+      this.#scrollToShown();
+      this.#drawLanes();
+    }).observe(this.#lanes);
+    this.#segments.addEventListener("scroll", () => this.#drawLanes());
     this.#lanes.addEventListener("pointerover", ({ target }) => this.#point(offsetOf(target)));
     this.#lanes.addEventListener("pointerleave", () => this.#point(undefined));
     this.#lanes.addEventListener("click", ({ target }) => {
       const offset = offsetOf(target);
       if (offset !== undefined) this.onChoose(offset);
     });
-    this.#lanes.addEventListener("keydown", (event) => this.#press(event));
+    for (const part of [this.#segments, this.#lanes]) part.addEventListener("keydown", (event) => this.#press(event));
     this.#segments.addEventListener("click", ({ target }) => {
       const button = target instanceof Element ? target.closest("button") : null;
-      if (button?.value) this.onChoose(BigInt(button.value));
+      if (button?.value) this.onChoose(offsetOf(target) ?? BigInt(button.value));
     });
   }
 
   /**
-   * Shows where a record is in the files. Hides the picture if there is no offset.
+   * Highlights the way to a record. Without an offset, shows the last segment.
    *
    * @param {bigint | undefined} offset
    */
   async show(offset) {
     this.#chosen = offset;
-    this.#root.hidden = offset === undefined;
-    await this.#draw();
+    this.#isNewChoice = true;
+    await this.update();
+  }
+
+  /** Draws the files as they are now. All calls during one update share the next. */
+  update() {
+    if (!this.#isUpdateQueued) this.#updated = this.#updated.then(() => this.#draw());
+    this.#isUpdateQueued = true;
+    return this.#updated;
   }
 
   async #draw() {
-    const drawing = ++this.#drawing;
-    const chosen = this.#chosen;
-    if (chosen === undefined) return;
+    const isNewChoice = this.#isNewChoice;
+    this.#isUpdateQueued = this.#isNewChoice = false;
+    const chosen = this.#chosen ?? -1n;
     try {
-      const segments = (await this.#files.segments()).filter(({ base, next }) => next > base);
-      const segment = segments.find(({ base, next }) => chosen >= base && chosen < next);
-      const frames = segment ? await this.#framesOf(segment, chosen) : [];
-      if (drawing !== this.#drawing || !segment) return;
-      this.#frames = frames;
-      this.#drawSegments(segments, segment.base);
-      this.#drawLanes(segment.base, segment.next - 1n);
+      const segments = await this.#log.segments();
+      const segment = segments.find(({ base, next }) => chosen >= base && chosen < next) ?? segments.at(-1);
+      if (!segment) return;
+      const frames = await this.#framesOf(segment, chosen);
+      const isOther = segment.base !== this.#shown.base;
+      this.#shown = { base: segment.base, frames };
+      this.#drawSegments(segments);
+      if (isOther || isNewChoice) this.#scrollToShown();
+      this.#lanes.setAttribute("aria-valuemin", `${segment.base}`);
+      this.#lanes.setAttribute("aria-valuemax", `${frames.length ? segment.next - 1n : segment.base}`);
+      this.#drawLanes();
+      if (isNewChoice) this.#animate();
     } catch {
-      // The log was closed or the record removed meanwhile. Either change triggers another redraw.
+      // The log was closed or the record removed meanwhile. Either change triggers another update.
     }
   }
 
   /**
-   * Returns the frames around the record `chosen`. Reads their positions from the index, or calls `locate` for records
-   * that are not indexed yet.
+   * Returns a segment's frames. Reads their positions from the index, or calls `locate` for records that are not
+   * indexed yet. Of the larger segments that earlier versions of the page wrote, returns only those around `chosen`.
    *
    * @param {SegmentSummary} segment
    * @param {bigint} chosen
    * @returns {Promise<Frame[]>}
    */
-  async #framesOf({ base, next, storeBytes }, chosen) {
-    const room = Math.max(Math.min(Math.floor(this.#lanes.clientWidth / ENTRY_WIDTH), FRAMES_MAX), 8);
+  async #framesOf({ base, next }, chosen) {
     const records = Number(next - base);
-    const at = Number(chosen - base);
-    const from = Math.max(Math.min(at - Math.floor(room / 2), records - room), 0);
-    const to = Math.min(from + room, records);
-    const index = await this.#files.readFile(`${base}.index`, from * ENTRY_BYTES, (to - from + 1) * ENTRY_BYTES);
+    if (records === 0) return [];
+    const from = Math.max(Math.min(Number(chosen - base) - 1, records - SEGMENT_RECORDS), 0);
+    const index = await this.#log.readFile(`${base}.index`, from * ENTRY_BYTES, SEGMENT_RECORDS * ENTRY_BYTES);
     const view = new DataView(index.buffer, index.byteOffset, index.byteLength);
-    /** @type {{ offset: bigint, position: number, isIndexed: boolean }[]} */
-    const positions = [];
-    for (let entry = 0; entry <= to - from; entry++) {
-      const isIndexed = (entry + 1) * ENTRY_BYTES <= index.length;
-      const offset = base + BigInt(from + entry);
-      const isEnd = offset === next;
-      const position = isIndexed && !isEnd
-        ? Number(view.getBigUint64(entry * ENTRY_BYTES + 4))
-        : isEnd ? storeBytes : Number((await this.#files.locate(offset)).position);
-      positions.push({ offset, position, isIndexed });
-    }
-    return positions.slice(0, -1).map((frame, n) => ({
-      ...frame,
-      bytes: Math.max((positions[n + 1]?.position ?? frame.position) - frame.position, 0),
-    }));
+    const frames = Array.from({ length: Math.min(records, SEGMENT_RECORDS) }, async (_, n) => {
+      const offset = base + BigInt(from + n);
+      const record = await this.#log.read(offset);
+      if (!record) return [];
+      const isIndexed = (n + 1) * ENTRY_BYTES <= index.length && view.getUint32(n * ENTRY_BYTES) === from + n;
+      const position = isIndexed ? view.getBigUint64(n * ENTRY_BYTES + 4) : (await this.#log.locate(offset)).position;
+      return [{ offset, position: Number(position), bytes: record.frame.length, isIndexed, excerpt: excerptText(record.value) }];
+    });
+    return (await Promise.all(frames)).flat();
   }
 
-  /**
-   * @param {SegmentSummary[]} segments
-   * @param {bigint} open the base of the segment whose frames are drawn
-   */
-  #drawSegments(segments, open) {
-    const focused = /** @type {HTMLButtonElement | null} */ (this.#segments.querySelector(":focus"))?.value;
-    this.#segments.replaceChildren(
-      ...segments.map(({ base, next, storeBytes }, n) => {
-        const state = n === segments.length - 1 ? "active" : "sealed";
-        const button = element(
-          "button",
-          { type: "button", value: `${base}`, "aria-pressed": `${base === open}`, title: `${base}.store, ${state}` },
-          element("b", {}, `${base}.store`),
-          element("span", {}, ` ${counted(next - base, "record")} · ${size(storeBytes)} · ${state}`),
-        );
-        button.style.setProperty("flex-grow", `${storeBytes}`);
-        return button;
-      }),
-    );
-    if (focused) find(this.#segments, `[value="${focused}"]`).focus();
-    // Scroll only the row of segments: `scrollIntoView` would also move the page.
+  /** @param {SegmentSummary[]} segments */
+  #drawSegments(segments) {
+    const hadFocus = this.#segments.contains(document.activeElement);
+    const buttons = segments.map((segment, n) => {
+      const isShown = segment.base === this.#shown.base;
+      // Only one segment is in the tab order. The arrow keys reach the others.
+      return element("button", { type: "button", value: `${segment.base}`, "aria-pressed": `${isShown}`, tabindex: isShown ? 0 : -1 },
+        element("b", {}, `Segment ${segment.base}`), " ",
+        element("small", {}, `${n === segments.length - 1 ? "active" : "sealed"} · ${size(segment.storeBytes)}`),
+        element("span", { class: "slots" }, ...slotsOf(segment, this.#chosen)));
+    });
+    replaceIfChanged(this.#segments, buttons);
+    if (hadFocus) find(this.#segments, "[aria-pressed=true]").focus({ preventScroll: true });
+    const records = segments.reduce((sum, { base, next }) => sum + next - base, 0n);
+    setText(find(this.#root, ".total"), `${counted(records, "record")} in ${counted(segments.length, "segment")}`);
+  }
+
+  /** Scrolls only the row of segments: `scrollIntoView` would also move the page. */
+  #scrollToShown() {
     const row = this.#segments.getBoundingClientRect();
     const { left, right } = this.#segments.querySelector("[aria-pressed=true]")?.getBoundingClientRect() ?? row;
     this.#segments.scrollLeft += Math.min(left - row.left, 0) + Math.max(right - row.right, 0);
   }
 
-  /**
-   * @param {bigint} base
-   * @param {bigint} last the segment's last offset
-   */
-  #drawLanes(base, last) {
-    const frames = this.#frames;
-    const [first] = frames;
-    const end = frames.at(-1);
-    if (!first || !end) return;
-    const width = this.#lanes.clientWidth;
-    const entryWidth = Math.min(width / frames.length, 4 * ENTRY_WIDTH);
-    const bytes = end.position + end.bytes - first.position;
-    // Limit the scale, so that a few records do not fill the width.
-    const scale = Math.min(width / Math.max(bytes, 1), 8);
-    const parts = frames.map(({ offset, position, bytes, isIndexed }, n) => {
-      const [x, w] = [n * entryWidth, Math.max(bytes * scale, 1)];
-      const frameX = (position - first.position) * scale;
-      const entryMiddle = x + entryWidth / 2;
-      return svg(
-        "g",
-        { class: `record${isIndexed ? "" : " lags"}`, "data-offset": `${offset}` },
-        svg("rect", { class: "entry", x: x + 0.5, y: INDEX.y, width: Math.max(entryWidth - 1, 1), height: INDEX.height }),
-        svg("path", {
-          class: "leads",
-          d: `M${entryMiddle},${INDEX.y + INDEX.height} C${entryMiddle},${INDEX.y + INDEX.height + 28} ${frameX + 0.5},${STORE.y - 28} ${frameX + 0.5},${STORE.y}`,
-        }),
-        svg("rect", { class: "stored", x: frameX + 0.5, y: STORE.y, width: Math.max(w - 1, 1), height: STORE.height }),
-      );
+  #drawLanes() {
+    const { left, width } = this.#lanes.getBoundingClientRect();
+    const slots = this.#segments.querySelector("[aria-pressed=true] .slots");
+    if (width === 0 || !slots) return;
+    const drawn = drawLanes(this.#shown.base, this.#shown.frames, width, (offset) => {
+      const slot = (slots.querySelector(`[data-offset="${offset}"]`) ?? slots).getBoundingClientRect();
+      return Math.max(Math.min(slot.left + slot.width / 2 - left, width - 1), 1);
     });
-    const label = (/** @type {number} */ x, /** @type {number} */ y, /** @type {string} */ text, anchor = "start") =>
-      svg("text", { x, y, "text-anchor": anchor }, text);
-    const drawn = svg(
-      "svg",
-      { width, height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true", focusable: "false" },
-      label(0, INDEX.y - 9, `${base}.index: an entry is ${ENTRY_BYTES} bytes`),
-      ...parts,
-      label(0, HEIGHT - 5, `${base}.store: ${count(first.position)}`),
-      label(Math.max(Math.min(bytes * scale, width), 200), HEIGHT - 5, count(end.position + end.bytes), "end"),
-    );
-    this.#lanes.replaceChildren(drawn);
-    this.#lanes.setAttribute("aria-valuemin", `${base}`);
-    this.#lanes.setAttribute("aria-valuemax", `${last}`);
+    if (drawn.outerHTML !== this.#markup) this.#lanes.replaceChildren(drawn);
+    this.#markup = drawn.outerHTML;
     this.#mark(this.#chosen);
+  }
+
+  #animate() {
+    if (matchMedia("(prefers-reduced-motion: reduce)").matches) return;
+    WAY.forEach((part, n) => {
+      this.#root.querySelector(part)?.animate({ opacity: [0.15, 1] }, { delay: n * STEP_MS, duration: 2 * STEP_MS, fill: "backwards" });
+    });
   }
 
   /** @param {bigint | undefined} offset */
@@ -221,25 +189,23 @@ export class Picture {
 
   /** @param {bigint | undefined} offset */
   #mark(offset) {
-    const frame = this.#frames.find((frame) => frame.offset === offset);
-    for (const record of this.#lanes.querySelectorAll(".record")) {
-      record.classList.toggle("marked", offsetOf(record) === offset);
-    }
-    // Put the marked record last, so that it is drawn over the lines of its neighbours.
-    const marked = this.#lanes.querySelector(".marked");
-    if (marked) marked.parentElement?.insertBefore(marked, null);
-    if (!frame) return;
-    this.#lanes.setAttribute("aria-valuenow", `${frame.offset}`);
-    this.#lanes.setAttribute(
-      "aria-valuetext",
-      `record ${frame.offset}, ${frame.bytes} bytes at position ${frame.position}`,
-    );
+    const { base, frames } = this.#shown;
+    const frame = frames.find((frame) => frame.offset === offset);
+    for (const part of this.#root.querySelectorAll("[data-offset]")) part.classList.toggle("marked", offsetOf(part) === offset);
+    const steps = frame && [
+      `Offset ${offset} is in the segment that begins at ${base}.`,
+      `Entry ${offset} − ${base} = ${frame.offset - base} points to byte ${count(frame.position)}.`,
+      `The record is there, in a frame of ${counted(frame.bytes, "byte")}.`,
+    ];
+    this.#steps.forEach(({ line, general }, n) => setText(line, steps?.[n] ?? general));
+    this.#lanes.setAttribute("aria-valuenow", `${frame?.offset ?? base}`);
+    this.#lanes.setAttribute("aria-valuetext", frame ? `record ${offset}, ${frame.bytes} bytes at position ${frame.position}` : "no record chosen");
   }
 
   /** @param {KeyboardEvent} event */
   #press(event) {
-    if (this.#chosen === undefined || event.altKey || event.ctrlKey || event.metaKey) return;
-    const at = this.#chosen;
+    if (event.altKey || event.ctrlKey || event.metaKey) return;
+    const at = this.#chosen ?? this.#shown.base;
     const drawn = (/** @type {string} */ name) => BigInt(this.#lanes.getAttribute(name) ?? at);
     const to = {
       ArrowLeft: at - 1n,
@@ -255,6 +221,20 @@ export class Picture {
     event.preventDefault();
     this.onChoose(to);
   }
+}
+
+/**
+ * Returns a box for each record that fits into a segment, or one box with the range of a larger segment.
+ *
+ * @param {SegmentSummary} segment
+ * @param {bigint | undefined} chosen
+ */
+function slotsOf({ base, next }, chosen) {
+  if (next - base > SEGMENT_RECORDS) return [element("span", {}, `${base}–${next - 1n}`)];
+  return Array.from({ length: SEGMENT_RECORDS }, (_, n) => {
+    const offset = base + BigInt(n);
+    return offset < next ? element("span", { "data-offset": `${offset}`, class: offset === chosen ? "marked" : "" }, `${offset}`) : element("span", {});
+  });
 }
 
 /** @param {EventTarget | null} target */

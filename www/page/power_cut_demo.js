@@ -1,42 +1,32 @@
 // "Pull the plug": kills the worker that has the files open while it appends records. Then compares what the next
 // worker finds with what was acknowledged.
 
-import { toBytes } from "../frame.js";
 import { describeIn, find } from "./dom.js";
 import { count, counted, duration, reason, size } from "./text.js";
+import { withTrialLog } from "./trial_log.js";
 
-/** @typedef {import("./browser.js").BrowserLog} BrowserLog */
+/** @typedef {import("proglog").Log} Log */
 
 /** The worker is killed a random time in this range after the first acknowledgement. */
 const SENT_MS_MIN = 100;
 const SENT_MS_MAX = 400;
 const SENT_AT_ONCE = 8;
 const READ_BYTES = 1 << 20;
-/**
- * Minimum time between runs. The log treats each killed worker as a crash, and fails if crashes are too frequent.
- */
-const AGAIN_MS = 2200;
 
 /** @typedef {import("../src/report.js").Report} Report */
 
 export class PowerCutDemo {
   #section;
-  #log;
 
-  /**
-   * @param {HTMLElement} section
-   * @param {BrowserLog} log
-   * @param {(state: "ended" | "open") => void} onState
-   */
-  constructor(section, log, onState) {
+  /** @param {HTMLElement} section */
+  constructor(section) {
     this.#section = section;
-    this.#log = log;
     const button = /** @type {HTMLButtonElement} */ (find(section, "button"));
     button.addEventListener("click", async () => {
       button.disabled = true;
       this.#say("Appending …");
       try {
-        await this.#pull(onState);
+        await withTrialLog((log, kill) => this.#pull(log, kill));
       } catch (error) {
         this.#say(reason(error), true);
       }
@@ -45,11 +35,12 @@ export class PowerCutDemo {
     });
   }
 
-  /** @param {(state: "ended" | "open") => void} onState */
-  async #pull(onState) {
-    const log = this.#log;
-    if (!log.isLeader) throw new Error("another tab has the files of this log open; pull the plug there");
-    const { nextOffset: before } = await log.offsets();
+  /**
+   * @param {Log} log
+   * @param {() => void} kill
+   */
+  async #pull(log, kill) {
+    const before = log.nextOffset;
     const run = Date.now().toString(36);
     /** The acknowledged values, by offset. @type {Map<bigint, string>} */
     const acknowledged = new Map();
@@ -61,7 +52,7 @@ export class PowerCutDemo {
       while (isSending) {
         const value = `record ${++sent} of ${run}, appended while the plug is pulled ${"·".repeat(sent % 40)}`;
         try {
-          acknowledged.set(await log.appendEach([{ value: toBytes(value) }], "synced"), value);
+          acknowledged.set(await log.append(value), value);
           onAcknowledged();
         } catch (error) {
           if (isSending) throw error;
@@ -74,25 +65,23 @@ export class PowerCutDemo {
     await Promise.race([sending, first.then(() => pause(ms))]);
     isSending = false;
     const killed = performance.now();
-    log.kill();
+    kill();
     const acknowledgedBefore = acknowledged.size;
-    onState("ended");
     // `recoveryReport` resolves once a new worker has opened the files. Unanswered appends are then retried, or fail
     // because their outcome is unknown.
     const [report] = await Promise.all([log.recoveryReport(), sending]);
     const openMs = performance.now() - killed;
-    onState("open");
-    await this.#tell(report, { acknowledged, acknowledgedBefore, before, sent, run, openMs });
-    await pause(AGAIN_MS - (performance.now() - killed));
+    await this.#tell(log, report, { acknowledged, acknowledgedBefore, before, sent, run, openMs });
   }
 
   /**
+   * @param {Log} log
    * @param {Report} report
    * @param {{ acknowledged: Map<bigint, string>, acknowledgedBefore: number, before: bigint, sent: number, run: string,
    *   openMs: number }} pulled
    */
-  async #tell({ segments }, { acknowledged, acknowledgedBefore, before, sent, run, openMs }) {
-    const { lost, doubled, there } = await this.#compare(acknowledged, before, run);
+  async #tell(log, { segments }, { acknowledged, acknowledgedBefore, before, sent, run, openMs }) {
+    const { lost, doubled, there } = await this.#compare(log, acknowledged, before, run);
     const [scanned] = segments;
     const torn = segments.find(({ tornTail }) => tornTail)?.tornTail;
     describeIn(find(this.#section, ".report"), [
@@ -116,17 +105,18 @@ export class PowerCutDemo {
   /**
    * Counts the records of this run: those in the log, the duplicates, and the acknowledged ones that are lost.
    *
+   * @param {Log} log
    * @param {Map<bigint, string>} acknowledged
    * @param {bigint} from
    * @param {string} run
    */
-  async #compare(acknowledged, from, run) {
+  async #compare(log, acknowledged, from, run) {
     const missing = new Map(acknowledged);
     const seen = new Set();
     let there = 0;
-    const { nextOffset } = await this.#log.offsets();
+    const { nextOffset } = log;
     while (from < nextOffset) {
-      const records = await this.#log.readBatch(from, READ_BYTES);
+      const records = await log.readBatch(from, READ_BYTES);
       for (const { offset, value } of records) {
         const text = new TextDecoder().decode(value);
         if (!text.includes(` of ${run}, `)) continue;

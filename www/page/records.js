@@ -102,6 +102,13 @@ export class RecordList {
     });
   }
 
+  /** Removes the records below an offset. @param {bigint} offset */
+  removeBelow(offset) {
+    this.#keepInPlace(this.#body.lastElementChild, () => {
+      for (; this.first && this.first.offset < offset; this.#records.shift()) this.#body.firstElementChild?.remove();
+    });
+  }
+
   /** Adds records at the beginning. Removes the last ones if there are too many. @param {R[]} records */
   addBefore(records) {
     this.#keepInPlace(this.#body.firstElementChild, () => {

@@ -100,6 +100,17 @@ export class Server {
   }
 
   /**
+   * Returns the value of one record.
+   *
+   * @param {bigint} offset
+   * @throws {ServerError}
+   */
+  async read(offset) {
+    const { record } = await requestJson(`?offset=${offset}`);
+    return Uint8Array.from(atob(record.value ?? ""), (character) => character.charCodeAt(0));
+  }
+
+  /**
    * Reads about `bytesMax` bytes of records starting at `from`, but at least one record. Returns an empty array at the
    * end of the log. With `waits`, first waits up to `WAIT_MS` for a new record.
    *

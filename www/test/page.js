@@ -6,10 +6,11 @@ import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
-import { after, afterEach, before } from "node:test";
+import { after } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 
+import { afterEach, before } from "./in_browser.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
 import { launch } from "./site.js";
 
@@ -51,8 +52,8 @@ after(async () => {
 });
 
 afterEach(async () => {
-  await context.close();
-  assert.equal(await server.stop(), 0);
+  await context?.close();
+  if (server) assert.equal(await server.stop(), 0);
 });
 
 /**
@@ -64,6 +65,11 @@ afterEach(async () => {
 export async function startServer(args = [], options = {}) {
   directory = join(scratch.path, `log-${servers++}`);
   await serve(args);
+  await startProfile(options);
+}
+
+/** Starts the test's profile, without a server. @param {import("playwright-core").BrowserContextOptions} [options] */
+export async function startProfile(options = {}) {
   context = await browser.newContext({ viewport: { width: 1280, height: 900 }, acceptDownloads: true, ...options });
   context.setDefaultTimeout(SHOWN_MS_MAX);
   complaints = [];
@@ -93,8 +99,8 @@ export function button(name) {
   return page.getByRole("button", { name, exact: true });
 }
 
-/** Opens the server's URL plus `hash` in a new tab, which becomes `page`. @param {string} hash */
-export async function newTab(hash) {
+/** Opens `url` plus `hash` in a new tab, which becomes `page`. @param {string} hash */
+export async function newTab(hash, url = server.url) {
   const own = complaints;
   page = await context.newPage();
   page.on("console", (message) => {
@@ -102,7 +108,7 @@ export async function newTab(hash) {
     if (!/\/producers\/.*search=log/.test(message.location().url)) own.push(message.text());
   });
   page.on("pageerror", (error) => own.push(`${error}`));
-  await page.goto(server.url + hash);
+  await page.goto(url + hash);
   return page;
 }
 

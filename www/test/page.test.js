@@ -6,7 +6,7 @@ import { mkdirSync, readFileSync, readdirSync } from "node:fs";
 import { join } from "node:path";
 import { beforeEach, test } from "node:test";
 
-import { becomes, checkLooks, complaints, context, directory, focused, newTab, page, region, said, scratch, server, startServer, tabTo } from "./page.js";
+import { becomes, button, checkLooks, complaints, context, directory, focused, newTab, page, region, said, scratch, server, startServer, tabTo } from "./page.js";
 import { PROGRAM, nativeStore } from "./program.js";
 
 /** @typedef {import("playwright-core").Locator} Locator */
@@ -29,7 +29,7 @@ async function opened(page) {
 test("the first visit has no empty table, and a later one shows the last record's bytes", async () => {
   assert.equal(await page.getByRole("table").count(), 0);
   await append(region("This browser"), "kept");
-  await said(region("This browser"), "Appended record 0.");
+  await appended(region("This browser"), 0);
   await page.reload();
   await opened(page);
   await shows("This browser, record 0:");
@@ -40,18 +40,18 @@ test("the first visit has no empty table, and a later one shows the last record'
 
 test("records go into the browser's files and come back, frames, index and all", async () => {
   const log = region("This browser");
-  const appended = [
+  const entered = [
     { value: "hello world", key: "" },
-    { value: "Grüße, 世界 🦀\nzweite Zeile", key: "Schlüssel" },
+    { value: "Grüße, 世界 🦀\tzweite Spalte", key: "Schlüssel" },
     { value: "", key: "" },
     { value: Uint8Array.of(0xff, 0x00, 0x80), key: "bytes" },
     { value: "x".repeat(60_000), key: "" },
   ];
   const records = [];
   const frames = [];
-  for (const [offset, { value, key }] of appended.entries()) {
+  for (const [offset, { value, key }] of entered.entries()) {
     await append(log, value, key);
-    await said(log, `Appended record ${offset}.`);
+    await appended(log, offset);
     await shows(`This browser, record ${offset}:`);
     records.push({ value, key, timestampMs: await shownTimestamp() });
     frames.push(await shownFrame());
@@ -67,13 +67,14 @@ test("records go into the browser's files and come back, frames, index and all",
     if (bytes < 150) assert.equal(hex, native, `record ${offset}`);
     // Of a long frame, the page shows only the beginning and the end.
     else assert.deepEqual([hex.slice(0, 250), hex.slice(-60)], [native.slice(0, 250), native.slice(-60)]);
-    assert.equal(entry, index.slice(24 * offset, 24 * (offset + 1)), `entry ${offset}`);
+    // The fifth record begins the browser's second segment.
+    assert.equal(entry, index.slice(24 * (offset % 4), 24 * ((offset % 4) + 1)), `entry ${offset}`);
     at += 2 * bytes;
   }
   assert.equal(at, store.length);
 
   await read(log, "1");
-  await said(log, "Read record 1.");
+  await said(await hostOf(log), "Record 1 ");
   await shows("This browser, record 1:");
   assert.equal(await page.getByRole("row", { name: /^key/ }).getByRole("cell").last().innerText(), "10 bytes: Schlüssel");
   await read(log, "4");
@@ -88,23 +89,23 @@ test("records go into the browser's files and come back, frames, index and all",
 test("what cannot be done is said in words", async () => {
   const log = region("This browser");
   await append(log, "only");
-  await said(log, "Appended record 0.");
+  await appended(log, 0);
   for (const [offset, message] of /** @type {const} */ ([
-    ["7", /^OffsetOutOfRange: offset 7 /],
+    ["7", /no record 7 yet/],
     ["1", /no record 1 yet/],
     ["18446744073709551615", /^InvalidArgument: /],
     ["18446744073709551616", /from 0 to 18446744073709551615$/],
     ["-1", /whole number/],
-    ["", /whole number/],
+    ["x", /whole number/],
   ])) {
     await read(log, offset);
-    await said(log, message);
+    await said(page.locator(".front"), message);
   }
-  await log.getByLabel("hex").check();
+  await page.getByLabel("hex").check();
   for (const [value, message] of /** @type {const} */ ([["f", /two hex digits/], ["0g", /“g” is not a hex digit/]])) {
-    await log.getByLabel("Value", { exact: true }).fill(value);
-    await log.getByRole("button", { name: "Append", exact: true }).click();
-    await said(log, message);
+    await page.getByLabel("Value to append").fill(value);
+    await button("Append").click();
+    await said(page.locator(".front"), message);
   }
   assert.deepEqual(complaints, []);
 });
@@ -112,21 +113,22 @@ test("what cannot be done is said in words", async () => {
 test("tabs share the log: what one appends the other shows, and goes on when that is closed", async () => {
   const log = region("This browser");
   await append(log, "of the first tab");
-  await said(log, "Appended record 0.");
+  await appended(log, 0);
   const first = page;
   await open();
   await log.getByText("files open in this tab").waitFor();
   await region("This browser").getByRole("cell", { name: "of the first tab" }).waitFor();
   await region("This browser").getByText("files open in another tab").waitFor();
   await append(region("This browser"), "of the second tab");
-  await said(region("This browser"), "Appended record 1.");
+  await appended(region("This browser"), 1);
   await first.getByRole("region", { name: "This browser" }).getByRole("cell", { name: "of the second tab" }).waitFor();
   await page.getByRole("button", { name: "Pull the plug" }).click();
-  await said(region("Pull the plug"), "another tab has the files");
+  await said(region("Pull the plug"), "Every acknowledged record is in the log exactly once.");
+  await plugEnabled();
   await first.close();
   await region("This browser").getByText("files open in this tab").waitFor();
   await append(region("This browser"), "after it");
-  await said(region("This browser"), "Appended record 2.");
+  await appended(region("This browser"), 2);
   assert.deepEqual(complaints, []);
 });
 
@@ -135,11 +137,11 @@ test("records go to the server and come back, and what others append comes by it
   const values = ["Grüße, 世界 🦀", Uint8Array.of(0xff, 0x00, 0x80), ""];
   for (const [offset, value] of values.entries()) {
     await append(log, value, `key ${offset}`);
-    await said(log, `Appended record ${offset}.`);
+    await appended(log, offset);
     await shows(`The server, record ${offset}:`);
   }
   await read(log, "1");
-  await said(log, /^Read record 1\. The same in a shell: curl/);
+  await said(log, /^The last call, in a shell: curl '.*\?offset=1'$/);
   await shows("The server, record 1:");
   assert.match((await shownFrame()).hex, /^0000000000000[0-9a-f]{3}0a03ff0080/);
   assert.ok(readFileSync(join(directory, "0.store")).includes("Grüße, 世界 🦀"));
@@ -159,7 +161,7 @@ test("records go to the server and come back, and what others append comes by it
   assert.deepEqual(complaints, []);
 
   await read(log, "99");
-  await said(log, /^404: offset 99 /);
+  await said(await hostOf(log), /^404: offset 99 /);
   // Chromium reports the status 404 in the console.
   assert.deepEqual(complaints.length, 1);
   assert.match(complaints[0] ?? "", /404/);
@@ -179,23 +181,21 @@ test("a server that does not answer is told of until it does", async () => {
 
 test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ships and downloads", async () => {
   const log = region("This browser");
-  await press("Value", "Control+A");
-  await page.keyboard.type("typed");
-  await page.keyboard.press("Control+Enter");
-  await said(log, "Appended record 0.");
-  await page.keyboard.press("Tab");
-  await page.keyboard.type("k");
-  await press("written", "Space");
-  await press("Append", "Enter");
-  await said(log, "Appended record 1.");
+  await press("More options", "Enter");
+  await press("both", "ArrowRight");
+  await press("Value to append", "Control+A");
+  await page.keyboard.type("typed\n");
+  await appended(log, 0);
+  await press("Key, optional", "k");
+  await page.keyboard.press("Enter");
+  await appended(log, 1);
   await press("Append 100", "Enter");
-  await said(log, "Appended 100 records from offset 2 on");
-  await press("synced", "Space");
+  await appended(log, 101);
 
-  await press("Offset", "Control+A");
+  await press("Offset to read", "Control+A");
   await page.keyboard.type("40");
   await page.keyboard.press("Enter");
-  await said(log, "Read record 40.");
+  await said(await hostOf(log), "Record 40 ");
   await shows("This browser, record 40:");
   await press("Scan all", "Space");
   await said(log, /^Scanned 102 records, .* a second\.$/);
@@ -205,17 +205,17 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
   assert.equal(await focused(), "41");
   await page.keyboard.press("Home");
   await page.keyboard.press("ArrowUp");
-  await shows("This browser, record 39:");
+  await shows("This browser, record 1:");
 
   await tabTo("Record in the picture");
   await page.keyboard.press("ArrowRight");
-  await shows("This browser, record 40:");
+  await shows("This browser, record 2:");
   const lanes = page.getByRole("slider");
-  const toldOf40 = lanes.and(page.locator('[aria-valuetext^="record 40, "]'));
-  await toldOf40.waitFor();
-  assert.match((await toldOf40.getAttribute("aria-valuetext")) ?? "", /^record 40, \d+ bytes at position \d+$/);
+  const toldOf2 = lanes.and(page.locator('[aria-valuetext^="record 2, "]'));
+  await toldOf2.waitFor();
+  assert.match((await toldOf2.getAttribute("aria-valuetext")) ?? "", /^record 2, \d+ bytes at position \d+$/);
   await page.keyboard.press("End");
-  await shows("This browser, record 101:");
+  await shows("This browser, record 3:");
 
   await tabTo("key");
   await page.keyboard.press("Enter");
@@ -224,9 +224,10 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
   await page.keyboard.press("Enter");
   assert.equal(await marked.count(), 0);
 
+  await press("synced", "ArrowRight");
   await press("Append 200, one by one", "Enter");
   await said(region("Append latency"), /^200 records of 100 bytes in .* a second\.$/);
-  await page.getByRole("row", { name: /^synced 201 [\d.,]+ ms [\d.,]+ ms$/ }).waitFor();
+  await page.getByRole("row", { name: /^written 200 [\d.,]+ ms [\d.,]+ ms$/ }).waitFor();
 
   await press("Pull the plug", "Enter");
   await said(region("Pull the plug"), "Every acknowledged record is in the log exactly once.");
@@ -236,7 +237,7 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
   await press("Ship to the server", "Enter");
   await said(region("Copy the log"), /^The server has all [\d,]+ records, and/);
   const { next_offset: shipped } = await (await fetch(`${server.url}healthz`)).json();
-  assert.ok(shipped > 300, `${shipped} records`);
+  assert.equal(shipped, 102);
   await becomes(() => offsets(log), ["0", `${shipped}`, `${shipped}`]);
   await said(region("Copy the log"), `The server has all ${shipped.toLocaleString("en")} records, and`);
   const [download] = await Promise.all([
@@ -251,8 +252,7 @@ test("a worker that is ended in the middle of appends loses nothing that was ack
   const plug = region("Pull the plug");
   const log = region("This browser");
   await append(log, "before", "k");
-  await said(log, "Appended record 0.");
-  let records = 1;
+  await appended(log, 0);
   for (let round = 0; round < 3; round++) {
     await page.getByRole("button", { name: "Pull the plug" }).click();
     await said(plug, "Every acknowledged record is in the log exactly once.");
@@ -262,21 +262,20 @@ test("a worker that is ended in the middle of appends loses nothing that was ack
     assert.ok(number("Acknowledged") > 0 && number("Acknowledged") <= number("Found afterwards"), JSON.stringify(told));
     assert.ok(number("Found afterwards") <= number("Sent"), JSON.stringify(told));
     assert.equal(number("Damage"), 0);
-    records += number("Found afterwards");
     await plugEnabled();
   }
   await read(log, "0");
-  await said(log, "Read record 0.");
+  await said(await hostOf(log), "Record 0 ");
   await append(log, "after", "k");
-  await said(log, `Appended record ${records}.`);
+  await appended(log, 1);
   assert.deepEqual(complaints, []);
 });
 
 test("what is shipped is on the server once, and what is downloaded the server opens", async () => {
   const log = region("This browser");
   await append(log, "first", "k");
-  await log.getByRole("button", { name: "Append 100" }).click();
-  await said(log, "Appended 100 records");
+  await appendHundred(log);
+  await appended(log, 100);
   const ship = region("Copy the log");
   await ship.getByRole("button", { name: "Ship to the server" }).click();
   await said(ship, "The server has all 101 records, and gets new ones as they are appended.");
@@ -315,7 +314,7 @@ test("what is shipped is on the server once, and what is downloaded the server o
   assert.match(question ?? "", /^Press again/);
   await said(ship, "Deleted. The log is empty");
   await append(log, "anew", "");
-  await said(log, "Appended record 0.");
+  await appended(log, 0);
   await ship.getByRole("button", { name: "Ship to the server" }).click();
   await said(ship, "The server has all 1 record,");
   const record = await (await fetch(`${server.url}?offset=102`)).json();
@@ -326,31 +325,24 @@ test("what is shipped is on the server once, and what is downloaded the server o
 test("a record that is chosen while the log is deleted, or that was removed, is not shown, and nothing fails", async () => {
   const log = region("This browser");
   for (let n = 1; n <= 3; n++) {
-    await log.getByRole("button", { name: "Append 100" }).click();
-    await said(log, `Appended 100 records from offset ${n * 100 - 100} on`);
+    await appendHundred(log);
+    await appended(log, n * 100 - 1);
   }
   await read(log, "5");
   await shows("This browser, record 5:");
   await page.evaluate(async () => {
     const from = "/src/index.js";
     const { Log } = await import(from);
-    const other = await Log.open("page", { segmentBytesMax: 64 << 10 });
-    // This record is so large that it gets a segment of its own.
-    await other.append("x".repeat(64 << 10));
-    await other.append("above");
-    await other.truncateBefore(301n);
+    const other = await Log.open("page");
+    await other.truncateBefore(8n);
     await other.close();
   });
-  await becomes(async () => {
-    // The page checks the log again when its window gets the focus.
-    await page.evaluate(() => dispatchEvent(new Event("focus")));
-    return offsets(log);
-  }, ["301", "302", "302"]);
-  await log.getByRole("row", { name: /^8 / }).getByRole("button").click();
-  const chosen = log.locator("tr.chosen td:first-child");
-  await becomes(() => chosen.allInnerTexts(), ["5"]);
-  await page.getByRole("slider").press("ArrowRight");
-  await shows("This browser, record 301:");
+  await becomes(() => offsets(log), ["8", "300", "300"]);
+  await becomes(async () => (await listed(log))[0], "8");
+  await shows("Choose a record");
+  await becomes(() => page.locator(".picture .marked").count(), 0);
+  await page.getByRole("slider").press("End");
+  await shows("This browser, record 299:");
 
   await page.evaluate(() => {
     const find = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (document.querySelector(selector));
@@ -361,7 +353,7 @@ test("a record that is chosen while the log is deleted, or that was removed, is 
   });
   await said(region("Copy the log"), "Deleted. The log is empty");
   await becomes(() => offsets(log), ["0", "0", "0"]);
-  await page.locator(".picture").waitFor({ state: "hidden" });
+  await page.getByText("0 records in 1 segment").waitFor();
   assert.deepEqual(complaints, []);
 });
 
@@ -389,18 +381,18 @@ test("what marks the latencies in the chart is whole and apart, wherever they ar
 
 test("the picture is of the files: the record under the pointer is the one whose bytes are shown", async () => {
   const log = region("This browser");
-  await log.getByLabel("Value", { exact: true }).fill("x".repeat(400));
+  await page.getByLabel("Value to append").fill("x".repeat(400));
   for (let n = 1; n <= 3; n++) {
-    await log.getByRole("button", { name: "Append 100" }).click();
-    await said(log, `Appended 100 records from offset ${n * 100 - 100} on`);
+    await appendHundred(log);
+    await appended(log, n * 100 - 1);
   }
   await shows("This browser, record 299:");
   const segments = page.getByRole("group", { name: "The segments" }).getByRole("button");
   await segments.nth(1).waitFor();
-  await segments.last().filter({ hasText: /active$/ }).waitFor();
+  await segments.last().filter({ hasText: /active/ }).waitFor();
   const bases = await segments.evaluateAll((buttons) => buttons.map((button) => Number(button.getAttribute("value"))));
   assert.ok(bases.length >= 2 && bases[0] === 0, `${bases}`);
-  await segments.first().click();
+  await segments.first().getByText("Segment 0").click();
   await shows("This browser, record 0: 427 bytes of 0.store from position 0 on");
   const stored = page.locator('[data-offset="3"] .stored');
   const [frame, entry] = await Promise.all([stored.boundingBox(), page.locator('[data-offset="3"] .entry').boundingBox()]);
@@ -412,9 +404,13 @@ test("the picture is of the files: the record under the pointer is the one whose
   await shows("This browser, record 0: ");
 
   // A buffered record may have no index entry yet. The page shows it nevertheless.
-  await log.getByLabel("buffered").check();
-  await append(log, "lags", "");
-  await said(log, "Appended record 300.");
+  await page.evaluate(async () => {
+    const from = "/src/index.js";
+    const other = await (await import(from)).Log.open("page");
+    await other.append("lags", { durability: "buffered" });
+  });
+  await read(log, "300");
+  await page.locator('.record.marked[data-offset="300"]').waitFor();
   await shows("This browser, record 300:");
   assert.deepEqual(complaints, []);
 });
@@ -422,13 +418,13 @@ test("the picture is of the files: the record under the pointer is the one whose
 test("the view is for everyone: wide and narrow, light and dark", async () => {
   const log = region("This browser");
   await append(log, "Grüße", "order-7");
-  await said(log, "Appended record 0.");
-  await log.getByRole("button", { name: "Append 100" }).click();
-  await said(log, "Appended 100 records");
+  await appended(log, 0);
+  await appendHundred(log);
+  await appended(log, 100);
   await append(region("The server"), "hello", "order-8");
-  await said(region("The server"), "Appended record 0.");
+  await appended(region("The server"), 0);
   await read(region("The server"), "9");
-  await said(region("The server"), /404/);
+  await said(region("wasmtime on the server"), /404/);
   await page.getByRole("button", { name: "Pull the plug" }).click();
   await said(region("Pull the plug"), "acknowledged");
   await plugEnabled();
@@ -478,15 +474,31 @@ test("`npm run dev` serves the files as they are, and passes the rest on", async
   await page.close();
   await open();
   await append(region("The server"), "through the proxy", "k");
-  await said(region("The server"), "Appended record 0.");
+  await appended(region("The server"), 0);
   await append(region("This browser"), "beside it", "k");
-  await said(region("This browser"), "Appended record 0.");
+  await appended(region("This browser"), 0);
   await region("wasmtime on the server").waitFor();
   assert.deepEqual(complaints, []);
 });
 
+/** Returns the name of the host whose records a section lists. @param {Locator} log */
+async function nameOf(log) {
+  return (await log.getByRole("heading").innerText()) === "This browser" ? "browser" : "server";
+}
+
+/** Returns the card of a log's host. @param {Locator} log */
+async function hostOf(log) {
+  return page.locator(`[data-host=${await nameOf(log)}]`);
+}
+
+/** Makes the controls act on one log alone. @param {Locator} log */
+async function select(log) {
+  if (await button("Append 100").isHidden()) await page.getByText("More options").click();
+  await page.getByLabel(await nameOf(log), { exact: true }).check();
+}
+
 /**
- * Fills in the form of a log and submits it.
+ * Fills in the form, and submits it to one log.
  *
  * @param {Locator} log
  * @param {string | Uint8Array} value
@@ -494,10 +506,29 @@ test("`npm run dev` serves the files as they are, and passes the rest on", async
  */
 async function append(log, value, key = "") {
   const isText = typeof value === "string";
-  await log.getByLabel(isText ? "text" : "hex", { exact: true }).check();
-  await log.getByLabel("Value", { exact: true }).fill(isText ? value : Buffer.from(value).toString("hex"));
-  await log.getByLabel("Key, optional").fill(key);
-  await log.getByRole("button", { name: "Append", exact: true }).click();
+  await select(log);
+  await page.getByLabel(isText ? "text" : "hex", { exact: true }).check();
+  await page.getByLabel("Value to append").fill(isText ? value : Buffer.from(value).toString("hex"));
+  await page.getByLabel("Key, optional").fill(key);
+  await button("Append").click();
+}
+
+/** @param {Locator} log */
+async function appendHundred(log) {
+  await select(log);
+  await button("Append 100").click();
+}
+
+/**
+ * Waits until a record was appended and read back.
+ *
+ * @param {Locator} log
+ * @param {number} offset
+ */
+async function appended(log, offset) {
+  const host = await hostOf(log);
+  await host.locator("[data-call=append]", { hasText: new RegExp(`offset ${offset}$`) }).waitFor();
+  await said(host, `Record ${offset} `);
 }
 
 /**
@@ -505,8 +536,9 @@ async function append(log, value, key = "") {
  * @param {string} offset
  */
 async function read(log, offset) {
-  await log.getByLabel("Offset", { exact: true }).fill(offset);
-  await log.getByRole("button", { name: "Read", exact: true }).click();
+  await select(log);
+  await page.getByLabel("Offset to read").fill(offset);
+  await button("Read").click();
 }
 
 /** Waits until the section "On disk" shows the record with this description. @param {string} about */
@@ -514,7 +546,7 @@ async function shows(about) {
   await region("On disk").locator(".about").filter({ hasText: about }).waitFor();
 }
 
-/** Waits until the button "Pull the plug" is enabled again. It takes the focus then, up to 2.2 s after its report. */
+/** Waits until the button "Pull the plug" is enabled again. It takes the focus then. */
 async function plugEnabled() {
   await page.getByRole("button", { name: "Pull the plug" }).and(page.locator(":enabled")).waitFor();
 }
@@ -530,24 +562,12 @@ function offsets(log) {
 }
 
 /**
- * Tabs to the element `name`, and presses `key`. For the radio button "written", uses an arrow key instead.
+ * Tabs to the element `name`, and presses `key`.
  *
  * @param {string} name
  * @param {string} key
  */
 async function press(name, key) {
-  if (name === "written") {
-    await tabTo("synced");
-    await page.keyboard.press("ArrowRight");
-    return;
-  }
-  if (name === "synced") {
-    await page.keyboard.press("Shift+Tab");
-    await page.keyboard.press("Shift+Tab");
-    assert.equal(await focused(), "written");
-    await page.keyboard.press("ArrowLeft");
-    return;
-  }
   await tabTo(name);
   await page.keyboard.press(key);
 }

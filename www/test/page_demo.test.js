@@ -1,8 +1,8 @@
 // Tests the page's demo of two devices.
 
 import assert from "node:assert/strict";
-import { test } from "node:test";
 
+import { test } from "./in_browser.js";
 import { CANCELS_LOGIN, DELETED, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, context } from "./page.js";
 import { logIn, makeTokens, newTab, page, region, said, server, startServer } from "./page.js";
 

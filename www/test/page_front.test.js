@@ -5,8 +5,8 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { join } from "node:path";
-import { test } from "node:test";
 
+import { test } from "./in_browser.js";
 import { CANCELS_LOGIN, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, context, directory } from "./page.js";
 import { logIn, makeTokens, newTab, page, region, said, server, startServer } from "./page.js";
 import { originOf } from "./site.js";
@@ -19,7 +19,7 @@ test("the first screen appends and reads in both hosts, and shows the bytes", as
   await startServer();
   await newTab("");
   const [browser, wasmtime] = [region(BROWSER), region("wasmtime on the server")];
-  for (const host of [browser, wasmtime]) await said(host, "No records yet");
+  for (const host of [browser, wasmtime]) await said(host, "Append or read a record");
   await button("Append to both").click();
   await page.getByLabel("Value to append").fill("<b>é");
   await page.keyboard.press("Enter");
@@ -27,7 +27,9 @@ test("the first screen appends and reads in both hosts, and shows the bytes", as
 
   await page.getByLabel("Offset to read").fill("2");
   await button("Read from both").click();
-  for (const host of [browser, wasmtime]) await said(host, "no record 2");
+  await said(browser, "no record 2");
+  await said(wasmtime, "404: offset 2 ");
+  await bothShow('append("<b>é") → offset 1', "Could not read");
   await page.getByLabel("Offset to read").fill("0");
   await button("Read from both").click();
   await bothShow('append("<b>é") → offset 1', 'read(0) → "hello world"');
@@ -35,21 +37,45 @@ test("the first screen appends and reads in both hosts, and shows the bytes", as
   assert.equal(fields.join("").replaceAll(" ", ""), readFileSync(join(directory, "0.store")).toString("hex", 0, 37));
   // Only the timestamp and the checksum may differ.
   assert.deepEqual((await browser.locator("dd").allInnerTexts()).slice(0, -2), fields.slice(0, -2));
-  await checkLooks("front", async () => assert.ok(await wasmtime.evaluate((it) => it.getBoundingClientRect().bottom <= innerHeight)));
+  await checkLooks("front", async (width) => {
+    const last = width === 390 ? region("This browser’s log") : wasmtime;
+    assert.ok(await last.evaluate((it) => it.getBoundingClientRect().bottom + scrollY <= innerHeight), `the first screen at ${width} px`);
+  });
 
   await page.getByRole("link", { name: "Streams" }).click();
   await region("Streams").waitFor();
   await page.goBack();
-  await bothShow("append(value) → offset", 'read(1) → "<b>é"');
+  await bothShow("Your append appears here", 'read(1) → "<b>é"');
   await button("Append to both").click();
   await bothShow('append("<b>é") → offset 2', 'read(2) → "<b>é"');
+  assert.deepEqual(complaintsBut(404), []);
+});
+
+test("each host names the export that ran, or else the request", async () => {
+  await startServer();
+  await newTab("");
+  const appends = () => page.locator("[data-call=append] b").allTextContents();
+  await page.getByText("More options").click();
+  await page.getByLabel("Key, optional").fill("k");
+  const read = page.waitForRequest(`${server.url}?offset=0`);
+  await button("Append to both").click();
+  await read;
+  await becomes(appends, ["append_batch", "append_batch"]);
+  await page.getByLabel("Key, optional").fill("");
+  await page.getByLabel("Value to append").fill("x".repeat(16_384));
+  await button("Append to both").click();
+  await becomes(appends, ["append", "POST"]);
+  // A second tab's records get a producer.
+  await newTab("");
+  await button("Append to both").click();
+  await becomes(appends, ["append_batch", "append"]);
   assert.deepEqual(complaints, []);
 });
 
 test("the text shows before any script has run, and nothing moves afterwards", async () => {
   await startServer(NATIVE);
   await newTab("icon.svg");
-  const boxes = () => page.locator("nav, .both button, .host").evaluateAll((all) => all.map((it) => JSON.stringify(it.getBoundingClientRect())));
+  const boxes = () => page.locator("nav, .controls form button, .picture, .host").evaluateAll((all) => all.map((it) => JSON.stringify(it.getBoundingClientRect())));
   for (const width of [390, 1280]) {
     await page.setViewportSize({ width, height: 900 });
     const scripts = new EventTarget();
@@ -61,11 +87,10 @@ test("the text shows before any script has run, and nothing moves afterwards", a
     const before = await boxes();
     scripts.dispatchEvent(new Event("release"));
     // While a click waits for its button, Playwright scrolls the page.
-    await page.locator(".both button:enabled").first().waitFor();
+    await page.locator(".controls button:enabled").first().waitFor();
     await page.keyboard.press("Enter");
     await page.locator("samp", { hasText: `early at ${width}` }).nth(1).waitFor();
-    // The second visit finds a record, and draws its segment far below.
-    if (width === 1280) await page.locator(".segments button").waitFor();
+    await page.locator(".record.marked").waitFor();
     assert.deepEqual(await boxes(), before);
   }
 });
@@ -116,7 +141,8 @@ test("a token without rights to the server's log leaves the browser's log workin
   await newTab("");
   await logIn(admin);
   await button("Append to both").click();
-  await bothShow('append("hello world") → offset 0', 'read(0) → "hello world"');
+  // The native engine has no module, so the page names the requests.
+  await becomes(() => region(NATIVE_SERVER).locator(".calls p").allTextContents(), ['POST / "hello world" → offset 0', 'GET /?offset=0 → "hello world"']);
   await button("Log out").click();
   await logIn(reader);
   await button("Append to both").click();

@@ -427,8 +427,8 @@ test("a pasted token opens what it allows until it ends", async () => {
   assert.deepEqual(await page.evaluate((token) => Object.values(sessionStorage).filter((it) => it.includes(token)), reader), []);
 
   await logIn(admin);
-  await region("The server").getByRole("button", { name: "Append", exact: true }).click();
-  await said(region("The server"), "Appended record 0.");
+  await button("Append to both").click();
+  await said(region("Native code on the server"), "Record 0 ");
   await page.getByRole("link", { name: "Streams" }).click();
   await becomes(names, ["secret", "shop/", "shop/sales"]);
   // Revoke the token.

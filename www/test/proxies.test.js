@@ -352,10 +352,9 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       await page.getByRole("dialog").getByRole("button", { name: "Fork" }).click();
       await page.getByRole("region", { name: "below-fork" }).getByText("No records.").waitFor();
       await page.getByRole("link", { name: "The log" }).click();
-      const log = page.locator(".logs .log").last();
-      await log.locator(".append [name=value]").fill("hello");
+      await page.getByLabel("Value to append").fill("hello");
       const appended = page.waitForResponse((it) => it.request().method() === "POST" && it.url() === url);
-      await log.locator(".append [type=submit]").click();
+      await page.getByRole("button", { name: "Append to both" }).click();
       equal((await appended).status(), 200);
       deepEqual(outside, []);
     });

@@ -143,7 +143,7 @@ test("the demo's devices edit one list, offline and online, through a reload and
   const browser = await startBrowser(t);
   t.after(() => front.close());
   const first = await browser.newTab(originOf(front));
-  await click(first, ".both [name=append] button");
+  await click(first, ".controls [name=append] button");
   const values = () => Array.from(document.querySelectorAll("[data-call=read] samp"), (it) => it.textContent);
   await becomes(() => first.evaluate(values), ['"hello world"', '"hello world"']);
   await first.evaluate(() => void (location.hash = "#/demo"));

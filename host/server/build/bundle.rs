@@ -133,6 +133,10 @@ fn identifier(path: &str) -> String {
 }
 
 fn resolve(importer: &str, relative: &str) -> String {
+    // The page imports the npm package by its name, as an app does.
+    if relative == "proglog" {
+        return "src/index.js".into();
+    }
     let mut segments: Vec<_> = importer.split('/').collect();
     segments.pop();
     for segment in relative.split('/') {

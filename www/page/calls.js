@@ -1,0 +1,76 @@
+// Appends and reads one record in each host, and names the call that did it. An export of the module is named only if
+// it ran; docs/demo.md has the rules.
+
+import { ENGINE } from "./front.js";
+import { size, textOf } from "./text.js";
+
+/** @typedef {import("../frame.js").LogRecord} LogRecord */
+/** @typedef {{ value: Uint8Array, key: Uint8Array }} Entered a record from the form; an empty key means none */
+/** @typedef {[name: string, argument: string]} Call */
+
+/**
+ * @typedef {object} Calls
+ * @property {(record: Entered) => Promise<{ call: Call, offset: bigint }>} append
+ * @property {(records: Entered[]) => Promise<bigint[]>} appendEach appends concurrently
+ * @property {(offset: bigint) => Promise<{ call: Call, value: Uint8Array, record: LogRecord }>} read
+ * @property {() => Promise<import("./panel.js").Offsets>} offsets
+ */
+
+/** Longer values are truncated for display. */
+const LITERAL_BYTES_MAX = 64;
+/** For a record of this size or more, the page cannot tell which export the server calls. */
+const LARGE_RECORD_BYTES = 16_384;
+
+/**
+ * @param {import("./browser.js").BrowserLog} log
+ * @returns {Calls}
+ */
+export function browserCalls(log) {
+  return {
+    async append(record) {
+      const offset = await log.append(record);
+      // The package adds a producer if it may have to repeat the append. Only the stored record shows that.
+      const stored = await log.read(offset).catch(() => undefined);
+      const exported = stored && (stored.producer || record.key.length ? "append_batch" : "append");
+      return { call: [exported ?? "log.append", `(${literal(record.value)})`], offset };
+    },
+    appendEach: (records) => Promise.all(records.map((record) => log.append(record))),
+    async read(offset) {
+      const record = await log.read(offset);
+      if (!record) throw new RangeError(`This log has no record ${offset} yet`);
+      return { call: ["read", `(${offset})`], value: record.value, record };
+    },
+    offsets: () => log.offsets(),
+  };
+}
+
+/**
+ * @param {import("./server.js").Server} server
+ * @returns {Calls}
+ */
+export function serverCalls(server) {
+  const hasModule = ENGINE === "wasm";
+  return {
+    async append({ value, key }) {
+      const offset = await server.append(value, key);
+      if (!hasModule || value.length + key.length >= LARGE_RECORD_BYTES) return { call: ["POST", ` / ${literal(value)}`], offset };
+      return { call: [key.length ? "append_batch" : "append", `(${literal(value)})`], offset };
+    },
+    appendEach: (records) => Promise.all(records.map(({ value, key }) => server.append(value, key))),
+    async read(offset) {
+      const value = await server.read(offset);
+      // That response is JSON, so the frame's bytes need a second request.
+      const [record] = await server.readBatch(offset, 1);
+      if (record?.offset !== offset) throw new RangeError(`This log no longer has record ${offset}`);
+      return { call: hasModule ? ["read", `(${offset})`] : ["GET", ` /?offset=${offset}`], value, record };
+    },
+    offsets: () => server.offsets(),
+  };
+}
+
+/** Returns a value as quoted text, or its size if it is binary. @param {Uint8Array} value */
+export function literal(value) {
+  const isCut = value.length > LITERAL_BYTES_MAX;
+  const text = textOf(value.subarray(0, LITERAL_BYTES_MAX), isCut);
+  return text === undefined ? size(value.length) : JSON.stringify(isCut ? `${text}…` : text);
+}
