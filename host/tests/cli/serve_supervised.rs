@@ -51,7 +51,8 @@ fn metrics_show_the_start_the_version_and_the_answers(engine: &str) {
     };
     let before = now();
     let site = Site::new(engine, &[]);
-    assert!((before..=now()).contains(&site.metric("start_time_seconds")));
+    let started = site.metric("start_time_seconds");
+    assert!((before..=now()).contains(&started));
     let version = format!(r#"build_info{{version="{}"}}"#, env!("CARGO_PKG_VERSION"));
     assert_eq!(site.metric(&version), 1);
     site.create("a", &[], "");

@@ -107,6 +107,8 @@ async fn serve_within(
     stop: impl Future<Output = ()>,
     grace: Duration,
 ) -> bool {
+    // Record the start time now, and not at the first connection.
+    std::sync::LazyLock::force(&METRICS);
     let slots = Arc::new(Semaphore::new(limits.connections_max));
     let stopping = watch::Sender::new(());
     let mut connections = JoinSet::new();
