@@ -75,7 +75,15 @@ export class BrowserLog {
   async readBatch(from, bytesMax, { waits = false } = {}) {
     const log = this.#open;
     if (waits && from === log.nextOffset) await untilChanged(log);
-    return log.readBatch(waits && from < log.lowestOffset ? log.lowestOffset : from, bytesMax);
+    // Scan, because the package's `readBatch` stops at the end of a segment.
+    const records = [];
+    let bytes = 0;
+    for await (const record of log.scan({ from: waits && from < log.lowestOffset ? log.lowestOffset : from })) {
+      records.push(record);
+      bytes += record.frame.length;
+      if (bytes >= bytesMax) break;
+    }
+    return records;
   }
 
   async offsets() {

@@ -191,6 +191,7 @@ test("the keyboard alone appends, reads, chooses, measures, pulls the plug, ship
   await appended(log, 1);
   await press("Append 100", "Enter");
   await appended(log, 101);
+  await becomes(async () => (await listed(log)).at(-1), "101");
 
   await press("Offset to read", "Control+A");
   await page.keyboard.type("40");
