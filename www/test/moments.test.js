@@ -1,7 +1,7 @@
 // Tests interruptions in Chromium: a page is hidden, frozen or closed, its data is deleted, or the power fails.
 
 import assert from "node:assert/strict";
-import { readdirSync, rmSync, statSync, truncateSync } from "node:fs";
+import { readdirSync, statSync, truncateSync } from "node:fs";
 import { join } from "node:path";
 import { after, afterEach, before, test } from "node:test";
 
@@ -137,7 +137,6 @@ test("a power cut loses nothing that was acknowledged, whatever names the browse
   for (let n = 0; n < 60; n++) await append(page, "x".repeat(2000));
   const server = await cut.kill();
   for (const [file, bytes] of sizes) truncateSync(file, bytes);
-  rmSync(join(profile, "DevToolsActivePort"));
 
   cut = await Site.startPlain(profile, server);
   const next = await cut.newPage();

@@ -1,6 +1,6 @@
 // Serves the package's files to a real browser.
 
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -10,11 +10,11 @@ import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 import { launch as launchFirefox } from "puppeteer-core";
 
+import "./environment.js";
+
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 /** @type {Record<string, string>} */
 const TYPES = { ".html": "text/html", ".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm" };
-const CHROMIUM = process.env["CHROMIUM"] ?? "/usr/bin/chromium";
-const FIREFOX = process.env["FIREFOX"] ?? "/usr/bin/firefox-esr";
 /** `make test-slow` runs some tests in Firefox, too. */
 export const IS_FIREFOX = process.env["BROWSER"] === "firefox";
 /** Test options that skip a test in Firefox. For tests that need the Chrome DevTools Protocol. */
@@ -27,6 +27,10 @@ const ARGS = [
   "--disable-background-networking",
   "--disable-component-update",
   "--disable-sync",
+  "--no-proxy-server",
+  // Do not ask for the desktop's keyring, or the keychain of macOS.
+  "--password-store=basic",
+  "--use-mock-keychain",
 ];
 /** Features that render each window's address bar and toolbar as web pages. They take more time than most tests. */
 const WINDOW_FEATURES = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton";
@@ -51,7 +55,7 @@ export class Site {
     const server = await serve();
     if (IS_FIREFOX) {
       // Use Puppeteer, because Playwright needs a patched Firefox. Their APIs match for the calls made here.
-      const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", executablePath: FIREFOX, extraPrefsFirefox, timeout: 120_000 }));
+      const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", executablePath: pathOf("firefox"), extraPrefsFirefox, timeout: 120_000 }));
       browser.contexts = () => [browser];
       return new Site(server, browser, browser);
     }
@@ -69,9 +73,8 @@ export class Site {
     if (IS_FIREFOX) throw new Error("this site runs only in Chromium; give the test the options IN_CHROMIUM");
     server ??= await serve();
     const args = [...ARGS, `--disable-features=${WINDOW_FEATURES}`, "--remote-debugging-port=0", `--user-data-dir=${profile}`, "about:blank"];
-    const process = spawn(CHROMIUM, args, { stdio: "ignore", detached: true });
-    const port = await portOf(profile);
-    const browser = await chromium.connectOverCDP(`http://127.0.0.1:${port}`, { noDefaults: true });
+    const process = spawn(pathOf("chromium"), args, { stdio: ["ignore", "ignore", "pipe"], detached: true });
+    const browser = await chromium.connectOverCDP(await debuggingUrlOf(process), { noDefaults: true });
     const [context] = browser.contexts();
     if (!context) throw new Error("Chromium has no context");
     return new Site(server, browser, context, process);
@@ -196,7 +199,7 @@ export function until(page, holds, argument) {
 }
 
 export function launch() {
-  return chromium.launch({ executablePath: CHROMIUM, args: [...ARGS, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] });
+  return chromium.launch({ executablePath: pathOf("chromium"), args: [...ARGS, `--disable-features=${WINDOW_FEATURES},${PLAYWRIGHT_FEATURES}`] });
 }
 
 /**
@@ -229,20 +232,33 @@ export function originOf(server) {
   return `http://127.0.0.1:${typeof address === "object" && address?.port}`;
 }
 
+/** Returns the path of an installed browser. @param {"chromium" | "firefox"} name */
+function pathOf(name) {
+  const { status, stdout } = spawnSync(join(WWW, "../.ci/find-browser"), [name], { encoding: "utf8" });
+  if (status !== 0) throw new Error(`${name} was not found; run \`.ci/setup ${name}\`, or set ${name.toUpperCase()} to its path`);
+  return stdout.trimEnd();
+}
+
 /**
- * Waits until Chromium has opened its remote debugging port, and returns the port.
+ * Waits until Chromium prints the URL for remote debugging. It also writes the port into its profile, but a snap has a
+ * private `/tmp`, where we cannot see that file.
  *
- * @param {string} profile
+ * @param {import("node:child_process").ChildProcessByStdio<null, null, import("node:stream").Readable>} browser
+ * @returns {Promise<string>}
  */
-async function portOf(profile) {
-  const until = Date.now() + 120_000;
-  for (;;) {
-    try {
-      const [port] = readFileSync(join(profile, "DevToolsActivePort"), "utf8").split("\n");
-      if (port) return port;
-    } catch (error) {
-      if (Date.now() > until) throw error;
-    }
-    await new Promise((resolve) => setTimeout(resolve, 50));
-  }
+function debuggingUrlOf(browser) {
+  // Chromium's crash handler inherits the pipe and can outlive the browser.
+  /** @type {import("node:net").Socket} */ (browser.stderr).unref();
+  return new Promise((resolve, reject) => {
+    let printed = "";
+    const read = (/** @type {Buffer} */ bytes) => {
+      printed += bytes;
+      const [, url] = /^DevTools listening on (\S+)\s/m.exec(printed) ?? [];
+      if (!url) return;
+      browser.stderr.off("data", read);
+      resolve(url);
+    };
+    browser.stderr.on("data", read);
+    browser.on("error", reject).on("exit", () => reject(new Error(`Chromium did not start:\n${printed}`)));
+  });
 }
