@@ -61,10 +61,10 @@ check: clippy types ## before a commit: format, Clippy, types, ESLint and unit t
 one: setup-rust ## run tests soon after a change, with a quickly built module: make one TEST=cli NAME=a_moved
 	@cargo test --workspace --features external-tests --config .cargo/check.toml $(if $(TEST),--test '$(TEST)',--lib --bins) '$(or $(NAME),$(error give a part of the name of a test as NAME=))'
 
-test: setup-rust setup-node ## install missing tools, then test every part, and run Clippy, ESLint and tsc (SEED=)
+test: setup-rust setup-node ## install missing tools, then test every part, the core first (SEED=)
 	@exec node tests/runner/main.mjs quick
 
-test-slow: setup-rust setup-node ## all that `make test` leaves out: clusters, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
+test-slow: setup-rust setup-node ## all that `make test` leaves out: linters, long searches, clusters, disks, Firefox, WebKit, packaging, counts (GROUP=, SEED=)
 	@exec node tests/runner/main.mjs slow $(GROUP)
 
 test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)

@@ -1,10 +1,11 @@
-// The groups of `make test-slow`. `make test` runs all tests that are not listed here.
+// The groups of `make test-slow`. `make test` runs all tests that are not listed here, and shortened searches.
 
 /**
  * @typedef {object} Group
  * @property {string[]} [tools] what `.ci/setup` installs for it
  * @property {string[]} [programs] whole programs of Rust tests
  * @property {Record<string, RegExp>} [tests] some tests of other programs
+ * @property {Record<string, RegExp>} [shortened] like `tests`, but `make test` runs them too, with `SHORT_SEARCHES`
  * @property {string[]} [files] files of `www/test`
  * @property {string[]} [firefox] files of `www/test` that run in Firefox, too
  * @property {string[]} [checks] targets of make
@@ -33,7 +34,13 @@ export const GROUPS = {
     programs: ["processes", "suites"],
     tests: {
       crash: /^(workloads_of_three_steps|other_seeded_workloads|the_search_finds)/,
-      proglog_server: /^simulator::the_server_follows_its_model$/,
+      proglog_server: /^simulator::joined::planted_bugs_are_caught$/,
+    },
+    shortened: {
+      crash: /^(short_|seeded_|)workloads_survive_every_stop/,
+      log: /^gap_frames::every_flipped_bit_is_seen$/,
+      proglog_server: /^simulator::(the_server_follows|joined::(joined_servers_follow|a_follower_of_changes_ends)|checks::a_refused_record|copies::an_interrupted_restore)/,
+      subjects: /^garbage::/,
     },
     files: ["search"],
   },
@@ -47,10 +54,13 @@ export const GROUPS = {
   checks: {
     tools: ["ruff", "schemathesis", "generators"],
     programs: ["public_api"],
-    checks: ["doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
+    checks: ["clippy", "types", "doc", "lint", "check-benchmarks", "instructions PROFILE=dev"],
     alone: ["openapi EXAMPLES=5"],
   },
 };
+
+/** The settings with which `make test` runs the tests that are listed as `shortened`. */
+export const SHORT_SEARCHES = { PROGLOG_SIMULATOR_STEPS: "10000", PROGLOG_GARBAGE_ROUNDS: "20", PROGLOG_SEARCH_STRIDE: "7" };
 
 /** The files of `www/test` that are for Firefox, `make test-long` or `make test-platforms` alone. */
 export const OTHER_FILES = ["private", "balanced", "platform"];
@@ -61,7 +71,20 @@ export const OTHER_FILES = ["private", "balanced", "platform"];
  * @param {Group} group
  * @param {string} path `PROGRAM::TEST`
  */
-export function hasTest({ programs, tests }, path) {
+export function hasTest({ programs, tests, shortened }, path) {
+  return Boolean(programs?.some((it) => path.startsWith(`${it}::`))) || matches(tests, path) || matches(shortened, path);
+}
+
+/** Returns whether `make test` runs a short form of a Rust test. @param {string} path `PROGRAM::TEST` */
+export function isShortened(path) {
+  return Object.values(GROUPS).some((group) => matches(group.shortened, path));
+}
+
+/**
+ * @param {Record<string, RegExp> | undefined} patterns by program
+ * @param {string} path `PROGRAM::TEST`
+ */
+function matches(patterns, path) {
   const [program = "", ...names] = path.split("::");
-  return Boolean(programs?.includes(program) || tests?.[program]?.test(names.join("::")));
+  return Boolean(patterns?.[program]?.test(names.join("::")));
 }

@@ -11,7 +11,7 @@ import { Watchdog } from "./watchdog.mjs";
 export const CARGO = ["--workspace", "--features", "external-tests"];
 /** A compiler or a linter may be silent for this many times as long as a test may take. */
 const SILENCE_FACTOR = 3;
-/** A long build in the foreground reports its progress after this many crates. */
+/** A long build reports its progress after this many crates. */
 const CRATES_PER_LINE = 50;
 
 /**
@@ -28,7 +28,7 @@ export function commandJob(command, env = {}) {
     const watchdog = new Watchdog(SILENCE_FACTOR);
     const failure = await execute(command, { env, isNice, watchdog }, (line) => {
       watchdog.reset();
-      if (/^\s+Compiling /.test(line) && ++crates % CRATES_PER_LINE === 0 && !isNice) console.log(`    ${crates} crates so far`);
+      if (/^\s+Compiling /.test(line) && ++crates % CRATES_PER_LINE === 0) console.log(`    ${crates} crates so far`);
       if (!/^\s+(Compiling|Checking|Documenting|Download\w+|Finished|Blocking) /.test(line)) read(line);
     });
     // These tests run side by side, so the time between two results says nothing.

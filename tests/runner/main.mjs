@@ -3,17 +3,19 @@
 // Tests that have deadlines run in the foreground, one on each core. They often wait, so compilers, linters and tests
 // without deadlines use the rest of the processor time, with the lowest priority.
 
-import { execFileSync, spawnSync } from "node:child_process";
+import { execFileSync } from "node:child_process";
 import { readdirSync } from "node:fs";
 import { availableParallelism } from "node:os";
 import { join } from "node:path";
 
-import { GROUPS, OTHER_FILES, hasTest } from "./groups.mjs";
+import { GROUPS, OTHER_FILES, SHORT_SEARCHES, hasTest, isShortened } from "./groups.mjs";
 import { CARGO, TestProgram, commandJob, nodeJob } from "./jobs.mjs";
 import { ROOT } from "./process.mjs";
 import { Report } from "./report.mjs";
+import { NO_BROWSER_ADVICE, setUp, setUpBrowser } from "./tools.mjs";
 
 /** @import { Job } from "./report.mjs" */
+/** @typedef {{ name: string, kind: string[], src_path: string }} Target a target of cargo */
 
 /** The Rust tests that may take any time. */
 const WITHOUT_DEADLINES = /^(crash|fuzz|public_api)::|^proglog_server::simulator::/;
@@ -30,83 +32,92 @@ if ((run !== "quick" && run !== "slow") || groups.length === 0 || rest.length > 
   console.error(`run \`make test\`, \`make test-slow\`, or \`make test-slow GROUP=NAME\` with one of: ${Object.keys(GROUPS).join(", ")}`);
   process.exit(2);
 }
-const tools = new Set(["curl", ...(run === "quick" ? ["chromium", "ps"] : listed("tools"))]);
-if (spawnSync(join(ROOT, ".ci/setup"), [...tools], { stdio: "inherit" }).status !== 0) process.exit(1);
+if (!setUp(["curl", ...(run === "quick" ? ["ps"] : listed("tools"))])) process.exit(1);
+const browser = run === "quick" ? setUpBrowser() : "ready";
+if (browser === "failed") process.exit(1);
+process.env["PROGLOG_TEST_NO_BROWSER"] = browser === "skipped" ? "no browser was found" : "";
 console.log(`==> The random tests begin with the seed ${process.env["PROGLOG_SEED"] ?? 0}`);
 
-/** @type {{ target_directory: string, packages: { targets: { name: string, kind: string[], src_path: string }[] }[] }} */
+/** @type {{ target_directory: string, workspace_root: string, packages: { targets: Target[] }[] }} */
 const workspace = JSON.parse(execFileSync("cargo", ["metadata", "--format-version=1", "--no-deps"], { cwd: ROOT, encoding: "utf8" }));
-const targets = workspace.packages.flatMap((it) => it.targets);
 const built = join(workspace.target_directory, "debug");
 process.env["PROGLOG_BIN"] = join(built, "proglog");
 process.env["PROGLOG_MODULES_BIN"] = join(built, "examples/npm");
 
 const report = new Report();
-// An example makes cargo choose the features of the tests, so that no dependency is compiled twice.
-const program = commandJob(["cargo", "build", ...CARGO, "--bin=proglog", "--example=npm"]);
-if (await report.stage("Building the program (some minutes at first)", [program], FOREGROUND)) {
-  await (run === "quick" ? runQuick() : runSlow());
-}
+await (run === "quick" ? runQuick() : runSlow());
 process.exitCode = report.end() ? 0 : 1;
+if (browser === "skipped") console.log(NO_BROWSER_ADVICE);
 
 async function runQuick() {
+  /** @type {Plan["rust"]} */
+  const rust = (program, isInLane) => [
+    ...program.jobs((test) => isInLane(test) && !isListed(test)),
+    ...program.jobs((test) => isInLane(test) && isShortened(test), SHORT_SEARCHES),
+  ];
+  const isQuick = (/** @type {string} */ name) => !listed("programs").includes(name);
+
+  // The core's tests need neither wasmtime nor the server, so they run while those are compiled.
+  const coreNames = targetNames("test", "core").filter(isQuick);
+  /** @type {TestProgram[]} */
+  const core = [];
+  const builds = [TestProgram.build(coreNames.map((name) => `--test=${name}`), core), buildExamples("core")];
+  if (!(await report.stage("Building the core's tests", builds, ALONE))) return;
+  const coreJobs = core.flatMap((program) => rust(program, () => true));
+  const [, hasProgram] = await Promise.all([report.stage("The core's tests", coreJobs, FOREGROUND), buildProgram(BACKGROUND_IN_TURN)]);
+  if (!hasProgram) return;
+
   const names = readdirSync(join(ROOT, "www/test")).flatMap((file) => /^(.*)\.test\.js$/.exec(file)?.slice(1) ?? []);
   const others = ["streams", ...OTHER_FILES, ...listed("files"), ...listed("afterChecks"), ...listed("protocol")];
   await runBoth({
-    programs: (name) => !listed("programs").includes(name),
-    isChosen: (test) => !isListed(test),
+    programs: (name) => isQuick(name) && !coreNames.includes(name),
+    rust,
     node: names.filter((name) => !others.includes(name)).map((name) => nodeJob(name)),
-    more: (programs) => searchJobs(programs, /simulator::the_server_follows_its_model$/, { PROGLOG_SIMULATOR_STEPS: "10000" }),
-    checks: [make("clippy"), make("types"), commandJob(["cargo", "test", ...CARGO, "--no-fail-fast", "--doc"])],
+    checks: [commandJob(["cargo", "test", ...CARGO, "--no-fail-fast", "--doc"])],
     last: [nodeJob("streams")],
   });
 }
 
 async function runSlow() {
-  const programs = [...listed("programs"), ...groups.flatMap((it) => Object.keys(it.tests ?? {}))];
+  if (!(await buildProgram(FOREGROUND))) return;
+  const programs = [...listed("programs"), ...groups.flatMap((it) => Object.keys({ ...it.tests, ...it.shortened }))];
   await runBoth({
     programs: (name) => programs.includes(name),
-    isChosen: isListed,
+    rust: (program, isInLane) => program.jobs((test) => isInLane(test) && isListed(test)),
     node: [...listed("firefox").map((name) => nodeJob(name, { BROWSER: "firefox" })), ...listed("files").map((name) => nodeJob(name))],
-    more: () => [],
     checks: [...listed("checks").map(make), ...listed("afterChecks").map((name) => nodeJob(name))],
     last: [...listed("protocol").map((name) => nodeJob(name)), ...listed("alone").map(make)],
   });
 }
 
 /**
- * Runs the foreground and the background.
- *
- * @param {object} plan
- * @param {(name: string) => boolean} plan.programs chooses the Rust test programs to build
- * @param {(test: string) => boolean} plan.isChosen chooses among their tests
- * @param {Job[]} plan.node
- * @param {(programs: TestProgram[]) => Job[]} plan.more Rust tests with other settings
- * @param {Job[]} plan.checks
- * @param {Job[]} plan.last tests with short deadlines, which run in turn after all else
+ * @typedef {object} Plan
+ * @property {(name: string) => boolean} programs chooses the Rust test programs to build
+ * @property {(program: TestProgram, isInLane: (test: string) => boolean) => Job[]} rust chooses among a program's tests
+ *   for the foreground or the background
+ * @property {Job[]} node
+ * @property {Job[]} checks
+ * @property {Job[]} last tests with short deadlines, which run in turn after all else
  */
-async function runBoth({ programs: isBuilt, isChosen, node, more, checks, last }) {
-  const tests = targets.filter(({ kind, name }) => kind[0] === "test" && isBuilt(name)).map(({ name }) => `--test=${name}`);
-  // The tests run the examples of the manual.
-  const examples = targets.filter((it) => /(core|host)\/examples\//.test(it.src_path)).map(({ name }) => `--example=${name}`);
+
+/** Runs the foreground and the background. @param {Plan} plan */
+async function runBoth({ programs: isBuilt, rust, node, checks, last }) {
+  const tests = targetNames("test").filter(isBuilt).map((name) => `--test=${name}`);
   /** @type {TestProgram[]} */
   const programs = [];
-  const builds = [TestProgram.build(["--lib", "--bins", "--example=fuzz", ...tests], programs), commandJob(["cargo", "build", ...CARGO, ...examples])];
+  const builds = [TestProgram.build(["--lib", "--bins", "--example=fuzz", ...tests], programs), buildExamples("core", "host")];
   const hasBuilt = report.stage("Building the Rust tests", tests.length > 0 ? builds : [], BACKGROUND_IN_TURN);
   const hasPackage = report.stage("Building the npm package", [commandJob(["npm", "--prefix=www", "--silent", "run", "build"])], FOREGROUND);
-  const rust = (/** @type {boolean} */ hasDeadlines) =>
-    programs.flatMap((program) => program.jobs((test) => isChosen(test) && WITHOUT_DEADLINES.test(test) !== hasDeadlines));
+  const rustJobs = (/** @type {boolean} */ hasDeadlines) =>
+    programs.flatMap((program) => rust(program, (test) => WITHOUT_DEADLINES.test(test) !== hasDeadlines));
 
   const background = async () => {
     if (!(await hasBuilt) || !(await hasPackage)) return;
-    await Promise.all([
-      report.stage("Rust tests without deadlines", rust(false), BACKGROUND),
-      report.stage("Linters and other checks", checks, BACKGROUND_IN_TURN),
-    ]);
+    await Promise.all([report.stage("Rust tests without deadlines", rustJobs(false), BACKGROUND), report.stage("Other checks", checks, BACKGROUND_IN_TURN)]);
   };
   const foreground = async () => {
     if (await hasPackage) await report.stage("Tests in Node.js and in browsers", node, FOREGROUND);
-    if (await hasBuilt) await report.stage("Rust tests", [...rust(true), ...more(programs)], FOREGROUND);
+    if (await hasBuilt) await report.stage("Rust tests", rustJobs(true), FOREGROUND);
   };
   await Promise.all([foreground(), background()]);
   // The protocol's suite has deadlines of half a second, which a disk misses while it writes what was compiled.
@@ -114,7 +125,31 @@ async function runBoth({ programs: isBuilt, isChosen, node, more, checks, last }
   await report.stage("Tests with short deadlines, alone", last, ALONE);
 }
 
-/** Returns the entries of the chosen groups. @param {Exclude<keyof import("./groups.mjs").Group, "tests">} key */
+/** @param {typeof FOREGROUND} lane */
+function buildProgram(lane) {
+  // An example makes cargo choose the features of the tests, so that no dependency is compiled twice.
+  const build = commandJob(["cargo", "build", ...CARGO, "--bin=proglog", "--example=npm"]);
+  return report.stage("Building the program (some minutes at first)", [build], lane);
+}
+
+/** Returns a job that builds the manual's examples, which the tests run. @param {string[]} directories */
+function buildExamples(...directories) {
+  const names = directories.flatMap((it) => targetNames("example", `${it}/examples`));
+  return commandJob(["cargo", "build", ...CARGO, ...names.map((name) => `--example=${name}`)]);
+}
+
+/**
+ * Returns the names of cargo's targets of one kind below a directory.
+ *
+ * @param {"test" | "example"} kind
+ */
+function targetNames(kind, directory = "") {
+  const prefix = join(workspace.workspace_root, directory);
+  const targets = workspace.packages.flatMap((it) => it.targets);
+  return targets.filter((it) => it.kind[0] === kind && it.src_path.startsWith(prefix)).map(({ name }) => name);
+}
+
+/** Returns the entries of the chosen groups. @param {Exclude<keyof import("./groups.mjs").Group, "tests" | "shortened">} key */
 function listed(key) {
   return groups.flatMap((group) => group[key] ?? []);
 }
@@ -122,17 +157,6 @@ function listed(key) {
 /** @param {string} test */
 function isListed(test) {
   return groups.some((group) => hasTest(group, test));
-}
-
-/**
- * @param {TestProgram[]} programs
- * @param {RegExp} tests
- * @param {Record<string, string>} env
- */
-function searchJobs(programs, tests, env) {
-  const jobs = programs.flatMap((program) => program.jobs((test) => tests.test(test), env));
-  if (jobs.length === 0) throw new Error(`no test matches ${tests}; correct tests/runner/main.mjs`);
-  return jobs;
 }
 
 /** @param {string} words the target and its settings */

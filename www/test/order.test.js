@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 
 import { Log } from "../src/node.js";
+import * as browser from "./in_browser.js";
 import { overtakers, unawaitedCalls } from "./order.js";
 import { Scratch } from "./program.js";
 import { FIRST_SEED } from "./seeds.js";
@@ -28,7 +29,7 @@ test("in Node.js, no call waits for later appends", IN_CHROMIUM, async () => {
   for (const call of /** @type {const} */ (["sync", "verify", "reset", "close"])) assert.equal(await overtakers(log, call), 0, call);
 });
 
-test("in a browser, the same holds for the leader and for a follower", async () => {
+browser.test("in a browser, the same holds for the leader and for a follower", async () => {
   const site = await Site.start();
   try {
     const page = await site.newPage();

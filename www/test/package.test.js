@@ -4,10 +4,11 @@ import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
 import { mkdirSync, readFileSync, readdirSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { after, afterEach, before, beforeEach, test } from "node:test";
+import { after } from "node:test";
 import { fileURLToPath } from "node:url";
 
 import { PROGRAM, Scratch, nativeStore } from "./program.js";
+import { afterEach, before, beforeEach, test } from "./in_browser.js";
 import { IN_CHROMIUM, IS_FIREFOX, Site } from "./site.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");

@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
-import { after, afterEach, before, test } from "node:test";
+import { after } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Scratch, Server } from "./program.js";
+import { afterEach, before, test } from "./in_browser.js";
 import { IN_CHROMIUM, Site } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */

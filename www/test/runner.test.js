@@ -1,7 +1,8 @@
 // Tests how the runner of `make test` reports tests that hang or cannot run.
 
 import assert from "node:assert/strict";
-import { writeFileSync } from "node:fs";
+import { spawnSync } from "node:child_process";
+import { mkdtempSync, writeFileSync } from "node:fs";
 import { join, relative } from "node:path";
 import { after, describe, test } from "node:test";
 
@@ -59,5 +60,29 @@ describe("the runner", { concurrency: true }, () => {
 
   test("names a JavaScript test that blocks its thread", async () => {
     assert.deepEqual(await runNode("blocking", "Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);"), ["a passed", "b failed"]);
+  });
+});
+
+describe("the browser", () => {
+  /** Searches with these programs first on the PATH. @param {Record<string, string>} scripts @param {string} [CHROMIUM] */
+  function find(scripts, CHROMIUM = "") {
+    const bin = mkdtempSync(join(scratch.path, "my programs"));
+    for (const [name, script] of Object.entries(scripts)) writeFileSync(join(bin, name), `#!/bin/sh\n${script}`, { mode: 0o755 });
+    const { status, stdout } = spawnSync(join(import.meta.dirname, "../../.ci/find-browser"), ["chromium"], { env: { PATH: bin, CHROMIUM }, encoding: "utf8" });
+    return status === 0 ? relative(bin, stdout.trimEnd()) : undefined;
+  }
+
+  test("is found on the PATH, behind a placeholder that does not start", () => {
+    assert.equal(find({ "google-chrome-stable": "exit 1", "google-chrome": "exit 0" }), "google-chrome");
+  });
+
+  test("is only the one that CHROMIUM names", () => {
+    assert.equal(find({ "google-chrome": "exit 0", mine: "exit 0" }, "mine"), "mine");
+    assert.equal(find({ "google-chrome": "exit 0" }, "mine"), undefined);
+  });
+
+  test("may be missing, and then only its tests are skipped", async () => {
+    const job = nodeJob("wrong", { PROGLOG_TEST_NO_BROWSER: "none", CHROMIUM: "missing" });
+    assert.deepEqual(await outcomesOf(job), ["in Node.js passed", "in a browser skipped"]);
   });
 });

@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 
 import * as inNode from "../src/node.js";
+import * as browser from "./in_browser.js";
 import { Scratch } from "./program.js";
 import { Site } from "./site.js";
 import { wrongCalls } from "./wrong.js";
@@ -21,7 +22,7 @@ test("in Node.js", async () => {
   await assert.rejects(inNode.Log.open(scratch.path, { wasmUrl: /** @type {any} */ (3) }), { kind: "InvalidArgument" });
 });
 
-test("in a browser", async () => {
+browser.test("in a browser", async () => {
   const site = await Site.start();
   try {
     const page = await site.newPage();

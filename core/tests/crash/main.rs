@@ -38,7 +38,9 @@ fn seeds(of: Range<u64>) -> impl Iterator<Item = Workload> {
 
 fn sound(rules: Rules, workloads: impl Iterator<Item = Workload>, states_min: u64) {
     let started = Instant::now();
-    match search(workloads, rules, Bug::None) {
+    let stride = proglog_seeds::stride();
+    let states_min = states_min / stride as u64;
+    match search(workloads.step_by(stride), rules, Bug::None) {
         Ok(Stats {
             workloads,
             stops,

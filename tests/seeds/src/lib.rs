@@ -3,7 +3,7 @@
 //!
 //! The functions panic if a variable is not a number.
 
-use std::{env, mem, ops::Range, str::FromStr};
+use std::{env, mem, num::NonZero, ops::Range, str::FromStr};
 
 use fastrand::Rng;
 
@@ -32,6 +32,12 @@ pub fn for_each(name: &str, rounds: u64, round: impl Fn(&mut Rng)) {
         round(&mut Rng::with_seed(seed));
         mem::forget(failed);
     }
+}
+
+/// Returns `n` if an exhaustive search should try only every `n`th case: `PROGLOG_SEARCH_STRIDE`, or 1.
+#[must_use]
+pub fn stride() -> usize {
+    variable("SEARCH", "STRIDE").map_or(1, NonZero::get)
 }
 
 /// Returns the number in the environment variable `PROGLOG_{name}_{what}`, if it is set.

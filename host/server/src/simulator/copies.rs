@@ -273,8 +273,8 @@ fn an_interrupted_restore_leaves_the_old_state_or_the_new_one_or_is_refused() {
         .into_iter()
         .flat_map(|it| faults.map(|fault| (it, fault)))
     {
-        let mut refusals = 0;
-        for step in 0.. {
+        let (mut refusals, stride) = (0, proglog_seeds::stride());
+        for step in (0..).step_by(stride) {
             let mut was_struck = false;
             for power_cut in [None, Some(step), Some(step + 1000)] {
                 let simulation = &mut server_ahead_of_its_snapshot(step % 2 == 0);
@@ -299,6 +299,9 @@ fn an_interrupted_restore_leaves_the_old_state_or_the_new_one_or_is_refused() {
                 break;
             }
         }
-        assert!(refusals > 10, "{only:?}: the steps were not reached");
+        assert!(
+            refusals > 10 / stride,
+            "{only:?}: the steps were not reached"
+        );
     }
 }
