@@ -36,6 +36,7 @@ use self::{
     manifest::{BYTES_MAX, NAME_BYTES_MAX},
     state::{Named, State},
 };
+use crate::abi::is_for_want_of_space;
 
 /// Maximum space preallocated with zeros after a log's records, in bytes. Appending into it does not change the file's
 /// size, so a flush writes no metadata. In Chromium on ext4, that nearly halves the flush time.
@@ -147,7 +148,10 @@ impl<H: Handle> Opfs<H> {
             durable: copy,
             latest: copy,
             unsynced: false,
-            flush_failed: false,
+            is_manifest_stale: false,
+            failed_flushes: 0,
+            // The last worker may have left some, unless the directory is new.
+            has_unflushed_zeros: manifest.generation > 0,
             files: files
                 .map(|(name, place)| (name, Stored::at(place)))
                 .collect(),
@@ -158,8 +162,14 @@ impl<H: Handle> Opfs<H> {
             unneeded: numbers.iter().copied().filter(is_unneeded).collect(),
             numbered,
         };
-        // Flush the manifest that was just loaded: a killed process may have written it without flushing.
-        state.copies[copy].flush()?;
+        // Make the loaded manifest durable. Its writer may have been killed, or a failed flush may have dropped it.
+        let loaded = &state.copies[copy];
+        match write_all(loaded, &read_all(loaded, BYTES_MAX)?, 0) {
+            // The log must open on a full disk too.
+            Err(e) if is_for_want_of_space(&e) => {}
+            written => written?,
+        }
+        loaded.flush()?;
         if is_of_numbers {
             state.write_manifest()?;
             state.sync()?;
@@ -246,7 +256,7 @@ impl<H: Handle> Opfs<H> {
                 file
             }
         };
-        Ok(OpfsFile::new(&self.state, file))
+        Ok(OpfsFile::new(&self.state, file, state.failed_flushes))
     }
 
     /// Adds all imported files to the directory, atomically and durably.
@@ -256,7 +266,7 @@ impl<H: Handle> Opfs<H> {
     /// The browser returns an error.
     pub fn finish_import(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.data.flush()?;
+        state.flush_data_since(0)?;
         let imported = std::mem::take(&mut state.importing);
         state.change_names(|files| {
             files.extend(imported);
@@ -304,7 +314,7 @@ impl<H: Handle> Backend for Opfs<H> {
         let mut state = self.state();
         let found = state.file(name);
         if access != Access::Create || found.is_ok() {
-            return Ok(OpfsFile::new(&self.state, found?));
+            return Ok(OpfsFile::new(&self.state, found?, state.failed_flushes));
         }
         if name.len() > NAME_BYTES_MAX {
             return Err(io::ErrorKind::InvalidFilename.into());
@@ -314,7 +324,7 @@ impl<H: Handle> Backend for Opfs<H> {
             files.push((name.to_owned(), Rc::clone(&file)));
             Ok(None)
         })?;
-        Ok(OpfsFile::new(&self.state, file))
+        Ok(OpfsFile::new(&self.state, file, state.failed_flushes))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -1,6 +1,8 @@
 //! Tests a log's files in a browser: names, spare files, and recovery from a crash at any step.
 
 mod browser;
+#[path = "opfs/failures.rs"]
+mod failures;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -16,9 +16,13 @@ use super::{
 };
 
 /// An open file of an [`Opfs`](super::Opfs). Can be read until it is dropped, even if the file was removed or replaced.
+///
+/// All files share the data file. So once a flush has failed, no file that was open at that time can be synced.
 pub struct OpfsFile<H: Handle> {
     state: Rc<RefCell<State<H>>>,
     file: Rc<Stored>,
+    /// The directory's count when this file was opened.
+    failed_flushes: u64,
 }
 
 impl<H: Handle> std::fmt::Debug for OpfsFile<H> {
@@ -30,9 +34,17 @@ impl<H: Handle> std::fmt::Debug for OpfsFile<H> {
 }
 
 impl<H: Handle> OpfsFile<H> {
-    pub(super) fn new(state: &Rc<RefCell<State<H>>>, file: Rc<Stored>) -> Self {
+    pub(super) fn new(
+        state: &Rc<RefCell<State<H>>>,
+        file: Rc<Stored>,
+        failed_flushes: u64,
+    ) -> Self {
         let state = Rc::clone(state);
-        Self { state, file }
+        Self {
+            state,
+            file,
+            failed_flushes,
+        }
     }
 }
 
@@ -46,7 +58,9 @@ impl<H: Handle> BackendFile for OpfsFile<H> {
     }
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
-        self.state.borrow_mut().write(&self.file, bytes, position)
+        let mut state = self.state.borrow_mut();
+        state.write_manifest_if_stale()?;
+        state.write(&self.file, bytes, position)
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
@@ -57,7 +71,7 @@ impl<H: Handle> BackendFile for OpfsFile<H> {
         let mut state = self.state.borrow_mut();
         // Sync the manifest too, or a power cut could lose track of the file's newest blocks.
         state.sync()?;
-        state.data.flush()
+        state.flush_data_since(self.failed_flushes)
     }
 
     fn is_removed(&self) -> io::Result<bool> {

@@ -38,8 +38,13 @@ pub(super) struct State<H: Handle> {
     /// The index in `copies` of the last written manifest.
     pub(super) latest: usize,
     pub(super) unsynced: bool,
-    /// Whether the last manifest flush failed. If so, the manifest must be written again before the next flush.
-    pub(super) flush_failed: bool,
+    /// Whether the stored manifest may differ from `files`, as after a failed write or flush. If so, it must be written
+    /// again before a file is written or synced.
+    pub(super) is_manifest_stale: bool,
+    /// How many flushes of the data file have failed. Each may have dropped unsynced bytes of any file.
+    pub(super) failed_flushes: u64,
+    /// Whether free blocks may read as zeros although the disk still has their old bytes.
+    pub(super) has_unflushed_zeros: bool,
     pub(super) files: Vec<Named>,
     /// Files of version 1 that were not copied to the data file yet.
     pub(super) numbered: Vec<(String, u32)>,
@@ -228,17 +233,15 @@ impl<H: Handle> State<H> {
             start = u64::from(used.end()) * BLOCK_BYTES;
         }
         self.clear(start, self.data.len()?.saturating_sub(start))?;
-        for (_, file) in &self.files {
-            self.clear_last_block(file)?;
+        for (_, file) in self.files.clone() {
+            self.clear_last_block(&file)?;
         }
-        // Always flush: an earlier attempt may have left zeros or a truncation of the data file unflushed.
-        self.data.flush()?;
         self.is_erased = true;
         Ok(())
     }
 
     /// Clears the rest of a file's last block, which has old bytes if the file was shortened.
-    fn clear_last_block(&self, file: &Stored) -> io::Result<()> {
+    fn clear_last_block(&mut self, file: &Stored) -> io::Result<()> {
         let saved = file.saved_bytes.get();
         match saved % BLOCK_BYTES {
             0 => Ok(()),
@@ -246,33 +249,62 @@ impl<H: Handle> State<H> {
         }
     }
 
-    /// Zeroes a range of the data file, and flushes if it changed, so that old data cannot reappear in another file.
-    fn clear(&self, start: u64, bytes: u64) -> io::Result<()> {
+    /// Durably zeroes a range of the data file, so that old data cannot reappear in another file.
+    fn clear(&mut self, start: u64, bytes: u64) -> io::Result<()> {
+        let mut cleared = self.fill(start, bytes, 0);
+        if cleared.is_ok() && self.has_unflushed_zeros {
+            cleared = self.flush_data();
+        }
+        if cleared.is_err() {
+            // The zeros may never reach the disk. Take them out of the page cache, or the next attempt would see them
+            // there and write nothing, even in another worker.
+            let _ = self.fill(start, bytes, 0xff);
+        }
+        cleared
+    }
+
+    /// Sets a range of the data file to `value`, without extending the file. Writes only chunks that differ.
+    fn fill(&mut self, start: u64, bytes: u64, value: u8) -> io::Result<()> {
         let mut buffer = vec![0; CHUNK_BYTES];
         let (mut at, end) = (start, start + bytes);
-        let mut cleared = false;
         while at < end {
             let part = usize::try_from(end - at).map_or(CHUNK_BYTES, |rest| rest.min(CHUNK_BYTES));
             let part = match read(&self.data, &mut buffer[..part], at)? {
                 0 => break,
                 part => &mut buffer[..part],
             };
-            if part.iter().any(|&byte| byte != 0) {
-                part.fill(0);
+            if part.iter().any(|&byte| byte != value) {
+                part.fill(value);
+                self.has_unflushed_zeros = true;
                 write_all(&self.data, part, at)?;
-                cleared = true;
             }
             at += part.len() as u64;
         }
-        if cleared {
-            self.data.flush()?;
-        }
         Ok(())
+    }
+
+    fn flush_data(&mut self) -> io::Result<()> {
+        self.data
+            .flush()
+            .inspect_err(|_| self.failed_flushes += 1)?;
+        self.has_unflushed_zeros = false;
+        Ok(())
+    }
+
+    /// Makes all bytes durable that were written since `failed_flushes` had the given value. Fails if any flush has
+    /// failed since, because another flush would succeed without the bytes that were dropped.
+    pub(super) fn flush_data_since(&mut self, failed_flushes: u64) -> io::Result<()> {
+        if self.failed_flushes != failed_flushes {
+            return Err(io::Error::other("an earlier flush has failed"));
+        }
+        self.flush_data()
     }
 
     /// Writes the manifest to a copy that is neither the durable nor the latest one. Those two stay whole if a kill or
     /// a power cut interrupts the write.
     pub(super) fn write_manifest(&mut self) -> io::Result<()> {
+        // Even a write that fails may leave a whole copy, which the next opening would use.
+        self.is_manifest_stale = true;
         // Fail on overflow, because a copy whose generation had wrapped around would count as the oldest.
         let generation = self.generation.checked_add(1);
         self.generation = generation.ok_or(io::ErrorKind::InvalidData)?;
@@ -280,6 +312,14 @@ impl<H: Handle> State<H> {
         write_all(&self.copies[copy], &self.manifest().encode(), 0)?;
         self.latest = copy;
         self.unsynced = true;
+        self.is_manifest_stale = false;
+        Ok(())
+    }
+
+    pub(super) fn write_manifest_if_stale(&mut self) -> io::Result<()> {
+        if self.is_manifest_stale {
+            self.write_manifest()?;
+        }
         Ok(())
     }
 
@@ -305,15 +345,13 @@ impl<H: Handle> State<H> {
 
     /// Makes the manifest durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.write_manifest_if_stale()?;
         if !self.unsynced {
             return Ok(());
         }
-        if self.flush_failed {
-            self.write_manifest()?;
-        }
-        self.flush_failed = true;
+        self.is_manifest_stale = true;
         self.copies[self.latest].flush()?;
-        self.flush_failed = false;
+        self.is_manifest_stale = false;
         self.durable = self.latest;
         self.unsynced = false;
         self.left.append(&mut self.left_unsynced);
@@ -352,7 +390,7 @@ impl<H: Handle> State<H> {
         }
         copy.bytes.set(bytes);
         copy.saved_bytes.set(bytes);
-        self.data.flush()?;
+        self.flush_data()?;
         Ok(copy)
     }
 
@@ -383,14 +421,15 @@ impl<H: Handle> State<H> {
                 moved_bytes += moved.bytes.get();
                 file.saved_bytes.set(file.bytes.get());
                 file.extents.swap(&moved.extents);
+                self.is_manifest_stale = true;
                 self.left_unsynced.push(moved);
             }
-            self.write_manifest()?;
             self.sync()?;
             self.free_left();
         }
         let end = end(&self.used());
         if self.data.len()? > end {
+            self.has_unflushed_zeros = true;
             self.data.truncate(end)?;
         }
         Ok(())
