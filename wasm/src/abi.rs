@@ -5,9 +5,9 @@
 
 mod entry;
 
-use std::io;
+use std::{io, num::NonZero};
 
-use proglog::{Durability, Error, Gap, GapCause, Location, Offset};
+use proglog::{Durability, Error, Gap, GapCause, Location, Offset, Options};
 
 pub use self::entry::{Entry, entries, entry_bytes, put_entry, times};
 
@@ -92,6 +92,13 @@ impl Status {
             Error::Conflict { .. } => Self::Conflict,
             Error::SequenceConflict { .. } => Self::SequenceConflict,
             Error::Io { source, .. } if is_for_want_of_space(source) => Self::StorageFull,
+            // Only for the module's own memory. If the host has none, a write may have failed halfway.
+            Error::Io { source, .. }
+                if source.kind() == io::ErrorKind::OutOfMemory
+                    && source.raw_os_error().is_none() =>
+            {
+                Self::OutOfMemory
+            }
             // Also covers errors that may be added in later versions.
             _ => Self::Io,
         }
@@ -296,8 +303,7 @@ impl Span {
 }
 
 /// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bits 8
-/// to 15 are [`open_segments_max`](proglog::Options::open_segments_max()), or 0 for the default; `Flags` does not
-/// encode or decode them. All other bits must be 0.
+/// to 30 are [limits](Flags::limits), which `encode` and `decode` do not handle. All other bits must be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flags {
     /// Whether to open the log for reading only. This is possible even while a writer has it open.
@@ -307,6 +313,28 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// The bits that [`Flags::limits`] uses.
+    pub(crate) const LIMITS: i32 = 0x7fff_ff00;
+
+    /// Returns the bits that carry two more options. Bits 8 to 15 are `open_segments_max`. Bits 16 to 30 are
+    /// `prepare_bytes_max` in whole KiB, plus 1. For each, 0 selects the default.
+    #[must_use]
+    pub fn limits(options: &Options) -> i32 {
+        let prepare = i16::try_from(options.prepare_bytes_max / 1024 + 1).unwrap_or(i16::MAX);
+        i32::from(options.open_segments_max.get()) << 8 | i32::from(prepare) << 16
+    }
+
+    /// Sets the options that [`Flags::limits`] has encoded in `flags`.
+    pub(crate) fn apply_limits(flags: i32, options: &mut Options) {
+        let [_, segments, prepare @ ..] = flags.to_le_bytes();
+        if let Some(segments) = NonZero::new(segments) {
+            options.open_segments_max = segments;
+        }
+        if let Some(kib) = u16::from_le_bytes(prepare).checked_sub(1) {
+            options.prepare_bytes_max = u64::from(kib) * 1024;
+        }
+    }
+
     /// Returns the argument for `open`.
     #[must_use]
     pub const fn encode(self) -> i32 {
@@ -524,6 +552,31 @@ mod tests {
             assert_eq!(Expected::decode(expected), None, "{expected}");
         }
         assert_eq!(Expected(Some(Offset(u64::MAX))).encode(), i64::MAX);
+    }
+
+    #[test]
+    fn limits_are_decoded_and_never_rounded_up() {
+        for (bytes, expected) in [(0, 0), (1023, 0), (5000, 4096), (u64::MAX, 32_766 << 10)] {
+            let options = Options::new().open_segments_max(NonZero::<u8>::MAX);
+            let flags = Flags::limits(&options.prepare_bytes_max(bytes));
+            assert_eq!(flags & !Flags::LIMITS, 0);
+            let mut decoded = Options::new();
+            for flags in [flags, 0] {
+                Flags::apply_limits(flags, &mut decoded);
+                assert_eq!(decoded.open_segments_max.get(), u8::MAX);
+                assert_eq!(decoded.prepare_bytes_max, expected);
+            }
+        }
+    }
+
+    #[test]
+    fn a_failed_allocation_has_its_own_status() {
+        let error = Error::Io {
+            action: "allocate memory for",
+            file: "0.store".into(),
+            source: io::ErrorKind::OutOfMemory.into(),
+        };
+        assert_eq!(Status::of(&error), Status::OutOfMemory);
     }
 
     #[test]

@@ -24,7 +24,8 @@ impl std::fmt::Debug for Buffers {
 
 struct Buffer {
     ptr: u32,
-    bytes: Box<[u8]>,
+    /// Not a `Box`, because moving a `Box` invalidates the address through which the caller writes.
+    bytes: Vec<u8>,
 }
 
 impl Buffers {
@@ -42,8 +43,7 @@ impl Buffers {
         while bytes.len() < bytes_len {
             bytes.extend_from_within(..bytes.len().min(bytes_len - bytes.len()));
         }
-        let bytes = bytes.into_boxed_slice();
-        let ptr = self.address(&bytes)?;
+        let ptr = self.address(&mut bytes)?;
         let at = self.buffers.partition_point(|buffer| buffer.ptr < ptr);
         self.buffers.insert(at, Buffer { ptr, bytes });
         self.recent.set(at);
@@ -101,14 +101,18 @@ impl Buffers {
     }
 
     #[cfg(target_arch = "wasm32")]
+    #[allow(
+        clippy::ptr_arg,
+        reason = "a slice's pointer is valid only for its borrow"
+    )]
     #[allow(clippy::unused_self, reason = "it is used where addresses are wider")]
-    fn address(&self, bytes: &[u8]) -> Option<u32> {
-        u32::try_from(bytes.as_ptr().addr()).ok()
+    fn address(&self, bytes: &mut Vec<u8>) -> Option<u32> {
+        u32::try_from(bytes.as_mut_ptr().expose_provenance()).ok()
     }
 
     /// Returns a fake address just after the last buffer, because real addresses do not fit in a `u32` on this target.
     #[cfg(not(target_arch = "wasm32"))]
-    fn address(&self, _bytes: &[u8]) -> Option<u32> {
+    fn address(&self, _bytes: &mut [u8]) -> Option<u32> {
         const FIRST: u32 = 1 << 16;
         let end = |last: &Buffer| u32::try_from(last.bytes.len()).ok()?.checked_add(last.ptr);
         match self.buffers.last() {

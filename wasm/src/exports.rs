@@ -48,7 +48,7 @@ fn packed(call: impl FnOnce(&mut Session<Place>) -> Result<&[u8], Box<Failure>>)
 }
 
 fn pack(bytes: &[u8]) -> Result<i64, Box<Failure>> {
-    let ptr = u32::try_from(bytes.as_ptr().addr());
+    let ptr = u32::try_from(bytes.as_ptr().expose_provenance());
     let len = u32::try_from(bytes.len());
     let span = ptr.ok().zip(len.ok()).map(|(ptr, len)| Span { ptr, len });
     span.and_then(Span::pack).ok_or_else(|| {

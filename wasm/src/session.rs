@@ -4,7 +4,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Display, time::Duration};
+use std::{cell::Cell, fmt::Display, rc::Rc, time::Duration};
 
 use proglog::{
     AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
@@ -47,6 +47,8 @@ struct OpenLog<S: Storage> {
     durability: Durability,
     log: Log<S::Backend>,
     begun: Vec<Begun>,
+    /// The offset of the last redaction that was begun, unless a truncation has removed its record.
+    to_redact: Rc<Cell<Option<i64>>>,
 }
 
 /// The last result. Its bytes are valid until the next call.
@@ -143,12 +145,10 @@ impl<S: Storage> Session<S> {
         let Flags {
             read_only,
             durability,
-        } = Flags::decode(flags & !0xff00)
+        } = Flags::decode(flags & !Flags::LIMITS)
             .ok_or_else(|| invalid(format_args!("flags {flags:#x} have unknown bits")))?;
         let mut options = Options::new().durability(durability).clock(Clock::NONE);
-        if let Some(segments) = std::num::NonZero::new(flags.to_le_bytes()[1]) {
-            options = options.open_segments_max(segments);
-        }
+        Flags::apply_limits(flags, &mut options);
         if let Some(bytes) = set("segment_bytes_max", segment_bytes_max)? {
             options = options.segment_bytes_max(bytes);
         }
@@ -188,6 +188,7 @@ impl<S: Storage> Session<S> {
             durability,
             log,
             begun: Vec::new(),
+            to_redact: Rc::default(),
         });
         self.next_handle = next_handle;
         Ok(handle)
@@ -364,7 +365,10 @@ impl<S: Storage> Session<S> {
     ///
     /// An argument is invalid, or the log returns an error.
     pub fn truncate_after(&mut self, handle: i32, offset: i64) -> Result<(), Box<Failure>> {
-        Ok(log(&self.logs, handle)?.truncate_after(offset_arg(offset)?)?)
+        let open = open_log(&self.logs, handle)?;
+        open.log.truncate_after(offset_arg(offset)?)?;
+        open.to_redact.update(|it| it.filter(|&it| it <= offset));
+        Ok(())
     }
 
     /// Calls [`Log::reset`].
@@ -373,7 +377,10 @@ impl<S: Storage> Session<S> {
     ///
     /// The handle is invalid, or the log returns an error.
     pub fn reset(&mut self, handle: i32) -> Result<(), Box<Failure>> {
-        Ok(log(&self.logs, handle)?.reset()?)
+        let open = open_log(&self.logs, handle)?;
+        open.log.reset()?;
+        open.to_redact.set(None);
+        Ok(())
     }
 
     /// Calls [`Log::skip_to_because`]. `cause` is the numeric code of a [`GapCause`].

@@ -15,6 +15,8 @@ const TAG_PRODUCER_ID: u64 = 10 << 3 | 2;
 const TAG_PRODUCER_SEQUENCE: u64 = 11 << 3;
 /// The tag of the repeated field `times`, in protobuf's unpacked encoding, because an entry has at most one value.
 const TAG_TIMES: u64 = 14 << 3;
+/// The same field as proto3's encoders write it.
+const TAG_TIMES_PACKED: u64 = 14 << 3 | 2;
 const TAG_HEADER_NAME: u64 = 1 << 3 | 2;
 const TAG_HEADER_VALUE: u64 = 2 << 3 | 2;
 
@@ -193,11 +195,20 @@ fn take_entry<'a>(request: &mut &'a [u8]) -> Option<Entry<'a>> {
             TAG_PRODUCER_ID => entry.producer_id = take_bytes(&mut fields)?,
             TAG_PRODUCER_SEQUENCE => entry.producer_sequence = take_number(&mut fields)?,
             TAG_TIMES => entry.appended_ms = take_number(&mut fields)?,
+            TAG_TIMES_PACKED => entry.appended_ms = decode_time(take_bytes(&mut fields)?)?,
             TAG_HEADERS => entry.headers.push(decode_header(take_bytes(&mut fields)?)?),
             _ => return None,
         }
     }
     Some(entry)
+}
+
+/// Decodes a packed list of at most one time.
+fn decode_time(mut times: &[u8]) -> Option<u64> {
+    match times {
+        [] => Some(0),
+        _ => take_number(&mut times).filter(|_| times.is_empty()),
+    }
 }
 
 fn decode_header(mut fields: &[u8]) -> Option<Header> {
@@ -290,6 +301,21 @@ mod tests {
             (record.timestamp_ms(0).appended_ms(6), [0, 0]),
         ] {
             assert_eq!(times(&record, 7), expected, "{record:?}");
+        }
+    }
+
+    #[test]
+    fn the_time_of_arrival_may_be_packed() {
+        for (fields, expected) in [
+            (&[0x72, 1, 7][..], Some(7)),
+            (&[0x72, 2, 0xac, 2], Some(300)),
+            (&[0x72, 0], Some(0)),
+            (&[0x72, 1, 0xac], None),
+            (&[0x72, 2, 7, 8], None),
+        ] {
+            let request = [&(fields.len() as u64).to_be_bytes(), fields].concat();
+            let decoded = entries(&request).ok().map(|it| it[0].appended_ms);
+            assert_eq!(decoded, expected, "{fields:?}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::{
     pin::Pin,
+    rc::Rc,
     task::{Context, Poll, Waker},
 };
 
@@ -35,10 +36,15 @@ impl<S: Storage> Session<S> {
         if let Work::Compact | Work::Redact = work {
             open.to_rewrite()?;
         }
-        let log = open.log.clone();
+        if work == Work::Redact {
+            open.to_redact.set(Some(a));
+        }
+        let (log, to_redact) = (open.log.clone(), Rc::clone(&open.to_redact));
         let steps = async move {
             match work {
                 Work::Compact => json(&log.compact_in_steps(&compaction(a, b, c)?).await?),
+                // The offset may belong to a new record by now. From the first step on, the log itself watches for that.
+                Work::Redact if to_redact.get().is_none() => json(&false),
                 Work::Redact => json(&log.redact_in_steps(offset_arg(a)?).await?),
                 Work::Verify => json(&log.verify_in_steps().await?),
                 Work::FindProducers => json(&log.find_producers_in_steps().await?),

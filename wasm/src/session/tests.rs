@@ -633,3 +633,30 @@ fn work_in_steps_excludes_a_second_rewrite_and_ends_with_its_log() {
     assert_eq!(session.step(handle, redact).unwrap(), b"");
     session.close(handle).unwrap();
 }
+
+#[test]
+fn a_begun_redaction_spares_a_record_that_reuses_its_offset() {
+    let redact = abi::Work::Redact as i32;
+    for (kept, steps) in (0..3).flat_map(|kept| [(kept, 0), (kept, 1)]) {
+        let (mut session, log) = memory();
+        for _ in 0..3 {
+            session.append(log, Input::Bytes(b"old"), 0, 0, -1).unwrap();
+        }
+        session.begin(log, redact, [1, 0, 0]).unwrap();
+        for _ in 0..steps {
+            assert_eq!(session.step(log, redact).unwrap(), b"");
+        }
+        match kept {
+            0 => session.reset(log).unwrap(),
+            _ => session.truncate_after(log, kept - 1).unwrap(),
+        }
+        for _ in 0..2 {
+            session.append(log, Input::Bytes(b"new"), 0, 0, -1).unwrap();
+        }
+        while session.step(log, redact).unwrap().is_empty() {}
+        match kept {
+            2 => assert_eq!(status(session.read(log, 1)), Status::Gap),
+            _ => assert_eq!(value(session.read(log, 1).unwrap()), b"new"),
+        }
+    }
+}
