@@ -20,8 +20,6 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use wasm_bindgen_cli_support::Bindgen;
 
-mod panics;
-
 const WASI: &str = "wasm32-wasip1";
 const BROWSER: &str = "wasm32-unknown-unknown";
 
@@ -276,23 +274,15 @@ fn browser_package(path: &Path, out: &Path) -> Result<()> {
         .input_path(path)
         .out_name("proglog")
         .web(true)?
+        .remove_name_section(true)
         .remove_producers_section(true)
         .generate_output()
         .context("wasm-bindgen failed")?;
-    panics::forget(output.wasm_mut());
     rename_exports(output.wasm_mut());
-    let named = output.wasm_mut().emit_wasm();
     fs::create_dir_all(out)?;
     output
         .emit(out)
-        .context("could not write the browser's module")?;
-    // Strip the function names, which were needed only to find the panic functions.
-    let mut config = walrus::ModuleConfig::new();
-    config.generate_name_section(false);
-    config.generate_producers_section(false);
-    let nameless = config.parse(&named)?.emit_wasm();
-    fs::write(out.join("proglog_bg.wasm"), nameless)?;
-    Ok(())
+        .context("could not write the browser's module")
 }
 
 fn no_browser_package(out: &Path) -> Result<()> {
