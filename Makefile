@@ -145,7 +145,7 @@ logrotate: setup-rust ## follow a file through the real logrotate with each of i
 fuzz: setup-rust ## run the parsers under libFuzzer, ten minutes each (needs a C++ compiler; TARGETS=, FUZZ_SECONDS=)
 	@exec .ci/fuzz $(TARGETS)
 
-# Does nothing without a nightly toolchain, and does not install one.
+# Runs on stable Rust. Installs rustup's component rust-src if it is missing.
 tsan: setup-rust ## look for data races with ThreadSanitizer (PROGLOG_RACES_SECONDS=)
 	@exec .ci/tsan
 
