@@ -60,6 +60,7 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {Role} role
  * @property {Offsets} offsets as of the last answer; a new object whenever they have changed
  * @property {bigint[]} ends one entry per truncation: the log's next offset after it
+ * @property {number | undefined} revision changes whenever records may have been removed
  * @property {boolean} isShared whether appends may have to be sent again, and therefore need a producer
  * @property {AbortSignal} connection aborted when another tab has to take over the tasks that this tab does for all
  *   tabs, such as shipping
@@ -90,6 +91,8 @@ const SPARE_BYTES_MIN = 4 << 10;
 const SPARE_BYTES_MAX = 4 << 20;
 /** How many bytes a scan reads at a time. */
 const SCANNED_BYTES = 256 << 10;
+/** How many it reads after a removal. Few, because a caller may remove something after every record. */
+const RESCANNED_BYTES = 4 << 10;
 /** The largest `bytesMax` that the module accepts. */
 const READ_BYTES_MAX = 2 ** 31 - 1;
 
@@ -240,13 +243,23 @@ export class LogBase {
     if (to !== undefined) checkOffset(to);
     checkOffset(from ?? 0n);
     let next = from ?? undefined;
+    let [hasBegun, isStale] = [false, false];
     while (to === undefined || next === undefined || next < to) {
-      const records = decodeFrames(await this.#queue.read((call) => call("readBatch", next ?? this.lowestOffset, SCANNED_BYTES)));
+      const { records, revision } = await this.#queue.read(async (call) => {
+        // A truncation at either end may have overtaken the scan.
+        if (next === undefined || (hasBegun && next < this.lowestOffset)) next = this.lowestOffset;
+        const isAtEnd = hasBegun && next > this.nextOffset;
+        const records = isAtEnd ? [] : decodeFrames(await call("readBatch", next, isStale ? RESCANNED_BYTES : SCANNED_BYTES));
+        return { records, revision: this.#calls.revision };
+      });
       if (records.length === 0) return;
+      hasBegun = true;
       for (const record of records) {
         if (to !== undefined && record.offset >= to) return;
         yield record;
         next = record.offset + 1n;
+        isStale = revision !== this.#calls.revision;
+        if (isStale) break;
       }
     }
   }
@@ -269,8 +282,9 @@ export class LogBase {
     let next = 0n;
     /** How many of `ends` were applied to `next`, once the subscription has begun. @type {number | undefined} */
     let seen;
+    let isStale = false;
     while (!signal?.aborted) {
-      const { offsets, records } = await this.#queue.read(async (call) => {
+      const { offsets, records, revision } = await this.#queue.read(async (call) => {
         if (seen === undefined) {
           // Refresh the cached offsets, to get the current end of the log.
           if (from === "end") await call("look");
@@ -281,12 +295,15 @@ export class LogBase {
         seen = ends.length;
         // Take the offsets before reading, so that an append during the read counts as a change.
         const { offsets } = this.#calls;
-        return { offsets, records: next === offsets.nextOffset ? [] : decodeFrames(await call("readBatch", next, SCANNED_BYTES)) };
+        const records = next === offsets.nextOffset ? [] : decodeFrames(await call("readBatch", next, isStale ? RESCANNED_BYTES : SCANNED_BYTES));
+        return { offsets, records, revision: this.#calls.revision };
       });
       for (const record of records) {
         if (signal?.aborted) return;
         yield record;
         next = record.offset + 1n;
+        isStale = revision !== this.#calls.revision;
+        if (isStale) break;
       }
       // Skip a gap (offsets without records) at the end of the log.
       if (records.length === 0 && next < offsets.nextOffset) next = offsets.nextOffset;

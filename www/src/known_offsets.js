@@ -1,17 +1,20 @@
 // Tracks a log's last known offsets, and lets callers wait for a change. The base of `Tab` in tabs.js and `OwnCalls` in node.js.
 
-/** @typedef {import("./base.js").Offsets} Offsets */
+/** @typedef {import("./base.js").Offsets & { revision?: number }} Offsets */
 
 export class KnownOffsets {
   /** The offsets that the log last reported. @type {Offsets} */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
   /** One entry per truncation: the log's next offset after it. @type {bigint[]} */
   ends = [];
+  /** Changes whenever records may have been removed. A leader of an earlier version reports none. @type {number | undefined} */
+  revision;
   /** One callback per waiting caller. Passing an error rejects the wait. @type {Set<(error?: Error) => void>} */
   watchers = new Set();
 
   /** @param {Offsets | undefined} offsets */
   note(offsets) {
+    if (offsets) this.revision = offsets.revision;
     const { lowestOffset, nextOffset, durableOffset } = this.offsets;
     if (!offsets || (offsets.nextOffset === nextOffset && offsets.durableOffset === durableOffset && offsets.lowestOffset === lowestOffset)) return;
     if (offsets.nextOffset < nextOffset) this.ends.push(offsets.nextOffset);

@@ -6,7 +6,7 @@ import { NOT_WRITTEN, sendError } from "./error.js";
 import { scope } from "./scope.js";
 
 /** @typedef {import("./error.js").SentError} SentError */
-/** @typedef {import("./base.js").Offsets} Offsets */
+/** @typedef {import("./known_offsets.js").Offsets} Offsets */
 
 /**
  * Sends an answer to the caller: to the page of this worker, or to another tab over its channel.
@@ -245,11 +245,12 @@ export class Leader {
           return this.#fail(error);
         }
       }
-      const { lowestOffset, nextOffset } = log.offsets;
+      const { lowestOffset, nextOffset, revision } = log.offsets;
       const answered = this.#asked[0]?.call === "append" ? await this.#append(log) : await this.#answer(log);
       if (this.#isClosed) continue;
       const after = log.offsets;
-      if (after.nextOffset !== nextOffset || after.lowestOffset !== lowestOffset) this.#tell(answered);
+      const isRemoval = after.revision !== revision;
+      if (isRemoval || after.nextOffset !== nextOffset || after.lowestOffset !== lowestOffset) this.#tell(answered, isRemoval);
     }
     this.#isAnswering = false;
   }
@@ -335,12 +336,13 @@ export class Leader {
    * Sends the new offsets to this worker's page and to all watching tabs. Skips `answered`, who already have them.
    *
    * @param {Post[]} answered
+   * @param {boolean} isRemoval if so, also tells the other tabs, whose scans may have read the removed records ahead
    */
-  #tell(answered) {
+  #tell(answered, isRemoval) {
     const offsets = this.#log?.offsets;
     if (!answered.includes(this.#postToPage)) this.#postToPage({ offsets });
     for (const { post, said } of this.#tabs.values()) {
-      if (said.isWatching && !answered.includes(post)) post({});
+      if ((isRemoval || said.isWatching) && !answered.includes(post)) post({});
     }
   }
 }

@@ -91,7 +91,7 @@ export class OpenLog {
 
   get offsets() {
     const { lowestOffset, nextOffset, durableOffset } = this.#log;
-    return { lowestOffset, nextOffset, durableOffset };
+    return { lowestOffset, nextOffset, durableOffset, revision: this.#revision };
   }
 
   /**
@@ -259,6 +259,7 @@ export class OpenLog {
     const before = this.#log.nextOffset;
     // `free` ignores errors. The failed write was already reported.
     this.#log.free();
+    this.#revision = Math.random();
     this.#log = this.#open();
     if (this.#sources.isUsed && this.#log.nextOffset < before) await this.#sources.renew(this.#log);
   }
