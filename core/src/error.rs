@@ -239,20 +239,58 @@ pub enum Damaged {
     Unreadable,
 }
 
-/// A boxed, pointer-sized [`Error`]. It is a newtype because an `impl From<Box<Error>>` would be public.
+/// What a failed step has done to the log's files. It decides between a retry and poisoning the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    /// The step may have taken effect, wholly or in part. This is the default.
+    Unknown,
+    /// The step has changed nothing that the log relies on, and can be repeated.
+    Unchanged,
+    /// A sync of the directory has failed. That also affects the files of other steps, and a second sync could succeed
+    /// without making their names durable.
+    DirectoryUnsynced,
+}
+
+/// A boxed, pointer-sized [`Error`], and the [`Effect`] of the step that failed.
 #[derive(Debug)]
-pub(crate) struct BoxedError(Box<Error>);
+pub(crate) struct BoxedError(Box<(Error, Effect)>);
+
+impl BoxedError {
+    /// Declares that the failed step has changed nothing, or has been undone. This never applies to a failed sync of the
+    /// directory.
+    pub(crate) fn unchanged(mut self) -> Self {
+        if !self.is_directory_unsynced() {
+            self.0.1 = Effect::Unchanged;
+        }
+        self
+    }
+
+    /// Returns whether the failed step can be repeated. This says nothing about the steps before it.
+    pub(crate) fn is_unchanged(&self) -> bool {
+        self.0.1 == Effect::Unchanged
+    }
+
+    /// Returns whether the failed step can be repeated once there is more disk space.
+    pub(crate) fn needs_space(&self) -> bool {
+        self.is_unchanged() && self.is_for_want_of_space()
+    }
+
+    /// Returns whether a sync of the directory has failed. Not even optional work may ignore that.
+    pub(crate) fn is_directory_unsynced(&self) -> bool {
+        self.0.1 == Effect::DirectoryUnsynced
+    }
+}
 
 impl From<Error> for BoxedError {
     #[cold]
     fn from(error: Error) -> Self {
-        Self(Box::new(error))
+        Self(Box::new((error, Effect::Unknown)))
     }
 }
 
 impl From<BoxedError> for Error {
     fn from(boxed: BoxedError) -> Self {
-        *boxed.0
+        boxed.0.0
     }
 }
 
@@ -260,7 +298,7 @@ impl Deref for BoxedError {
     type Target = Error;
 
     fn deref(&self) -> &Error {
-        &self.0
+        &self.0.0
     }
 }
 
@@ -268,6 +306,22 @@ impl Error {
     #[cold]
     pub(crate) fn invalid(message: String) -> BoxedError {
         Self::InvalidArgument(message).into()
+    }
+
+    /// Returns the error of a write that its caller can repeat if it only lacked disk space.
+    #[cold]
+    pub(crate) fn write(file: &str, source: io::Error) -> BoxedError {
+        match Self::io("write", file, source) {
+            e if e.is_for_want_of_space() => e.unchanged(),
+            e => e,
+        }
+    }
+
+    #[cold]
+    pub(crate) fn directory_sync(directory: String, source: io::Error) -> BoxedError {
+        let mut e = Self::io("sync directory", directory, source);
+        e.0.1 = Effect::DirectoryUnsynced;
+        e
     }
 
     #[cold]
@@ -345,16 +399,14 @@ impl Error {
         matches!(self, Self::Io { action, .. } if *action == attempted)
     }
 
-    /// Returns whether the operation changed nothing, so that it can be repeated once there is disk space or a free
-    /// file descriptor. True if a file could not be opened, or if a write ran out of disk space. Never true of a failed
-    /// sync.
-    pub(crate) fn left_all_as_it_was(&self) -> bool {
-        self.is_of("open") || self.is_of("write") && self.is_for_want_of_space()
-    }
-
     /// Returns whether the replacement of a file failed midway, so that only recovery can tell which file counts.
     pub(crate) fn is_half_done(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == crate::storage::replace::HALF_DONE)
+    }
+
+    /// Returns whether another program keeps a file from being renamed or removed.
+    pub(crate) fn is_held(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::ResourceBusy)
     }
 
     pub(crate) fn is_not_found(&self) -> bool {

@@ -856,6 +856,14 @@ impl<B: Backend> Shared<B> {
         done.map_err(|e| self.poisoned_by(e))
     }
 
+    /// Poisons the log if `done` is an error, unless the failed step is known to have changed nothing.
+    fn poison_unless_unchanged<T>(&self, done: Result<T, BoxedError>) -> Result<T, BoxedError> {
+        done.map_err(|e| match e.is_unchanged() {
+            true => e,
+            false => self.poisoned_by(e),
+        })
+    }
+
     #[cold]
     fn poisoned_by(&self, e: BoxedError) -> BoxedError {
         self.poison_with(e.to_string());

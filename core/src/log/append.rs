@@ -319,7 +319,7 @@ impl<B: Backend> Shared<B> {
     ) -> Result<T, BoxedError> {
         appended.map_err(|e| {
             let is_begun = !writer.active.is_as_before(store_bytes_before);
-            if is_begun || !e.left_all_as_it_was() {
+            if is_begun || !e.is_unchanged() {
                 return self.poisoned_by(e);
             }
             writer.doubt_space();
@@ -455,7 +455,7 @@ impl<B: Backend> Shared<B> {
     /// Begins the next segment. A failure poisons the log, unless the next append can simply try again.
     pub(super) fn begin_next(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         match self.roll(writer) {
-            Err(e) if e.left_all_as_it_was() => {
+            Err(e) if e.is_unchanged() => {
                 // Poison the log after all if its directory was moved or replaced, because a retry cannot succeed.
                 self.poison_if_failed(writer.active.reader().check_in_place())?;
                 writer.doubt_space();
@@ -482,11 +482,7 @@ impl<B: Backend> Shared<B> {
             self.write_out_for_removal(&mut writer)?;
             // Recovery looks for a limited number of unsealed segments.
             leading.seal_all_but(UNSEALED_MAX - 1)?;
-            match self.begin_next(&mut writer) {
-                // The new store may exist without its index, and would shadow later appends to the active segment.
-                Err(e) if e.is_not_yet() => return Err(self.poisoned_by(e)),
-                begun => begun?,
-            }
+            self.begin_next(&mut writer)?;
         }
         drop(writer);
         leading.seal_all()

@@ -371,7 +371,7 @@ impl<B: Backend> Leading<'_, B> {
             match self.sync_in_order(false) {
                 // The disk is full. Free the preallocated space, so that records and index entries can use it, and
                 // retry. Only a failed write may be retried, never a failed sync.
-                Err(e) if e.is_of("write") && e.is_for_want_of_space() => {
+                Err(e) if e.needs_space() => {
                     if !self.shared.give_back_prepared()? {
                         return self.sync_in_order(true);
                     }
@@ -484,7 +484,9 @@ impl<B: Backend> Shared<B> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if *unsynced {
-            sync_directory(&self.backend)?;
+            // Poison the log before unlocking, so that no other thread repeats a failed sync.
+            self.check_poisoned()?;
+            self.poison_if_failed(sync_directory(&self.backend))?;
             *unsynced = false;
         }
         // Set the flag before calling `make`, which may create some files and then fail.

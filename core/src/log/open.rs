@@ -214,7 +214,7 @@ fn open_listed<B: Backend>(
             let next = opened.segment.next_offset();
             match Segment::create(backend, next, options) {
                 // The log must open on a full disk too. The first append then begins the segment.
-                Err(e) if e.is_for_want_of_space() && e.left_all_as_it_was() => {
+                Err(e) if e.needs_space() => {
                     opened.segment.take_no_more();
                 }
                 created => {
@@ -343,7 +343,7 @@ fn keep_sealed<B: Backend>(
     }
     match Segment::<B>::extend_index_to(backend, before, last, options) {
         // A full disk must not keep the log from opening. The next open may then remove the last segment.
-        Err(e) if e.is_for_want_of_space() => Ok(()),
+        Err(e) if e.is_for_want_of_space() && !e.is_directory_unsynced() => Ok(()),
         reached => reached,
     }
 }

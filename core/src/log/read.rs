@@ -356,7 +356,7 @@ impl<B: Backend> Shared<B> {
             // A poisoned log must not repair an index either: a failed truncation leaves its list of segments outdated.
             let another_may_write =
                 || self.read_only || self.closed.load(Acquire) || self.poison.get().is_some();
-            return self.opened.open(
+            let opened = self.opened.open(
                 backend,
                 &self.segments,
                 entry,
@@ -364,6 +364,8 @@ impl<B: Backend> Shared<B> {
                 another_may_write,
                 options,
             );
+            // Opening a sealed segment changes at most its index, which can be rebuilt.
+            return self.poison_unless_unchanged(opened.map_err(BoxedError::unchanged));
         }
         self.prove_active(entry)
     }
@@ -397,7 +399,7 @@ impl<B: Backend> Shared<B> {
         }
         let verified = if can_write {
             let verified = active.verify_index(&self.backend);
-            self.poison_if_failed(verified)?
+            self.poison_unless_unchanged(verified)?
         } else {
             let next = active.reader().next_offset();
             let (backend, options) = (&self.backend, &self.options);

@@ -257,13 +257,14 @@ impl<B: Backend> OpenedSegments<B> {
                 Segment::recover(backend, entry.base, place, mend, options)
             }
         };
+        let is_final = |e: &BoxedError| e.is_not_yet() || e.is_directory_unsynced();
         // Opening also corrects a wrong index: in its file if possible, otherwise only in memory.
         let open_files = || {
             if another_may_write {
                 open_as(false)
             } else {
                 open_as(true).or_else(|e| {
-                    if e.is_not_yet() {
+                    if is_final(&e) {
                         return Err(e);
                     }
                     open_as(false)
@@ -271,7 +272,7 @@ impl<B: Backend> OpenedSegments<B> {
             }
         };
         let found = match open_files() {
-            Err(e) if matches!(*e, Error::Io { .. }) && !opened.is_empty() && !e.is_not_yet() => {
+            Err(e) if matches!(*e, Error::Io { .. }) && !opened.is_empty() && !is_final(&e) => {
                 // The process may have too many open files. Close the other segments and try again.
                 opened.drain(..).for_each(|entry| entry.forget());
                 open_files()?

@@ -256,7 +256,7 @@ impl Shared<FsBackend> {
                 drop(wanted);
                 // Ignore errors: a failure poisons the log, and the next append reports that.
                 if new_files {
-                    let _ = self.poison_if_failed(self.sync_new_files());
+                    let _ = self.sync_new_files();
                 }
                 if let Some((segment, start, bytes @ 1..)) = map {
                     segment.map_ahead(start, bytes);
@@ -362,11 +362,8 @@ impl Shared<FsBackend> {
     /// Frees the memory and the disk space that an idle log holds for its next appends.
     fn shrink(&self) {
         self.commit.forget_synced_bytes();
-        if let Ok(mut writer) = self.writer()
-            && let Err(e) = writer.active().shrink()
-            && !e.left_all_as_it_was()
-        {
-            self.poison_with(e.to_string());
+        if let Ok(mut writer) = self.writer() {
+            let _ = self.poison_unless_unchanged(writer.active().shrink());
         }
     }
 

@@ -7,7 +7,7 @@ use crate::{
     error::BoxedError,
     storage::{
         Access, Backend, BackendFile,
-        replace::{MAY_BE_WINDOWS, NEXT_SUFFIX, held, open_current, replace},
+        replace::{HALF_DONE, MAY_BE_WINDOWS, NEXT_SUFFIX, held, open_current, replace},
     },
 };
 
@@ -73,8 +73,12 @@ pub(super) fn replace_file<B: Backend>(
     from: &str,
     to: &str,
 ) -> Result<(), BoxedError> {
-    let renamed = replace(backend, from, to);
-    renamed.map_err(|e| Error::io("replace", file_path(backend, to), e))
+    replace(backend, from, to).map_err(|e| {
+        // A rename that reports a failure may still have taken effect.
+        let is_unchanged = e.kind() != HALF_DONE && backend.open(from, Access::Read).is_ok();
+        let e = Error::io("replace", file_path(backend, to), e);
+        if is_unchanged { e.unchanged() } else { e }
+    })
 }
 
 /// Ends an interrupted [`replace`] of the file `name`, durably. If the old file is still there, the new one becomes a
@@ -112,7 +116,7 @@ pub(crate) fn require_unheld<B: Backend>(backend: &B, bases: &[Offset]) -> Resul
         .flat_map(|name| [rewritten_name(&name), name + CUT_SUFFIX]);
     let mut names = old.chain(new);
     match names.find(|name| backend.is_held(name)) {
-        Some(name) => Err(Error::io("change", file_path(backend, &name), held())),
+        Some(name) => Err(Error::io("change", file_path(backend, &name), held()).unchanged()),
         None => Ok(()),
     }
 }
@@ -166,10 +170,54 @@ pub(super) fn cut_file<B: Backend>(backend: &B, name: &str, bytes: u64) -> Resul
     cut.map_err(|e| Error::io("truncate", file_path(backend, name), e))
 }
 
+/// Like [`cut_file`], but reports a copy that cannot be made as [unchanged](BoxedError::is_unchanged).
+pub(super) fn replace_by_copy<B: Backend>(
+    backend: &B,
+    name: &str,
+    bytes: u64,
+) -> Result<(), BoxedError> {
+    let copied = backend.copy_for_cut(name, bytes);
+    if !copied.map_err(|e| Error::io("copy", file_path(backend, name), e).unchanged())? {
+        return cut_file(backend, name, bytes);
+    }
+    replace_file(backend, &format!("{name}{CUT_SUFFIX}"), name)?;
+    sync_directory(backend)
+}
+
+/// Durably removes the empty store that a failed creation of a segment may have left. A smaller record may still fit
+/// into the previous segment, and this store would hide it. Returns the error to report for `failure`.
+pub(super) fn undo_creation<B: Backend>(
+    backend: &B,
+    base: Offset,
+    failure: BoxedError,
+) -> BoxedError {
+    use io::ErrorKind::{InvalidInput, NotFound};
+    // The backend is still creating the file.
+    if failure.is_not_yet() {
+        return failure;
+    }
+    let name = store_name(base);
+    let found = backend
+        .open(&name, Access::Read)
+        .and_then(|it| it.is_empty());
+    match found {
+        Ok(false) => return failure,
+        // No regular file has this name.
+        Err(e) if matches!(e.kind(), NotFound | InvalidInput) => return failure.unchanged(),
+        // The removal needs no file descriptor, so it may succeed even if the file cannot be opened.
+        _ => {}
+    }
+    match backend.remove(&name) {
+        Ok(()) => sync_directory(backend).err().unwrap_or(failure.unchanged()),
+        Err(e) if e.kind() == NotFound => failure.unchanged(),
+        Err(_) => failure,
+    }
+}
+
 pub(crate) fn sync_directory<B: Backend>(backend: &B) -> Result<(), BoxedError> {
     backend
         .sync_directory()
-        .map_err(|e| Error::io("sync directory", backend.name(), e))
+        .map_err(|e| Error::directory_sync(backend.name(), e))
 }
 
 pub(super) fn open_file<B: Backend>(
@@ -177,7 +225,14 @@ pub(super) fn open_file<B: Backend>(
     name: &str,
     access: Access,
 ) -> Result<B::File, BoxedError> {
-    open_current(backend, name, access).map_err(|e| Error::io("open", file_path(backend, name), e))
+    open_current(backend, name, access).map_err(|e| {
+        let e = Error::io("open", file_path(backend, name), e);
+        match access {
+            Access::Read | Access::Write => e.unchanged(),
+            // The file may exist now.
+            Access::Create => e,
+        }
+    })
 }
 
 fn file_path<B: Backend>(backend: &B, name: &str) -> String {

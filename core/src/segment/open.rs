@@ -8,7 +8,9 @@ use super::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
         last_confirmed, takes_appends,
     },
-    files::{cut_file, index_name, open_file, remove_store, store_name, sync_directory},
+    files::{
+        cut_file, index_name, open_file, replace_by_copy, store_name, sync_directory, undo_creation,
+    },
     rewrite::copy_store,
 };
 use crate::{
@@ -60,13 +62,11 @@ impl<B: Backend> Segment<B> {
         store.is_ours();
         let name = index_name(base);
         let index = match open_file(backend, &name, Access::Create) {
-            Err(e) if !e.is_not_yet() => {
-                // Remove the empty store. A smaller record may still fit into the previous segment, and this store
-                // would shadow that record's offset.
+            Ok(index) => index,
+            Err(e) => {
                 drop(store);
-                return remove_store(backend, base).and(Err(e));
+                return Err(undo_creation(backend, base, e));
             }
-            opened => opened?,
         };
         let index = Index::of(index, name, options.index_bytes_max)?;
         Ok(Self::of(base, base, store, index, options, true))
@@ -74,7 +74,8 @@ impl<B: Backend> Segment<B> {
 
     fn create_store(backend: &B, base: Offset) -> Result<StoreFile<B::File>, BoxedError> {
         let name = store_name(base);
-        let store = StoreFile::new(open_file(backend, &name, Access::Create)?, name)?;
+        let file = open_file(backend, &name, Access::Create);
+        let store = StoreFile::new(file.map_err(|e| undo_creation(backend, base, e))?, name)?;
         if !store.is_empty() {
             let error = io::ErrorKind::AlreadyExists.into();
             return Err(Error::io("create", store.name(), error));
@@ -332,9 +333,9 @@ impl<B: Backend> Segment<B> {
                     drop(store);
                     return Self::open_store_again(backend, base, options);
                 }
-                // Fail, because the copy has already replaced the store. Later records would go to the unlinked file.
-                Err(e) if e.is_of("sync directory") || e.is_half_done() => return Err(e),
-                Err(_) => {}
+                Err(e) if e.is_unchanged() => {}
+                // Fail, because the copy may have replaced the store. Later records would go to the unlinked file.
+                Err(e) => return Err(e),
             }
         }
         failed_sync.map_or(Ok(()), Err)?;
@@ -345,7 +346,7 @@ impl<B: Backend> Segment<B> {
         match store.write_again(from) {
             // The log must open on a full disk too, so that it can be truncated. But a sync that finds no space has
             // dropped the bytes, and the next one would succeed without them.
-            Err(e) if e.is_of("write") && e.is_for_want_of_space() => {}
+            Err(e) if e.needs_space() => {}
             written => written?,
         }
         Ok(store)
@@ -394,8 +395,8 @@ impl<B: Backend> Segment<B> {
         options: &Options,
     ) -> Result<StoreFile<B::File>, BoxedError> {
         let name = store_name(base);
-        match cut_file(backend, &name, end) {
-            Err(e) if e.is_for_want_of_space() => {}
+        match replace_by_copy(backend, &name, end) {
+            Err(e) if e.needs_space() => {}
             cut => cut?,
         }
         Self::open_store_again(backend, base, options)
@@ -427,9 +428,8 @@ impl<B: Backend> Segment<B> {
             return Ok(None);
         };
         match Self::gap_before(backend, next) {
-            Err(e) if e.is_not_yet() => Err(e),
-            // If the next segment cannot be read, assume that there is no gap.
-            found => Ok(found.unwrap_or_default()),
+            Err(e) if e.is_not_found() => Ok(None),
+            found => found,
         }
     }
 

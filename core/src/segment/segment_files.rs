@@ -182,31 +182,31 @@ impl<F: BackendFile> SegmentFiles<F> {
     #[cold]
     pub(crate) fn gap_in(&self, bytes: &[u8], expected: Offset) -> Option<(Gap, usize)> {
         let whole = frame_bytes(bytes, bytes.len() as u64)?;
-        let gap = self.gap_of(&bytes[..whole], expected)?;
+        let gap = self.gap_of(&bytes[..whole], expected).ok()??;
         Some((gap, whole))
     }
 
-    fn gap_of(&self, frame: &[u8], offset: Offset) -> Option<Gap> {
-        let gap = parse_gap(frame).filter(|gap| gap.contains(offset))?;
+    fn gap_of(&self, frame: &[u8], offset: Offset) -> Result<Option<Gap>, BoxedError> {
+        let Some(gap) = parse_gap(frame).filter(|gap| gap.contains(offset)) else {
+            return Ok(None);
+        };
         // Load the store's length before looking up the next entry. In the other order, an append in between would make
         // the last frame seem to end too early.
         let end = self.store.len();
         // All offsets of a gap have the same position in the index, and the next offset has another one.
-        let position = self.position(offset).ok()?;
+        let position = self.position(offset)?;
         let begins = if gap.first < self.base {
             position == 0
         } else {
-            self.position(gap.first).ok()? == position
+            self.position(gap.first)? == position
         };
         // Use `self.next` and not `next_offset()`, because a truncation may already hide a part of the gap.
         let is_appended = gap.next().0 <= self.next.load(Acquire);
         let is_so = begins
             && is_appended
-            && self.position(gap.last).ok()? == position
-            && self
-                .ends_at(gap.last, position + frame.len() as u64, end)
-                .ok()?;
-        is_so.then_some(gap)
+            && self.position(gap.last)? == position
+            && self.ends_at(gap.last, position + frame.len() as u64, end)?;
+        Ok(is_so.then_some(gap))
     }
 
     /// Returns the gap that the segment begins with, if this gap begins before the segment's base.
@@ -368,8 +368,9 @@ impl<F: BackendFile> SegmentFiles<F> {
             }
             Ok(_) => Err(self.corrupt(offset, position, Damaged::Misplaced)),
             Err(reason) => Err(match self.gap_of(&frame, offset) {
-                Some(gap) => gap.error(offset),
-                None => self.corrupt(offset, position, reason),
+                Ok(Some(gap)) => gap.error(offset),
+                Err(e) if !e.is_corrupt() => e,
+                _ => self.corrupt(offset, position, reason),
             }),
         }
     }
@@ -495,7 +496,7 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// Like [`SegmentFiles::seal_where_space`], but fails if the store was removed or replaced.
     pub(crate) fn seal_in_place_where_space(&self) -> Result<(), BoxedError> {
         match self.seal() {
-            Err(e) if e.is_of("write") && e.is_for_want_of_space() => self.seal_where_space(),
+            Err(e) if e.needs_space() => self.seal_where_space(),
             sealed => sealed,
         }
     }

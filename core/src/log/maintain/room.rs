@@ -24,7 +24,7 @@ impl<B: Backend> Shared<B> {
         writer: &mut Writer<B>,
     ) -> Result<(), BoxedError> {
         let written = writer.active().write_out();
-        written.map_err(|e| match e.left_all_as_it_was() {
+        written.map_err(|e| match e.is_unchanged() {
             true => self.with_bytes_needed(e, writer.active().buffered_bytes()),
             false => self.poisoned_by(e),
         })

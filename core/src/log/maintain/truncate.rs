@@ -170,7 +170,7 @@ impl<B: Backend> Shared<B> {
         leading.seal_all()?;
         // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
         // frame takes its place.
-        let gap = self.poison_if_failed(self.gap_around(&mut writer, &list, next))?;
+        let gap = self.gap_around(&mut writer, &list, next)?;
         let kept = gap.map_or(next, |gap| gap.first);
         let untouched = list.bases()[1..].partition_point(|&base| base < kept);
         let copy = self.copy_for_cut(&mut writer, &list, kept)?;
@@ -253,6 +253,15 @@ impl<B: Backend> Shared<B> {
         if next == list.lowest() {
             return Ok(None);
         }
+        let active = writer.active();
+        let (segment, end) = (active.reader(), active.next_offset());
+        if segment.next_offset() < next {
+            // The gap may still be waiting for its sync, and cannot be read until then.
+            self.sync_new_files()?;
+            self.poison_unless_unchanged(segment.sync(end, true))?;
+            self.durable_is(end);
+            self.publish(segment, end);
+        }
         let last = Offset(next.0 - 1);
         let mut found = self.read_as_it_is(list, last);
         if let Err(e) = &found
@@ -266,6 +275,7 @@ impl<B: Backend> Shared<B> {
             found = self.read_as_it_is(list, last);
         }
         Ok(match found {
+            Err(e) if matches!(*e, Error::Io { .. }) => return Err(e),
             Err(e) => e.gap().filter(|gap| gap.next() > next),
             Ok(_) => None,
         })

@@ -271,7 +271,7 @@ impl<B: Backend> Shared<B> {
         // batch, and would seem torn.
         let mut writer = self.writer_anyway();
         if self.poison.get().is_none() && !self.closed.load(Acquire) {
-            self.poison_if_failed(writer.active().write_out())?;
+            self.poison_unless_unchanged(writer.active().write_out())?;
         }
         if active.base >= self.segments.load().lowest() {
             take(self.look_at(&to_look_at(active)))?;
