@@ -307,7 +307,7 @@ impl<B: Backend> Log<B> {
         } else {
             open_to_write(&backend, &options)?
         };
-        let list = SegmentList::new(&opened.sealed, opened.active.reader());
+        let list = SegmentList::new(&opened.sealed, opened.active.reader())?;
         let shared = Arc::new(Shared {
             backend,
             options,

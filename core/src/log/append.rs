@@ -506,7 +506,7 @@ impl<B: Backend> Shared<B> {
             self.make_new_files(|| Segment::create(&self.backend, base, &self.options))?;
         next.not_before(writer.active.timestamp_ms_min());
         let list = self.segments.load();
-        let rolled = list.rolled(gap.map(|gap| gap.last), next.reader());
+        let rolled = list.rolled(gap.map(|gap| gap.last), next.reader())?;
         // Publish all records of the old segment first. Once a later segment is in the list, unpublished records before
         // it would look like missing ones.
         writer.active.reader().publish(writer.active.next_offset());

@@ -131,12 +131,12 @@ impl<B: Backend> Shared<B> {
             self.tell_if_truncated(end, last.base());
             old.hide_from(Offset(0));
             self.durable_is(last.base());
-            self.segments.store(Arc::new(SegmentList::new(&[], last)));
+            self.segments.store(Arc::new(SegmentList::new(&[], last)?));
             self.tell_if_truncated(end, last.base());
             return Ok(true);
         };
         let end = old.next_offset();
-        let list = Arc::new(SegmentList::new(&opened.sealed, opened.active.reader()));
+        let list = Arc::new(SegmentList::new(&opened.sealed, opened.active.reader())?);
         let last = std::mem::replace(&mut **writer, Writer::new(opened.active));
         let last = last.into_active();
         // If the last segment was removed, records at the end of the log may be gone. From here on, neither reads nor

@@ -47,7 +47,9 @@ impl Listed {
         }
         // Use heapsort: it compiles to a tenth of the code of `sort`, which keeps the browser's download small.
         let bases: BinaryHeap<_> = names.iter().filter_map(|name| store_base(name)).collect();
-        let bases = bases.into_sorted_vec();
+        let mut bases = bases.into_sorted_vec();
+        // A listing may repeat names, as that of some WASI hosts does.
+        bases.dedup();
         Ok(Self { names, bases })
     }
 
@@ -68,7 +70,10 @@ impl Listed {
             return true;
         }
         let mut indexes = self.names.iter().filter(|name| index_base(name).is_some());
-        let (Some(index), None) = (indexes.next(), indexes.next()) else {
+        let Some(index) = indexes
+            .next()
+            .filter(|&first| indexes.all(|it| it == first))
+        else {
             return false;
         };
         // Rule out an unrelated file: a real index is empty or begins with relative offset 0. If the file has vanished
@@ -202,9 +207,14 @@ fn open_listed<B: Backend>(
         heal_rewritten(backend, names, &sealed, active, options)?;
         let lowest = sealed.first().copied().unwrap_or(active);
         remove_leftovers(backend, names, lowest..=active)?;
-        if !opened.takes_appends && opened.segment.next_offset() == active {
-            // The segment holds only damaged bytes, and a new segment would have the same base. Run recovery again: the
-            // damage is now at the end of the store, so it is cut off as a torn tail.
+        let may_be_replaced = || match Segment::unshare(backend, active) {
+            // The files need no change, so on a full disk they can stay shared.
+            Err(e) if e.needs_space() => Ok(true),
+            unshared => unshared,
+        };
+        // If the segment holds only damaged bytes, a new segment would have the same base. Run recovery again: the
+        // damage is now at the end of the store, so it is cut off as a torn tail.
+        if !opened.takes_appends && (opened.segment.next_offset() == active || may_be_replaced()?) {
             drop(opened);
             opened = Segment::recover(backend, active, Place::Last, true, options)?;
             report.segments.extend(opened.report.take());
@@ -325,7 +335,7 @@ fn open_unsealed<B: Backend>(
 /// Extends the previous segment's index up to `last`, if records are missing before `last` and recovery will leave that
 /// segment empty. Otherwise the next open would mistake the previous segment for unsealed, remove segment `last`, and
 /// reuse the offsets of the missing records.
-fn keep_sealed<B: Backend>(
+pub(super) fn keep_sealed<B: Backend>(
     backend: &B,
     sealed: &[Offset],
     last: Offset,

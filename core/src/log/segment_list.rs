@@ -12,7 +12,7 @@ use super::maintain::retain::Facts;
 use crate::{
     Backend, Error, Offset, Options, SegmentSummary,
     error::BoxedError,
-    segment::{Place, Segment, SegmentFiles},
+    segment::{Place, Segment, SegmentFiles, store_name},
 };
 
 /// How many sealed segments are kept open if their files are mapped. Each takes two memory mappings. The backend has a
@@ -43,15 +43,25 @@ pub(super) type Reading<B> = Guard<Option<Arc<SegmentFiles<<B as Backend>::File>
 
 impl<B: Backend> SegmentList<B> {
     /// Creates a list of sealed segments with these base offsets, followed by an active segment.
-    pub(super) fn new(sealed: &[Offset], active: &Arc<SegmentFiles<B::File>>) -> Self {
-        let bases: Vec<Offset> = sealed.iter().copied().chain([active.base()]).collect();
-        let entries = bases
-            .windows(2)
-            .map(|pair| SegmentEntry::sealed(pair[0], pair[1]));
-        Self {
-            entries: entries.chain([SegmentEntry::active(active)]).collect(),
-            bases,
+    pub(super) fn new(
+        sealed: &[Offset],
+        active: &Arc<SegmentFiles<B::File>>,
+    ) -> Result<Self, BoxedError> {
+        let ends = sealed.iter().copied().skip(1).chain([active.base()]);
+        let entries =
+            (sealed.iter().zip(ends)).map(|(&base, next)| SegmentEntry::sealed(base, next));
+        Self::of(entries.chain([SegmentEntry::active(active)]).collect())
+    }
+
+    /// Fails unless the bases ascend. Two segments with one base would have the same files, so removing the first would
+    /// delete the records of the second.
+    fn of(entries: Vec<Arc<SegmentEntry<B>>>) -> Result<Self, BoxedError> {
+        let bases: Vec<Offset> = entries.iter().map(|entry| entry.base).collect();
+        if let Some(pair) = bases.windows(2).find(|pair| pair[0] >= pair[1]) {
+            let exists = io::ErrorKind::AlreadyExists.into();
+            return Err(Error::io("create", store_name(pair[1]), exists));
         }
+        Ok(Self { bases, entries })
     }
 
     /// Returns a copy of the list with a new active segment at the end. If `between` is given, a sealed segment with
@@ -60,7 +70,7 @@ impl<B: Backend> SegmentList<B> {
         &self,
         between: Option<Offset>,
         active: &Arc<SegmentFiles<B::File>>,
-    ) -> Self {
+    ) -> Result<Self, BoxedError> {
         let mut entries = self.entries.clone();
         if let Some(last) = entries.last_mut() {
             *last = Arc::new(SegmentEntry {
@@ -72,8 +82,7 @@ impl<B: Backend> SegmentList<B> {
         }
         entries.extend(between.map(|base| SegmentEntry::sealed(base, active.base())));
         entries.push(SegmentEntry::active(active));
-        let bases = entries.iter().map(|entry| entry.base).collect();
-        Self { bases, entries }
+        Self::of(entries)
     }
 
     /// Returns a copy of the list without the first `count` segments.

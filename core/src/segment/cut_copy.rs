@@ -4,7 +4,7 @@ use super::{
     files::{CUT_SUFFIX, index_name, remove_file, replace_file, store_name, sync_directory},
     rewrite::SequentialWriter,
 };
-use crate::{Backend, Error, Offset, error::BoxedError};
+use crate::{Access, Backend, Error, Offset, error::BoxedError};
 
 const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -45,6 +45,8 @@ impl<'a, B: Backend> CutCopy<'a, B> {
     /// Returns whether this copy is what a cut of the segment `base` to `store_bytes` bytes leaves.
     pub(super) fn fits(&self, base: Offset, store_bytes: u64) -> bool {
         (self.base, self.store_bytes) == (base, store_bytes)
+            // Recovering the segment may have used the same temporary name.
+            && self.backend.open(&self.copy_name(), Access::Read).is_ok()
     }
 
     /// Replaces the store by the copy, durably.

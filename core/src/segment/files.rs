@@ -184,6 +184,18 @@ pub(super) fn replace_by_copy<B: Backend>(
     sync_directory(backend)
 }
 
+/// If a file has another hard link, durably replaces it by a copy and returns `true`.
+pub(super) fn unshare_file<B: Backend>(backend: &B, name: &str) -> Result<bool, BoxedError> {
+    let failed = |e| Error::io("inspect", file_path(backend, name), e);
+    let file = open_file(backend, name, Access::Read)?;
+    if !file.is_shared().map_err(failed)? {
+        return Ok(false);
+    }
+    let bytes = file.len().map_err(failed)?;
+    drop(file);
+    replace_by_copy(backend, name, bytes).map(|()| true)
+}
+
 /// Durably removes the empty store that a failed creation of a segment may have left. A smaller record may still fit
 /// into the previous segment, and this store would hide it. Returns the error to report for `failure`.
 pub(super) fn undo_creation<B: Backend>(

@@ -86,7 +86,10 @@ impl LogEnd {
         let (store, Some(index)) = opened else {
             return Ok(None);
         };
-        if index.file_bytes()? != Some(index.entries() * ENTRY_BYTES) || store.is_shared()? {
+        if index.file_bytes()? != Some(index.entries() * ENTRY_BYTES)
+            || store.is_shared()?
+            || index.is_shared()?
+        {
             return Ok(None);
         }
         let Some(Ending {

@@ -9,7 +9,8 @@ use super::{
         last_confirmed, takes_appends,
     },
     files::{
-        cut_file, index_name, open_file, replace_by_copy, store_name, sync_directory, undo_creation,
+        cut_file, index_name, open_file, replace_by_copy, store_name, sync_directory,
+        undo_creation, unshare_file,
     },
     rewrite::copy_store,
 };
@@ -93,7 +94,8 @@ impl<B: Backend> Segment<B> {
             }
             opened => opened?,
         };
-        if index.len().map_err(|e| Error::io("inspect", &name, e))? == 0 {
+        let failed = |e| Error::io("inspect", &name, e);
+        if index.is_empty().map_err(failed)? && !index.is_shared().map_err(failed)? {
             // Sync the file even if it is empty: a process that was killed may have emptied it without syncing it.
             return index.sync().map_err(|e| Error::io("sync", &name, e));
         }
@@ -132,7 +134,17 @@ impl<B: Backend> Segment<B> {
             }
             && !matches!(place, Place::Sealed { next: limit } if next > limit)
         {
+            let mut is_shared = false;
             if writable && matches!(place, Place::Last) {
+                is_shared = store.is_shared()? || index.is_shared()?;
+                // Shared files can stay only if they need no trimming, and the next segment gets another base.
+                if is_shared
+                    && (next == base
+                        || store.file_bytes()? != store.len()
+                        || index.file_bytes()? != Some(index.entries() * ENTRY_BYTES))
+                {
+                    return Ok(None);
+                }
                 // Force a sync, because a previous process may have been killed between truncating and syncing the
                 // store.
                 store.assume_unsynced();
@@ -142,7 +154,7 @@ impl<B: Backend> Segment<B> {
                 Some(last) => takes_appends(&store, &index, base, last)?,
                 None => true,
             };
-            let takes_appends = takes_appends && !store.is_shared()?;
+            let takes_appends = takes_appends && !is_shared;
             let (store, index) = match place {
                 Place::Last => (store, index),
                 Place::Sealed { .. } => (store.seal(), index.seal()),
@@ -177,9 +189,15 @@ impl<B: Backend> Segment<B> {
         part: Part,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        let (store, index) = Self::open_files(backend, base, place, writable, options)?;
-        let confirmed = confirmed_by_index(&store, index.as_ref(), base)?;
         let is_active = writable && matches!(place, Place::Last);
+        let mut files = Self::open_files(backend, base, place, writable, options)?;
+        if is_active && files.1.as_ref().map_or(Ok(false), Index::is_shared)? {
+            drop(files);
+            Self::unshare(backend, base)?;
+            files = Self::open_files(backend, base, place, writable, options)?;
+        }
+        let (store, index) = files;
+        let confirmed = confirmed_by_index(&store, index.as_ref(), base)?;
         let (mut store, scanned, report) = if is_active {
             Self::scan_durably(
                 backend,
@@ -211,6 +229,15 @@ impl<B: Backend> Segment<B> {
                 store = Self::cut_records(backend, base, scanned.end, options)?;
             }
         }
+        // A shared store must not be trimmed. One without records must take the next ones.
+        if is_active
+            && store.is_shared()?
+            && (scanned.next == base || store.file_bytes()? != scanned.end)
+        {
+            drop(store);
+            unshare_file(backend, &store_name(base))?;
+            store = Self::open_store_again(backend, base, options)?;
+        }
         store.end_at(scanned.end);
         if writable {
             // Sync the store before writing the index: the index may only have entries of records that are on stable
@@ -233,6 +260,11 @@ impl<B: Backend> Segment<B> {
             Some(index) if !writable => index,
             None if !writable => Index::in_memory(index_name(base), options.index_bytes_max),
             old => {
+                if report.index != IndexState::Sound
+                    && old.as_ref().map_or(Ok(false), Index::is_shared)?
+                {
+                    unshare_file(backend, &index_name(base))?;
+                }
                 let file = open_file(backend, &index_name(base), Access::Create)?;
                 if old.is_none() {
                     sync_directory(backend)?;
@@ -262,6 +294,17 @@ impl<B: Backend> Segment<B> {
             takes_appends,
             durable,
         })
+    }
+
+    /// If the segment's index has another hard link, as after `cp -al`, replaces the shared files by copies and returns
+    /// `true`. The other log may still be appending to them. A snapshot shares only stores, which are sealed.
+    pub(crate) fn unshare(backend: &B, base: Offset) -> Result<bool, BoxedError> {
+        // Copy the index first, so that the store has every record that it confirms.
+        let is_shared = unshare_file(backend, &index_name(base))?;
+        if is_shared {
+            unshare_file(backend, &store_name(base))?;
+        }
+        Ok(is_shared)
     }
 
     /// Makes the bytes that the index does not confirm durable, and scans the last store. A sync is not enough: after a

@@ -236,7 +236,7 @@ impl<B: Backend> Shared<B> {
             active.reader().publish(next);
         }
         self.segments
-            .store(Arc::new(SegmentList::new(&bases, active.reader())));
+            .store(Arc::new(SegmentList::new(&bases, active.reader())?));
         self.subscribers.truncated_to(next);
         writer.replace_after_removal(active);
         drop(closed);
@@ -316,7 +316,7 @@ impl<B: Backend> Shared<B> {
             remove_index(&self.backend, lowest)?;
         }
         self.segments
-            .store(Arc::new(SegmentList::new(&[], active.reader())));
+            .store(Arc::new(SegmentList::new(&[], active.reader())?));
         self.subscribers.truncated_to(first);
         writer.replace_after_removal(active);
         Ok(())
