@@ -709,6 +709,8 @@ impl<B: Backend> Log<B> {
     /// can: see `Log::open_read_only`.) If the log has no segments, because a reset is in progress or was interrupted,
     /// it is empty. On a log opened for writing the call does nothing.
     ///
+    /// Sealed segments are opened again when they are next read, so avoid a refresh before every read.
+    ///
     /// # Errors
     ///
     /// [`Error::Io`] if the directory is missing or cannot be read, or if the writer kept changing the files for about

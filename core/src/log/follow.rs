@@ -104,6 +104,10 @@ impl<B: Backend> Shared<B> {
             && matches!(active.refresh(), Ok(true));
         self.wake_if_longer(end);
         if is_refreshed {
+            // A rewrite replaces a sealed segment's files under the same names. Mapped files are closed, and so cannot
+            // be asked whether that has happened.
+            drop(self.opened.close());
+            list.entries().iter().for_each(|entry| entry.facts.forget());
             return Ok(self.learn_durable(&list, active));
         }
         self.open_anew(writer, &list)
@@ -129,6 +133,7 @@ impl<B: Backend> Shared<B> {
             let last = writer.active().reader();
             let end = old.next_offset();
             self.tell_if_truncated(end, last.base());
+            let _closed = self.opened.close();
             old.hide_from(Offset(0));
             self.durable_is(last.base());
             self.segments.store(Arc::new(SegmentList::new(&[], last)?));
@@ -139,8 +144,7 @@ impl<B: Backend> Shared<B> {
         let list = Arc::new(SegmentList::new(&opened.sealed, opened.active.reader())?);
         let last = std::mem::replace(&mut **writer, Writer::new(opened.active));
         let last = last.into_active();
-        // If the last segment was removed, records at the end of the log may be gone. From here on, neither reads nor
-        // running scans may return such records.
+        // If the last segment was removed, records at the end of the log may be gone.
         let is_cut = last.reader().is_removed().unwrap_or(true);
         if is_cut {
             self.durable_is(opened.durable);
@@ -150,11 +154,6 @@ impl<B: Backend> Shared<B> {
         let _closed = self.opened.close();
         self.tell_if_truncated(end, list.next_offset());
         self.segments.store(Arc::clone(&list));
-        if is_cut {
-            old.hide_from(Offset(0));
-        } else {
-            old.hide_below(list.lowest());
-        }
         self.tell_if_truncated(end, list.next_offset());
         self.wake_if_longer(end);
         Ok(self.learn_durable(&list, writer.active().reader()))

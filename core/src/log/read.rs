@@ -9,7 +9,7 @@ use super::{
     Log, Segment, SegmentFiles, Shared,
     append::Writer,
     follow::Patience,
-    segment_list::{SegmentEntry, SegmentList, summary},
+    segment_list::{Role, SegmentEntry, SegmentList, summary},
 };
 use crate::{
     Backend, Damaged, Error, Frames, Location, Offset, Record, Result, SegmentSummary,
@@ -220,6 +220,7 @@ impl<B: Backend> Shared<B> {
             // A read can fail because files are being removed or truncated. Then repeat it with the new list of
             // segments.
             match &found {
+                Err(e) if e.gap().is_some() => return found,
                 Err(e) if self.is_to_try_again(&list, Some(e), &mut patience)? => {}
                 _ => return found,
             }
@@ -353,15 +354,17 @@ impl<B: Backend> Shared<B> {
                 }
             }
             let (backend, options) = (&self.backend, &self.options);
-            // A poisoned log must not repair an index either: a failed truncation leaves its list of segments outdated.
-            let another_may_write =
-                || self.read_only || self.closed.load(Acquire) || self.poison.get().is_some();
+            let role = || match self.poison.get() {
+                _ if self.read_only || self.closed.load(Acquire) => Role::Reader,
+                Some(_) => Role::Poisoned,
+                None => Role::Writer,
+            };
             let opened = self.opened.open(
                 backend,
                 &self.segments,
                 entry,
                 index_verified,
-                another_may_write,
+                role,
                 options,
             );
             // Opening a sealed segment changes at most its index, which can be rebuilt.
@@ -427,7 +430,22 @@ impl<B: Backend> Shared<B> {
     /// timestamp count as having the timestamp of the next record that has one. Returns the next offset if there is no
     /// such record.
     pub(super) fn first_since(&self, timestamp_ms: u64) -> Result<Offset, BoxedError> {
-        let list = self.segments.load_full();
+        let mut patience = Patience::default();
+        loop {
+            let list = self.segments.load_full();
+            let found = self.first_since_in(&list, timestamp_ms)?;
+            // A truncation at either end replaces or drops the first entry.
+            if self.segments.load().has(&list.entries()[0]) || !patience.wait() {
+                return Ok(found);
+            }
+        }
+    }
+
+    fn first_since_in(
+        &self,
+        list: &SegmentList<B>,
+        timestamp_ms: u64,
+    ) -> Result<Offset, BoxedError> {
         let (lowest, next) = (list.lowest(), list.next_offset());
         // Find the segment to search. It is the last one whose first timestamp is below `timestamp_ms`.
         let entries = list.entries();
@@ -475,7 +493,10 @@ impl<B: Backend> Shared<B> {
                         return Ok(Some((offset, latest_ms)));
                     }
                 }
-                Err(e) if e.is_corrupt() => {}
+                Err(e) if let Some(after) = self.after_damage(&e) => {
+                    offset = after.max(offset.next());
+                    continue;
+                }
                 Err(e) if let Error::Gap { next, .. } = *e => {
                     offset = next;
                     continue;

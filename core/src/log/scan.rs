@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Log, Shared};
+use super::{Log, Shared, segment_list::RemovalWatch};
 #[cfg(doc)]
 use crate::Gap;
 use crate::{
@@ -58,6 +58,7 @@ pub(super) struct Chunk<B: Backend> {
     bytes: Bytes,
     /// The index in `bytes` at which the next frame starts.
     at: usize,
+    watch: RemovalWatch,
 }
 
 impl<B: Backend> Iterator for Scan<'_, B> {
@@ -86,6 +87,9 @@ impl<B: Backend> DoubleEndedIterator for Scan<'_, B> {
             let last = Offset(end.0 - 1);
             match self.log.read(last) {
                 Err(Error::Gap { first, .. }) => end = first,
+                // The log was truncated in the meantime, at either end.
+                Err(Error::OffsetOutOfRange { lowest, .. }) if last < lowest => end = self.next,
+                Err(Error::OffsetOutOfRange { next, .. }) if last >= next => end = next,
                 record => break (last, record),
             }
         };
@@ -231,8 +235,13 @@ impl<B: Backend> Chunk<B> {
     /// valid record at `offset` and is still in the log.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(super) fn next(&mut self, offset: Offset) -> Option<(&Bytes, Range<usize>, Layout)> {
-        let Chunk { segment, bytes, at } = self;
-        if offset >= segment.next_offset() {
+        let Chunk {
+            segment,
+            bytes,
+            at,
+            watch,
+        } = self;
+        if offset >= segment.next_offset() || watch.is_stale() {
             return None;
         }
         let start = *at;
@@ -244,8 +253,14 @@ impl<B: Backend> Chunk<B> {
 
     /// Skips gap frames, starting with one for `offset`. Returns the offset after the gaps.
     pub(super) fn after_gaps(&mut self, mut offset: Offset) -> Offset {
-        let Chunk { segment, bytes, at } = self;
+        let Chunk {
+            segment,
+            bytes,
+            at,
+            watch,
+        } = self;
         while offset < segment.next_offset()
+            && !watch.is_stale()
             && let Some((gap, frame_bytes)) = segment.gap_in(&bytes[*at..], offset)
         {
             *at += frame_bytes;
@@ -327,11 +342,14 @@ impl<B: Backend> Log<B> {
     pub fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
         // Read the next offset first, so that a record that is appended during the search is not skipped.
         let next = self.next_offset();
-        match self.scan_from_time(timestamp_ms)?.next() {
+        let mut scan = self.scan_from_time(timestamp_ms)?;
+        let from = scan.next;
+        match scan.next() {
             Some(Ok(record)) => Ok(record.offset()),
             Some(Err(Error::Corrupt { offset, .. })) => Ok(offset),
             Some(Err(error)) => Err(error),
-            None => Ok(next),
+            // The search may have refreshed a read-only log.
+            None => Ok(next.max(from).min(self.next_offset())),
         }
     }
 }
@@ -340,6 +358,7 @@ impl<B: Backend> Shared<B> {
     /// Reads bytes of a store ahead, starting with the record `from`. Reads about `bytes_max` bytes, or all remaining
     /// bytes if they are already in memory.
     pub(super) fn chunk(&self, from: Offset, bytes_max: usize) -> Result<Chunk<B>, BoxedError> {
+        let watch = self.opened.watch();
         let list = self.segments.load();
         let entry = list.entry_of(from);
         let entry = entry.ok_or_else(|| list.out_of_range(from))?;
@@ -349,6 +368,7 @@ impl<B: Backend> Shared<B> {
             segment,
             bytes,
             at: 0,
+            watch,
         })
     }
 

@@ -3,7 +3,13 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{
+            AtomicU64,
+            Ordering::{AcqRel, Acquire},
+        },
+    },
 };
 
 use crate::atomic_arc::{ArcSwap, ArcSwapOption, Guard};
@@ -26,6 +32,8 @@ pub(super) struct SegmentList<B: Backend> {
     /// The base offset of each entry, for binary search.
     bases: Vec<Offset>,
     entries: Vec<Arc<SegmentEntry<B>>>,
+    /// The offset at which a running or failed truncation ends the log, or `u64::MAX`.
+    hidden_from: AtomicU64,
 }
 
 /// A segment in the list. Its files may be open or not.
@@ -61,7 +69,11 @@ impl<B: Backend> SegmentList<B> {
             let exists = io::ErrorKind::AlreadyExists.into();
             return Err(Error::io("create", store_name(pair[1]), exists));
         }
-        Ok(Self { bases, entries })
+        Ok(Self {
+            bases,
+            entries,
+            hidden_from: u64::MAX.into(),
+        })
     }
 
     /// Returns a copy of the list with a new active segment at the end. If `between` is given, a sealed segment with
@@ -90,6 +102,7 @@ impl<B: Backend> SegmentList<B> {
         Self {
             bases: self.bases[count..].to_vec(),
             entries: self.entries[count..].to_vec(),
+            hidden_from: self.hidden_from().0.into(),
         }
     }
 
@@ -118,10 +131,16 @@ impl<B: Backend> SegmentList<B> {
     #[inline]
     pub(super) fn next_offset(&self) -> Offset {
         let active = self.active();
-        match &*active.reader.load() {
+        let next = match &*active.reader.load() {
             Some(reader) => reader.next_offset(),
             None => active.base,
-        }
+        };
+        next.min(self.hidden_from())
+    }
+
+    #[inline]
+    fn hidden_from(&self) -> Offset {
+        Offset(self.hidden_from.load(Acquire))
     }
 
     /// Returns the segment that an offset belongs to, or `None` if the offset is below the lowest one.
@@ -147,8 +166,10 @@ impl<B: Backend> SegmentList<B> {
             .is_some_and(|found| Arc::ptr_eq(found, entry))
     }
 
-    /// Hides all records with offset `next` or higher, even for readers that still use this list.
+    /// Ends the log at `next` until a truncation has published its new list.
     pub(super) fn hide_from(&self, next: Offset) {
+        self.hidden_from
+            .fetch_min(next.max(self.lowest()).0, AcqRel);
         for entry in self
             .entries
             .iter()
@@ -157,15 +178,6 @@ impl<B: Backend> SegmentList<B> {
         {
             if let Some(reader) = &*entry.reading() {
                 reader.hide_from(next);
-            }
-        }
-    }
-
-    /// Hides all records of the segments with a base offset below `lowest`.
-    pub(super) fn hide_below(&self, lowest: Offset) {
-        for entry in self.entries.iter().take_while(|entry| entry.base < lowest) {
-            if let Some(reader) = &*entry.reading() {
-                reader.hide_from(Offset(0));
             }
         }
     }
@@ -216,36 +228,85 @@ impl<B: Backend> SegmentEntry<B> {
     }
 }
 
-/// The sealed segments that are open, in the order in which they were opened.
+/// The sealed segments that are open. Every removal of records closes some or all of them through this type, which
+/// also invalidates all read-ahead.
 #[derive(Debug)]
-pub(super) struct OpenedSegments<B: Backend>(Mutex<VecDeque<Arc<SegmentEntry<B>>>>);
+pub(super) struct OpenedSegments<B: Backend> {
+    /// In the order in which they were opened.
+    entries: Mutex<VecDeque<Arc<SegmentEntry<B>>>>,
+    removals: Arc<Removals>,
+}
 
 impl<B: Backend> Default for OpenedSegments<B> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self {
+            entries: Mutex::default(),
+            removals: Arc::default(),
+        }
     }
+}
+
+/// A count that rises before and after each removal. It has its own cache line, because scans load it for each record.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Removals(AtomicU64);
+
+/// Tells whether records may have been removed since it was made.
+pub(super) struct RemovalWatch {
+    removals: Arc<Removals>,
+    seen: u64,
+}
+
+impl RemovalWatch {
+    #[inline]
+    pub(super) fn is_stale(&self) -> bool {
+        self.removals.0.load(Acquire) != self.seen
+    }
+}
+
+/// Locks the open segments during a removal.
+struct Removal<'a, B: Backend> {
+    opened: MutexGuard<'a, VecDeque<Arc<SegmentEntry<B>>>>,
+    removals: &'a Removals,
+}
+
+impl<B: Backend> Drop for Removal<'_, B> {
+    fn drop(&mut self) {
+        self.removals.0.fetch_add(1, AcqRel);
+    }
+}
+
+/// What a log may do with the files of a sealed segment that it opens.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// It may correct the index.
+    Writer,
+    /// It changes nothing, because a failed truncation leaves its list outdated. It still keeps other writers out.
+    Poisoned,
+    /// It changes nothing, and another log may be writing.
+    Reader,
 }
 
 impl<B: Backend> OpenedSegments<B> {
     /// Opens a sealed segment, unless another thread has already opened it. If `index_verified` is set, also rebuilds
     /// its index, unless that is already verified.
     ///
-    /// `list` is the log's current segment list. If `another_may_write` returns `true`, this changes no file, and fails
-    /// if the last segment was removed, because a truncation may then have replaced this segment's files too.
+    /// `list` is the log's current segment list. For a [`Role::Reader`], this fails if the last segment was removed,
+    /// because a truncation may then have replaced this segment's files too.
     pub(super) fn open(
         &self,
         backend: &B,
         list: &ArcSwap<SegmentList<B>>,
         entry: &Arc<SegmentEntry<B>>,
         index_verified: bool,
-        another_may_write: impl Fn() -> bool,
+        role: impl Fn() -> Role,
         options: &Options,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
         let mut opened = self.lock();
-        // Call `another_may_write` under the lock, which keeps the log from being closed after the check.
-        let another_may_write = another_may_write();
+        // Call `role` under the lock, which keeps the log from being closed after the check.
+        let role = role();
         let last = list.load().active().reading();
-        let listed_with = last.as_deref().filter(|_| another_may_write);
+        let listed_with = last.as_deref().filter(|_| role == Role::Reader);
         // A cut holds this lock until the new list is published. If the entry is not in the list, its segment was
         // removed or has become the active one, whose files only the writer may open.
         if !list.load().has(entry) {
@@ -269,7 +330,7 @@ impl<B: Backend> OpenedSegments<B> {
         let is_final = |e: &BoxedError| e.is_not_yet() || e.is_directory_unsynced();
         // Opening also corrects a wrong index: in its file if possible, otherwise only in memory.
         let open_files = || {
-            if another_may_write {
+            if role != Role::Writer {
                 open_as(false)
             } else {
                 open_as(true).or_else(|e| {
@@ -299,6 +360,7 @@ impl<B: Backend> OpenedSegments<B> {
             ));
         }
         let reader = Arc::clone(found.segment.reader());
+        reader.hide_from(list.load().hidden_from());
         entry.reader.store(Some(Arc::clone(&reader)));
         let open_max = if reader.is_mapped() {
             MAPPED_OPEN_MAX
@@ -324,19 +386,18 @@ impl<B: Backend> OpenedSegments<B> {
     }
 
     /// Calls `put_in_place`, which replaces a segment's files, and returns its result. Until it returns, no sealed
-    /// segment can be opened. Returns `false` without calling it if the entry is no longer in the list. Readers that
-    /// are using the old files continue with them.
+    /// segment can be opened. Returns `false` without calling it if the entry is no longer in the list.
     pub(super) fn replace_files(
         &self,
         list: &ArcSwap<SegmentList<B>>,
         entry: &Arc<SegmentEntry<B>>,
         put_in_place: impl FnOnce() -> Result<bool, BoxedError>,
     ) -> Result<bool, BoxedError> {
-        let mut opened = self.lock();
+        let mut removal = self.begin_removal();
         if !list.load().has(entry) {
             return Ok(false);
         }
-        opened.retain(|other| !Arc::ptr_eq(other, entry));
+        removal.opened.retain(|other| !Arc::ptr_eq(other, entry));
         let put = put_in_place();
         entry.forget();
         entry.facts.forget();
@@ -346,20 +407,34 @@ impl<B: Backend> OpenedSegments<B> {
     /// Closes the first `count` segments of `old`, which the current list no longer has. Waits for a thread that is
     /// opening one, because it may write the index.
     pub(super) fn close_first(&self, old: &SegmentList<B>, count: usize) {
-        self.lock().retain(|entry| entry.base >= old.bases[count]);
+        (self.begin_removal().opened).retain(|entry| entry.base >= old.bases[count]);
         old.entries[..count].iter().for_each(|entry| entry.forget());
     }
 
     /// Closes all sealed segments. None can be opened again until the returned lock is dropped. The caller holds it
     /// while it removes or truncates files.
     pub(super) fn close(&self) -> impl Sized + '_ {
-        let mut opened = self.lock();
-        opened.drain(..).for_each(|entry| entry.forget());
-        opened
+        let mut removal = self.begin_removal();
+        removal.opened.drain(..).for_each(|entry| entry.forget());
+        removal
+    }
+
+    /// Returns a watch for bytes that are about to be read ahead. Call this before loading the segment list.
+    pub(super) fn watch(&self) -> RemovalWatch {
+        RemovalWatch {
+            removals: Arc::clone(&self.removals),
+            seen: self.removals.0.load(Acquire),
+        }
+    }
+
+    fn begin_removal(&self) -> Removal<'_, B> {
+        let (opened, removals) = (self.lock(), &*self.removals);
+        removals.0.fetch_add(1, AcqRel);
+        Removal { opened, removals }
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<SegmentEntry<B>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

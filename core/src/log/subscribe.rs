@@ -44,7 +44,7 @@ const READ_BYTES: usize = 256 << 10;
 ///
 /// A slow subscription does not slow down appends, and records that it has not read yet take no memory. It reads 256
 /// KiB ahead, or keeps the file of one segment mapped. If that segment is removed, its disk space is free only when the
-/// subscription has passed the segment or is dropped.
+/// subscription is next asked for a record, or is dropped.
 ///
 /// # On a log opened read-only
 ///

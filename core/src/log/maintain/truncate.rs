@@ -192,7 +192,6 @@ impl<B: Backend> Shared<B> {
         let kept = gap.map_or(next, |gap| gap.first);
         self.durable_is(self.durable().min(next));
         self.subscribers.truncated_to(next);
-        // Make running scans end at `next`.
         list.hide_from(next);
         let closed = self.opened.close();
         // Remove the highest segment first, so that a crash leaves no segment missing between others.

@@ -1,6 +1,9 @@
 //! Verification: checks every byte of a log, on one thread or on several.
 
-use std::sync::{Arc, atomic::Ordering::Acquire};
+use std::{
+    ops::RangeInclusive,
+    sync::{Arc, atomic::Ordering::Acquire},
+};
 
 use crate::log::{
     Log, Shared,
@@ -42,11 +45,10 @@ where
     Self: Sync,
 {
     /// Checks the log like [`Log::verify`], but on up to `threads_max` threads, each with a segment of its own. Calls
-    /// `seen` with the result of each segment, the lowest first, as soon as all lower ones are checked. The report is
+    /// `seen` with the result of each segment, the lowest first. `seen` may use the log. The report is
     /// the same as that of [`Log::verify`].
     ///
-    /// On a log opened read-only, a segment may be checked and passed to `seen` again if a writer truncates the log in
-    /// the meantime.
+    /// A segment may be checked and passed to `seen` again if the log is truncated in the meantime.
     ///
     /// # Errors
     ///
@@ -240,43 +242,70 @@ impl<B: Backend> Shared<B> {
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report, BoxedError> {
         let mut report = Report::default();
-        let mut take = |found: Result<SegmentReport, BoxedError>| {
-            let found = found?;
-            seen(&found);
-            report.segments.push(found);
-            Ok(Then::GoOn)
-        };
+        let last = self.segments.load().active().base;
+        let mut unchecked = Some(Offset(0));
+        while let Some(from) = unchecked {
+            let mut found = Vec::new();
+            let checked = self.verify_some(eyes, from..=last, &mut found);
+            // No lock is held here, so `seen` may use the log.
+            for found in found {
+                // A truncation can make a checked segment the last one again.
+                let kept = report.segments.partition_point(|it| it.base < found.base);
+                report.segments.truncate(kept);
+                seen(&found);
+                report.segments.push(found);
+            }
+            unchecked = checked?;
+            if unchecked.is_some() {
+                pause().await;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Checks the first segments that now hold `offsets`, and adds their reports to `found`. Returns the offset at which
+    /// to continue, if any.
+    fn verify_some(
+        &self,
+        eyes: &mut dyn SegmentChecker<B>,
+        offsets: RangeInclusive<Offset>,
+        found: &mut Vec<SegmentReport>,
+    ) -> Result<Option<Offset>, BoxedError> {
+        let _removing = self.removing();
         // Under the writer's lock, each full segment of the list is either sealed or queued for sealing.
         let list = {
             let _writer = self.writer_anyway();
             self.segments.load_full()
         };
-        let (active, sealed) = (list.active(), &list.entries()[..list.entries().len() - 1]);
-        for some in sealed.chunks(eyes.at_once()) {
-            {
-                let _removing = self.removing();
-                let lowest = self.segments.load().lowest();
-                let kept = some.iter().filter(|entry| entry.base >= lowest);
-                let some: Vec<Looked> = kept.map(|entry| to_look_at(entry)).collect();
-                // Become the leader to block sealing, which would shorten files while they are being checked.
-                let has_unsealed = some.iter().any(|&(base, _)| self.commit.is_unsealed(base));
-                let _leading = has_unsealed.then(|| self.lead());
-                eyes.look(self, &some, &mut |_, found| take(found))?;
+        let first = list.bases()[1..].partition_point(|next| next <= offsets.start());
+        let sealed = list.entries()[first..]
+            .iter()
+            .take_while(|entry| entry.next.is_some() && entry.base <= *offsets.end());
+        let some: Vec<Looked> = sealed
+            .take(eyes.at_once())
+            .map(|it| to_look_at(it))
+            .collect();
+        if !some.is_empty() {
+            // Become the leader to block sealing, which would shorten files while they are being checked.
+            let has_unsealed = some.iter().any(|&(base, _)| self.commit.is_unsealed(base));
+            let _leading = has_unsealed.then(|| self.lead());
+            eyes.look(self, &some, &mut |_, report| {
+                found.push(report?);
+                Ok(Then::GoOn)
+            })?;
+            return Ok(Some(list.bases()[first + some.len()]));
+        }
+        if list.active().base <= *offsets.end() {
+            let _leading = self.lead();
+            // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record
+            // or a batch, and would seem torn.
+            let mut writer = self.writer_anyway();
+            if self.poison.get().is_none() && !self.closed.load(Acquire) {
+                self.poison_unless_unchanged(writer.active().write_out())?;
             }
-            pause().await;
+            found.push(self.look_at(&to_look_at(list.active()))?);
         }
-        let _removing = self.removing();
-        let _leading = self.lead();
-        // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record or a
-        // batch, and would seem torn.
-        let mut writer = self.writer_anyway();
-        if self.poison.get().is_none() && !self.closed.load(Acquire) {
-            self.poison_unless_unchanged(writer.active().write_out())?;
-        }
-        if active.base >= self.segments.load().lowest() {
-            take(self.look_at(&to_look_at(active)))?;
-        }
-        Ok(report)
+        Ok(None)
     }
 
     /// Checks every segment of a log opened read-only, which another process may be writing.
