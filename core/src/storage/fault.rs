@@ -78,6 +78,9 @@ pub enum Fault {
     Full,
     /// The same as [`Fault::Full`], but a quota is used up instead of the disk.
     Quota,
+    /// The operation takes effect and then returns an I/O error. A rename fails as with [`Fault::Error`], because
+    /// [`Backend::rename`] must change nothing if it fails.
+    After,
 }
 
 #[derive(Clone, Debug)]
@@ -223,7 +226,7 @@ impl FaultBackend {
         let mut disk = self.disk();
         if let Some(&file) = disk.names.get(name) {
             let start = bytes.start - bytes.start % PAGE_BYTES;
-            let end = bytes.end.next_multiple_of(PAGE_BYTES);
+            let end = bytes.end.div_ceil(PAGE_BYTES).saturating_mul(PAGE_BYTES);
             disk.files[file].unreadable.push(start..end);
         }
     }
@@ -309,6 +312,15 @@ impl Disk {
         }
     }
 
+    /// Counts an operation that cannot be half done, and performs it unless a fault prevents that.
+    fn perform(&mut self, needs_space: bool, change: impl FnOnce(&mut Self)) -> io::Result<()> {
+        let done = self.operation(needs_space);
+        if matches!(done, Ok(()) | Err(Fault::After)) {
+            change(self);
+        }
+        done.map_err(Fault::error)
+    }
+
     fn change_name(&mut self, change: NameChange) {
         change.apply_to(&mut self.names);
         self.names_unsynced.push(change);
@@ -345,7 +357,7 @@ impl Fault {
         match self {
             Self::Full => io::ErrorKind::StorageFull.into(),
             Self::Quota => io::ErrorKind::QuotaExceeded.into(),
-            Self::Error | Self::Half => io::Error::other("injected fault"),
+            Self::Error | Self::Half | Self::After => io::Error::other("injected fault"),
         }
     }
 }
@@ -445,13 +457,11 @@ impl Backend for FaultBackend {
         let file = match disk.names.get(name) {
             Some(&file) => file,
             None if access == Access::Create => {
-                disk.operation(true).map_err(Fault::error)?;
-                let file = disk.files.len();
-                disk.files.push(Content::default());
-                disk.change_name(NameChange::Made {
-                    name: name.to_owned(),
-                    file,
-                });
+                let (name, file) = (name.to_owned(), disk.files.len());
+                disk.perform(true, |disk| {
+                    disk.files.push(Content::default());
+                    disk.change_name(NameChange::Made { name, file });
+                })?;
                 file
             }
             None => return Err(io::ErrorKind::NotFound.into()),
@@ -471,11 +481,8 @@ impl Backend for FaultBackend {
         if disk.held.contains(name) {
             return Err(held());
         }
-        disk.operation(false).map_err(Fault::error)?;
-        disk.change_name(NameChange::Removed {
-            name: name.to_owned(),
-        });
-        Ok(())
+        let name = name.to_owned();
+        disk.perform(false, |disk| disk.change_name(NameChange::Removed { name }))
     }
 
     /// Replaces a file that has the new name. The rename is atomic, even across a power cut.
@@ -520,11 +527,10 @@ impl Backend for FaultBackend {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        let mut disk = self.disk();
-        disk.operation(false).map_err(Fault::error)?;
-        disk.names_durable = disk.names.clone();
-        disk.names_unsynced.clear();
-        Ok(())
+        self.disk().perform(false, |disk| {
+            disk.names_durable = disk.names.clone();
+            disk.names_unsynced.clear();
+        })
     }
 }
 
@@ -562,7 +568,7 @@ impl BackendFile for FaultFile {
         let needs_space = disk.files[self.file].needs_space(position, bytes.len(), sector_bytes);
         let done = disk.operation(needs_space);
         let written = match done {
-            Ok(()) => bytes,
+            Ok(()) | Err(Fault::After) => bytes,
             Err(Fault::Half | Fault::Full | Fault::Quota) => &bytes[..bytes.len() / 2],
             Err(Fault::Error) => &[],
         };
@@ -576,10 +582,9 @@ impl BackendFile for FaultFile {
         let mut disk = self.disk.disk();
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
         let grows = length > disk.files[self.file].now.len();
-        disk.operation(grows).map_err(Fault::error)?;
-        let sector_bytes = disk.sector_bytes;
-        disk.files[self.file].set_len(length, sector_bytes);
-        Ok(())
+        disk.perform(grows, |disk| {
+            disk.files[self.file].set_len(length, disk.sector_bytes);
+        })
     }
 
     fn sync_and_compare(&self, bytes: Range<u64>) -> io::Result<bool> {
@@ -598,10 +603,45 @@ impl BackendFile for FaultFile {
         let sector_bytes = disk.sector_bytes;
         let file = &mut disk.files[self.file];
         match done {
-            Ok(()) => file.sync(),
+            Ok(()) | Err(Fault::After) => file.sync(),
             Err(Fault::Half) => file.fail_sync(file.unsynced.len() / 2, sector_bytes),
             Err(_) => file.fail_sync(0, sector_bytes),
         }
         done.map_err(Fault::error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operation_can_fail_after_it_has_taken_effect() {
+        let disk = FaultBackend::new();
+        let fails = |call: &dyn Fn() -> io::Result<()>| {
+            disk.fail(disk.operations(), Fault::After);
+            call().unwrap_err();
+        };
+        fails(&|| disk.open("f", Access::Create).map(drop));
+        let file = disk.open("f", Access::Write).unwrap();
+        fails(&|| file.write_at(b"abcd", 0));
+        fails(&|| file.set_len(3));
+        fails(&|| file.sync());
+        fails(&|| disk.sync_directory());
+        fails(&|| disk.rename("f", "g"));
+        for state in disk.power_cuts(16, 0) {
+            assert_eq!(state.get("f").unwrap(), b"abc");
+        }
+        fails(&|| disk.remove("f"));
+        assert!(disk.list().unwrap().is_empty());
+    }
+
+    #[test]
+    fn the_widest_range_makes_a_whole_file_unreadable() {
+        let disk = FaultBackend::new();
+        let file = disk.open("f", Access::Create).unwrap();
+        file.write_at(b"a", 0).unwrap();
+        disk.fail_reads("f", 0..usize::MAX);
+        file.read_at(&mut [0], 0).unwrap_err();
     }
 }
