@@ -1,9 +1,12 @@
 //! A simple model of the log, in memory. Its frames are made by [`schema`](crate::schema). The vectors are checked
 //! against the model, and random scripts compare their results with it.
 
+mod contents;
+
 use proglog::Options;
 use serde_json::{Value, json};
 
+pub use self::contents::Contents;
 use crate::{
     schema::{Fields, frames, index_of, record_of},
     subject::Files,
@@ -36,6 +39,8 @@ struct Sent {
 #[derive(Debug)]
 struct Segment {
     base: u64,
+    /// The offset after the last record or gap.
+    next: u64,
     records: Vec<Stored>,
 }
 
@@ -117,7 +122,7 @@ impl Model {
     /// Returns the offset of the next record.
     #[must_use]
     pub fn next(&self) -> u64 {
-        self.active().next()
+        self.active().next
     }
 
     /// Performs one operation.
@@ -201,7 +206,7 @@ impl Model {
                 Some(json!([Number(segment.base), position]))
             }
             Operation::Segments => {
-                let summary = |s: &Segment| json!([Number(s.base), Number(s.next()), s.bytes()]);
+                let summary = |s: &Segment| json!([Number(s.base), Number(s.next), s.bytes()]);
                 Some(self.segments.iter().map(summary).collect())
             }
             Operation::Verify => {
@@ -324,8 +329,7 @@ impl Model {
                 checked: true,
             });
         }
-        let entries_max =
-            usize::try_from(self.options.index_bytes_max / 12).expect("a small index");
+        let entries_max = usize::try_from(self.options.index_bytes_max / 12).unwrap_or(usize::MAX);
         if batch.len() > entries_max {
             return Err("invalid_argument");
         }
@@ -336,6 +340,7 @@ impl Model {
         if !batch.is_empty() && !has_room && !active.records.is_empty() {
             self.segments.push(Segment::new(first));
         }
+        self.active_mut().next += batch.len() as u64;
         self.active_mut().records.extend(batch);
         self.latest_ms = latest_ms;
         Ok(())
@@ -368,7 +373,7 @@ impl Model {
         let kept = self
             .segments
             .iter()
-            .position(|segment| segment.next() > offset);
+            .position(|segment| segment.next > offset);
         self.segments
             .drain(..kept.unwrap_or(self.segments.len() - 1));
         Ok(None)
@@ -382,6 +387,7 @@ impl Model {
             self.segments.pop();
         }
         let active = self.active_mut();
+        active.next = next;
         active.records.retain(|record| record.fields.offset < next);
         if active
             .records
@@ -408,12 +414,11 @@ impl Model {
             .rev()
             .find(|segment| segment.base <= offset);
         let segment = segment
-            .filter(|segment| offset < segment.next())
+            .filter(|segment| offset < segment.next)
             .ok_or("offset_out_of_range")?;
-        Ok((
-            segment,
-            usize::try_from(offset - segment.base).expect("a small segment"),
-        ))
+        let mut records = segment.records.iter();
+        let at = records.position(|record| record.fields.offset == offset);
+        Ok((segment, at.ok_or("gap")?))
     }
 
     fn active(&self) -> &Segment {
@@ -429,28 +434,19 @@ impl Segment {
     fn new(base: u64) -> Self {
         Self {
             base,
+            next: base,
             records: Vec::new(),
         }
     }
 
     fn read(name: &str, bytes: &[u8]) -> Option<Self> {
         let base = base_of(name).filter(|_| name.ends_with(".store"))?;
-        let record = |frame: &[u8]| {
-            let (fields, checked) = record_of(frame);
-            Stored {
-                fields,
-                frame: frame.to_vec(),
-                checked,
-            }
-        };
+        let records: Vec<_> = frames(bytes).map(Stored::of).collect();
         Some(Self {
             base,
-            records: frames(bytes).map(record).collect(),
+            next: base + records.len() as u64,
+            records,
         })
-    }
-
-    fn next(&self) -> u64 {
-        self.base + self.records.len() as u64
     }
 
     fn bytes(&self) -> usize {
@@ -465,6 +461,15 @@ impl Sent {
 }
 
 impl Stored {
+    fn of(frame: &[u8]) -> Self {
+        let (fields, checked) = record_of(frame);
+        Self {
+            fields,
+            frame: frame.to_vec(),
+            checked,
+        }
+    }
+
     fn read(&self) -> Value {
         json!(RecordRead::new(&self.fields, self.checked))
     }

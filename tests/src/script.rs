@@ -94,8 +94,17 @@ impl<'a> Session<'a> {
             .log
             .as_deref()
             .expect("an open log: the last reopen failed");
+        Self::perform_on(log, operation)
+    }
+
+    /// Performs an operation other than [`Operation::Reopen`] on a log that the caller has opened.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the operation.
+    pub fn perform_on(log: &dyn Engine, operation: &Operation) -> Result<Option<Value>> {
         Ok(match operation {
-            Operation::Reopen(_) => None,
+            Operation::Reopen(_) => panic!("only a session can reopen its log"),
             Operation::Append(record) => {
                 let offsets = append(log, std::slice::from_ref(record), AppendOptions::new())?;
                 assert_eq!(offsets.start.next(), offsets.end, "one record, one offset");

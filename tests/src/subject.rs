@@ -30,6 +30,12 @@ pub const SUBJECTS: [Kind; 4] = [
     },
 ];
 
+/// The log of [`Log::open`]. Unlike the [`SUBJECTS`], it returns records that point into memory-mapped files.
+pub const MAPPED: Kind = Kind {
+    name: "mapped",
+    place: Place::Directory(open_mapped),
+};
+
 /// An implementation of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
@@ -217,6 +223,13 @@ fn open_native(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn
 
 fn open_wasm(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
     proglog_host::open(EngineKind::Wasm, directory, mode, options)
+}
+
+fn open_mapped(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
+    Ok(Box::new(match mode {
+        Mode::Write => Log::open(directory, options)?,
+        Mode::Read => Log::open_read_only(directory, options)?,
+    }))
 }
 
 fn open_file_index(directory: &Path, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {

@@ -1,15 +1,20 @@
 //! Creates one test for each case on each subject, named `group::case::subject`.
 
-use std::{process::ExitCode, sync::Arc};
+use std::{
+    env,
+    process::{Command, ExitCode},
+    sync::Arc,
+};
 
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::{Arguments, Failed, Trial};
 
 use crate::subject::{Kind, SUBJECTS, Subject};
 
 /// A test that runs on each of several subjects.
 pub struct Case {
     name: String,
-    on_directories: bool,
+    kinds: Vec<Kind>,
+    needs_own_process: bool,
     body: Body,
 }
 
@@ -23,7 +28,8 @@ impl Case {
     ) -> Self {
         Self {
             name: name.into(),
-            on_directories: false,
+            kinds: SUBJECTS.to_vec(),
+            needs_own_process: false,
             body: Box::new(body),
         }
     }
@@ -31,12 +37,30 @@ impl Case {
     /// Runs the case only on subjects with a directory in the file system.
     #[must_use]
     pub fn only_on_directories(mut self) -> Self {
-        self.on_directories = true;
+        self.kinds.retain(|kind| kind.open_directory().is_some());
         self
     }
 
-    fn runs_on(&self, kind: &Kind) -> bool {
-        !self.on_directories || kind.open_directory().is_some()
+    /// Runs the case only on the subjects with these names.
+    #[must_use]
+    pub fn only_on(mut self, names: &[&str]) -> Self {
+        self.kinds.retain(|kind| names.contains(&kind.name));
+        assert_eq!(self.kinds.len(), names.len(), "an unknown subject");
+        self
+    }
+
+    /// Runs the case on one more subject.
+    #[must_use]
+    pub fn also_on(mut self, kind: Kind) -> Self {
+        self.kinds.push(kind);
+        self
+    }
+
+    /// Runs each test of the case in a separate process, so that it can change the limits of that process.
+    #[must_use]
+    pub fn in_own_process(mut self) -> Self {
+        self.needs_own_process = true;
+        self
     }
 }
 
@@ -49,22 +73,39 @@ macro_rules! cases {
 /// Runs every case on all its subjects, with the command line options of `cargo test`. The cases come in named groups.
 #[must_use]
 pub fn main(groups: impl IntoIterator<Item = (&'static str, Vec<Case>)>) -> ExitCode {
+    let arguments = Arguments::from_args();
+    let is_alone = arguments.exact && arguments.filter.is_some();
     let mut trials = Vec::new();
     let cases = groups
         .into_iter()
         .flat_map(|(group, cases)| cases.into_iter().map(move |case| (group, case)));
     for (group, case) in cases {
         let case = Arc::new(case);
-        for kind in SUBJECTS.iter().filter(|kind| case.runs_on(kind)) {
+        for &kind in &case.kinds {
             let (name, case) = (
                 format!("{group}::{}::{}", case.name, kind.name),
                 Arc::clone(&case),
             );
-            trials.push(Trial::test(name, move || {
+            trials.push(Trial::test(name.clone(), move || {
+                if case.needs_own_process && !is_alone {
+                    return run_alone(&name);
+                }
                 (case.body)(&*kind.subject());
                 Ok(())
             }));
         }
     }
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+    libtest_mimic::run(&arguments, trials).exit_code()
+}
+
+/// Runs one test of this program in a new process.
+fn run_alone(name: &str) -> Result<(), Failed> {
+    let output = Command::new(env::current_exe()?)
+        .args(["--exact", name])
+        .output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let errors = String::from_utf8_lossy(&output.stderr);
+    Err(format!("{}\n{errors}", output.status).into())
 }

@@ -1,28 +1,66 @@
 //! Runs random scripts on every implementation of the log. Each does what the model does, and leaves the same bytes. A
 //! failure prints its seed, and the script as a vector.
+//!
+//! A [workload] adds what a vector cannot express: readers and copies that outlive changes, and calls that fail.
+
+mod change;
+mod copy;
+mod cursor;
+mod faults;
+mod workload;
 
 use fastrand::Rng;
 use proglog_tests::{
-    cases,
     model::Model,
     script::{Session, assert_same_files},
     seeds,
-    subject::{Files, Subject},
+    subject::{Files, MAPPED, Subject},
     trials::Case,
     vector::{Data, Number, Operation, RecordToAppend, Settings, kind_name},
 };
 use serde_json::json;
 
+use self::faults::Faults;
+
 pub(crate) fn cases() -> Vec<Case> {
-    cases![does_what_the_model_does]
+    vec![
+        Case::new("does_what_the_model_does", does_what_the_model_does),
+        Case::new("readers_and_copies_outlive_changes", |subject| {
+            let rounds = if subject.path().is_some() { 12 } else { 100 };
+            run_workloads(subject, rounds, |_| Faults::None);
+        })
+        .also_on(MAPPED),
+        Case::new("continues_after_disk_faults", |subject| {
+            run_workloads(subject, 300, Faults::disk);
+        })
+        .only_on(&["memory"]),
+        // The other subjects open files on background threads, so a seed would not repeat their failures.
+        #[cfg(all(target_os = "linux", feature = "external-tests"))]
+        Case::new("continues_after_a_lack_of_descriptors", |subject| {
+            run_workloads(subject, 12, |_| Faults::Descriptors);
+        })
+        .only_on(&["fs_file_index", "wasm"])
+        .in_own_process(),
+    ]
+}
+
+fn run_workloads(subject: &dyn Subject, rounds: u64, faults: fn(&mut Rng) -> Faults) {
+    seeds::for_each("WORKLOAD", rounds, |rng| {
+        remove_files(subject);
+        workload::run(subject, faults(rng), rng);
+    });
+}
+
+fn remove_files(subject: &dyn Subject) {
+    for name in subject.files().keys() {
+        subject.remove(name);
+    }
 }
 
 fn does_what_the_model_does(subject: &dyn Subject) {
     let count = if subject.path().is_some() { 25 } else { 1000 };
     seeds::for_each("SCRIPTS", count, |rng| {
-        for name in subject.files().keys() {
-            subject.remove(name);
-        }
+        remove_files(subject);
         run_one(subject, rng);
     });
 }
