@@ -3,9 +3,7 @@
 use std::path::Path;
 
 use super::system::Lock;
-use crate::Result;
-#[cfg(not(target_os = "wasi"))]
-use crate::{Error, storage::fs::show};
+use crate::{Error, Result, storage::fs::show};
 
 /// The advisory lock of a log's directory. The operating system releases it when this value is dropped or when the
 /// process ends, however it ends.
@@ -52,14 +50,18 @@ impl DirectoryLock {
         }
     }
 
-    /// Does nothing, because WASI has no locks: the host holds the lock.
+    /// Keeps out other writers in this instance. WASI has no locks, so the host must keep out all others.
     ///
     /// # Errors
     ///
-    /// None.
+    /// [`Error::Locked`] if this instance has the directory open for writing.
     #[cfg(target_os = "wasi")]
-    pub fn acquire(_directory: impl AsRef<Path>) -> Result<Self> {
-        Ok(Self { lock: Lock })
+    pub fn acquire(directory: impl AsRef<Path>) -> Result<Self> {
+        let directory = directory.as_ref();
+        let lock = Lock::take(directory).ok_or_else(|| Error::Locked {
+            directory: show(directory),
+        })?;
+        Ok(Self { lock })
     }
 
     /// Returns whether the lock is known to keep out writers on other machines and mounts too.
@@ -68,7 +70,6 @@ impl DirectoryLock {
     }
 }
 
-#[cfg(not(target_os = "wasi"))]
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
         self.lock.release();

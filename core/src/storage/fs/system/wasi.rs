@@ -4,7 +4,8 @@ use std::{
     collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io,
-    path::Path,
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
 };
 
 use rustix::io::Errno;
@@ -14,11 +15,37 @@ use crate::{
     segment::{index_base, index_name, store_base, store_name},
 };
 
-/// WASI has no locks. The host holds the lock, and knows how far it reaches.
+/// The directories that this instance has open for writing.
+static LOCKED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Keeps out other writers in this instance. WASI has no locks, so the host must keep out all others.
 #[derive(Debug)]
-pub(crate) struct Lock;
+pub(crate) struct Lock(PathBuf);
 
 impl Lock {
+    /// Returns `None` if the directory is already locked, under any path.
+    pub(crate) fn take(directory: &Path) -> Option<Self> {
+        // A host without inode numbers reports 0.
+        let identity = |path: &Path| {
+            let found = rustix::fs::stat(path).ok()?;
+            (found.st_ino != 0).then_some((found.st_dev, found.st_ino))
+        };
+        let is_same = |other: &PathBuf| {
+            other == directory || identity(other).is_some_and(|it| identity(directory) == Some(it))
+        };
+        let mut locked = LOCKED.lock().unwrap_or_else(PoisonError::into_inner);
+        if locked.iter().any(is_same) {
+            return None;
+        }
+        locked.push(directory.to_owned());
+        Some(Self(directory.to_owned()))
+    }
+
+    pub(crate) fn release(&self) {
+        let mut locked = LOCKED.lock().unwrap_or_else(PoisonError::into_inner);
+        locked.retain(|other| *other != self.0);
+    }
+
     pub(crate) fn keeps_out_all(&self) -> bool {
         true
     }
@@ -190,8 +217,9 @@ fn list_once(directory: &Path) -> io::Result<Vec<String>> {
 
     let opened = open(directory, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())?;
     let (mut names, mut buffer, mut cookie) = (Vec::new(), vec![0; 16 << 10], 0);
+    let mut seen = BTreeSet::new();
     loop {
-        let (fd, asked, mut used) = (opened.as_raw_fd(), cookie, 0);
+        let (fd, seen_before, mut used) = (opened.as_raw_fd(), seen.len(), 0);
         // SAFETY: the host writes at most `buffer.len()` bytes to the buffer, and one number to `used`.
         match unsafe { fd_readdir(fd, buffer.as_mut_ptr(), buffer.len(), cookie, &raw mut used) } {
             0 => {}
@@ -210,10 +238,16 @@ fn list_once(directory: &Path) -> io::Result<Vec<String>> {
                     .is_ok_and(|it| it.is_file() || it.is_symlink()),
                 kind => kind == FILE || kind == LINK,
             };
-            names.extend(str::from_utf8(name).ok().filter(is_file).map(str::to_owned));
+            if seen.insert(name.to_vec()) {
+                names.extend(str::from_utf8(name).ok().filter(is_file).map(str::to_owned));
+            }
         }
-        if cookie == asked {
-            return Ok(names);
+        if seen.len() == seen_before {
+            if used <= buffer.len() / 2 {
+                return Ok(names);
+            }
+            // Older node:wasi on macOS ignores the cookie, so the whole listing must fit into the buffer.
+            buffer.resize(2 * buffer.len(), 0);
         }
     }
 }
