@@ -3,6 +3,6 @@ mod frame;
 pub(crate) use self::frame::{
     CHECKSUM, CHECKSUM_BYTES, Check, FRAME_BYTES_MIN, FrameRow, FrameToWrite, Framed,
     GAP_FRAME_BYTES_MAX, GAP_FRAME_BYTES_MIN, LENGTH_BYTES, Layout, RECORD_BYTES_LIMIT, Times,
-    checksum_matches, claimed_bytes, encode_gap, frame_bytes, frame_bytes_max, has_checksum,
-    is_field_tag, parse_frame, parse_framed, parse_gap, parse_in_order,
+    checksum_matches, claimed_bytes, encode_gap, fields_bytes, frame_bytes, frame_bytes_max,
+    has_checksum, is_field_tag, parse_frame, parse_framed, parse_gap, parse_in_order,
 };

@@ -10,7 +10,10 @@ use self::{holes::Holes, positions::Positions};
 use crate::{
     Error, Result, Tail, Views,
     error::BoxedError,
-    storage::{BackendFile, unreadable::read_around},
+    storage::{
+        BackendFile,
+        unreadable::{read_around, unreadable},
+    },
     store::out_of_memory,
     zeros,
 };
@@ -63,6 +66,10 @@ pub struct Index<F> {
     /// Mapped memory of the entries that the file had when it was opened. The file is mapped when one of them is first
     /// read.
     views: OnceLock<Option<Views>>,
+    /// Whether the file may be mapped. Only a log knows that no one else truncates it.
+    maps: bool,
+    /// Whether unreadable entries count as wrong ones, which a segment rebuilds, instead of failing the read.
+    reads_around: bool,
     /// The holes that the file had when it was opened. Found when an entry of zeros is first read.
     holes: OnceLock<Holes>,
     /// Positions of the entries that were added after the file was opened.
@@ -101,24 +108,40 @@ impl<F: BackendFile> Index<F> {
     ///
     /// [`Error::Io`] if the file cannot be read.
     pub fn new(file: F, name: impl Into<String>, bytes_max: u64) -> Result<Self> {
-        Ok(Self::of(file, name.into(), bytes_max)?)
+        let mut index = Self::in_memory(name, bytes_max);
+        (index.maps, index.reads_around) = (false, false);
+        if index.open(file)? % ENTRY_BYTES != 0 {
+            // A sync has failed, so the next flush must write all entries again.
+            let mut entries = Vec::new();
+            index.read_entries_while(&mut entries, |_| true)?;
+            index.replace(0, &entries)?;
+        }
+        Ok(index)
     }
 
     pub(crate) fn of(file: F, name: String, bytes_max: u64) -> Result<Self, BoxedError> {
-        let length = file.len().map_err(|e| Error::io("inspect", &name, e))?;
         let mut index = Self::in_memory(name, bytes_max);
-        index.file = Some(file);
-        let whole = length / ENTRY_BYTES;
-        let mut opened = index.leading_entries(whole)?;
-        if opened < whole && index.may_have_hole_at(opened)? {
-            // The search may have stopped at a hole. Reads fill in holes only below `index.opened`, so raise that limit
-            // and search again.
-            index.opened = whole;
-            opened = index.leading_entries(whole)?;
-        }
-        index.opened = opened;
-        index.writing().written = opened;
+        index.open(file)?;
         Ok(index)
+    }
+
+    /// Gives an empty index its file, and counts the valid entries. Returns the length of the file in bytes.
+    fn open(&mut self, file: F) -> Result<u64, BoxedError> {
+        let length = file
+            .len()
+            .map_err(|e| Error::io("inspect", &self.name, e))?;
+        self.file = Some(file);
+        let whole = length / ENTRY_BYTES;
+        let mut opened = self.leading_entries(whole)?;
+        if opened < whole && self.may_have_hole_at(opened)? {
+            // The search may have stopped at a hole. Reads fill in holes only below `self.opened`, so raise that limit
+            // and search again.
+            self.opened = whole;
+            opened = self.leading_entries(whole)?;
+        }
+        self.opened = opened;
+        self.writing().written = opened;
+        Ok(length)
     }
 
     /// Creates an index without a file.
@@ -129,6 +152,8 @@ impl<F: BackendFile> Index<F> {
             entries_max: (bytes_max / ENTRY_BYTES).min(ENTRIES_LIMIT),
             opened: 0,
             views: OnceLock::new(),
+            maps: true,
+            reads_around: true,
             holes: OnceLock::new(),
             recent: Positions::default(),
             writing: Mutex::new(Writing {
@@ -170,11 +195,12 @@ impl<F: BackendFile> Index<F> {
     #[inline]
     fn opened_entry(&self, n: u64) -> Result<(u32, u64), BoxedError> {
         let mapped = self.views().and_then(|views| {
-            let at = bytes_in_memory(n);
-            views.bytes().get(at..)?.first_chunk()
+            let mut entry = [0; ENTRY];
+            views.copy_to(&mut entry, bytes_in_memory(n))?;
+            Some(entry)
         });
         match mapped {
-            Some(&entry) if entry != [0; ENTRY] => Ok(decode(entry)),
+            Some(entry) if entry != [0; ENTRY] => Ok(decode(entry)),
             Some(_) => self.entry_of_zeros(n).map(decode),
             None => {
                 let mut entry = [0; ENTRY];
@@ -211,7 +237,30 @@ impl<F: BackendFile> Index<F> {
             let file = self.file.as_ref()?;
             file.map(self.opened * ENTRY_BYTES).ok().flatten()
         };
-        self.views.get_or_init(made).as_ref()
+        match self.views.get() {
+            Some(views) => views.as_ref(),
+            None if self.maps => self.views.get_or_init(made).as_ref(),
+            None => None,
+        }
+    }
+
+    /// Makes all further reads and writes use system calls.
+    pub(crate) fn unmap(&mut self) {
+        self.maps = false;
+        self.views = OnceLock::new();
+        self.writing().tail = None;
+    }
+
+    /// Makes an [unmapped](Self::unmap) index read from the entries that `rebuild` returns, unless it does so already.
+    /// The file stays as it is.
+    pub(crate) fn correct(
+        &self,
+        rebuild: impl FnOnce() -> Result<Vec<u8>, BoxedError>,
+    ) -> Result<(), BoxedError> {
+        if self.views.get().is_none() {
+            let _ = self.views.set(Some(Views::new(rebuild()?)));
+        }
+        Ok(())
     }
 
     /// Returns the positions of the last 1,024 entries in `lowest..end` (or all, if there are fewer), in order. Missing
@@ -398,7 +447,11 @@ impl<F: BackendFile> Index<F> {
             writing.tail = None;
             let length = usize::try_from(bytes - start).unwrap_or(usize::MAX);
             // Ignore a failure to map the file: the code below falls back to `write_at`, which reports a full disk.
-            writing.tail = file.map_tail(start, length).ok().flatten();
+            if self.maps
+                && let Ok(tail) = file.map_tail(start, length)
+            {
+                writing.tail = tail.filter(|tail| tail.is_at(start));
+            }
         }
         match &mut writing.tail {
             Some(tail) if tail.capacity() - tail.filled() >= entries.len() => {
@@ -408,7 +461,7 @@ impl<F: BackendFile> Index<F> {
             tail => {
                 *tail = None;
                 let written = file.write_at(entries, start);
-                written.map_err(|e| Error::io("write", &self.name, e))?;
+                written.map_err(|e| Error::write(&self.name, e))?;
             }
         }
         writing.written = end / ENTRY_BYTES;
@@ -421,7 +474,9 @@ impl<F: BackendFile> Index<F> {
     ///
     /// [`Error::Io`] if writing or syncing fails.
     pub fn close(self) -> Result<()> {
-        Ok(self.trim()?)
+        self.trim()?;
+        // Even if nothing has changed, the entries that the file had may never have been synced.
+        Ok(self.sync_begun()?)
     }
 
     /// Flushes, truncates and syncs the file like [`Index::close`], but keeps the index usable.
@@ -611,6 +666,12 @@ impl<F: BackendFile> Index<F> {
         removed.map_err(|e| Error::io("inspect", &self.name, e))
     }
 
+    /// Returns whether the file has a second name (a hard link).
+    pub(crate) fn is_shared(&self) -> Result<bool, BoxedError> {
+        let shared = self.file.as_ref().map_or(Ok(false), F::is_shared);
+        shared.map_err(|e| Error::io("inspect", &self.name, e))
+    }
+
     pub(crate) fn has_file(&self) -> bool {
         self.file.is_some()
     }
@@ -694,14 +755,20 @@ impl<F: BackendFile> Index<F> {
     fn read_stored(&self, buffer: &mut [u8], position: u64) -> Result<usize, BoxedError> {
         let Some(file) = &self.file else {
             let start = usize::try_from(position).unwrap_or(usize::MAX);
-            let rest = self.views().and_then(|views| views.bytes().get(start..));
-            let rest = rest.unwrap_or_default();
-            let bytes = rest.len().min(buffer.len());
-            buffer[..bytes].copy_from_slice(&rest[..bytes]);
-            return Ok(bytes);
+            let copied = self.views().and_then(|views| {
+                let bytes = views.len().saturating_sub(start).min(buffer.len());
+                views.copy_to(&mut buffer[..bytes], start).map(|()| bytes)
+            });
+            return Ok(copied.unwrap_or(0));
         };
-        // Ignore unreadable blocks. Their entries will match no record, and so will be rebuilt from the store.
-        read_around(file, buffer, position, |_| ()).map_err(|e| Error::io("read", &self.name, e))
+        let mut is_readable = true;
+        let read = read_around(file, buffer, position, |_| is_readable = false);
+        let read = if is_readable || self.reads_around {
+            read
+        } else {
+            Err(unreadable())
+        };
+        read.map_err(|e| Error::io("read", &self.name, e))
     }
 }
 

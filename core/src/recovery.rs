@@ -340,7 +340,21 @@ impl<F: BackendFile> Scan<'_, F> {
             return Ok(Err(Damaged::Length));
         };
         let frame = self.window.get(position, bytes)?;
-        Ok(parse_framed(frame).map(|framed| (framed, bytes as u64)))
+        Ok(parse_framed(frame).and_then(|it| self.if_readable(it, position, bytes as u64)))
+    }
+
+    /// Returns a frame and its size, unless it has no checksum and overlaps a bad sector.
+    fn if_readable(
+        &self,
+        framed: Framed,
+        position: u64,
+        bytes: u64,
+    ) -> Result<(Framed, u64), Damaged> {
+        let store = self.window.store();
+        if !framed.is_checked() && store.has_unreadable(position..position + bytes) {
+            return Err(Damaged::Unreadable);
+        }
+        Ok((framed, bytes))
     }
 
     /// Returns whether there are zeros where a frame's length should be.

@@ -10,6 +10,7 @@ mod log_end;
 mod open;
 mod rewrite;
 mod segment_files;
+mod standalone;
 
 use std::{ops::Range, sync::Arc};
 
@@ -34,11 +35,12 @@ pub(crate) use drafts::Draft;
 pub use drafts::Drafts;
 pub use log_end::{Extension, LogEnd};
 
+use self::standalone::Standalone;
 #[cfg(doc)]
 use crate::Error;
 use crate::{
     Durability, NewRecord, Offset, Options, Record, Result,
-    error::{BoxedError, Damaged},
+    error::BoxedError,
     format::{FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
     index::{ENTRY_BYTES, Index},
     storage::Backend,
@@ -49,10 +51,13 @@ use crate::{
 /// records, a system call would cost more than the copy.
 const MAPPED_RECORD_BYTES_MAX: u64 = 4 << 10;
 
-/// A store and its index. A segment numbers the records that are appended to it, starting at its base offset.
+/// A store file and its index file. A segment numbers the records that are appended to it, starting at its base offset.
 ///
 /// A [`Log`](crate::Log) is a series of segments. Use a segment on its own if you follow the book *Distributed Services
-/// with Go*.
+/// with Go*. It then reads and writes with system calls, and knows nothing of other segments or their timestamps.
+///
+/// After a failed sync, or an append that failed midway, reads still work. Appending, flushing, syncing and closing fail
+/// with [`Error::Poisoned`], until the segment is opened again.
 ///
 /// ```
 /// use proglog::{MemoryBackend, NewRecord, Offset, Options, Segment};
@@ -72,6 +77,7 @@ pub struct Segment<B: Backend> {
     /// later one.
     timestamp_ms_min: u64,
     options: Options,
+    standalone: Standalone<B::File>,
 }
 
 impl<B: Backend> std::fmt::Debug for Segment<B> {
@@ -86,6 +92,8 @@ impl<B: Backend> std::fmt::Debug for Segment<B> {
 impl<B: Backend> Segment<B> {
     /// Opens a log's last segment for appends. Creates it if it is missing, and recovers it after an unclean stop.
     ///
+    /// On a [read-only](Backend::is_read_only) backend nothing is changed, and appends fail with [`Error::ReadOnly`].
+    ///
     /// # Errors
     ///
     /// [`Error::Io`] if a file cannot be opened, read or written. [`Error::Corrupt`] if the segment takes no more
@@ -93,24 +101,7 @@ impl<B: Backend> Segment<B> {
     /// if it has only a [gap](crate::Gap) that begins before its base, or if its store has a second name (a hard link).
     pub fn open(backend: &B, base: Offset, options: &Options) -> Result<Self> {
         options.check()?;
-        match Self::recover(backend, base, Place::Last, true, options) {
-            Err(e) if e.is_not_found() => {
-                let segment = Self::create(backend, base, options)?;
-                sync_directory(backend)?;
-                Ok(segment)
-            }
-            Err(e) => Err(e.into()),
-            Ok(Opened {
-                segment,
-                takes_appends: true,
-                ..
-            }) => Ok(segment),
-            Ok(Opened { segment, .. }) => {
-                let last = Offset(segment.next.0.saturating_sub(1));
-                let end = segment.store_bytes();
-                Err(segment.reader.corrupt(last, end, Damaged::Malformed).into())
-            }
-        }
+        Self::open_standalone(backend, base, options)
     }
 
     fn of(
@@ -140,6 +131,7 @@ impl<B: Backend> Segment<B> {
             next,
             timestamp_ms_min: 0,
             options: options.clone(),
+            standalone: Standalone::default(),
         }
     }
 
@@ -168,11 +160,17 @@ impl<B: Backend> Segment<B> {
     /// [`Error::Io`] if memory or disk space runs out, or if writing fails. Then append nothing more until the segment
     /// is opened again.
     pub fn append_batch(&mut self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
-        let batch = self.batch(records)?;
+        self.standalone.check_writable()?;
+        let mut batch = self.batch(records)?;
         if self.room() < batch.records.len() as u64 {
             return Err(self.reader.index.full().into());
         }
-        let offsets = self.append_frames(&batch, Durability::Buffered, true)?;
+        self.continue_timestamps(&mut batch)?;
+        let store_bytes = self.store_bytes();
+        let offsets = match self.append_frames(&batch, Durability::Buffered, false) {
+            Err(e) if self.is_as_before(store_bytes) => return Err(e.into()),
+            appended => self.standalone.poison.if_failed(appended)?,
+        };
         self.reader.publish(offsets.end);
         Ok(offsets)
     }
@@ -239,6 +237,7 @@ impl<B: Backend> Segment<B> {
                 writer.turn_over_in_batch(store)?;
             }
         }
+        writer.end_append(store);
         let timestamp_ms_max = frames.timestamp_ms_max;
         // With `Durability::Synced`, the thread that syncs also flushes, in one write for all waiting threads.
         if durability == Durability::Written {
@@ -273,6 +272,7 @@ impl<B: Backend> Segment<B> {
             }
             None => writer.write(store, frame)?,
         }
+        writer.end_append(store);
         if durability == Durability::Written {
             writer.flush(store)?;
         }
@@ -293,7 +293,13 @@ impl<B: Backend> Segment<B> {
     /// [`Error::OffsetOutOfRange`] if the segment does not have this offset. [`Error::Gap`] if the offset was removed
     /// on purpose. [`Error::Corrupt`] if the record is damaged. [`Error::Io`] if the files cannot be read.
     pub fn read(&self, offset: Offset) -> Result<Record> {
-        Ok(self.reader.read(offset)?)
+        match self.reader.read(offset) {
+            Err(e) if e.is_corrupt() && !self.reader.is_index_verified() => {
+                self.correct_index()?;
+                Ok(self.reader.read(offset)?)
+            }
+            read => Ok(read?),
+        }
     }
 
     /// Returns whether the segment has reached its limit of bytes or entries, so that the next record belongs in a new
@@ -331,6 +337,7 @@ impl<B: Backend> Segment<B> {
     ///
     /// [`Error::Io`] if writing fails.
     pub fn flush(&mut self) -> Result<()> {
+        self.standalone.poison.check()?;
         Ok(self.write_out()?)
     }
 
@@ -344,8 +351,14 @@ impl<B: Backend> Segment<B> {
     ///
     /// [`Error::Io`] if writing or syncing fails.
     pub fn sync(&mut self) -> Result<()> {
-        self.write_out()?;
-        Ok(self.reader.sync(self.next, false)?)
+        if self.standalone.is_read_only {
+            return Ok(());
+        }
+        self.flush()?;
+        match self.reader.sync(self.next, false) {
+            Err(e) if e.is_unchanged() => Err(e.into()),
+            synced => self.standalone.poison.if_failed(synced),
+        }
     }
 
     /// Frees the preallocated zeros after the last frame, so that other files can use their space. No more zeros are
@@ -401,7 +414,12 @@ impl<B: Backend> Segment<B> {
     ///
     /// [`Error::Io`] if writing or syncing fails.
     pub fn close(mut self) -> Result<()> {
-        Ok(self.seal()?)
+        if self.standalone.is_read_only {
+            return Ok(());
+        }
+        self.standalone.poison.check()?;
+        let sealed = self.seal();
+        self.standalone.poison.if_failed(sealed)
     }
 
     /// Closes the segment and removes its files.

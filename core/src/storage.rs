@@ -41,8 +41,14 @@ pub trait Backend: fmt::Debug {
     /// Returns the directory's name for use in messages.
     fn name(&self) -> String;
 
+    /// Returns whether the backend refuses all changes. A [`Log`](crate::Log) or a [`Segment`](crate::Segment) then
+    /// opens read-only.
+    fn is_read_only(&self) -> bool {
+        false
+    }
+
     /// Returns the names of the files in the directory, in any order. Directories, and names that are not valid
-    /// Unicode, may be left out.
+    /// Unicode, may be left out. A name may be repeated.
     ///
     /// # Errors
     ///
@@ -58,7 +64,7 @@ pub trait Backend: fmt::Debug {
     ///
     /// # Errors
     ///
-    /// The file cannot be opened.
+    /// The file cannot be opened. With [`Access::Create`], it may have been created all the same.
     fn open(&self, name: &str, access: Access) -> io::Result<Self::File>;
 
     /// Removes a file, and frees its name at once. Reads through handles that are still open may succeed or fail. A
@@ -83,8 +89,9 @@ pub trait Backend: fmt::Debug {
     ///
     /// # Errors
     ///
-    /// After an error, the file must still have its old name. A storage that cannot replace an open file fails with
-    /// [`io::ErrorKind::PermissionDenied`]. The log then removes that file first, in steps that survive a crash.
+    /// After an error, the file has its old or its new name. A storage that cannot replace an open file changes nothing,
+    /// and fails with [`io::ErrorKind::PermissionDenied`]. The log then removes that file first, in steps that survive
+    /// a crash.
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let _ = (from, to);
         Err(io::ErrorKind::Unsupported.into())
@@ -274,7 +281,7 @@ pub trait BackendFile {
     }
 
     /// Returns whether the file has another hard link, through which it may belong to another log. The log then appends
-    /// nothing to it.
+    /// nothing to it. A backend that can return `true` must make a copy in [`Backend::cut`].
     ///
     /// # Errors
     ///

@@ -1,18 +1,22 @@
 //! The store: the file that holds a segment's frames.
 
 mod file;
+mod poison;
 mod writer;
+
+use std::io::ErrorKind;
 
 use bytes::Bytes;
 
 pub(crate) use self::{
     file::StoreFile,
+    poison::Poison,
     writer::{StoreWriter, out_of_memory},
 };
 use crate::{
     Error, Result,
-    error::Damaged,
-    format::{LENGTH_BYTES, frame_bytes},
+    error::{BoxedError, Damaged},
+    format::{LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes},
     storage::BackendFile,
 };
 
@@ -20,7 +24,9 @@ use crate::{
 /// followed by the record. The store does not interpret the records.
 ///
 /// Appended frames wait in a buffer. [`Store::flush`] writes them to the file, and [`Store::sync`] puts them on stable
-/// storage. Reads see appended frames at once.
+/// storage. Reads see appended frames at once. The file is never mapped into memory.
+///
+/// After a failed sync, reads still work, and every other call fails with [`Error::Poisoned`].
 ///
 /// ```
 /// use proglog::{Access, Backend, MemoryBackend, Store};
@@ -34,6 +40,9 @@ use crate::{
 pub struct Store<F> {
     reader: StoreFile<F>,
     writer: StoreWriter,
+    /// The length of the file when it was opened, or 0 once those bytes are known to be on stable storage.
+    inherited_bytes: u64,
+    poison: Poison,
 }
 
 impl<F> std::fmt::Debug for Store<F> {
@@ -49,10 +58,16 @@ impl<F: BackendFile> Store<F> {
     ///
     /// [`Error::Io`] if the file's length cannot be read.
     pub fn new(file: F, name: impl Into<String>) -> Result<Self> {
-        let reader = StoreFile::new(file, name)?;
-        reader.is_ours();
+        let mut reader = StoreFile::new(file, name)?;
+        reader.unmap();
+        reader.fail_on_bad_sectors();
         let writer = StoreWriter::after(&reader);
-        Ok(Self { reader, writer })
+        Ok(Self {
+            inherited_bytes: reader.len(),
+            reader,
+            writer,
+            poison: Poison::default(),
+        })
     }
 
     /// Appends one frame. Returns the frame's length in bytes, including the eight bytes of the length field, and its
@@ -60,8 +75,18 @@ impl<F: BackendFile> Store<F> {
     ///
     /// # Errors
     ///
-    /// [`Error::Io`] if memory or disk space runs out, or if writing fails.
+    /// [`Error::TooLarge`] if the record is larger than 1 GiB. [`Error::Io`] if memory or disk space runs out, or if
+    /// writing fails. The frame is then not appended.
     pub fn append(&mut self, record: &[u8]) -> Result<(u64, u64)> {
+        self.poison.check()?;
+        if record.len() as u64 > RECORD_BYTES_LIMIT {
+            return Err(Error::TooLarge {
+                what: "a record",
+                bytes: record.len() as u64,
+                bytes_max: RECORD_BYTES_LIMIT,
+                advice: "; split it",
+            });
+        }
         let position = self.len();
         let bytes = LENGTH_BYTES + record.len();
         let length = (record.len() as u64).to_be_bytes();
@@ -71,8 +96,17 @@ impl<F: BackendFile> Store<F> {
             rest[..record.len()].copy_from_slice(record);
             self.writer.fill(&self.reader, bytes);
         } else {
-            let frame = [&length[..], record].concat();
-            self.writer.write(&self.reader, &frame)?;
+            let mut frame = Vec::new();
+            let reserved = frame.try_reserve_exact(bytes);
+            reserved.map_err(|_| out_of_memory(self.reader.name()))?;
+            frame.extend_from_slice(&length);
+            frame.extend_from_slice(record);
+            self.flush()?;
+            if let Err(e) = self.writer.write(&self.reader, &frame) {
+                // Remove the part that was written, or the next opening would take it for a frame.
+                let _ = self.poison.if_failed(self.reader.trim());
+                return Err(e.into());
+            }
         }
         Ok((bytes as u64, position))
     }
@@ -126,17 +160,40 @@ impl<F: BackendFile> Store<F> {
     ///
     /// [`Error::Io`] if writing fails.
     pub fn flush(&mut self) -> Result<()> {
+        self.poison.check()?;
         Ok(self.writer.flush(&self.reader)?)
     }
 
     /// Flushes the buffer and returns once all frames are on stable storage.
+    ///
+    /// This includes the frames that the file had when it was opened. An earlier failed sync may have left them only in
+    /// the cache, so the first call compares them with the disk, or writes them again if the backend cannot compare.
     ///
     /// # Errors
     ///
     /// [`Error::Io`] if writing or syncing fails. It is then unknown which frames are on stable storage.
     pub fn sync(&mut self) -> Result<()> {
         self.flush()?;
-        Ok(self.reader.sync()?)
+        let synced = self.reader.sync().and_then(|()| self.sync_inherited());
+        self.poison.if_failed(synced)
+    }
+
+    fn sync_inherited(&mut self) -> Result<(), BoxedError> {
+        let bytes = std::mem::take(&mut self.inherited_bytes);
+        if bytes == 0 || self.reader.sync_and_compare(0..bytes)? {
+            return Ok(());
+        }
+        match self.reader.write_again(0) {
+            // The file is open only for reading, so its durability is up to its writer.
+            Err(e)
+                if let Error::Io { source, .. } = &*e
+                    && source.kind() == ErrorKind::PermissionDenied
+                    && self.len() == bytes =>
+            {
+                Ok(())
+            }
+            written => written,
+        }
     }
 
     /// Syncs and closes the store.

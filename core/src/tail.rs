@@ -1,8 +1,12 @@
 //! Memory that one writer fills while any number of threads read it, without a lock.
 
-use std::{fmt, io, mem::ManuallyDrop, slice, sync::Arc};
+mod region;
 
-use bytes::Bytes;
+use std::{fmt, io, slice, sync::Arc};
+
+use self::region::Owner;
+pub(crate) use self::region::Region;
+use crate::Views;
 
 /// A block of memory that is filled once, from its start on. Filled bytes that readers can see never change. Records
 /// are encoded directly into it.
@@ -11,58 +15,16 @@ use bytes::Bytes;
 ///
 /// [`BackendFile::map_tail`]: crate::BackendFile::map_tail
 pub struct Tail {
-    memory: Arc<Memory>,
+    memory: Arc<Region>,
+    /// The writer's copy of the region's frozen length.
     filled: usize,
-    /// All of the memory. Only the filled part is ever read through this view.
-    view: Bytes,
+    /// The position in the file that the memory was mapped for. `None` on the heap.
+    position: Option<u64>,
     /// Called each time bytes are filled in, if heap memory simulates a mapped file.
     on_fill: Option<OnFill>,
 }
 
 type OnFill = Box<dyn FnMut(usize, &[u8]) + Send + Sync>;
-
-/// A block of memory and its owner, which frees it.
-struct Memory {
-    start: *mut u8,
-    capacity: usize,
-    owner: Owner,
-}
-
-enum Owner {
-    Heap,
-    /// Unmaps the memory when it is dropped.
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    Mapped {
-        _map: memmap2::MmapRaw,
-        _share: crate::system::AddressShare,
-    },
-}
-
-// SAFETY: the memory is not bound to a thread. It is written only through the one `Tail` (by `&mut`), and only in parts
-// of which no reader has a slice yet. Handing a slice to a reader orders the writes before the reads.
-unsafe impl Send for Memory {}
-// SAFETY: as for `Send`.
-unsafe impl Sync for Memory {}
-
-impl Drop for Memory {
-    fn drop(&mut self) {
-        if matches!(self.owner, Owner::Heap) {
-            // SAFETY: `Tail::heap` took the memory from a vector of this capacity, and nothing else frees it.
-            drop(unsafe { Vec::from_raw_parts(self.start, 0, self.capacity) });
-        }
-    }
-}
-
-/// Keeps the memory alive while readers hold slices of it.
-struct Held(Arc<Memory>);
-
-impl AsRef<[u8]> for Held {
-    fn as_ref(&self) -> &[u8] {
-        // SAFETY: the memory lives as long as `self`, and all of it is initialised. This is called once, to make the
-        // view of the whole memory. After that, readers get slices of filled parts only, which no one writes to.
-        unsafe { slice::from_raw_parts(self.0.start, self.0.capacity) }
-    }
-}
 
 impl Tail {
     /// Allocates a tail on the heap.
@@ -71,17 +33,7 @@ impl Tail {
     ///
     /// The memory cannot be allocated.
     pub fn heap(capacity: usize) -> io::Result<Self> {
-        let mut bytes = Vec::new();
-        bytes
-            .try_reserve_exact(capacity)
-            .map_err(|_| io::ErrorKind::OutOfMemory)?;
-        bytes.resize(capacity, 0_u8);
-        let mut bytes = ManuallyDrop::new(bytes);
-        Ok(Self::of(Memory {
-            start: bytes.as_mut_ptr(),
-            capacity: bytes.capacity(),
-            owner: Owner::Heap,
-        }))
+        Region::heap(capacity).map(Self::of)
     }
 
     /// Allocates a tail on the heap that simulates a mapped file. Each time bytes are filled in, it calls `on_fill`
@@ -100,40 +52,37 @@ impl Tail {
         Ok(tail)
     }
 
-    /// Creates a tail from the memory of a mapped file, of which the first `filled` bytes are in use already.
+    /// Creates a tail from a writable map. Its first `filled` bytes are in use already, and end at `position` of the
+    /// file.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    pub(crate) fn mapped(
-        map: memmap2::MmapRaw,
-        share: crate::system::AddressShare,
-        filled: usize,
-    ) -> Self {
-        let mut tail = Self::of(Memory {
-            start: map.as_mut_ptr(),
-            capacity: map.len(),
-            owner: Owner::Mapped {
-                _map: map,
-                _share: share,
-            },
-        });
-        tail.filled = filled;
-        tail
+    pub(crate) fn mapped(map: crate::system::mapped::Map, filled: usize, position: u64) -> Self {
+        Self {
+            filled,
+            position: Some(position),
+            ..Self::of(Region::mapped(map, filled))
+        }
     }
 
-    fn of(memory: Memory) -> Self {
-        let memory = Arc::new(memory);
-        let view = Bytes::from_owner(Held(Arc::clone(&memory)));
+    fn of(memory: Region) -> Self {
         Self {
-            memory,
+            memory: Arc::new(memory),
             filled: 0,
-            view,
+            position: None,
             on_fill: None,
         }
     }
 
+    /// Returns whether a backend has mapped the position that it was asked for. A tail of another position could cover
+    /// records that readers hold.
+    pub(crate) fn is_at(&self, position: u64) -> bool {
+        self.position.is_none_or(|mapped| mapped == position)
+    }
+
     /// Returns the size of the memory in bytes.
+    #[inline]
     #[must_use]
     pub fn capacity(&self) -> usize {
-        self.memory.capacity
+        self.memory.capacity()
     }
 
     pub(crate) fn filled(&self) -> usize {
@@ -144,9 +93,8 @@ impl Tail {
     #[inline]
     pub(crate) fn spare(&mut self) -> &mut [u8] {
         let spare = self.capacity() - self.filled;
-        // SAFETY: the slice is inside the memory, which is initialised. No reader has a slice of this part: readers get
-        // slices of filled parts, and a filled part becomes spare again only when no reader has a slice left (see
-        // `reuse`). `&mut self` makes this the only slice for writing.
+        // SAFETY: `filled` is at most the capacity, and the memory is initialised and writable. No shared reference goes
+        // beyond `filled`, the frozen length. `&mut self` makes this the only slice for writing.
         unsafe { slice::from_raw_parts_mut(self.memory.start.add(self.filled), spare) }
     }
 
@@ -156,8 +104,9 @@ impl Tail {
         let from = self.filled;
         assert!(bytes <= self.capacity() - from, "no room in the tail");
         self.filled += bytes;
+        self.memory.freeze(self.filled);
         if let Some(on_fill) = &mut self.on_fill {
-            on_fill(from, &self.view[from..from + bytes]);
+            on_fill(from, &self.memory.prefix(self.filled)[from..]);
         }
     }
 
@@ -168,16 +117,17 @@ impl Tail {
             "outside the tail"
         );
         self.filled = bytes;
+        self.memory.freeze(bytes);
     }
 
     /// Returns the filled bytes from index `from` on.
     pub(crate) fn filled_from(&self, from: usize) -> &[u8] {
-        &self.view[from..self.filled]
+        &self.memory.prefix(self.filled)[from..]
     }
 
-    /// Returns all of the memory, for readers. They may slice only the part that they know to be filled.
-    pub(crate) fn view(&self) -> Bytes {
-        self.view.clone()
+    /// Returns views for readers, which show the filled part as it grows.
+    pub(crate) fn views(&self) -> Views {
+        Views::of(Arc::clone(&self.memory))
     }
 
     /// Returns a handle that keeps the pages mapped, even if another thread takes the tail.
@@ -187,18 +137,12 @@ impl Tail {
 
     /// Returns the tail emptied, so that its heap memory can be used again. Returns `None` if a reader still has a
     /// slice of it, or if the memory belongs to a file.
-    pub(crate) fn reuse(self) -> Option<Self> {
-        let Self {
-            memory,
-            view,
-            on_fill,
-            ..
-        } = self;
-        drop(view);
+    pub(crate) fn reuse(mut self) -> Option<Self> {
         // Fails while a reader has a slice, because the slice keeps a reference to the memory.
-        let memory = Arc::into_inner(memory)?;
-        let is_heap = on_fill.is_none() && matches!(memory.owner, Owner::Heap);
-        is_heap.then(|| Self::of(memory))
+        let memory = Arc::get_mut(&mut self.memory)?;
+        memory.freeze(0);
+        self.filled = 0;
+        (self.on_fill.is_none() && matches!(memory.owner, Owner::Heap)).then_some(self)
     }
 }
 
@@ -212,16 +156,16 @@ impl fmt::Debug for Tail {
 }
 
 /// The pages of a [`Tail`].
-pub(crate) struct Pages(Arc<Memory>);
+pub(crate) struct Pages(Arc<Region>);
 
 impl Pages {
     /// Prefaults a mapped file for writing, from index `from` on, in steps while `is_wanted` returns `true`. Changes no
     /// byte, but dirties the pages. So pass a `from` after any clean pages, or the next sync writes them again.
     pub(crate) fn populate_while(&self, from: u64, is_wanted: impl Fn() -> bool) {
         #[cfg(target_os = "linux")]
-        if let (Owner::Mapped { _map: map, .. }, Ok(from)) = (&self.0.owner, usize::try_from(from))
-        {
+        if let (Owner::Mapped { _map: map }, Ok(from)) = (&self.0.owner, usize::try_from(from)) {
             const STEP_BYTES: usize = 256 << 10;
+            let map = &map.memory;
             let steps = (from..map.len()).step_by(STEP_BYTES);
             for at in steps.take_while(|_| is_wanted()) {
                 let bytes = STEP_BYTES.min(map.len() - at);
@@ -241,11 +185,27 @@ mod tests {
     use super::Tail;
 
     #[test]
+    fn views_show_only_filled_bytes_and_prevent_reuse() {
+        let mut tail = Tail::heap(16).unwrap();
+        let views = tail.views();
+        let held = [b"ab", b"cd"].map(|bytes| {
+            assert_eq!(views.slice(tail.filled()..16, 16, 16), None);
+            tail.spare()[..2].copy_from_slice(bytes);
+            tail.fill(2);
+            views.slice(0..16, 16, 16).unwrap()
+        });
+        drop(views);
+        assert!(tail.reuse().is_none());
+        assert_eq!(held, ["ab", "abcd"]);
+    }
+
+    #[test]
     fn populating_ends_on_request_and_survives_a_cut_of_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4 << 20).unwrap();
+        let memory = memmap2::MmapRaw::map_raw(file.as_file()).unwrap();
         let share = crate::system::AddressShare::take(4 << 20).unwrap();
-        let mut tail = Tail::mapped(memmap2::MmapRaw::map_raw(file.as_file()).unwrap(), share, 0);
+        let mut tail = Tail::mapped(crate::system::mapped::Map::new(memory, share), 0, 0);
         let pages = tail.pages();
         tail.spare()[..5].copy_from_slice(b"frame");
         drop(tail);

@@ -5,12 +5,14 @@ use std::{
     fmt,
     ops::Range,
     sync::{
-        Arc,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
+
+use crate::tail::Region;
 
 /// The number of reference counters, roughly the number of concurrent readers. Each thread always uses the same one.
 #[cfg(not(target_family = "wasm"))]
@@ -21,16 +23,33 @@ const VIEWS: usize = 1;
 /// A mapped file, as [`BackendFile::map`](crate::BackendFile::map) returns it. Records are slices of it, which keep the
 /// file mapped.
 pub struct Views {
-    views: [Bytes; VIEWS],
+    region: Arc<Region>,
+    views: [OnceLock<Box<View>>; VIEWS],
 }
 
-/// Puts each counter on a cache line of its own. Otherwise threads that read the same file would slow each other down.
-#[repr(align(128))]
-struct Aligned<T>(Arc<T>);
+/// Cached prefixes of the memory, so that a read need not allocate.
+struct View {
+    /// All bytes that were final at the first read. A sealed store needs no others.
+    first: Bytes,
+    /// Renewed whenever a read passes its end. No reader waits for this lock.
+    latest: Mutex<Bytes>,
+    _padding: Padding,
+}
 
-impl<T: AsRef<[u8]>> AsRef<[u8]> for Aligned<T> {
+/// Keeps counters and locks on different cache lines. Otherwise threads that read the same file would slow each other
+/// down.
+type Padding = [u8; 128];
+
+/// The owner of the first `bytes` bytes of a region.
+struct Prefix {
+    region: Arc<Region>,
+    bytes: usize,
+    _padding: Padding,
+}
+
+impl AsRef<[u8]> for Prefix {
     fn as_ref(&self) -> &[u8] {
-        (*self.0).as_ref()
+        self.region.prefix(self.bytes)
     }
 }
 
@@ -38,16 +57,20 @@ impl Views {
     /// Creates views of this memory.
     #[must_use]
     pub fn new<T: AsRef<[u8]> + Send + Sync + 'static>(memory: T) -> Self {
-        let memory = Arc::new(memory);
+        Self::of(Arc::new(Region::immutable(Bytes::from_owner(memory))))
+    }
+
+    pub(crate) fn of(region: Arc<Region>) -> Self {
         Self {
-            views: std::array::from_fn(|_| Bytes::from_owner(Aligned(Arc::clone(&memory)))),
+            region,
+            views: [const { OnceLock::new() }; VIEWS],
         }
     }
 
     /// Returns the length of the memory in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.views[0].len()
+        self.region.capacity()
     }
 
     /// Returns whether the memory is empty.
@@ -56,15 +79,72 @@ impl Views {
         self.len() == 0
     }
 
-    /// Returns a part of the memory, which keeps the whole memory alive.
-    pub(crate) fn slice(&self, range: Range<usize>) -> Bytes {
-        self.views[this_thread()].slice(range)
+    /// Returns `range` of the memory, as far as it is frozen, or `None` if that is empty. The result may also end at any
+    /// index from `end_min` on, if that saves an allocation. It keeps the whole memory alive.
+    ///
+    /// The frozen bytes before `final_to` must never change again. No reference is made to later ones.
+    #[inline]
+    pub(crate) fn slice(
+        &self,
+        range: Range<usize>,
+        end_min: usize,
+        final_to: usize,
+    ) -> Option<Bytes> {
+        let view = self.views[this_thread()].get_or_init(|| {
+            Box::new(View {
+                first: self.prefix(final_to),
+                latest: Mutex::default(),
+                _padding: [0; _],
+            })
+        });
+        if end_min <= view.first.len() {
+            return part(&view.first, range);
+        }
+        self.slice_of_latest(view, range, end_min, final_to)
     }
 
-    /// Returns the memory. Bytes past the end of the file must not be read.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        &self.views[0]
+    fn slice_of_latest(
+        &self,
+        view: &View,
+        range: Range<usize>,
+        end_min: usize,
+        final_to: usize,
+    ) -> Option<Bytes> {
+        let Ok(mut latest) = view.latest.try_lock() else {
+            return part(&self.prefix(final_to), range);
+        };
+        if latest.len() < end_min.min(final_to) {
+            *latest = self.prefix(final_to);
+        }
+        part(&latest, range)
     }
+
+    /// Like [`Views::slice`], but caches nothing. So the bytes may change once the result is dropped.
+    #[cold]
+    pub(crate) fn slice_uncached(&self, range: Range<usize>) -> Option<Bytes> {
+        part(&self.prefix(range.end), range)
+    }
+
+    fn prefix(&self, bytes: usize) -> Bytes {
+        Bytes::from_owner(Prefix {
+            region: Arc::clone(&self.region),
+            bytes,
+            _padding: [0; _],
+        })
+    }
+
+    /// See [`Region::copy_to`]. Bytes past the end of the file must not be read.
+    #[inline]
+    pub(crate) fn copy_to(&self, buffer: &mut [u8], at: usize) -> Option<()> {
+        self.region.copy_to(buffer, at)
+    }
+}
+
+/// Returns as much of `range` as `bytes` has, if any.
+#[inline]
+fn part(bytes: &Bytes, range: Range<usize>) -> Option<Bytes> {
+    let end = range.end.min(bytes.len());
+    (range.start < end).then(|| bytes.slice(range.start..end))
 }
 
 impl fmt::Debug for Views {
@@ -76,6 +156,7 @@ impl fmt::Debug for Views {
 }
 
 /// Returns the index of the view that this thread uses.
+#[inline]
 fn this_thread() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {

@@ -15,8 +15,8 @@ use prost::encoding::encoded_len_varint;
 use self::decode::{Field, decode_header, decode_times, next_field};
 pub(crate) use self::{
     decode::{
-        Check, checksum_matches, claimed_bytes, frame_bytes, has_checksum, is_field_tag,
-        parse_frame, parse_in_order,
+        Check, checksum_matches, claimed_bytes, fields_bytes, frame_bytes, has_checksum,
+        is_field_tag, parse_frame, parse_in_order,
     },
     encode::{FrameRow, FrameToWrite, frame_bytes_max},
     gap::{Framed, GAP_FRAME_BYTES_MAX, GAP_FRAME_BYTES_MIN, encode_gap, parse_framed, parse_gap},

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::Scan;
+use super::{Scan, window::WINDOW_BYTES};
 use crate::{
     Offset,
     error::BoxedError,
     format::{
         CHECKSUM, CHECKSUM_BYTES, FRAME_BYTES_MIN, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT,
-        checksum_matches, claimed_bytes, frame_bytes, is_field_tag, parse_framed,
+        checksum_matches, claimed_bytes, fields_bytes, frame_bytes, is_field_tag, parse_framed,
     },
     index::Index,
     storage::BackendFile,
@@ -28,6 +28,9 @@ pub(super) enum After {
 
 /// This many bytes of a frame are enough to read the length of its first field.
 const HEAD_BYTES: usize = LENGTH_BYTES + 1 + 10;
+
+/// An upper limit for the size of adjacent tags and numbers in a frame. They may be written in any order.
+const NUMBERS_BYTES_MAX: u64 = 128;
 
 /// The minimum charge to `budget_bytes` for a read outside the window.
 const READ_COST_BYTES: u64 = 512;
@@ -86,6 +89,7 @@ impl<F: BackendFile> Scan<'_, F> {
             }
         }
         let claimed_end = claimed_end.max(self.end_but_for_a_bit(start, expected, claimed_end)?);
+        let claimed_end = claimed_end.max(self.end_of_killed_append(start)?);
         // A match before `claimed_end` may just be part of the bad frame's value. Accept one only if the bad frame,
         // shortened to end at the match, is the expected record: then only its length was damaged. Once half the budget
         // is spent, skip ahead to `claimed_end`.
@@ -117,6 +121,47 @@ impl<F: BackendFile> Scan<'_, F> {
         Ok(match self.misplaced_records(start)? {
             0 => After::Nothing { zeros: false },
             records => After::Misplaced { records },
+        })
+    }
+
+    /// Returns where the bad bytes at `start` end, if a process was killed while it encoded them into a mapped file.
+    /// Otherwise returns `start`.
+    ///
+    /// The writer stores a frame's fields, then its length, and then the checksum of the frame before. So at most two
+    /// frames are unfinished, the last one may have no length, and only zeros follow.
+    fn end_of_killed_append(&mut self, start: u64) -> Result<u64, BoxedError> {
+        let last = match self.has_no_length_at(start)? {
+            true => start,
+            false => self.claimed_end(start)?,
+        };
+        let zeros_from = self.zeros_from()?;
+        // Larger frames are not written through a map.
+        if last >= zeros_from || zeros_from - last > WINDOW_BYTES as u64 {
+            return Ok(start);
+        }
+        if last > start {
+            let has_checksum = self.ends_in_checksum(start, last - start)?
+                && self.window.peek(last - 1)? != Some(0);
+            if has_checksum
+                || self
+                    .frame_aside(last)?
+                    .is_some_and(|(it, _)| it.is_checked())
+            {
+                return Ok(start);
+            }
+        }
+        let end = match self.window.get(last, WINDOW_BYTES)?.split_first_chunk() {
+            Some((&length, fields)) if length == [0; LENGTH_BYTES] => {
+                last + (LENGTH_BYTES + fields_bytes(fields)) as u64
+            }
+            _ => self.claimed_end(last)?,
+        };
+        let is_last = end + NUMBERS_BYTES_MAX >= zeros_from && end <= self.window.length();
+        // Eight zeros alone claim nothing, because a length begins with zeros too.
+        Ok(if is_last && end > last + LENGTH_BYTES as u64 {
+            end
+        } else {
+            start
         })
     }
 
@@ -362,7 +407,10 @@ impl<F: BackendFile> Scan<'_, F> {
         if checked && !checksum_matches(&frame) && !self.spend(whole.saturating_mul(40)) {
             return Ok(None);
         }
-        Ok(parse_framed(&frame).ok().map(|framed| (framed, whole)))
+        let framed = parse_framed(&frame);
+        Ok(framed
+            .and_then(|it| self.if_readable(it, position, whole))
+            .ok())
     }
 
     /// Returns whether a frame of `whole` bytes fits at `position` and ends in a checksum field.

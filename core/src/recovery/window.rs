@@ -52,6 +52,10 @@ impl<'a, F: BackendFile> Window<'a, F> {
                 // Free the old bytes before reading new ones.
                 self.bytes = Bytes::new();
                 self.bytes = self.store.read_some(position, room, read)?;
+                if self.bytes.len() < length {
+                    // Only the beginning is in memory.
+                    self.bytes = self.store.read_exact(position, read)?;
+                }
                 self.start = position;
                 0
             }

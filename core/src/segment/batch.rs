@@ -1,12 +1,15 @@
-//! Batches of records that are about to be appended.
+//! Batches of records, which are appended all or not at all.
 
 use std::slice;
 
-use super::zeros;
+use super::{examine::frame_before, zeros};
 use crate::{
-    Clock, Error, NewRecord, Offset, Options,
+    BackendFile, Clock, Error, Index, NewRecord, Offset, Options,
     error::BoxedError,
-    format::{FrameRow, FrameToWrite, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max},
+    format::{
+        FrameRow, FrameToWrite, Framed, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max,
+    },
+    store::StoreFile,
 };
 
 #[inline]
@@ -53,7 +56,7 @@ pub(crate) struct Batch<'a> {
     /// Arrival time of the records, in milliseconds since 1970. 0 if there is no clock, or if no record needs the time.
     now_ms: u64,
     /// Latest timestamp of the log's records before this batch, in milliseconds since 1970.
-    timestamp_ms_min: u64,
+    pub(super) timestamp_ms_min: u64,
     /// Upper limit for the size of all frames, in bytes.
     pub(crate) bytes_max: u64,
     /// Upper limit for the size of the largest frame, in bytes.
@@ -213,6 +216,35 @@ pub(super) fn latest(latest_ms: &mut u64, own_ms: u64) -> u64 {
     }
     *latest_ms = own_ms.max(*latest_ms);
     *latest_ms
+}
+
+/// Makes readers copy the records of an incomplete last batch, which a truncation has left. If another truncation is
+/// interrupted, recovery drops that batch, and on a full disk it must do so in place.
+#[cold]
+pub(super) fn map_only_whole_batches<F: BackendFile>(
+    store: &StoreFile<F>,
+    index: &Index<F>,
+    base: Offset,
+) -> Result<(), BoxedError> {
+    let next = base.plus(index.entries());
+    // Damage, or a gap inside the segment, may belong to the batch. At worst, the search then ends too early.
+    let is_before = |framed: &Framed| match framed {
+        Framed::Record(record) => record.batch_last() < next,
+        Framed::Gap(gap) => gap.first <= base,
+    };
+    let (mut unsearched, mut whole_to) = (0..index.entries(), 0);
+    while !unsearched.is_empty() {
+        let middle = unsearched.start.midpoint(unsearched.end);
+        let (_, position) = index.entry(middle)?.unwrap_or_default();
+        match frame_before(store, position, store.len())? {
+            Some((framed, end)) if is_before(&framed) => {
+                (unsearched.start, whole_to) = (middle + 1, end)
+            }
+            _ => unsearched.end = middle,
+        }
+    }
+    store.map_only_to(whole_to);
+    Ok(())
 }
 
 #[cfg(test)]

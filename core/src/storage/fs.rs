@@ -63,6 +63,8 @@ pub struct FsBackend {
     prepare_bytes: u64,
     /// Whether syncs are skipped, because the log is part of a copy whose files are all synced together later.
     defers_syncs: bool,
+    /// Whether the backend was opened for writing. It writes only until it releases the lock.
+    is_writer: bool,
     /// Held until the log is closed or the backend is dropped.
     lock: Mutex<Option<DirectoryLock>>,
     opened: system::Directory,
@@ -73,6 +75,16 @@ pub struct FsBackend {
 pub enum FileAccess {
     /// Stores and indexes are mapped into memory. Where that is impossible, or the logs of this process have mapped
     /// 40,000 files or a quarter of its address space already, the log uses [`FileAccess::Calls`].
+    ///
+    /// # The risk of mapped files
+    ///
+    /// A [`Record`](crate::Record) then points into its file. No [`Log`](crate::Log) changes those bytes: truncation,
+    /// redaction and compaction replace files instead. But nothing can protect a map from code that writes to a log's
+    /// files directly, in any process, be it through [`std::fs`], an [`FsFile`], or a [`Store`](crate::Store) or
+    /// [`Segment`](crate::Segment) beside another writer. Overwriting a record that someone holds is undefined behaviour.
+    ///
+    /// If a file is shortened in that way, or the disk cannot read a sector, the reader is killed with SIGBUS. A full
+    /// XFS, Btrfs or tmpfs can cause that signal too. [`FileAccess::Calls`] has none of these risks.
     #[default]
     Mapped,
     /// Files are read and written with system calls. This is the only way on Windows and wasm32-wasip1.
@@ -112,6 +124,9 @@ impl FsBackend {
 
     /// Opens a directory for reading only. This takes no lock, so a writer may have it open too.
     ///
+    /// A log or a segment on this backend is read-only, however it is opened. The backend and its files refuse every
+    /// change with [`io::ErrorKind::PermissionDenied`].
+    ///
     /// # Errors
     ///
     /// [`Error::Io`] if the directory does not exist, or is an unfinished copy.
@@ -138,6 +153,7 @@ impl FsBackend {
             access: FileAccess::default(),
             prepare_bytes,
             defers_syncs: false,
+            is_writer: lock.is_some(),
             opened: system::Directory::open(directory, lock.is_some())?,
             lock: Mutex::new(lock),
         })
@@ -237,8 +253,13 @@ impl FsBackend {
     /// Wraps an already open `file`. `name` is its name in the backend's directory.
     #[must_use]
     pub fn adopt(&self, file: File, name: &str) -> FsFile {
+        self.file(file, name, !self.is_read_only())
+    }
+
+    fn file(&self, file: File, name: &str, is_writable: bool) -> FsFile {
         FsFile {
             file,
+            is_writable,
             defers_syncs: self.defers_syncs,
             path: self.directory.join(name),
             identity: OnceLock::new(),
@@ -286,7 +307,9 @@ impl FsBackend {
         self.opened.is_at(&self.directory)
     }
 
+    /// Fails unless the backend holds the lock of the directory at its path.
     fn require_in_place(&self) -> io::Result<()> {
+        require_writable(!self.is_read_only())?;
         let moved =
             || io::Error::other("the directory was moved or replaced while the log was open");
         self.is_in_place()?.then_some(()).ok_or_else(moved)
@@ -298,6 +321,11 @@ impl Backend for FsBackend {
 
     fn name(&self) -> String {
         self.name.clone()
+    }
+
+    fn is_read_only(&self) -> bool {
+        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        lock.is_none()
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -313,6 +341,13 @@ impl Backend for FsBackend {
                 "it is not a regular file; a log's files cannot be links, directories or pipes";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
+        // Without the lock, an existing file still opens, but only for reading.
+        let access = if access != Access::Read && self.is_read_only() {
+            require_writable(access == Access::Write || found.is_ok())?;
+            Access::Read
+        } else {
+            access
+        };
         let mut options = OpenOptions::new();
         options
             .read(true)
@@ -323,7 +358,7 @@ impl Backend for FsBackend {
         let opened = self
             .opened
             .open_file(&self.directory, &path, &mut options, access, is_new);
-        Ok(self.adopt(opened?, name))
+        Ok(self.file(opened?, name, access != Access::Read))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -348,6 +383,7 @@ impl Backend for FsBackend {
     /// Always makes the copy. Readers of the old file, even in other processes, can go on, and learn of the replacement
     /// from [`BackendFile::is_removed`].
     fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        require_writable(!self.is_read_only())?;
         let file = self.open(name, Access::Write)?.file;
         write_cut_copy(self, name, |mut copy| {
             if io::copy(&mut file.take(bytes), &mut copy.file)? != bytes {
@@ -393,6 +429,7 @@ impl Backend for FsBackend {
     }
 
     fn remove_directory(&self) -> io::Result<()> {
+        require_writable(self.is_writer)?;
         self.opened.remove_if_empty(&self.directory)
     }
 }
@@ -401,6 +438,7 @@ impl Backend for FsBackend {
 #[derive(Debug)]
 pub struct FsFile {
     file: File,
+    is_writable: bool,
     defers_syncs: bool,
     /// The path by which the file was opened.
     path: PathBuf,
@@ -444,6 +482,7 @@ impl BackendFile for FsFile {
     }
 
     fn write_at(&self, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
+        require_writable(self.is_writable)?;
         while !bytes.is_empty() {
             let written = uninterrupted(|| system::write_at(&self.file, bytes, position))?;
             if written == 0 {
@@ -456,6 +495,7 @@ impl BackendFile for FsFile {
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
+        require_writable(self.is_writable)?;
         self.file.set_len(bytes)
     }
 
@@ -494,7 +534,11 @@ impl BackendFile for FsFile {
     #[cfg(unix)]
     fn reopen(&self) -> io::Result<Option<Self>> {
         let again = Self {
-            file: OpenOptions::new().read(true).write(true).open(&self.path)?,
+            file: OpenOptions::new()
+                .read(true)
+                .write(self.is_writable)
+                .open(&self.path)?,
+            is_writable: self.is_writable,
             defers_syncs: self.defers_syncs,
             path: self.path.clone(),
             identity: OnceLock::new(),
@@ -530,11 +574,23 @@ impl BackendFile for FsFile {
 
     #[cfg(unix)]
     fn map_tail(&self, position: u64, bytes: usize) -> io::Result<Option<Tail>> {
+        require_writable(self.is_writable)?;
         match self.access {
             FileAccess::Mapped => system::mapped::map_tail(&self.file, position, bytes),
             FileAccess::Calls => Ok(None),
         }
     }
+}
+
+#[inline]
+fn require_writable(is_writable: bool) -> io::Result<()> {
+    let refused = || {
+        io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "it is open only for reading",
+        )
+    };
+    is_writable.then_some(()).ok_or_else(refused)
 }
 
 /// Repeats a call that was interrupted by a signal.
@@ -550,6 +606,16 @@ fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 /// Creates a directory and its missing parents, durably.
 fn make_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
+        // If it is empty, its creation may have been interrupted before the sync. Under WASI the parent is out of reach.
+        #[cfg(not(target_family = "wasm"))]
+        if fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none()) {
+            use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+            match system::sync_directory(&directory.join("..")) {
+                // Then someone else has created it.
+                Err(e) if matches!(e.kind(), PermissionDenied | ReadOnlyFilesystem) => {}
+                synced => synced?,
+            }
+        }
         return Ok(());
     }
     let parent = directory

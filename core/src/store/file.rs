@@ -46,9 +46,13 @@ pub(crate) struct StoreFile<F> {
     tail: ArcSwapOption<TailView>,
     /// The mapped file, or `None` if it cannot be mapped. It is mapped at the first read.
     views: OnceLock<Option<Views>>,
-    /// Position up to which mapped memory may be read. After this position another process may truncate the file at any
-    /// time. Reading there would then kill this process (SIGBUS).
-    mapped_to: AtomicU64,
+    /// Position up to which the file's bytes are final, so that readers may hold them in mapped memory. Recovery may cut
+    /// off later bytes in place, even in another process.
+    final_to: AtomicU64,
+    /// Whether the writer is recovering the store. Until the end is known, it reads all of the file through the map.
+    is_recovering: AtomicBool,
+    /// No byte from this position on becomes final.
+    final_to_max: AtomicU64,
     /// Length that the file is expected to reach, in bytes. The file is mapped up to this length.
     bytes_max: AtomicU64,
     /// Position up to which the file was filled with zeros or is reserved for the writer's frames. `u64::MAX` means
@@ -62,15 +66,19 @@ pub(crate) struct StoreFile<F> {
     synced: AtomicU64,
     /// Positions of unreadable bytes. Each one means that all bytes from there to the end of its 4,096-byte block are
     /// unreadable.
-    unreadable: Mutex<Vec<u64>>,
+    unreadable: OnceLock<Mutex<Vec<u64>>>,
+    /// Whether a read replaces unreadable bytes, instead of failing.
+    reads_around: bool,
 }
 
 /// Memory that holds the last frames.
 #[derive(Debug)]
 pub(super) struct TailView {
-    /// Position in the store of the first byte of `bytes`.
+    /// Position in the store of the first byte of `views`.
     pub(super) start: u64,
-    pub(super) bytes: Bytes,
+    pub(super) views: Views,
+    /// Whether the memory is a part of the file.
+    pub(super) is_mapped: bool,
 }
 
 impl<F: BackendFile> StoreFile<F> {
@@ -85,13 +93,16 @@ impl<F: BackendFile> StoreFile<F> {
             tail_start: u64::MAX.into(),
             tail: ArcSwapOption::empty(),
             views: OnceLock::new(),
-            mapped_to: 0.into(),
+            final_to: 0.into(),
+            is_recovering: false.into(),
+            final_to_max: u64::MAX.into(),
             bytes_max: length.into(),
             prepared: Mutex::new(length),
             next_tail: Mutex::default(),
             unsynced: false.into(),
             synced: 0.into(),
-            unreadable: Mutex::default(),
+            unreadable: OnceLock::new(),
+            reads_around: true,
         })
     }
 
@@ -119,16 +130,32 @@ impl<F: BackendFile> StoreFile<F> {
         self.end.store(end, Release);
     }
 
-    /// Allows mapped reads of the whole file. Only the writer may call this, because only the writer can be sure that
-    /// no other process truncates the file.
+    /// Allows mapped reads of the whole file, until [`StoreFile::end_is_known`]. Only the writer may call this, because
+    /// only it can be sure that no other process truncates the file. It must drop what it has read before it changes
+    /// the file.
     pub(crate) fn is_ours(&self) {
-        self.mapped_to.store(u64::MAX, Relaxed);
+        self.is_recovering.store(true, Relaxed);
     }
 
-    /// Allows mapped reads up to the end of the frames. This is safe because no process truncates the file before that
-    /// position.
+    /// Declares all frames final, which allows mapped reads of them.
     pub(crate) fn end_is_known(&self) {
-        self.mapped_to.fetch_max(self.len(), Release);
+        self.is_recovering.store(false, Relaxed);
+        self.is_final_to(self.len().min(self.final_to_max.load(Relaxed)));
+    }
+
+    /// Makes reads from `position` on use system calls. For a store that takes no appends, before its end is known.
+    pub(crate) fn map_only_to(&self, position: u64) {
+        self.final_to_max.store(position, Relaxed);
+    }
+
+    /// Makes all reads of the file use system calls.
+    pub(crate) fn unmap(&mut self) {
+        self.views = None.into();
+    }
+
+    /// Makes a bad sector fail the read, for a caller that has no checksums.
+    pub(super) fn fail_on_bad_sectors(&mut self) {
+        self.reads_around = false;
     }
 
     /// Returns the length of the file in bytes. The file may be longer than its frames.
@@ -165,7 +192,7 @@ impl<F: BackendFile> StoreFile<F> {
     /// mapped.
     pub(crate) fn seal(mut self) -> Self {
         let mapped = self.views().map_or(0, Views::len) as u64;
-        if mapped >= self.len() && mapped > 0 {
+        if mapped.min(*self.final_to_max.get_mut()) >= self.len() && mapped > 0 {
             self.file = None;
         }
         self
@@ -187,7 +214,7 @@ impl<F: BackendFile> StoreFile<F> {
                 break;
             }
             let into = &mut buffer[read..read + wanted];
-            read += match self.in_memory(at, wanted) {
+            read += match self.slice(at, wanted, 1) {
                 Some(bytes) => {
                     into[..bytes.len()].copy_from_slice(&bytes);
                     bytes.len()
@@ -205,30 +232,36 @@ impl<F: BackendFile> StoreFile<F> {
     /// these blocks.
     fn read_file(&self, into: &mut [u8], position: u64) -> Result<usize, BoxedError> {
         let file = self.file().map_err(|e| self.failed("read", e))?;
-        let bad = |at| self.unreadable().push(at);
-        read_around(file, into, position, bad).map_err(|e| self.failed("read", e))
+        let bad = |at| {
+            let known = self.unreadable.get_or_init(Mutex::default);
+            let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            if !known.contains(&at) {
+                known.push(at);
+            }
+        };
+        let read = match self.reads_around {
+            true => read_around(file, into, position, bad),
+            false => file.read_at(into, position),
+        };
+        read.map_err(|e| self.failed("read", e))
     }
 
-    /// Returns whether any byte in this range is known to be unreadable.
-    #[cold]
+    /// Returns whether any byte in this range is known to be unreadable. Ask this after reading a frame without a
+    /// checksum, because nothing else shows that some of its bytes were replaced.
     pub(crate) fn has_unreadable(&self, bytes: Range<u64>) -> bool {
-        let unreadable = self.unreadable();
-        let mut blocks = unreadable
-            .iter()
-            .map(|&at| at..at - at % BLOCK_BYTES + BLOCK_BYTES);
-        blocks.any(|block| block.start < bytes.end && bytes.start < block.end)
-    }
-
-    fn unreadable(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.unreadable
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.unreadable.get().is_some_and(|known| {
+            let known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut blocks = known
+                .iter()
+                .map(|&at| at..at - at % BLOCK_BYTES + BLOCK_BYTES);
+            blocks.any(|block| block.start < bytes.end && bytes.start < block.end)
+        })
     }
 
     /// Reads exactly `bytes` bytes from `position` on, without copying them if possible. The caller must first check
     /// that the store has that many bytes, because memory for all of them may be allocated.
     pub(crate) fn read_exact(&self, position: u64, bytes: usize) -> Result<Bytes, BoxedError> {
-        match self.in_memory(position, bytes) {
+        match self.slice(position, bytes, bytes) {
             Some(found) if found.len() == bytes => return Ok(found),
             _ => {}
         }
@@ -270,32 +303,45 @@ impl<F: BackendFile> StoreFile<F> {
         bytes: usize,
         bytes_max: usize,
     ) -> Result<Bytes, BoxedError> {
-        match self.in_memory(position, bytes) {
-            Some(found) => Ok(found),
-            None => self.read_exact(position, bytes.min(bytes_max)),
+        let wanted = bytes.min(bytes_max);
+        match self.slice(position, bytes, bytes) {
+            Some(found) if position + wanted as u64 <= self.final_to_max.load(Relaxed) => Ok(found),
+            _ => self.read_exact(position, wanted),
         }
     }
 
-    /// Returns up to `bytes` bytes from `position` on, as far as they are contiguous in memory. Returns `None` if the
+    /// Returns some of the `bytes` bytes from `position` on, usually up to the end of a frame. Returns `None` if the
     /// first byte is not in memory.
     #[inline]
     pub(crate) fn in_memory(&self, position: u64, bytes: usize) -> Option<Bytes> {
+        self.slice(position, bytes, 1)
+    }
+
+    /// Like [`StoreFile::in_memory`], but returns at least `bytes_min` bytes if that many are contiguous in memory.
+    #[inline]
+    fn slice(&self, position: u64, bytes: usize, bytes_min: usize) -> Option<Bytes> {
+        let index = |position| usize::try_from(position).unwrap_or(usize::MAX);
+        let slice = |views: &Views, at: usize, final_to: usize| {
+            let room = final_to.checked_sub(at).filter(|&room| room > 0)?;
+            views.slice(at..at + bytes.min(room), at + bytes_min.min(room), final_to)
+        };
         let tail_start = self.tail_start.load(Acquire);
         if position >= tail_start
             && let Some(tail) = &*self.tail.load()
             // A newer tail may start after `position`. The file then has these bytes.
             && let Some(at) = position.checked_sub(tail.start)
         {
-            let at = usize::try_from(at).ok()?;
-            let end = at.saturating_add(bytes).min(tail.bytes.len());
-            return (at < end).then(|| tail.bytes.slice(at..end));
+            let final_to = match tail.is_mapped {
+                true => index(self.final_to.load(Acquire).saturating_sub(tail.start)),
+                false => usize::MAX,
+            };
+            return slice(&tail.views, index(at), final_to);
         }
-        let views = self.views()?;
-        let written = self.written.load(Acquire).min(self.mapped_to.load(Acquire));
-        let written = usize::try_from(written).ok()?;
-        let at = usize::try_from(position).ok()?;
-        let end = at.saturating_add(bytes).min(views.len()).min(written);
-        (at < end).then(|| views.slice(at..end))
+        let (views, at) = (self.views()?, index(position));
+        if self.is_recovering.load(Relaxed) {
+            return views.slice_uncached(at..at.saturating_add(bytes).min(index(self.len())));
+        }
+        slice(views, at, index(self.final_to.load(Acquire)))
     }
 
     #[inline]
@@ -360,7 +406,7 @@ impl<F: BackendFile> StoreFile<F> {
                 {
                     if !bad.contains(&at) {
                         let written = file.write_at(block, at);
-                        written.map_err(|e| self.failed("write", e))?;
+                        written.map_err(|e| Error::write(&self.name, e))?;
                     }
                 }
             }
@@ -369,6 +415,17 @@ impl<F: BackendFile> StoreFile<F> {
         }
         self.assume_unsynced();
         self.sync()
+    }
+
+    /// Writes the buffered frames of a store that is being dropped.
+    pub(crate) fn write_rest(&self) -> Result<(), BoxedError> {
+        let written = self.written.load(Acquire);
+        let bytes = usize::try_from(self.len() - written).unwrap_or(usize::MAX);
+        let Some(rest) = self.slice(written, bytes, bytes) else {
+            return Ok(());
+        };
+        let wrote = self.file().and_then(|file| file.write_at(&rest, written));
+        wrote.map_err(|e| self.failed("write", e))
     }
 
     /// Stops filling the file with zeros, because nothing more will be appended or other files need the space.
@@ -476,7 +533,9 @@ impl<F: BackendFile> StoreFile<F> {
         };
         // Ignore errors. The writer will try to map the memory itself and will handle the error.
         let mapped = self.file().and_then(|file| file.map_tail(start, bytes));
-        if let Ok(Some(tail)) = mapped {
+        if let Ok(Some(tail)) = mapped
+            && tail.is_at(start)
+        {
             let (first, pages) = (start - tail.filled() as u64, tail.pages());
             let old_bytes = prepared.saturating_sub(first);
             *prepared = (start + bytes as u64).max(*prepared);
@@ -553,18 +612,21 @@ impl<F: BackendFile> StoreFile<F> {
         self.end.store(end, Release);
     }
 
+    pub(super) fn is_final_to(&self, end: u64) {
+        self.final_to.store(end, Release);
+    }
+
     pub(super) fn wrote(&self, written: u64) {
         self.unsynced.store(true, Release);
         self.written.store(written, Release);
     }
 
-    /// Replaces the memory from which readers get the newest frames. `tail` is `(start position, bytes)`.
-    pub(super) fn publish_tail(&self, tail: Option<(u64, Bytes)>) {
+    /// Replaces the memory from which readers get the newest frames.
+    pub(super) fn publish_tail(&self, tail: Option<TailView>) {
         // Store `tail` before `tail_start`. A reader that still sees the old start may then get a tail that begins
         // after its position, and falls back to the file.
-        let start = tail.as_ref().map_or(u64::MAX, |(start, _)| *start);
-        let view = tail.map(|(start, bytes)| TailView { start, bytes });
-        self.tail.store(view.map(Into::into));
+        let start = tail.as_ref().map_or(u64::MAX, |tail| tail.start);
+        self.tail.store(tail.map(Into::into));
         self.tail_start.store(start, Release);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::StoreFile;
+use super::{StoreFile, file::TailView};
 use crate::{Error, Tail, error::BoxedError, format::frame_bytes, prefetch, storage::BackendFile};
 
 /// Size of the frame buffer when writing into preallocated space. Equals `PREPARED_AT_A_TIME`, so that writes match the
@@ -42,6 +42,8 @@ pub(crate) struct StoreWriter {
     spare: Option<Tail>,
     end: u64,
     written: u64,
+    /// Position where the last complete append ends.
+    appended: u64,
     /// Position up to which the file is filled with zeros or reserved for this writer.
     claimed: u64,
     /// Position up to which write-back was started ahead of a sync.
@@ -64,6 +66,7 @@ impl StoreWriter {
             spare: None,
             end,
             written: end,
+            appended: end,
             claimed: 0,
             begun: 0,
             reserved: 0,
@@ -225,6 +228,7 @@ impl StoreWriter {
             return Ok(Some(tail));
         }
         let tail = store.file()?.map_tail(self.end, bytes)?;
+        let tail = tail.filter(|tail| tail.is_at(self.end));
         if let Some(tail) = &tail {
             let old_bytes = prepared.saturating_sub(self.end - tail.filled() as u64);
             tail.pages().populate_while(old_bytes, || true);
@@ -254,7 +258,11 @@ impl StoreWriter {
     fn use_tail<F: BackendFile>(&mut self, store: &StoreFile<F>, tail: Tail, mapped: bool) {
         self.tail_start = self.end - tail.filled() as u64;
         self.mapped = mapped;
-        store.publish_tail(Some((self.tail_start, tail.view())));
+        store.publish_tail(Some(TailView {
+            start: self.tail_start,
+            views: tail.views(),
+            is_mapped: mapped,
+        }));
         let old = self.tail.replace(tail);
         self.spare = old.and_then(Tail::reuse).or(self.spare.take());
     }
@@ -275,6 +283,22 @@ impl StoreWriter {
         }
     }
 
+    /// Notes that an append has added all of its frames.
+    #[inline]
+    pub(crate) fn end_append<F: BackendFile>(&mut self, store: &StoreFile<F>) {
+        self.appended = self.end;
+        self.finalize(store);
+    }
+
+    /// Allows mapped reads of the complete appends, once all their bytes are in the file. Until then a write may fail,
+    /// and recovery would cut off the beginning of the batch while readers hold it.
+    #[inline]
+    fn finalize<F: BackendFile>(&self, store: &StoreFile<F>) {
+        if self.appended <= self.written {
+            store.is_final_to(self.appended);
+        }
+    }
+
     /// Writes whole frames to the file after all earlier frames.
     pub(crate) fn write<F: BackendFile>(
         &mut self,
@@ -292,7 +316,7 @@ impl StoreWriter {
         let written = store
             .file()
             .and_then(|file| file.write_at(frames, self.end));
-        written.map_err(|e| store.failed("write", e))?;
+        written.map_err(|e| Error::write(store.name(), e))?;
         (self.end, self.written) = (end, end);
         store.wrote(end);
         store.appended(end);
@@ -324,9 +348,10 @@ impl StoreWriter {
         let written = store
             .file()
             .and_then(|file| file.write_at(bytes, self.written));
-        written.map_err(|e| store.failed("write", e))?;
+        written.map_err(|e| Error::write(store.name(), e))?;
         self.written = end;
         store.wrote(end);
+        self.finalize(store);
         Ok(())
     }
 
@@ -354,6 +379,7 @@ impl StoreWriter {
         store.publish_tail(None);
         *self = Self {
             refused: self.refused,
+            appended: self.appended,
             reserved: self.reserved,
             ..Self::after(store)
         };

@@ -2,11 +2,16 @@
 //! other records are appended and a worker thread prepares space in the store.
 #![cfg(not(target_family = "wasm"))]
 
-use std::{thread, time::Duration};
+use std::{
+    fs::File,
+    io::{Seek, SeekFrom, Write},
+    thread,
+    time::Duration,
+};
 
 use proglog::{
-    Access, Backend, BackendFile, Clock, Durability, Error, Fault, FaultBackend, FsBackend, Log,
-    Offset, Options,
+    Access, Backend, BackendFile, Clock, Durability, Error, Fault, FaultBackend, Log, Offset,
+    Options,
 };
 
 fn options() -> Options {
@@ -46,7 +51,10 @@ fn later_appends_stay() {
         log.append(&value).expect("appended");
     }
     // After this many syncs, the worker will soon prepare more space.
-    damage(&FsBackend::open_read_only(&path).expect("a directory"));
+    let store = File::options().write(true).open(path.join("0.store"));
+    let mut store = store.expect("a store");
+    store.seek(SeekFrom::Start(25)).expect("a position");
+    store.write_all(b"X").expect("written");
     assert!(matches!(log.read(Offset(0)), Err(Error::Corrupt { .. })));
     for _ in 0..300 {
         let appended = log.append_with(&value, Durability::Written);

@@ -62,6 +62,15 @@ pub(crate) fn claimed_bytes(head: &[u8]) -> Option<u64> {
     fits.then_some(length + LENGTH_BYTES as u64)
 }
 
+/// Returns the size of the whole fields at the start of `bytes`. They end at a zero, such as the next frame begins with.
+pub(crate) fn fields_bytes(bytes: &[u8]) -> usize {
+    let (mut rest, mut whole) = (bytes, 0);
+    while next_field(&mut rest).is_some() {
+        whole = bytes.len() - rest.len();
+    }
+    whole
+}
+
 /// Reads a whole frame, its length included. Allocates nothing.
 ///
 /// Inlined together with its fast path, because returning the layout through memory causes a store-forwarding stall.

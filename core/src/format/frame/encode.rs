@@ -232,6 +232,10 @@ impl Fields<'_> {
     fn put_bytes(&mut self, tag: u8, bytes: &[u8]) {
         if !bytes.is_empty() {
             self.put_number(tag, bytes.len() as u64);
+            // The memory may be a mapped file, and the process may be killed at any instruction. Keep the compiler from
+            // delaying the earlier writes: by them, recovery knows that these bytes are no frames.
+            #[cfg(any(target_os = "linux", target_os = "android"))]
+            std::hint::black_box(self.out.as_mut_ptr());
             self.put(bytes);
         }
     }

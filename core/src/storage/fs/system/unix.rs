@@ -2,10 +2,6 @@
 
 mod locality;
 mod lock;
-#[allow(
-    unsafe_code,
-    reason = "mapping a file is unsafe; each block says why it holds"
-)]
 pub(crate) mod mapped;
 mod owner;
 mod sync;
@@ -92,7 +88,7 @@ impl Directory {
     }
 
     pub(crate) fn limitations(&self, _is_writer: bool) -> impl Iterator<Item = Limitation> {
-        sync::limitations(&self.handle)
+        sync::limitations(&self.handle, &self.syncs)
     }
 
     pub(crate) fn remove_if_empty(&self, path: &Path) -> io::Result<()> {

@@ -8,33 +8,29 @@ use std::{
 
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::{Tail, Views, system::AddressShare};
+use crate::{Tail, Views, system::AddressShare, tail::Region};
 
-/// The maximum number of files that a process maps for reading. Linux allows a process 65,530 maps, and threads and the
+/// With this many maps, no more files are mapped for reading. Linux allows a process 65,530 maps, and threads and the
 /// allocator need some too. Further files are read by system calls.
 const MAPS_MAX: usize = 40_000;
 static MAPS: AtomicUsize = AtomicUsize::new(0);
 
-/// A read-only map, which begins at the start of the file. It is counted in [`MAPS`].
-struct Map {
-    memory: MmapRaw,
+/// A part of a file in memory. It is counted in [`MAPS`].
+pub(crate) struct Map {
+    pub(crate) memory: MmapRaw,
     _share: AddressShare,
+}
+
+impl Map {
+    pub(crate) fn new(memory: MmapRaw, _share: AddressShare) -> Self {
+        MAPS.fetch_add(1, Relaxed);
+        Self { memory, _share }
+    }
 }
 
 impl Drop for Map {
     fn drop(&mut self) {
         MAPS.fetch_sub(1, Relaxed);
-    }
-}
-
-impl AsRef<[u8]> for Map {
-    fn as_ref(&self) -> &[u8] {
-        // SAFETY: the memory is mapped as long as `self` lives. The log reads only slices of records that it knows to
-        // be written. Their bytes never change: a log only appends, and truncation replaces the file (`FsBackend::cut`)
-        // instead of shortening it. Another process that ignores the directory's lock could change the bytes, which
-        // checksums detect. It could also shorten the file, which would end this process with SIGBUS, as with every
-        // mapped file.
-        unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), self.memory.len()) }
     }
 }
 
@@ -44,13 +40,13 @@ pub(crate) fn map(file: &File, bytes: u64) -> Option<Views> {
     if MAPS.load(Relaxed) >= MAPS_MAX {
         return None;
     }
-    let _share = AddressShare::take(bytes)?;
+    let share = AddressShare::take(bytes)?;
     let memory = MmapOptions::new()
         .len(length)
         .map_raw_read_only(file)
         .ok()?;
-    MAPS.fetch_add(1, Relaxed);
-    Some(Views::new(Map { memory, _share }))
+    let region = Region::mapped(Map::new(memory, share), length);
+    Some(Views::of(region.into()))
 }
 
 /// Maps `bytes` bytes from `position` on for writing, and allocates their disk space first: a write to a mapped hole
@@ -60,28 +56,26 @@ pub(crate) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
     if !keeps_allocated_space(file)? {
         return Ok(None);
     }
-    let Some(share) = AddressShare::take(bytes as u64 + PAGE_BYTES) else {
+    // A map must start at a page boundary of the file.
+    let start = position - position % PAGE_BYTES;
+    let Some(end) = position.checked_add(bytes as u64) else {
+        return Ok(None);
+    };
+    let (Ok(length), Some(share)) = (
+        usize::try_from(end - start),
+        AddressShare::take(end - start),
+    ) else {
         return Ok(None);
     };
     let old_bytes = file.metadata()?.len();
-    if let Err(e) = fill_with_zeros(file, old_bytes, position + bytes as u64) {
+    if let Err(e) = fill_with_zeros(file, old_bytes, end) {
         // Free the space that was just allocated, because records need it.
         let _ = file.set_len(old_bytes);
         return Err(e);
     }
-    // A map must start at a page boundary of the file.
-    let before = position % PAGE_BYTES;
-    let mut options = MmapOptions::new();
-    options.offset(position - before);
-    let (Ok(before), Ok(map)) = (
-        usize::try_from(before),
-        options
-            .len(bytes + usize::try_from(before).unwrap_or(0))
-            .map_raw(file),
-    ) else {
-        return Ok(None);
-    };
-    Ok(Some(Tail::mapped(map, share, before)))
+    let memory = MmapOptions::new().offset(start).len(length).map_raw(file);
+    let map = memory.ok().map(|memory| Map::new(memory, share));
+    Ok(map.map(|map| Tail::mapped(map, length - bytes, position)))
 }
 
 /// Writes zeros to `from..end`. Faster overall than only allocating the blocks, because it leaves large pages in the

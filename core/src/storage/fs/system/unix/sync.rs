@@ -63,14 +63,27 @@ impl SharedSyncs {
         drop(self.running.write());
         self.failure.get().map_or(Ok(()), |&e| Err(e.into()))
     }
+
+    /// Tries `sync`, and returns whether it is unsupported. Any other failure is left for the next sync to report.
+    fn lacks(&self, sync: impl FnOnce() -> io::Result<()>) -> bool {
+        let mut lacks = false;
+        let _ = self.run(|| {
+            let synced = sync();
+            lacks = synced.as_ref().is_err_and(is_unsupported);
+            if lacks { Ok(()) } else { synced }
+        });
+        lacks
+    }
 }
 
 /// Returns the kinds of sync that the directory's file system does not support.
-pub(super) fn limitations(directory: &File) -> impl Iterator<Item = Limitation> {
-    let unsupported = |synced: io::Result<()>| synced.is_err_and(|e| is_unsupported(&e));
-    let cannot_sync = unsupported(fsync(directory).map_err(io::Error::from));
+pub(super) fn limitations(
+    directory: &File,
+    syncs: &SharedSyncs,
+) -> impl Iterator<Item = Limitation> + use<> {
+    let cannot_sync = syncs.lacks(|| Ok(fsync(directory)?));
     // Only Apple's systems need a special call to flush the drive's cache.
-    let keeps_cache = cfg!(target_vendor = "apple") && unsupported(directory.sync_all());
+    let keeps_cache = cfg!(target_vendor = "apple") && syncs.lacks(|| directory.sync_all());
     [
         (cannot_sync, Limitation::DirectorySync),
         (keeps_cache, Limitation::DriveCache),
@@ -109,6 +122,15 @@ mod tests {
     use std::{sync::Barrier, thread};
 
     use super::*;
+
+    #[test]
+    fn a_probe_does_not_swallow_a_failure() {
+        let syncs = SharedSyncs::default();
+        assert!(syncs.lacks(|| Err(Errno::INVAL.into())));
+        syncs.run(|| Ok(())).unwrap();
+        assert!(!syncs.lacks(|| Err(Errno::IO.into())));
+        syncs.run(|| Ok(())).unwrap_err();
+    }
 
     #[test]
     fn a_failure_reaches_overlapping_and_later_syncs() {
