@@ -178,6 +178,10 @@ pub trait Engine: Send + Sync {
     fn close(self: Box<Self>) -> Result<()>;
     /// Closes the log even if it is still in use: running calls finish first, and later ones fail. Engines that do not
     /// support this use the default implementation, which only syncs the log.
+    ///
+    /// If an earlier failed write has lost unsynced records, [`Engine::close`] fails. This method instead marks their
+    /// offsets as a gap, and succeeds. Do not call it from the callback of [`Engine::verify_with`], which is part of a
+    /// running call.
     fn close_anyway(&self) -> Result<()> {
         self.sync()
     }

@@ -29,9 +29,14 @@ macro_rules! forward {
     };
     (changes to $via:path) => {
         $crate::forward! { to $via {
-            fn truncate_before(offset: proglog::Offset) -> ();
             fn truncate_after(offset: proglog::Offset) -> ();
             fn reset() -> ();
+        }}
+        $crate::forward! { retention to $via }
+    };
+    (retention to $via:path) => {
+        $crate::forward! { to $via {
+            fn truncate_before(offset: proglog::Offset) -> ();
             fn enforce_retention() -> ();
             fn enforce_retention_with(retention: &proglog::Retention, now_ms: Option<u64>) -> ();
         }}

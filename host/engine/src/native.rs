@@ -21,6 +21,7 @@ use crate::{
     Engine, Mode, Records, Result, Subscription, forward,
     outage::OutageReporter,
     reopening::{Opener, Reopening},
+    visit::visit_pieces,
 };
 
 /// A log that is open for writing, and is reopened after a failure. The [`Opener`] selects the storage backend.
@@ -103,12 +104,21 @@ where
     forward!(lifecycle);
     forward!(reads to Self::query);
     forward!(summaries to Self::query);
-    forward!(changes to Self::change);
+    forward!(retention to Self::change);
     forward!(long work to Self::query, Self::change);
     forward!(to Self::change { fn append_frames(frames: Frames) -> (); });
     forward!(to Self::query {
         fn verify_with(threads_max: NonZero<usize>, seen: &mut dyn FnMut(&SegmentReport)) -> Report;
     });
+
+    fn truncate_after(&self, offset: Offset) -> Result<()> {
+        let truncate = |log: &Log<B>| Ok(log.truncate_after(offset)?);
+        self.inner.truncate(offset.next(), truncate)
+    }
+
+    fn reset(&self) -> Result<()> {
+        self.inner.truncate(Offset(0), |log| Ok(log.reset()?))
+    }
 
     fn visit_records(
         &self,
@@ -116,9 +126,14 @@ where
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
-        if let Ok(log) = self.inner.log() {
-            log.visit_records(offsets, bytes_hint, visit);
-        }
+        let generation = self.inner.generation();
+        let end = self.next_offset().unwrap_or_default().min(offsets.end);
+        // Do not hold the log while `visit` runs, because closing or reopening it would wait for this call.
+        visit_pieces(offsets.start..end, bytes_hint, visit, |piece, buffer| {
+            let log = self.inner.log().ok()?;
+            let read = log.read_unchecked_into(piece.from, piece.bytes_max, buffer);
+            read.ok().filter(|_| self.inner.generation() == generation)
+        });
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {

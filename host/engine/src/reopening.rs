@@ -20,7 +20,7 @@ use proglog::{AppendOptions, Durability, GapCause, NewRecord, Offset, Options, R
 
 use crate::{
     Error, ErrorKind, Mode, Result, lock,
-    outage::{Outage, OutageReporter, Recovered, cause_of},
+    outage::{Outage, OutageReporter, Recovered, cause_of, describe_offsets},
 };
 
 /// The minimum time between two attempts to reopen a log.
@@ -93,13 +93,16 @@ pub struct Reopening<O: Opener> {
     retry_at: Mutex<Option<Instant>>,
     /// Whether every append waits for a sync.
     syncs_all: AtomicBool,
+    /// If a truncation has poisoned the log, the first offset that it was to remove. Otherwise `u64::MAX`.
+    truncated_from: AtomicU64,
 }
 
 pub(crate) struct State<L> {
     /// Shared with running calls. `None` once the log is closed.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
-    /// Set if reopening found synced records missing or changed. Holds the reopened log's generation and next offset.
+    /// Set if the reopened log reuses offsets, because its files were replaced or a failed truncation took effect.
+    /// Holds that log's generation and next offset.
     pub(crate) shortened: Option<(u64, Offset)>,
 }
 
@@ -138,6 +141,7 @@ impl<O: Opener> Reopening<O> {
             generation: AtomicU64::default(),
             retry_at: Mutex::default(),
             syncs_all: AtomicBool::default(),
+            truncated_from: AtomicU64::new(u64::MAX),
         })
     }
 
@@ -155,6 +159,12 @@ impl<O: Opener> Reopening<O> {
 
     pub fn generation(&self) -> u64 {
         self.generation.load(SeqCst)
+    }
+
+    /// Returns the offset from which offsets are reused, if a reopening after `generation` has shortened the log.
+    pub fn shortened_since(&self, generation: u64) -> Option<Offset> {
+        let (shortened_in, next) = self.state().shortened?;
+        (shortened_in > generation).then_some(next)
     }
 
     /// Returns the current log, for calls that change nothing.
@@ -191,6 +201,28 @@ impl<O: Opener> Reopening<O> {
         self.run(&self.writable().or_else(|_| self.reopen())?, call)
     }
 
+    /// Like [`Reopening::change`], for a call that removes all records at or above `from`. If it fails halfway, these
+    /// records do not count as lost.
+    pub fn truncate(&self, from: Offset, call: impl FnOnce(&O::Log) -> Result<()>) -> Result<()> {
+        self.change(|log| {
+            call(log).inspect_err(|_| {
+                if log.check_poisoned().is_err() {
+                    self.truncated_from.fetch_min(from.0, SeqCst);
+                }
+            })
+        })
+    }
+
+    /// Opens a read-only log again if `is_outdated` returns `true` for it.
+    pub fn reopen_reader_if(&self, is_outdated: impl FnOnce(&O::Log) -> bool) -> Result<()> {
+        let _reopening = lock(&self.retry_at);
+        if is_outdated(&*self.log()?) {
+            let log = self.opener.open(Mode::Read, &self.options)?;
+            let _outdated = self.replace(&mut self.state_mut(), log);
+        }
+        Ok(())
+    }
+
     /// Syncs the log. Does not reopen a failed log, because syncing the reopened log would not make the failed log's
     /// records durable.
     pub fn sync(&self) -> Result<()> {
@@ -213,13 +245,22 @@ impl<O: Opener> Reopening<O> {
         Ok(())
     }
 
-    /// Waits for running calls and closes the log.
+    /// Waits for running calls and closes the log. Fails if records are lost and no gap shows it.
     pub fn close(&self, lost_offsets: LostOffsets) -> Result<()> {
         let _reopening = lock(&self.retry_at);
         // Reopen a failed log first, because reopening syncs records that were written but may not be durable.
         let reopened = self.reopen_now(lost_offsets);
         let closed = self.take().map_or(Ok(()), OpenLog::close);
-        reopened.and(closed)
+        match reopened? {
+            Recovered::Lost(lost) if lost_offsets == LostOffsets::Reuse => {
+                let lost = describe_offsets(&lost);
+                let message = format!(
+                    "an earlier write or sync failed, and records that were not yet synced are lost ({lost})"
+                );
+                Err(Error::new(ErrorKind::Poisoned, message))
+            }
+            _ => closed,
+        }
     }
 
     /// Waits for running calls to finish, then takes ownership of the log. Later calls fail.
@@ -284,13 +325,13 @@ impl<O: Opener> Reopening<O> {
     }
 
     /// Reopens the log if it has failed. The caller holds `retry_at`.
-    fn reopen_now(&self, lost_offsets: LostOffsets) -> Result<()> {
+    fn reopen_now(&self, lost_offsets: LostOffsets) -> Result<Recovered> {
         let Some(mut poison) = self.state().poison.clone() else {
-            return Ok(());
+            return Ok(Recovered::All);
         };
         let opened = self.open_and_compare(&mut poison, lost_offsets);
         let mut state = self.state_mut();
-        let (log, recovered) = match opened {
+        let (log, recovered, next) = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 poison.refusal = Some(cause_of(&error));
@@ -299,20 +340,23 @@ impl<O: Opener> Reopening<O> {
         };
         let _read_only = self.replace(&mut state, log);
         state.poison = None;
-        if let Recovered::AnotherLog { next, .. } = recovered {
+        self.truncated_from.store(u64::MAX, SeqCst);
+        let is_shorter = poison.acknowledged.is_some_and(|it| next < it.next);
+        if is_shorter || matches!(recovered, Recovered::AnotherLog { .. }) {
             state.shortened = Some((self.generation(), next));
         }
         drop(state);
-        self.outage.reopened(&poison.cause, recovered);
-        Ok(())
+        self.outage.reopened(&poison.cause, recovered.clone());
+        Ok(recovered)
     }
 
-    /// Releases the failed log, opens the directory for writing, and finds out which records survived.
+    /// Releases the failed log, opens the directory for writing, and finds out which records survived. Also returns
+    /// the next offset of the opened log.
     fn open_and_compare(
         &self,
         poison: &mut Poison,
         lost_offsets: LostOffsets,
-    ) -> Result<(O::Log, Recovered)> {
+    ) -> Result<(O::Log, Recovered, Offset)> {
         let opener = &self.opener;
         opener.require_log()?;
         let acknowledged = match &mut poison.acknowledged {
@@ -335,11 +379,14 @@ impl<O: Opener> Reopening<O> {
                 opened => break opened?,
             }
         };
+        // Read this only now: the failed log has released the directory, so all its calls have ended.
+        let acknowledged = acknowledged.below(Offset(self.truncated_from.load(SeqCst)));
         let recovered = acknowledged.compare(&log)?;
         if matches!(recovered, Recovered::Lost(_)) && lost_offsets == LostOffsets::Skip {
             log.skip_to_because(acknowledged.next, GapCause::Lost)?;
         }
-        Ok((log, recovered))
+        let next = log.next_offset()?;
+        Ok((log, recovered, next))
     }
 
     /// Begins a new generation. Returns the old log, which should be dropped after `state` is unlocked.
@@ -396,6 +443,14 @@ impl Acknowledged {
             durable,
             next: log.next_offset().unwrap_or(durable),
             last: last.and_then(|last| log.read(last).ok()),
+        }
+    }
+
+    fn below(&self, end: Offset) -> Self {
+        Self {
+            durable: self.durable.min(end),
+            next: self.next.min(end),
+            last: self.last.clone(),
         }
     }
 

@@ -53,7 +53,11 @@ pub(super) fn probe(directory: &Path) -> Result<()> {
     let bytes = (log_bytes / PROBE_PART).clamp(PROBE_BYTES_MIN, PROBE_BYTES_MAX);
     let write = || -> io::Result<()> {
         let mut file = File::create(&path)?;
-        fs::remove_file(&path)?;
+        match fs::remove_file(&path) {
+            // A concurrent probe has removed the file.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            removed => removed?,
+        }
         io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
         proglog::system::sync_data(&file, &path)
     };
