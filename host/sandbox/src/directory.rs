@@ -1,16 +1,16 @@
 //! The one directory that a guest can access, and what the guest may do there.
 //!
-//! The host locks and syncs the directory for the guest, whose own attempt to sync it is refused. The host holds the
-//! directory's lock while a log is open for writing. It syncs each file creation, rename or removal before returning to
-//! the guest. New files get the same owner as the log's other files.
+//! The host holds the directory's lock while a log is open for writing. The guest decides when to sync the directory, as
+//! a native log does. New files get the same owner as the log's other files.
 
 use std::{
     any::Any,
+    io,
     ops::Range,
     path::Path,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -27,6 +27,7 @@ use wasi_common::{
 
 use super::{
     files::{OpenFile, for_guest},
+    removals::Removals,
     system,
     write_back::WriteBack,
 };
@@ -54,6 +55,10 @@ struct Shared {
     bytes_read: Arc<AtomicU64>,
     /// Number of times that a file was created or renamed.
     names_made: AtomicU64,
+    /// Whether all names are durable. False at first, because an earlier writer may have been killed before its sync.
+    is_synced: AtomicBool,
+    sync_failure: OnceLock<io::Error>,
+    removals: Arc<Removals>,
 }
 
 /// The minimum size assumed for each file when computing a call's time limit. Even a small file takes time to open, and
@@ -62,7 +67,7 @@ const FILE_BYTES_MIN: u64 = 1 << 20;
 
 impl GuestDir {
     /// Opens the directory. In [`Mode::Write`] it is locked.
-    pub(super) fn open(directory: &Path, mode: Mode) -> Result<Self> {
+    pub(super) fn open(directory: &Path, mode: Mode, removals: Arc<Removals>) -> Result<Self> {
         let host = match mode {
             Mode::Write => FsBackend::open_existing(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
@@ -79,6 +84,9 @@ impl GuestDir {
                 opened: Mutex::default(),
                 bytes_read: Arc::default(),
                 names_made: AtomicU64::default(),
+                is_synced: AtomicBool::new(false),
+                sync_failure: OnceLock::new(),
+                removals,
             }),
         })
     }
@@ -91,8 +99,32 @@ impl GuestDir {
         &self.shared.host
     }
 
-    pub(super) fn count_read(&self, bytes: usize) {
-        self.shared.bytes_read.fetch_add(bytes as u64, Relaxed);
+    /// Handles the guest's `fd_sync` on the directory. A failed sync is never retried.
+    pub(super) fn sync(&self) -> Errno {
+        let shared = &*self.shared;
+        if shared.mode == Mode::Read {
+            return Errno::Rofs;
+        }
+        if !shared.is_synced.swap(true, Relaxed)
+            && let Err(e) = shared.host.sync_directory()
+        {
+            let _ = shared.sync_failure.set(e);
+        }
+        // Return no other error numbers than these, because the guest would conclude that syncs are not supported.
+        match self.sync_failure().map(io::Error::kind) {
+            None => Errno::Success,
+            Some(io::ErrorKind::StorageFull) => Errno::Nospc,
+            Some(io::ErrorKind::QuotaExceeded) => Errno::Dquot,
+            Some(_) => Errno::Io,
+        }
+    }
+
+    pub(super) fn sync_failure(&self) -> Option<&io::Error> {
+        self.shared.sync_failure.get()
+    }
+
+    pub(super) fn read_counter(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.shared.bytes_read)
     }
 
     pub(super) fn take_opened(&self) -> Option<OpenFile> {
@@ -133,8 +165,16 @@ impl Shared {
         Ok(self.mode == Mode::Write && !in_place()?)
     }
 
-    fn sync_directory(&self) -> Result<(), Error> {
-        self.host.sync_directory().map_err(for_guest)
+    /// Records an attempt to create or rename a file. Even a failed attempt may have taken effect.
+    fn note_new_name(&self) {
+        self.is_synced.store(false, Relaxed);
+        self.names_made.fetch_add(1, Relaxed);
+    }
+
+    /// Records an attempt to remove or replace a file, which is how a log removes records.
+    fn note_removal(&self) {
+        self.is_synced.store(false, Relaxed);
+        self.removals.note();
     }
 
     fn list(&self) -> Result<Vec<ReaddirEntity>, Error> {
@@ -209,11 +249,14 @@ impl WasiDir for GuestDir {
         if writes {
             shared.may_write()?;
         }
-        let is_there = shared.has_file(path).await?;
-        match is_there {
+        match shared.has_file(path).await? {
             true if oflags.contains(OFlags::EXCLUSIVE) => return Err(Error::exist()),
             true => {}
-            false if makes => drop(shared.host.open(path, Access::Create).map_err(for_guest)?),
+            false if makes => {
+                let created = shared.host.open(path, Access::Create);
+                shared.note_new_name();
+                created.map_err(for_guest)?;
+            }
             false => return Err(Errno::Noent.into()),
         }
         if !fdflags.is_empty() || oflags.contains(OFlags::DIRECTORY) {
@@ -224,10 +267,6 @@ impl WasiDir for GuestDir {
         options.truncate(oflags.contains(OFlags::TRUNCATE));
         let file = shared.entries.open_with(path, &options);
         let file = file.map_err(for_guest)?;
-        if !is_there {
-            shared.names_made.fetch_add(1, Relaxed);
-            shared.sync_directory()?;
-        }
         // Duplicate the descriptor instead of reopening the path, which may now refer to another file.
         let same = file.try_clone().map_err(for_guest)?;
         *lock(&shared.opened) = Some(OpenFile {
@@ -260,8 +299,8 @@ impl WasiDir for GuestDir {
         require_plain(path)?;
         self.shared.may_write()?;
         let removed = system::remove(&self.shared.entries, &self.shared.host, path);
-        removed.map_err(for_guest)?;
-        self.shared.sync_directory()
+        self.shared.note_removal();
+        removed.map_err(for_guest)
     }
 
     async fn rename(&self, from: &str, to_dir: &dyn WasiDir, to: &str) -> Result<(), Error> {
@@ -278,9 +317,9 @@ impl WasiDir for GuestDir {
         }
         shared.has_file(to).await?;
         let renamed = system::rename(&shared.entries, &shared.host, from, to);
-        renamed.map_err(for_guest)?;
-        shared.names_made.fetch_add(1, Relaxed);
-        shared.sync_directory()
+        shared.note_new_name();
+        shared.note_removal();
+        renamed.map_err(for_guest)
     }
 
     async fn get_filestat(&self) -> Result<Filestat, Error> {
@@ -357,7 +396,7 @@ mod tests {
 
     fn sandbox(mode: Mode) -> (TempDir, GuestDir) {
         let directory = tempfile::tempdir().unwrap();
-        let sandbox = GuestDir::open(directory.path(), mode).unwrap();
+        let sandbox = GuestDir::open(directory.path(), mode, Arc::default()).unwrap();
         (directory, sandbox)
     }
 
@@ -567,7 +606,7 @@ mod tests {
             Err(Errno::Noent)
         );
 
-        let reader = GuestDir::open(directory.path(), Mode::Read).unwrap();
+        let reader = GuestDir::open(directory.path(), Mode::Read, Arc::default()).unwrap();
         assert_eq!(open(&reader, "0.store", OFlags::empty(), false), Ok(()));
         assert_eq!(
             open(&reader, "0.store", OFlags::empty(), true),
@@ -613,7 +652,7 @@ mod tests {
         fs::write(directory.path().join("0.store"), "long").unwrap();
         fs::create_dir(directory.path().join("sub")).unwrap();
 
-        let reader = GuestDir::open(directory.path(), Mode::Read).unwrap();
+        let reader = GuestDir::open(directory.path(), Mode::Read, Arc::default()).unwrap();
         assert_eq!(rename(&reader, "0.store", "1.store"), Err(Errno::Rofs));
         for (from, to) in [("0.store", "../x"), ("0.store", "sub/x"), ("../x", "x")] {
             assert_eq!(rename(&sandbox, from, to), Err(Errno::Notcapable));

@@ -163,7 +163,7 @@ mod tests {
     fn opened(reads: bool, writes: bool) -> (tempfile::TempDir, OpenFiles) {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("0.store"), "0123456789").unwrap();
-        let sandbox = GuestDir::open(directory.path(), Mode::Write).unwrap();
+        let sandbox = GuestDir::open(directory.path(), Mode::Write, Arc::default()).unwrap();
         let open = |name| {
             let (oflags, fdflags) = (OFlags::empty(), FdFlags::empty());
             run(sandbox.open_file(true, name, oflags, reads, writes, fdflags)).unwrap()

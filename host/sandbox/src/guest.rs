@@ -6,15 +6,16 @@ mod calls;
 mod steps;
 
 use std::{
+    num::NonZero,
     path::PathBuf,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use proglog::{
-    AgeClock, AppendOptions, Drafts, Durability, Frames, GapCause, Location, NewRecord, Offset,
-    Options, ProducerLast, Record, Report, Retention, SegmentSummary, system::AddressShare,
+    AgeClock, AppendOptions, Clock, Drafts, Durability, Frames, GapCause, Location, NewRecord,
+    Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary, system::AddressShare,
 };
 use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
@@ -27,22 +28,29 @@ use super::{
     Limits,
     directory::GuestDir,
     module::{GuestModule, Runtime},
+    removals::Removals,
     ticker,
     wasi::{GUEST_PATH, State},
 };
 use crate::{Error, ErrorKind, Mode};
 
-/// The settings and restart counter shared by all guests of one log.
+/// The settings and state shared by all guests of one log.
 #[derive(Clone)]
 pub(super) struct GuestOpener {
     pub(super) module: GuestModule,
     pub(super) directory: PathBuf,
     pub(super) limits: Limits,
     pub(super) restarts: Arc<AtomicU64>,
+    pub(super) removals: Arc<Removals>,
+    /// The log's final next offset. Set when the log has been closed.
+    pub(super) closed_at: Arc<OnceLock<Offset>>,
     #[cfg(feature = "test-guests")]
     pub(super) call_counts: Arc<crate::call_counts::CallCounts>,
 }
 
+/// Maximum number of sealed segments that a guest keeps open. They take half of the files that it may open.
+const OPEN_SEGMENTS_MAX: NonZero<u8> = NonZero::new(64).unwrap();
+const _: () = assert!(4 * OPEN_SEGMENTS_MAX.get() as u32 <= super::wasi::OPEN_FILES_MAX);
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;
 /// If a batch's values total at least this many bytes, the host encodes the frames and the guest writes them verbatim.
@@ -63,6 +71,11 @@ pub(super) enum Fault {
 }
 
 impl Fault {
+    /// Returns whether the log refused the call with this kind of error.
+    pub(super) fn is(&self, kind: ErrorKind) -> bool {
+        matches!(self, Self::Refused(error) if error.kind() == kind)
+    }
+
     /// Converts a fault that occurred during guest startup into an error.
     pub(super) fn into_start_error(self) -> Error {
         let reason = match self {
@@ -87,6 +100,11 @@ fn returned(what: impl std::fmt::Display) -> Fault {
     Fault::Broken(format!("it returned {what}"))
 }
 
+/// Encodes a time for the guest. 0 means unknown.
+fn time_arg(now_ms: Option<u64>) -> i64 {
+    i64::try_from(now_ms.unwrap_or(0)).unwrap_or(i64::MAX)
+}
+
 type Result<T, E = Fault> = std::result::Result<T, E>;
 
 pub(super) struct Guest {
@@ -97,6 +115,7 @@ pub(super) struct Guest {
     #[cfg(feature = "test-guests")]
     call_counts: Arc<crate::call_counts::CallCounts>,
     limits: Limits,
+    /// The log's options without the clock, which is user code and must not run under the guest's lock.
     options: Options,
     /// The size of the memory right after instantiation.
     initial_bytes: usize,
@@ -106,10 +125,10 @@ pub(super) struct Guest {
     directory: PathBuf,
     /// The guest's handle of the open log.
     handle: i32,
-    /// The offset after the last buffered record. `None` after a sync or a truncation.
+    /// The offset after the last buffered record. `None` after a sync.
     pub(super) buffered_end: Option<Offset>,
     opened_at: Instant,
-    /// Created when retention by age first needs it.
+    /// Created when the log is opened. A replacement guest creates it on first use.
     age_clock: Option<AgeClock>,
     /// Identifies this guest. Unfinished work holds a clone, so that a replacement guest cannot continue the work.
     identity: Arc<()>,
@@ -118,6 +137,9 @@ pub(super) struct Guest {
 }
 
 impl Guest {
+    /// How many consecutive gaps the host steps over in one call. A faulty guest might report gaps without end.
+    pub(super) const GAPS_SKIPPED_MAX: u32 = 1 << 16;
+
     /// Instantiates the module and opens the log in it.
     pub(super) fn open(
         opener: &GuestOpener,
@@ -174,7 +196,8 @@ impl Guest {
             #[cfg(feature = "test-guests")]
             call_counts: Arc::clone(&opener.call_counts),
             limits: *limits,
-            options: options.clone(),
+            options: (options.clone().clock(Clock::NONE))
+                .open_segments_max(options.open_segments_max.min(OPEN_SEGMENTS_MAX)),
             request: Span::default(),
             directory: opener.directory.clone(),
             handle: 0,
@@ -207,7 +230,7 @@ impl Guest {
         let params = (
             ptr,
             len,
-            flags.encode() | i32::from(options.open_segments_max.get()) << 8,
+            flags.encode() | Flags::limits(options),
             limit(options.segment_bytes_max),
             limit(options.index_bytes_max),
             limit(options.record_bytes_max),
@@ -220,23 +243,22 @@ impl Guest {
         }
     }
 
-    /// Appends all records or none, and returns the offset of the first.
+    /// Appends all records or none, and returns the offset of the first. A `now_ms` of 0 means unknown.
     pub(super) fn append_batch(
         &mut self,
         records: &[NewRecord<'_>],
         how: AppendOptions,
+        now_ms: u64,
     ) -> Result<Offset> {
         let promise = Promise {
             durability: how.durability,
             copied: how.copied,
         };
         let promise = promise.encode();
-        if let Some(first) = self.append_verbatim(records, how, promise)? {
+        if let Some(first) = self.append_verbatim(records, how, promise, now_ms)? {
             return Ok(first);
         }
         let expected = Expected(how.expected_next_offset).encode();
-        // All records of a batch get the same time. 0 means unknown.
-        let now_ms = self.options.clock.now_ms().unwrap_or(0);
         let result = if let [record] = records
             && record.key.is_empty()
             && record.headers.is_empty()
@@ -268,6 +290,7 @@ impl Guest {
         records: &[NewRecord<'_>],
         how: AppendOptions,
         promise: i32,
+        now_ms: u64,
     ) -> Result<Option<Offset>> {
         let bytes = records.iter().map(|record| record.value.len());
         let bytes_min = match how.durability.unwrap_or(self.options.durability) {
@@ -279,7 +302,12 @@ impl Guest {
         }
         let first = self.next_offset()?;
         let is_expected = how.expected_next_offset.is_none_or(|it| it == first);
-        let (true, Ok(drafts)) = (is_expected, Drafts::new(records, first, &self.options)) else {
+        let mut timed = records.to_vec();
+        for record in &mut timed {
+            record.timestamp_ms.get_or_insert(now_ms);
+            record.appended_ms.get_or_insert(now_ms);
+        }
+        let (true, Ok(drafts)) = (is_expected, Drafts::new(&timed, first, &self.options)) else {
             return Ok(None);
         };
         let request = self.request(drafts.bytes())?;
@@ -300,7 +328,7 @@ impl Guest {
         let result = self.call(|exports| &exports.append_frames, (self.handle, ptr, len))?;
         self.release_large_request()?;
         self.nothing(result)?;
-        self.buffered_end = None;
+        self.buffered_end.take_if(|_| !frames.is_empty());
         Ok(())
     }
 
@@ -331,7 +359,7 @@ impl Guest {
     /// Returns whether the log is poisoned. The ABI has no such query, so this tries an empty append, which a poisoned
     /// log refuses.
     pub(super) fn is_poisoned(&mut self) -> Result<bool> {
-        match self.append_batch(&[], Durability::Buffered.into()) {
+        match self.append_batch(&[], Durability::Buffered.into(), 0) {
             Ok(_) => Ok(false),
             Err(Fault::Refused(error)) => Ok(error.kind() == ErrorKind::Poisoned),
             Err(broken) => Err(broken),
@@ -400,14 +428,12 @@ impl Guest {
     }
 
     pub(super) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
-        (self.buffered_end, self.knows_producers) = (None, false);
         // Clamp to `i64::MAX`. Call `next_offset` first, which fails if the log has records above that offset.
         let at = i64::try_from(offset.0).or_else(|_| self.next_offset().map(|_| i64::MAX))?;
         self.done(|exports| &exports.truncate_after, (self.handle, at))
     }
 
     pub(super) fn reset(&mut self) -> Result<()> {
-        (self.buffered_end, self.knows_producers) = (None, false);
         self.done(|exports| &exports.reset, self.handle)
     }
 
@@ -457,35 +483,52 @@ impl Guest {
         self.offset(result)
     }
 
-    /// Returns the log's configured retention and the time. Uses an [`AgeClock`] to avoid removing records too early if
-    /// the host's clock is wrong.
-    pub(super) fn retention_now(&mut self) -> Result<(Retention, Option<u64>)> {
+    /// Returns the log's configured retention for the time `now_ms`. Uses an [`AgeClock`] to avoid removing records too
+    /// early if the host's clock is wrong.
+    pub(super) fn retention_at(&mut self, now_ms: Option<u64>) -> Result<Retention> {
         let retention = self.options.retention.clone();
-        let Some(wall_ms) = retention.age_max.and(self.options.clock.now_ms()) else {
-            return Ok((retention, None));
+        let Some(wall_ms) = retention.age_max.and(now_ms) else {
+            return Ok(retention);
         };
         let running = self.opened_at.elapsed();
-        let guarded = self.age_clock(running)?.guard(&retention, wall_ms, running);
-        Ok((guarded, Some(wall_ms)))
+        Ok(self.age_clock(wall_ms)?.guard(&retention, wall_ms, running))
     }
 
-    /// Returns the age clock, which is created from the log's records on first use.
-    fn age_clock(&mut self, running: Duration) -> Result<&mut AgeClock> {
+    /// Returns the age clock. The first call creates it from the log's records, or from `wall_ms` if they have no times.
+    pub(super) fn age_clock(&mut self, wall_ms: u64) -> Result<&mut AgeClock> {
         if let Some(clock) = self.age_clock.take() {
             return Ok(self.age_clock.insert(clock));
         }
-        let offsets = self.lowest_offset()?..self.next_offset()?;
-        let mut broken = None;
-        let appended_ms = |offset| match self.read(offset) {
-            Ok(record) => record.appended_ms(),
+        let (offsets, running) = (self.lowest_offset()?..self.end()?, self.opened_at.elapsed());
+        let (mut broken, mut has_times) = (None, false);
+        let appended_ms = |offset| match broken.is_none().then(|| self.appended_ms(offset))? {
+            Ok(appended_ms) => appended_ms.inspect(|_| has_times = true),
             Err(Fault::Refused(_)) => None,
             Err(fault) => {
-                broken.get_or_insert(fault);
+                broken = Some(fault);
                 None
             }
         };
-        let clock = AgeClock::of_log(offsets, appended_ms, running);
+        let mut clock = AgeClock::of_log(offsets, appended_ms, running);
+        if !has_times {
+            clock.now_ms(wall_ms, running);
+        }
         broken.map_or(Ok(self.age_clock.insert(clock)), Err)
+    }
+
+    /// Returns a record's arrival time. An offset in a gap gets the time of the record before the gap.
+    fn appended_ms(&mut self, mut offset: Offset) -> Result<Option<u64>> {
+        for _ in 0..Self::GAPS_SKIPPED_MAX {
+            match self.read(offset) {
+                Err(e) if e.is(ErrorKind::Gap) => {}
+                read => return Ok(read?.appended_ms()),
+            }
+            match self.locate(offset)?.gap {
+                Some(gap) if gap.first.0 > 0 => offset = Offset(gap.first.0 - 1),
+                _ => break,
+            }
+        }
+        Ok(None)
     }
 
     /// Returns how far the clock is ahead, like [`proglog::Log::clock_ahead`].
@@ -502,14 +545,8 @@ impl Guest {
             self.handle,
             bound(retention.bytes_max.map(u128::from)),
             bound(retention.age_max.map(|age| age.as_millis())),
-            self.time_arg(now_ms),
+            time_arg(now_ms),
         )
-    }
-
-    /// Encodes `now_ms` for the guest, defaulting to the clock's time. 0 means unknown.
-    fn time_arg(&self, now_ms: Option<u64>) -> i64 {
-        let now_ms = now_ms.or_else(|| self.options.clock.now_ms());
-        i64::try_from(now_ms.unwrap_or(0)).unwrap_or(i64::MAX)
     }
 
     pub(super) fn sync(&mut self) -> Result<()> {
@@ -534,6 +571,14 @@ impl Guest {
     pub(super) fn next_offset(&mut self) -> Result<Offset> {
         let result = self.call(|exports| &exports.next_offset, self.handle)?;
         self.offset(result)
+    }
+
+    /// Like [`Guest::next_offset`], but returns `u64::MAX` if the offset is too high for the module to report.
+    pub(super) fn end(&mut self) -> Result<Offset> {
+        match self.next_offset() {
+            Err(e) if e.is(ErrorKind::InvalidArgument) => Ok(Offset(u64::MAX)),
+            next => next,
+        }
     }
 
     pub(super) fn durable_offset(&mut self) -> Result<Offset> {

@@ -11,7 +11,7 @@ use std::{
 
 use proglog::{AppendOptions, Durability, GapCause, NewRecord, Offset, Options, Record, Retention};
 use proglog_engine::{
-    forward, lock,
+    failed, forward, lock,
     outage::describe_offsets,
     reopening::{OpenLog, Opener},
 };
@@ -38,8 +38,14 @@ pub(super) struct Runner {
     pub(super) guest: Mutex<Option<Box<Guest>>>,
     pub(super) turns: Turns,
     pub(super) directory: GuestDir,
-    opener: GuestOpener,
-    options: Options,
+    pub(super) opener: GuestOpener,
+    pub(super) options: Options,
+    /// A copy of [`Guest::buffered_end`] that outlives a discarded guest. 0 means that nothing is buffered.
+    buffered_end: AtomicU64,
+    /// The offsets of the buffered records that were last lost with a guest. The next sync or close reports them.
+    lost: Mutex<Option<Range<Offset>>>,
+    /// The time of the latest append, in milliseconds since 1970.
+    appended_ms: AtomicU64,
     /// How much the guest's memory has grown. Not updated during long work, such as a compaction.
     pub(super) memory_bytes: AtomicU64,
     /// The error that poisoned the guest's log.
@@ -59,15 +65,24 @@ impl Opener for GuestOpener {
         let runner = Arc::new(Runner {
             guest: Mutex::default(),
             turns: Turns::default(),
-            directory: GuestDir::open(&self.directory, mode)?,
+            directory: GuestDir::open(&self.directory, mode, Arc::clone(&self.removals))?,
             opener: self.clone(),
             options: options.clone(),
+            buffered_end: AtomicU64::default(),
+            lost: Mutex::default(),
+            appended_ms: AtomicU64::default(),
             memory_bytes: AtomicU64::default(),
             poison: OnceLock::new(),
             unreported: Mutex::default(),
         });
         // Start the first guest.
         runner.call(|_| Ok(()))?;
+        if mode == Mode::Write
+            && options.retention.age_max.is_some()
+            && let Some(now_ms) = runner.or_now(None)
+        {
+            runner.in_background(|guest| guest.age_clock(now_ms).map(drop));
+        }
         let timer = options.sync_interval.map(|interval| {
             let runner = Arc::clone(&runner);
             SyncTimer::new(interval, move || runner.in_background(Guest::sync))
@@ -97,7 +112,8 @@ impl GuestLog {
         let names_made = runner.directory.names_made();
         let appended = runner.change(call)?;
         if has_retention && runner.directory.names_made() != names_made {
-            runner.in_background(|guest| runner.remove_some_expired(guest));
+            let now_ms = runner.or_now(None);
+            runner.in_background(|guest| runner.remove_some_expired(guest, now_ms));
         }
         Ok(appended)
     }
@@ -119,15 +135,31 @@ impl GuestLog {
 impl OpenLog for GuestLog {
     forward!(to Self::call {
         fn read(offset: Offset) -> Record;
-        fn next_offset() -> Offset;
         fn durable_offset() -> Offset;
     });
+
+    fn next_offset(&self) -> Result<Offset> {
+        // Even if no guest can be started, the reopened log must not reuse the offsets of buffered records.
+        let next = self.call(Guest::next_offset);
+        next.or_else(|error| self.runner.buffered_end().ok_or(error))
+    }
 
     fn append(&self, records: &[NewRecord<'_>], how: AppendOptions) -> Result<Range<Offset>> {
         if records.first().is_some_and(|it| it.producer.is_some()) {
             self.runner.find_producers()?;
         }
-        let first = self.extend(|guest| guest.append_batch(records, how))?;
+        let appended_ms = &self.runner.appended_ms;
+        let before_ms = appended_ms.load(Relaxed);
+        let mut now_ms = self.runner.or_now(None).unwrap_or(0);
+        let first = self.extend(|guest| {
+            // Keep the times in order if another append has overtaken this one since it read the clock.
+            let latest_ms = appended_ms.load(Relaxed);
+            if latest_ms != before_ms {
+                now_ms = now_ms.max(latest_ms);
+            }
+            appended_ms.store(now_ms, Relaxed);
+            guest.append_batch(records, how, now_ms)
+        })?;
         if !records.is_empty() {
             self.sync_later(how.durability.unwrap_or(self.runner.options.durability));
         }
@@ -141,11 +173,18 @@ impl OpenLog for GuestLog {
     }
 
     fn sync(&self) -> Result<()> {
-        self.runner.change(Guest::sync)
+        self.runner.change(Guest::sync)?;
+        self.runner.report_loss()
     }
 
     fn check_poisoned(&self) -> Result<()> {
-        self.runner.poison.get().cloned().map_or(Ok(()), Err)
+        let runner = &*self.runner;
+        match (runner.poison.get(), runner.directory.sync_failure()) {
+            (Some(error), _) => Err(error.clone()),
+            // This failure outlives the guest, and would keep every replacement from starting.
+            (None, Some(e)) => Err(failed("sync directory", &runner.opener.directory, e)),
+            (None, None) => Ok(()),
+        }
     }
 
     /// Closes the log cleanly, so that it can be reopened without recovery. If the previous guest broke, starts a new
@@ -153,32 +192,34 @@ impl OpenLog for GuestLog {
     fn close(self) -> Result<()> {
         let Self { timer, runner, .. } = self;
         drop(timer);
-        let mut guest = runner.take_or_start(&mut lock(&runner.guest))?;
-        guest.close().map_err(|fault| match fault {
-            Fault::Refused(error) => error,
-            Fault::Broken(reason) => {
-                let loss = runner.possible_loss(guest.buffered_end);
-                let message = format!("the wasm module was discarded on closing: {reason}. {loss}");
-                Error::new(ErrorKind::Trapped, message)
-            }
-        })
+        // If the guest breaks here, its replacement does the closing.
+        let end = runner.call(Guest::end).or_else(|_| runner.call(Guest::end));
+        let closed = runner.close();
+        let _ = runner.opener.closed_at.set(end.unwrap_or_default());
+        closed.and_then(|()| runner.report_loss())
     }
 }
 
 impl Runner {
+    /// Returns `now_ms`, or else the clock's time. The clock is user code, so the caller must hold no lock.
+    pub(super) fn or_now(&self, now_ms: Option<u64>) -> Option<u64> {
+        now_ms.or_else(|| self.options.clock.now_ms())
+    }
+
     /// Calls the guest, and replaces it if it breaks.
     pub(super) fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         let mut slot = self.turns.lock(&self.guest);
         // Empty the slot during the call, so that a panic discards the guest.
         let mut guest = self.take_or_start(&mut slot)?;
-        let result = match call(&mut guest) {
+        let result = call(&mut guest);
+        let buffered_end = guest.buffered_end.unwrap_or_default();
+        self.buffered_end.store(buffered_end.0, Relaxed);
+        let result = match result {
             Ok(result) => Ok(result),
             Err(Fault::Refused(error)) => Err(error),
             Err(Fault::Broken(reason)) => {
-                let buffered_end = guest.buffered_end;
                 drop(guest);
-                self.memory_bytes.store(0, Relaxed);
-                let outcome = self.restart(&mut slot, buffered_end);
+                let outcome = self.restart(&mut slot);
                 let message = format!("the wasm module was discarded: {reason}. {outcome}");
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
@@ -196,7 +237,8 @@ impl Runner {
         self.call(|guest| {
             let result = call(guest);
             if let Err(Fault::Refused(error)) = &result
-                && error.kind().leaves_outcome_unknown()
+                // The module reports a lack of memory as `TooLarge`.
+                && (error.kind().leaves_outcome_unknown() || error.kind() == ErrorKind::TooLarge)
                 && guest.is_poisoned()?
             {
                 let _ = self.poison.set(error.clone());
@@ -215,42 +257,81 @@ impl Runner {
         }
     }
 
-    fn start(&self) -> Result<Box<Guest>, Fault> {
-        Guest::open(&self.opener, &self.directory, &self.options).map(Box::new)
+    fn close(&self) -> Result<()> {
+        let mut guest = self.take_or_start(&mut lock(&self.guest))?;
+        guest.close().map_err(|fault| match fault {
+            Fault::Refused(error) => error,
+            Fault::Broken(reason) => {
+                let loss = self.possible_loss(guest.buffered_end);
+                let message = format!("the wasm module was discarded on closing: {reason}. {loss}");
+                Error::new(ErrorKind::Trapped, message)
+            }
+        })
+    }
+
+    /// Starts a guest, and returns it with the offsets of any records that were lost with the previous one. These
+    /// offsets become a gap. Only buffered records can be lost, since all others are in the files.
+    fn start(&self) -> Result<(Box<Guest>, Option<Range<Offset>>), Fault> {
+        let mut guest = Box::new(Guest::open(&self.opener, &self.directory, &self.options)?);
+        if let Some(end) = self.buffered_end()
+            && let lost = (guest.next_offset()?..end)
+            && !lost.is_empty()
+        {
+            *lock(&self.lost) = Some(lost.clone());
+            guest.skip_to(end, GapCause::Lost)?;
+            return Ok((guest, Some(lost)));
+        }
+        Ok((guest, None))
     }
 
     fn take_or_start(&self, slot: &mut Option<Box<Guest>>) -> Result<Box<Guest>> {
-        let guest = slot.take().map_or_else(|| self.start(), Ok);
-        guest.map_err(Fault::into_start_error)
+        if let Some(guest) = slot.take() {
+            return Ok(guest);
+        }
+        // A panic has discarded the previous guest.
+        if self.guest.is_poisoned() {
+            self.guest.clear_poison();
+            self.note_discarded();
+        }
+        Ok(self.start().map_err(Fault::into_start_error)?.0)
     }
 
-    /// Replaces a broken guest, and describes the outcome. Only buffered records can be lost, since all others are in
-    /// the files. The offsets of lost records become a gap.
-    fn restart(&self, slot: &mut Option<Box<Guest>>, buffered_end: Option<Offset>) -> String {
-        RESTARTS.fetch_add(1, Relaxed);
-        self.opener.restarts.fetch_add(1, Relaxed);
-        let restarted = self.start().and_then(|mut guest| {
-            let mut loss = self.possible_loss(None).to_owned();
-            if let Some(end) = buffered_end
-                && let lost = (guest.next_offset()?..end)
-                && !lost.is_empty()
-            {
-                guest.skip_to(end, GapCause::Lost)?;
-                let lost = describe_offsets(&lost);
-                loss = format!("Records acknowledged as buffered are lost ({lost})");
+    /// Replaces a broken guest, and describes the outcome.
+    fn restart(&self, slot: &mut Option<Box<Guest>>) -> String {
+        self.note_discarded();
+        match self.start().map_err(Fault::into_start_error) {
+            Ok((guest, lost)) => {
+                *slot = Some(guest);
+                let loss = lost.map_or_else(|| self.possible_loss(None).to_owned(), describe_loss);
+                format!("{loss}; the log was opened again and can be used")
             }
-            *slot = Some(guest);
-            Ok(loss)
-        });
-        match restarted.map_err(Fault::into_start_error) {
-            Ok(loss) => format!("{loss}; the log was opened again and can be used"),
             Err(error) => {
-                let loss = self.possible_loss(buffered_end);
+                let loss = self.possible_loss(self.buffered_end());
                 format!(
                     "{loss}; opening the log again failed, and the next call will retry it: {error}"
                 )
             }
         }
+    }
+
+    fn note_discarded(&self) {
+        RESTARTS.fetch_add(1, Relaxed);
+        self.opener.restarts.fetch_add(1, Relaxed);
+        self.opener.removals.note();
+        self.memory_bytes.store(0, Relaxed);
+    }
+
+    fn buffered_end(&self) -> Option<Offset> {
+        Some(Offset(self.buffered_end.load(Relaxed))).filter(|end| end.0 > 0)
+    }
+
+    /// Fails once after records were lost. The call that broke the guest may not have come from their appender.
+    fn report_loss(&self) -> Result<()> {
+        lock(&self.lost).take().map_or(Ok(()), |lost| {
+            let loss = describe_loss(lost);
+            let message = format!("the wasm module was discarded during an earlier call. {loss}");
+            Err(Error::new(ErrorKind::Trapped, message))
+        })
     }
 
     fn possible_loss(&self, buffered_end: Option<Offset>) -> &'static str {
@@ -260,4 +341,9 @@ impl Runner {
             (Mode::Write, None) => "No acknowledged record is lost",
         }
     }
+}
+
+fn describe_loss(lost: Range<Offset>) -> String {
+    let lost = describe_offsets(&lost);
+    format!("Records acknowledged as buffered are lost ({lost})")
 }

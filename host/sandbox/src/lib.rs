@@ -2,6 +2,7 @@
 
 #[cfg(feature = "test-guests")]
 mod call_counts;
+mod cursor;
 mod directory;
 mod files;
 mod guest;
@@ -13,6 +14,7 @@ mod long_work;
     reason = "wasmtime cannot know that machine code is its compiler's"
 )]
 mod module;
+mod removals;
 mod scan;
 mod store_reader;
 mod subscription;
@@ -27,6 +29,7 @@ mod wasi;
 mod write_back;
 
 use std::{
+    iter,
     ops::Range,
     path::Path,
     sync::{
@@ -36,7 +39,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Backend, Frames, Limitation, Offset, Options, Record};
+use proglog::{Backend, Frames, Limitation, Location, Offset, Options, Record, Retention};
 pub use proglog_engine::{Engine, Error, ErrorKind, Mode, Records, Result, Subscription};
 use proglog_engine::{
     forward,
@@ -49,7 +52,9 @@ use self::{
     guest::{Fault, Guest, GuestOpener},
     guest_log::{GuestLog, Runner},
     module::GuestModule,
+    removals::Removals,
     scan::WasmScan,
+    store_reader::StoreReader,
     subscription::WasmSubscription,
 };
 
@@ -63,7 +68,8 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// The log is `Send` and `Sync`. Calls run one at a time. On a writable log, long operations (compaction, redaction,
 /// removal of old segments, verification, producer search) run in steps, and other calls can run between the steps. A module that traps, returns
 /// invalid data or exceeds its time limit is discarded, and the log is reopened in a new instance. The interrupted call
-/// fails with [`ErrorKind::Trapped`]. Opening or reopening a log takes milliseconds.
+/// fails with [`ErrorKind::Trapped`]. If buffered records were lost, their offsets become a gap, and the next `sync` or
+/// `close` fails too. Opening or reopening a log takes milliseconds.
 ///
 /// After a failed write or sync, the log is reopened before its next change; see `proglog_host::open`.
 ///
@@ -81,6 +87,9 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// ```
 pub struct WasmLog {
     inner: Reopening<GuestOpener>,
+    mode: Mode,
+    /// The next offset that a read-only log had when it was last observed.
+    observed_end: AtomicU64,
 }
 
 /// Limits on the resources of a module.
@@ -115,7 +124,7 @@ impl WasmLog {
     /// A thread named `proglog-sync` implements [`Options::sync_interval`]; it starts on first use.
     /// [`Options::retention`] is enforced by each append that begins a new segment, before it returns.
     /// [`Options::verify`] has no effect, because it applies only to memory-mapped files, which the module does not
-    /// use.
+    /// use. [`Options::open_segments_max`] is limited to 64.
     ///
     /// # Errors
     ///
@@ -183,10 +192,16 @@ impl WasmLog {
             directory: proglog::FsBackend::anchored(directory),
             limits,
             restarts: Arc::default(),
+            removals: Arc::default(),
+            closed_at: Arc::default(),
             #[cfg(feature = "test-guests")]
             call_counts: Arc::default(),
         };
-        Reopening::open(opener, mode, options).map(|inner| Self { inner })
+        Ok(Self {
+            inner: Reopening::open(opener, mode, options)?,
+            mode,
+            observed_end: AtomicU64::default(),
+        })
     }
 
     #[doc(hidden)]
@@ -201,6 +216,25 @@ impl WasmLog {
     pub fn call_counter(&self) -> impl Fn() -> [u64; 2] + use<> {
         let counts = Arc::clone(&self.inner.opener().call_counts);
         move || counts.get()
+    }
+
+    fn removals(&self) -> &Removals {
+        &self.inner.opener().removals
+    }
+
+    /// Returns a number that increases whenever records that the host has read earlier may be outdated.
+    #[inline]
+    fn version(&self) -> u64 {
+        self.removals().count() + self.inner.generation()
+    }
+
+    /// Returns the log's next offset. If a read-only log has become shorter, reports the truncation to subscriptions.
+    fn observe_end(&self, guest: &mut Guest) -> Result<Offset, Fault> {
+        let end = guest.end()?;
+        if self.mode == Mode::Read && end.0 < self.observed_end.swap(end.0, Relaxed) {
+            self.removals().note_truncation(end);
+        }
+        Ok(end)
     }
 
     fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
@@ -218,10 +252,44 @@ impl WasmLog {
 
 impl Engine for WasmLog {
     forward!(lifecycle);
-    forward!(reads to Self::call);
+    forward!(to Self::call {
+        fn read(offset: Offset) -> Record;
+        fn read_batch(from: Offset, bytes_max: usize) -> Frames;
+        fn first_since(timestamp_ms: u64) -> Offset;
+        fn locate(offset: Offset) -> Location;
+    });
+    forward!(to Self::work {
+        fn retained_from(retention: &Retention, now_ms: Option<u64>) -> Offset;
+    });
     forward!(summaries to Self::call);
-    forward!(changes to Self::changing_work);
+    forward!(retention to Self::changing_work);
     forward!(long work to Self::work, Self::changing_work);
+
+    fn truncate_after(&self, offset: Offset) -> Result<()> {
+        let truncate = |log: &GuestLog| log.runner.truncate_after(offset);
+        self.inner.truncate(offset.next(), truncate)
+    }
+
+    fn reset(&self) -> Result<()> {
+        self.inner.truncate(Offset(0), |log| log.runner.reset())
+    }
+
+    fn refresh(&self) -> Result<()> {
+        if self.mode == Mode::Write {
+            return self.call(Guest::refresh);
+        }
+        self.call(|guest| self.observe_end(guest))?;
+        // A guest is confined to the directory that was opened for it, so a replaced directory needs a new guest.
+        let is_replaced =
+            |log: &GuestLog| matches!(log.runner.directory.host().is_in_place(), Ok(false));
+        self.inner.reopen_reader_if(is_replaced)?;
+        self.call(|guest| {
+            // The guest does not report whether the writer has removed anything.
+            self.removals().note();
+            guest.refresh()?;
+            self.observe_end(guest).map(drop)
+        })
+    }
 
     fn append_frames(&self, frames: Frames) -> Result<()> {
         self.inner
@@ -234,16 +302,14 @@ impl Engine for WasmLog {
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
-        // Skip a failed log, because its files may hold records that it has discarded.
-        if let Ok(log) = self.inner.writable() {
-            let directory = &log.runner.directory;
-            log.store_reader
-                .visit(directory, offsets, bytes_hint, visit);
-        }
+        StoreReader::visit(self, offsets, bytes_hint, visit);
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        until_error(WasmScan::new(self, from).fuse())
+        match WasmScan::new(self, from) {
+            Ok(scan) => until_error(scan.fuse()),
+            Err(error) => Box::new(iter::once(Err(error))),
+        }
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {

@@ -20,8 +20,10 @@ const SLICE: Duration = Duration::from_millis(1);
 
 impl Runner {
     pub(super) fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
+        let now_ms = self.or_now(compaction.now_ms);
         let _alone = lock(&self.turns.rewriting);
-        let mut compacted: Compacted = self.run(|guest| guest.begin_compaction(compaction))?;
+        let mut compacted: Compacted =
+            self.run(|guest| guest.begin_compaction(compaction, now_ms))?;
         for left_alone in &mut compacted.left_alone {
             if let LeftAloneReason::Failed(message) = &mut left_alone.reason {
                 *message = self.call(|guest| Ok(guest.with_real_path(message)))?;
@@ -32,8 +34,14 @@ impl Runner {
 
     /// Erases a record. Returns whether a hard-linked copy of its file still contains the record.
     pub(super) fn redact(&self, offset: Offset) -> Result<bool> {
+        // While this call waits for its turn, a truncation may give the offset to another record.
+        let truncations = self.opener.removals.watch();
         let _alone = lock(&self.turns.rewriting);
-        self.run(|guest| guest.begin_redaction(offset))
+        let begun = self.call(|guest| match truncations.take() {
+            Some(next) if next <= offset => Ok(None),
+            _ => guest.begin_redaction(offset).map(Some),
+        })?;
+        begun.map_or(Ok(false), |begun| self.finish(begun))
     }
 
     pub(super) fn truncate_before(&self, offset: Offset) -> Result<()> {
@@ -44,7 +52,8 @@ impl Runner {
     }
 
     pub(super) fn enforce_retention(&self) -> Result<()> {
-        let (retention, now_ms) = self.call(Guest::retention_now)?;
+        let now_ms = self.or_now(None);
+        let retention = self.call(|guest| guest.retention_at(now_ms))?;
         self.enforce_retention_with(&retention, now_ms)
     }
 
@@ -53,9 +62,19 @@ impl Runner {
         retention: &Retention,
         now_ms: Option<u64>,
     ) -> Result<()> {
+        let now_ms = self.or_now(now_ms);
         let _alone = lock(&self.turns.removing);
         self.remove_in_steps(|guest| guest.retained_from(retention, now_ms).map(Some))?;
         self.change(|guest| guest.enforce_retention_with(retention, now_ms))
+    }
+
+    pub(super) fn retained_from(
+        &self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+    ) -> Result<Offset> {
+        let now_ms = self.or_now(now_ms);
+        self.call(|guest| guest.retained_from(retention, now_ms))
     }
 
     /// Removes segments that end below the offset that `end` returns, with one call for each. The caller removes the rest.
@@ -76,9 +95,13 @@ impl Runner {
     }
 
     /// Enforces the log's retention within an append. Leaves most of a large backlog to the next ones, as the core does.
-    pub(super) fn remove_some_expired(&self, guest: &mut Guest) -> Result<(), Fault> {
+    pub(super) fn remove_some_expired(
+        &self,
+        guest: &mut Guest,
+        now_ms: Option<u64>,
+    ) -> Result<(), Fault> {
         const REMOVED_MAX: usize = 16;
-        let (retention, now_ms) = guest.retention_now()?;
+        let retention = guest.retention_at(now_ms)?;
         match self.bases().get(REMOVED_MAX) {
             Some(&end) if guest.retained_from(&retention, now_ms)? > end => {
                 guest.truncate_before(end)
@@ -99,12 +122,45 @@ impl Runner {
 
     pub(super) fn truncate_after(&self, offset: Offset) -> Result<()> {
         let _alone = lock(&self.turns.removing);
-        self.change(|guest| guest.truncate_after(offset))
+        let next = offset.next();
+        self.change(|guest| {
+            let end = guest.end()?;
+            let truncated = guest.truncate_after(offset);
+            match next < end {
+                true => self.note_truncation(guest, truncated, next, next),
+                false => truncated,
+            }
+        })
     }
 
     pub(super) fn reset(&self) -> Result<()> {
         let _alone = lock(&self.turns.removing);
-        self.change(Guest::reset)
+        self.change(|guest| {
+            let reset = guest.reset();
+            self.note_truncation(guest, reset, Offset(0), self.options.initial_offset)
+        })
+    }
+
+    /// Records that the records at or above `from` are gone and that appends continue at `next`, unless `outcome` shows
+    /// that nothing was changed. Returns `outcome`.
+    fn note_truncation(
+        &self,
+        guest: &mut Guest,
+        mut outcome: Result<(), Fault>,
+        from: Offset,
+        next: Offset,
+    ) -> Result<(), Fault> {
+        if let Err(Fault::Refused(_)) = outcome {
+            match guest.is_poisoned() {
+                Ok(false) => return outcome,
+                Ok(true) => {}
+                Err(broken) => outcome = Err(broken),
+            }
+        }
+        guest.buffered_end = guest.buffered_end.min(Some(from));
+        guest.knows_producers = false;
+        self.opener.removals.note_truncation(next);
+        outcome
     }
 
     pub(super) fn verify(&self) -> Result<Report> {
@@ -130,7 +186,11 @@ impl Runner {
         &self,
         begin: impl FnOnce(&mut Guest) -> Result<Begun, Fault>,
     ) -> Result<T> {
-        let (mut begun, mut slice) = (self.call(begin)?, Instant::now());
+        self.finish(self.call(begin)?)
+    }
+
+    fn finish<T: DeserializeOwned>(&self, mut begun: Begun) -> Result<T> {
+        let mut slice = Instant::now();
         loop {
             let step = |guest: &mut Guest| guest.step(&mut begun);
             let result = match self.directory.mode() {

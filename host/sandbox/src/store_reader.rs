@@ -17,7 +17,7 @@ use std::{
 use proglog::{Access, Backend, BackendFile, FsBackend, FsFile, Offset, Record};
 use proglog_engine::{lock, visit::visit_pieces};
 
-use super::directory::GuestDir;
+use super::{WasmLog, directory::GuestDir};
 
 /// The size of an index entry: a `u32` offset relative to the base, and a `u64` position.
 const ENTRY_BYTES: usize = 12;
@@ -47,40 +47,50 @@ impl Drop for Slot {
 
 #[derive(Default)]
 pub(super) struct StoreReader {
-    /// The sorted base offsets of the segments, and the [`GuestDir::names_made`] count for which the list is valid.
+    /// The sorted base offsets of the segments, and the number of changes to the directory for which the list is valid.
     bases: Mutex<Option<(Vec<Offset>, u64)>>,
 }
 
 impl StoreReader {
     /// Implements [`Engine::visit_records`](crate::Engine::visit_records), up to the end of one segment.
     pub(super) fn visit(
-        &self,
-        directory: &GuestDir,
+        log: &WasmLog,
         offsets: Range<Offset>,
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) -> Option<()> {
         let _slot = Slot::take()?;
-        let base = self.base_of(directory, offsets.start)?;
+        let version = log.version();
+        // Skip a failed log, because its files may hold records that it has discarded.
+        let open = log.inner.writable().ok()?;
+        let directory = &open.runner.directory;
+        let base = open
+            .store_reader
+            .base_of(directory, version, offsets.start)?;
         let (store, position) = open_at(directory.host(), base, offsets.start)?;
+        let bytes_read = directory.read_counter();
+        // Do not hold the log while `visit` runs, because closing or reopening it would wait for this call.
+        drop(open);
+        let visit = &mut |record: &Record<&[u8]>| log.version() == version && visit(record);
         visit_pieces(offsets, bytes_hint, visit, |piece, buffer| {
             buffer.resize(piece.bytes_max, 0);
             let read = store.read_at(buffer, position.checked_add(piece.distance)?);
-            read.ok().inspect(|&bytes| directory.count_read(bytes))
+            read.ok()
+                .inspect(|&bytes| _ = bytes_read.fetch_add(bytes as u64, Relaxed))
         });
         Some(())
     }
 
     /// Returns the base offset of the segment that holds `offset`.
-    fn base_of(&self, directory: &GuestDir, offset: Offset) -> Option<Offset> {
-        let (mut known, names_made) = (lock(&self.bases), directory.names_made());
-        known.take_if(|(_, listed_at)| *listed_at != names_made);
+    fn base_of(&self, directory: &GuestDir, version: u64, offset: Offset) -> Option<Offset> {
+        let (mut known, changes) = (lock(&self.bases), directory.names_made() + version);
+        known.take_if(|(_, listed_at)| *listed_at != changes);
         if known.is_none() {
             let names = directory.host().list().ok()?;
             let base = |name: &String| name.strip_suffix(".store")?.parse().ok().map(Offset);
             let mut bases: Vec<_> = names.iter().filter_map(base).collect();
             bases.sort_unstable();
-            *known = Some((bases, names_made));
+            *known = Some((bases, changes));
         }
         let (bases, _) = known.as_ref()?;
         bases[..bases.partition_point(|base| *base <= offset)]

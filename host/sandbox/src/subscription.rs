@@ -1,14 +1,20 @@
 //! Implements subscriptions for the wasm engine by polling the guest.
 
 use std::{
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
-use proglog::{Next, Offset};
+use proglog::{Frames, Next, Offset};
 
-use super::{WasmLog, guest::Guest, scan::WasmScan};
-use crate::{Engine, ErrorKind, Result, Subscription};
+use super::{
+    WasmLog,
+    cursor::Cursor,
+    guest::{Fault, Guest},
+    removals::TruncationWatch,
+};
+use crate::{Engine, ErrorKind, Mode, Result, Subscription};
 
 /// Minimum and maximum time between two polls, as for a [`proglog::Subscription`].
 const WAIT_MIN: Duration = Duration::from_millis(1);
@@ -17,13 +23,11 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 /// A subscription that reads a [`WasmLog`] from a given offset and polls for new records.
 pub(super) struct WasmSubscription<'a> {
     log: &'a WasmLog,
-    next: Offset,
-    scan: Option<WasmScan<'a>>,
-    /// The highest next offset seen so far. If the log now ends before this offset, the log was truncated.
-    end: Offset,
+    cursor: Cursor<'a>,
+    truncations: Arc<TruncationWatch>,
+    /// How often the log had been reopened when this subscription last checked for truncations.
+    generation: u64,
     ended: bool,
-    /// Whether the last poll found no new record.
-    at_end: bool,
     /// When a poll last found a record. The polling interval grows with the time since then.
     found: Instant,
     due: Instant,
@@ -34,100 +38,75 @@ impl<'a> WasmSubscription<'a> {
         let now = Instant::now();
         Self {
             log,
-            next: from,
-            scan: None,
-            end: Offset(0),
-            ended: false,
-            at_end: false,
+            cursor: Cursor::new(log, from),
+            truncations: log.removals().watch(),
+            generation: log.inner.generation(),
+            ended: log.inner.log().is_err(),
             found: now,
             due: now,
         }
     }
 
-    /// Returns the next record, if the log has it.
+    /// Returns the next record, if the log has it. Any error other than damage ends the subscription.
     fn try_next(&mut self) -> Result<Next> {
         if self.ended {
             return Ok(Next::Ended);
         }
-        self.at_end = false;
-        let (log, next) = (self.log, self.next);
-        let scan = self.scan.get_or_insert_with(|| WasmScan::new(log, next));
-        match scan.next() {
-            Some(Ok(record)) => {
-                // If the scan skipped offsets, read the record at `next` to distinguish a gap from a truncation.
-                if record.offset() != next
-                    && let read = log.read(next)
-                    && !matches!(&read, Err(e) if e.kind() == ErrorKind::Gap)
-                {
-                    self.scan = None;
-                    return self.end_with(read.map(|_| Next::NotYet));
-                }
-                self.next = record.offset().next();
-                self.end = self.end.max(self.next);
-                Ok(Next::Record(record))
-            }
-            Some(Err(e)) => {
-                self.scan = None;
-                match e.kind() {
-                    ErrorKind::OffsetOutOfRange if next >= log.call(Guest::lowest_offset)? => {
-                        self.at_end()
-                    }
-                    ErrorKind::Corrupt => {
-                        self.next = next.next();
-                        Err(e)
-                    }
-                    _ => self.end_with(Err(e)),
-                }
-            }
-            None => {
-                self.scan = None;
-                self.at_end()
-            }
-        }
-    }
-
-    /// Returns [`Next::NotYet`], or an error if the log was truncated below this subscription's next offset.
-    fn at_end(&mut self) -> Result<Next> {
-        let end = match self.log.inner.writable() {
-            // Keep the known end while the log is being reopened: the log looks shorter until its lost offsets are
-            // marked as a gap.
-            Err(e) if e.kind() == ErrorKind::Poisoned => self.end,
-            log => log?.call(Guest::next_offset)?,
+        let found = if self.cursor.has_frames()
+            && let Some(record) = self.cursor.take()
+        {
+            record.map(Next::Record)
+        } else {
+            self.next_from_log()
         };
-        let before = std::mem::replace(&mut self.end, end);
-        if end < before && end < self.next {
-            let offset = self.next;
-            let truncated = proglog::Error::Truncated { offset, next: end };
-            return self.end_with(Err(truncated.into()));
-        }
-        self.at_end = true;
-        Ok(Next::NotYet)
+        found.inspect_err(|e| self.ended = e.kind() != ErrorKind::Corrupt)
     }
 
-    fn end_with(&mut self, found: Result<Next>) -> Result<Next> {
-        self.ended = found.is_err();
-        self.at_end &= !self.ended;
-        found
+    fn next_from_log(&mut self) -> Result<Next> {
+        let (log, offset) = (self.log, self.cursor.offset());
+        loop {
+            let read = (self.cursor).fill(|guest, next, bytes| read_on(log, guest, next, bytes));
+            // Check for truncation after the read, so as not to return a new record that reuses a truncated offset.
+            let Some(next) = self.take_truncation() else {
+                break read?;
+            };
+            self.cursor.seek(offset);
+            if next < offset {
+                return Err(proglog::Error::Truncated { offset, next }.into());
+            }
+        }
+        match self.cursor.take() {
+            Some(record) => record.map(Next::Record),
+            None if self.cursor.is_closed() => Ok(Next::Ended),
+            None => Ok(Next::NotYet),
+        }
+    }
+
+    /// Returns the lowest offset from which the log was truncated since the last call.
+    fn take_truncation(&mut self) -> Option<Offset> {
+        let before = std::mem::replace(&mut self.generation, self.log.inner.generation());
+        let shortened = self.log.inner.shortened_since(before);
+        self.truncations.take().into_iter().chain(shortened).min()
     }
 }
 
 impl Subscription for WasmSubscription<'_> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        // At the end of the log, wait until the next poll is due.
-        let mut found = Ok(Next::NotYet);
-        if !self.at_end {
-            found = self.try_next();
-            if !matches!(found, Ok(Next::NotYet)) {
-                return found;
-            }
+        let mut found = self.try_next();
+        if !matches!(found, Ok(Next::NotYet)) {
+            return found;
         }
         let deadline = Instant::now().checked_add(timeout);
         loop {
             let mut now = Instant::now();
             // If the poll is almost due, do it now instead of sleeping again.
             if now + WAIT_MIN > self.due {
-                if let Err(e) = self.log.refresh() {
-                    return self.end_with(Err(e));
+                if self.log.mode == Mode::Read
+                    && let Err(e) = self.log.refresh()
+                    && e.kind() != ErrorKind::Closed
+                {
+                    self.ended = true;
+                    return Err(e);
                 }
                 found = self.try_next();
                 now = Instant::now();
@@ -146,14 +125,56 @@ impl Subscription for WasmSubscription<'_> {
     }
 
     fn offset(&self) -> Offset {
-        self.next
+        self.cursor.offset()
     }
 
     fn seek(&mut self, to: Offset) {
-        self.next = to;
-        self.scan = None;
-        self.end = Offset(0);
+        // Discard any pending truncation, which applied to the old offset.
+        self.take_truncation();
+        self.cursor.seek(to);
         self.ended = false;
-        self.at_end = false;
     }
+}
+
+/// Returns frames starting at the next record, or none at the end of the log. Advances `next` past a gap at the end of
+/// the log, and past the damage that it reports.
+fn read_on(
+    log: &WasmLog,
+    guest: &mut Guest,
+    next: &mut Offset,
+    bytes: usize,
+) -> Result<Frames, Fault> {
+    if *next >= log.observe_end(guest)? {
+        return Ok(Frames::default());
+    }
+    let read = match guest.read_unchecked(*next, bytes) {
+        broken @ Err(Fault::Broken(_)) => return broken,
+        read => read,
+    };
+    // Ask again, because a read-only log refreshes itself if the writer has replaced its files.
+    let end = log.observe_end(guest)?;
+    match &read {
+        _ if *next >= end => return Ok(Frames::default()),
+        Ok(frames) if frames.is_empty() => *next = end,
+        Err(e) if e.is(ErrorKind::Corrupt) => *next = after_damage(guest, *next)?,
+        _ => {}
+    }
+    read
+}
+
+/// Returns the offset after the damage that a read from `from` has found, possibly behind gaps.
+fn after_damage(guest: &mut Guest, mut from: Offset) -> Result<Offset, Fault> {
+    for _ in 0..Guest::GAPS_SKIPPED_MAX {
+        match guest.locate(from).map(|location| location.gap) {
+            Ok(Some(gap)) => from = gap.next(),
+            Ok(None) => return Ok(from.next()),
+            // All records up to the next segment are missing.
+            Err(e) if e.is(ErrorKind::Corrupt) => {
+                let later = guest.segments()?.into_iter().find(|it| it.base > from);
+                return Ok(later.map_or(from.next(), |it| it.base));
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(from)
 }

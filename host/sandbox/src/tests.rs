@@ -30,8 +30,11 @@ macro_rules! guest {
 
 mod damage;
 mod long_work;
+mod losses;
 mod maintenance;
+mod options;
 mod outages;
+mod readers;
 mod skipping;
 mod visits;
 
@@ -47,6 +50,16 @@ fn open_guest(module: GuestModule, directory: &Path) -> WasmLog {
         ..Limits::of(&options)
     };
     WasmLog::open_module(module, directory, Mode::Write, options, limits).unwrap()
+}
+
+fn writer(directory: impl AsRef<Path>, options: Options) -> WasmLog {
+    WasmLog::open(directory, Mode::Write, options).unwrap()
+}
+
+/// Appends each value on its own, and returns the last offset.
+fn put(log: &dyn Engine, values: &[&str]) -> Offset {
+    let append = |_, value| log.append_batch(&[NewRecord::new(value)]).unwrap().start;
+    values.iter().fold(Offset(0), append)
 }
 
 /// Destroys the guest's state, so that its next call traps.

@@ -67,8 +67,10 @@ impl Drop for Call<'_> {
 /// Returns the number of epochs after which a call has exceeded `timeout`.
 pub(super) fn epochs(timeout: Duration) -> u64 {
     let ticks = timeout.as_nanos().div_ceil(TICK.as_nanos());
+    // Limit the number to 13 years, because wasmtime adds it to the current epoch without checking for overflow.
+    let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
     // Add one, because the next tick may follow immediately.
-    u64::try_from(ticks).unwrap_or(u64::MAX).saturating_add(1)
+    u64::from(ticks) + 1
 }
 
 impl Shared {

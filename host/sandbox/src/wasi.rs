@@ -4,6 +4,8 @@
 //! functions; this file selects them, and limits the memory that they allocate. Syncs and simple positioned reads and
 //! writes bypass wasi-common.
 
+use std::collections::BTreeSet;
+
 use proglog_wasm::abi::Span;
 use wasi_common::{
     Table, WasiClocks, WasiCtx,
@@ -30,7 +32,9 @@ pub(super) const OPEN_FILES_MAX: u32 = 256;
 pub(super) struct State {
     wasi: WasiCtx,
     files: OpenFiles,
-    /// Number of files that the guest has open. Includes its directory while the guest lists it.
+    /// The descriptors with which the guest has opened its directory, to list or sync it.
+    directory_fds: BTreeSet<i32>,
+    /// Number of files that the guest has open, including `directory_fds`.
     open_files: u32,
     pub(super) directory: GuestDir,
     pub(super) limits: StoreLimits,
@@ -59,6 +63,7 @@ impl State {
         Ok(Self {
             wasi,
             files: OpenFiles::default(),
+            directory_fds: BTreeSet::new(),
             open_files: 0,
             directory,
             limits,
@@ -192,10 +197,13 @@ fn path_open(
     let file = state.directory.take_opened();
     let ptr = opened.cast_unsigned();
     if errno == Errno::Success as i32
-        && let Some(file) = file
         && let Some(Ok(fd)) = bytes_of(memory, Span { ptr, len: 4 }).map(<[u8; 4]>::try_from)
     {
-        state.files.opened(i32::from_le_bytes(fd), file);
+        let fd = i32::from_le_bytes(fd);
+        match file {
+            Some(file) => state.files.opened(fd, file),
+            None => _ = state.directory_fds.insert(fd),
+        }
     }
     Ok(errno)
 }
@@ -203,6 +211,7 @@ fn path_open(
 fn fd_close(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
     // Remove the file from the fast path before closing it, because its descriptor may then be reused.
     caller.data_mut().files.closed(fd);
+    caller.data_mut().directory_fds.remove(&fd);
     let errno = call!(caller, fd_close(fd))?;
     if errno == Errno::Success as i32 {
         let open_files = &mut caller.data_mut().open_files;
@@ -214,6 +223,9 @@ fn fd_close(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
 fn fd_sync(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
     if let Some(errno) = caller.data_mut().files.sync(fd) {
         return Ok(errno);
+    }
+    if caller.data().directory_fds.contains(&fd) {
+        return Ok(caller.data().directory.sync() as i32);
     }
     call!(caller, fd_sync(fd))
 }

@@ -9,7 +9,7 @@ use proglog::{Compaction, Offset};
 use proglog_wasm::abi::Work;
 use serde::de::DeserializeOwned;
 
-use super::{Fault, Guest, Result, SCAN_BYTES_PER_SECOND_MIN};
+use super::{Fault, Guest, Result, SCAN_BYTES_PER_SECOND_MIN, time_arg};
 use crate::{Error, ErrorKind};
 
 /// The guest's memory limit is divided by this value to get the memory available for compaction keys.
@@ -26,7 +26,11 @@ pub(crate) struct Begun {
 }
 
 impl Guest {
-    pub(crate) fn begin_compaction(&mut self, compaction: &Compaction) -> Result<Begun> {
+    pub(crate) fn begin_compaction(
+        &mut self,
+        compaction: &Compaction,
+        now_ms: Option<u64>,
+    ) -> Result<Begun> {
         // Pass at least 1, because the guest reads 0 as "use the default".
         let memory_bytes_max = compaction
             .memory_bytes_max
@@ -37,7 +41,7 @@ impl Guest {
         let numbers = [
             i64::try_from(memory_bytes_max).unwrap_or(i64::MAX),
             i64::try_from(kept_ms).unwrap_or(i64::MAX),
-            self.time_arg(compaction.now_ms),
+            time_arg(now_ms),
         ];
         let scans = |bytes| compaction_scans(bytes, memory_bytes_max);
         self.begin(Work::Compact, numbers, scans)

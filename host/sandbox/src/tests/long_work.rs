@@ -64,7 +64,7 @@ fn appends_and_reads_go_on_during_long_work() {
             let log = table(directory.path(), segment_bytes_max);
             let between = |guest: &mut Guest| {
                 let offset =
-                    guest.append_batch(&[NewRecord::new("between")], Durability::Synced.into());
+                    guest.append_batch(&[NewRecord::new("between")], Durability::Synced.into(), 0);
                 assert_eq!(offset.unwrap(), Offset(RECORDS));
                 assert_eq!(guest.read(Offset(RECORDS - 1)).unwrap().value(), [7; 100]);
                 Ok(())
@@ -119,4 +119,25 @@ fn other_calls_run_between_the_segments_of_a_removal() {
         });
         assert!(was_interrupted);
     }
+}
+
+#[test]
+fn a_waiting_redaction_spares_the_record_appended_after_a_truncation() {
+    let directory = directory();
+    let log = writer(&directory, Options::new());
+    let offset = put(&log, &["kept", "old"]);
+    let open = log.inner.log().unwrap();
+    thread::scope(|scope| {
+        let other_rewrite = lock(&open.runner.turns.rewriting);
+        let (redaction, began) = (scope.spawn(|| log.redact(offset)), Instant::now());
+        while !log.removals().is_watched() {
+            assert!(began.elapsed().as_secs() < 120, "it never began");
+            thread::yield_now();
+        }
+        log.truncate_after(Offset(0)).unwrap();
+        put(&log, &["new"]);
+        drop(other_rewrite);
+        assert_eq!(redaction.join().unwrap(), Ok(false));
+    });
+    assert_eq!(log.read(offset).unwrap().value(), b"new");
 }

@@ -172,6 +172,21 @@ fn offsets_of_lost_records_are_not_reused() {
 }
 
 #[test]
+fn closing_a_failed_log_fails_if_records_are_lost() {
+    for durability in [Durability::Buffered, Durability::Synced] {
+        for log in Failing::both() {
+            assert_eq!(log.append("a", durability), Ok(0));
+            log.fail();
+            let closed = match log.log {
+                Log::Native(log) => log.close(),
+                Log::Wasm(log) => log.close(),
+            };
+            assert_eq!(closed.is_ok(), durability == Durability::Synced);
+        }
+    }
+}
+
+#[test]
 fn a_subscription_that_has_read_lost_records_waits_through_the_reopening() {
     for log in Failing::both() {
         assert_eq!(log.append("lost", Durability::Buffered), Ok(0));

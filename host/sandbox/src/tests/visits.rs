@@ -71,3 +71,25 @@ fn a_visit_stops_before_damage_and_removed_records() {
     fs::write(directory.path().join("0.store.rewritten"), "").unwrap();
     assert_eq!(visited(&log, 3..16, &records), 3..3);
 }
+
+#[test]
+fn a_visit_stops_when_a_record_is_removed() {
+    let directory = directory();
+    let log = writer(&directory, Options::new());
+    let (secret, mut seen) = (put(&log, &["a", "secret"]), Vec::new());
+    log.visit_records(Offset(0)..Offset(2), 1 << 20, &mut |record| {
+        seen.push(record.offset());
+        log.redact(secret).is_ok()
+    });
+    assert_eq!(seen, [Offset(0)]);
+}
+
+#[test]
+fn the_callback_can_close_the_log() {
+    readers::on_both(Options::new(), |log| {
+        put(log, &["a"]);
+        let mut close = |_: &Record<&[u8]>| log.close_anyway().is_ok();
+        log.visit_records(Offset(0)..Offset(1), 0, &mut close);
+        assert_eq!(log.sync().unwrap_err().kind(), ErrorKind::Closed);
+    });
+}

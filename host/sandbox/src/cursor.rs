@@ -1,0 +1,110 @@
+//! Reads ahead from a guest, for scans and subscriptions.
+
+use proglog::{Frames, Offset, Options, Record};
+use proglog_engine::reopening::Opener;
+
+use super::{
+    WasmLog,
+    guest::{Fault, Guest},
+    guest_log::GuestLog,
+};
+use crate::{Error, ErrorKind, Mode, Result};
+
+/// Number of bytes requested at a time. Small enough that both copies of the data, the guest's and the host's, fit in
+/// the CPU cache.
+const READ_BYTES_MAX: usize = 256 << 10;
+/// Number of bytes requested after a removal has made the last read useless. Each further read doubles the number.
+const READ_BYTES_MIN: usize = 4 << 10;
+
+/// An offset in a [`WasmLog`], with the frames that were read ahead from there.
+pub(super) struct Cursor<'a> {
+    log: &'a WasmLog,
+    next: Offset,
+    /// Frames from the guest, which has verified their checksums. The cursor validates each frame as it reads it.
+    frames: Frames,
+    /// The value of [`WasmLog::version`] for which `frames` is valid.
+    version: u64,
+    read_bytes: usize,
+    /// The log's final next offset, once the cursor has found the log closed.
+    closed_at: Option<Offset>,
+    /// Reads the remaining records of a closed log.
+    reader: Option<GuestLog>,
+}
+
+impl<'a> Cursor<'a> {
+    pub(super) fn new(log: &'a WasmLog, next: Offset) -> Self {
+        Self {
+            log,
+            next,
+            frames: Frames::default(),
+            version: 0,
+            read_bytes: READ_BYTES_MAX,
+            closed_at: None,
+            reader: None,
+        }
+    }
+
+    pub(super) fn offset(&self) -> Offset {
+        self.next
+    }
+
+    pub(super) fn seek(&mut self, to: Offset) {
+        (self.next, self.frames) = (to, Frames::default());
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed_at.is_some()
+    }
+
+    /// Returns whether frames were read ahead, and nothing was removed since then.
+    #[inline]
+    pub(super) fn has_frames(&self) -> bool {
+        !self.frames.is_empty() && self.version == self.log.version()
+    }
+
+    /// Replaces the frames. `read` gets the cursor's offset, which it may advance, and the number of bytes to read.
+    pub(super) fn fill(
+        &mut self,
+        read: impl FnOnce(&mut Guest, &mut Offset, usize) -> Result<Frames, Fault>,
+    ) -> Result<()> {
+        self.read_bytes = match std::mem::take(&mut self.frames).is_empty() {
+            true => READ_BYTES_MAX.min(2 * self.read_bytes),
+            false => READ_BYTES_MIN,
+        };
+        self.version = self.log.version();
+        let (open, opener) = (self.log.inner.log(), self.log.inner.opener());
+        if open.is_err() && self.next >= *self.closed_at.insert(*opener.closed_at.wait()) {
+            return Ok(());
+        }
+        let log: &GuestLog = match (&open, &mut self.reader) {
+            (Ok(log), _) => log,
+            (_, Some(reader)) => reader,
+            (_, none) => none.insert(opener.open(Mode::Read, &Options::new())?),
+        };
+        self.frames = log.call(|guest| read(guest, &mut self.next, self.read_bytes))?;
+        Ok(())
+    }
+
+    /// Takes the next record from the frames. Call [`Cursor::has_frames`] or [`Cursor::fill`] first.
+    #[inline]
+    pub(super) fn take(&mut self) -> Option<Result<Record>> {
+        match self.frames.next()? {
+            // Another writer has appended this record after the log was closed.
+            Ok(record) if self.closed_at.is_some_and(|end| record.offset() >= end) => None,
+            // Record offsets must increase, though they may skip gaps.
+            Ok(record) if record.offset() >= self.next => {
+                self.next = record.offset().next();
+                Some(Ok(record))
+            }
+            _ => Some(Err(self.discard_guest())),
+        }
+    }
+
+    /// Discards the guest after it returned an invalid record, and returns the error to report.
+    #[cold]
+    fn discard_guest(&mut self) -> Error {
+        let reason = format!("it returned an invalid record at offset {}", self.next);
+        let broken = self.fill(|_, _, _| Err(Fault::Broken(reason.clone())));
+        (broken.err()).unwrap_or_else(|| Error::new(ErrorKind::Trapped, reason))
+    }
+}

@@ -1,0 +1,159 @@
+//! Tests the sandbox when directory syncs fail or file descriptors run out. These tests need a process of their own,
+//! because they replace the C library's `fsync` and use up all descriptors.
+#![cfg(all(target_os = "linux", target_env = "gnu"))]
+
+use std::{cell::Cell, fs, iter, path::Path, sync::Mutex};
+
+use proglog::{Durability, Log, MemoryBackend, NewRecord, Offset, Options};
+use proglog_engine::{lock, native::NativeLog};
+use proglog_sandbox::{Engine, ErrorKind, Mode, Result, WasmLog};
+use rustix::process::{Resource, getrlimit, setrlimit};
+use tempfile::tempdir;
+
+type Outcome = Result<(), Box<dyn std::error::Error>>;
+
+/// Lets one test run at a time.
+static ALONE: Mutex<()> = Mutex::new(());
+
+thread_local! {
+    /// How many directory syncs this thread has made, and the number of the one that fails.
+    static SYNCS: Cell<u32> = const { Cell::new(0) };
+    static FAILING: Cell<Option<u32>> = const { Cell::new(None) };
+}
+
+#[allow(unsafe_code, reason = "replaces a function of the C library")]
+#[unsafe(no_mangle)]
+extern "C" fn fsync(fd: i32) -> i32 {
+    unsafe extern "C" {
+        safe fn __errno_location() -> *mut i32;
+    }
+    let is_directory = Path::new(&format!("/proc/self/fd/{fd}")).is_dir();
+    if is_directory && FAILING.get() == Some(SYNCS.replace(SYNCS.get() + 1)) {
+        // SAFETY: the C library returns a valid pointer to this thread's `errno`.
+        unsafe { *__errno_location() = rustix::io::Errno::IO.raw_os_error() };
+        return -1;
+    }
+    0
+}
+
+/// Runs `work`, and fails its directory sync with this number. Returns `None` if `work` makes fewer syncs.
+fn with_failing_sync<T>(number: u32, work: impl FnOnce() -> T) -> Option<T> {
+    SYNCS.set(0);
+    FAILING.set(Some(number));
+    let result = work();
+    FAILING.set(None);
+    assert!(SYNCS.get() > 0, "the directory was never synced");
+    (SYNCS.get() > number).then_some(result)
+}
+
+fn put(log: &dyn Engine, value: &str) -> Result<Offset> {
+    Ok(log.append_batch(&[NewRecord::new(value)])?.start)
+}
+
+fn segments_of(records: u64) -> Options {
+    Options::new().index_bytes_max(12 * records)
+}
+
+#[test]
+fn inherited_and_new_names_are_synced_before_a_record_is_acknowledged() -> Outcome {
+    let (_alone, directory) = (lock(&ALONE), tempdir()?);
+    // A writer was killed before it had synced the names of its new segment.
+    for name in ["0.store", "0.index"] {
+        fs::write(directory.path().join(name), "")?;
+    }
+    let open = || WasmLog::open(&directory, Mode::Write, segments_of(1));
+    assert!(with_failing_sync(0, open).unwrap().is_err());
+    let log = open()?;
+    put(&log, "a")?;
+    assert!(with_failing_sync(0, || put(&log, "b")).unwrap().is_err());
+    Ok(())
+}
+
+#[test]
+fn nothing_is_appended_to_a_store_that_recovery_has_replaced() -> Outcome {
+    let _alone = lock(&ALONE);
+    let options = Options::new().durability(Durability::Written);
+    let files = MemoryBackend::new();
+    let killed = Log::open_on(files.clone(), options.clone())?;
+    killed.append("first")?;
+    for number in 0.. {
+        let directory = tempdir()?;
+        let path = |name| directory.path().join(name);
+        fs::write(path("0.store"), files.get("0.store").unwrap())?;
+        fs::write(path("0.index"), "")?;
+        // The link makes recovery replace the store with a copy.
+        fs::hard_link(path("0.store"), path("backup"))?;
+        let open = || WasmLog::open(&directory, Mode::Write, options.clone());
+        let Some(opened) = with_failing_sync(number, open) else {
+            break;
+        };
+        let offset = put(&opened.or_else(|_| open())?, "written")?;
+        assert_eq!(open()?.read(offset)?.value(), b"written");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_redaction_can_be_repeated_after_a_failed_sync() -> Outcome {
+    let _alone = lock(&ALONE);
+    for number in 0.. {
+        let directory = tempdir()?;
+        let log = WasmLog::open(&directory, Mode::Write, segments_of(2))?;
+        let secret = put(&log, "secret")?;
+        put(&log, "b").and_then(|_| put(&log, "c"))?;
+        let Some(redacted) = with_failing_sync(number, || log.redact(secret)) else {
+            break;
+        };
+        assert!(redacted.is_err(), "sync {number}");
+        // This fails if the first attempt has taken effect.
+        let _ = log.redact(secret);
+        assert_ne!(log.generation(), 0, "sync {number}");
+        assert_eq!(log.read(secret).unwrap_err().kind(), ErrorKind::Gap);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_failed_truncation_leaves_no_gap() -> Outcome {
+    let _alone = lock(&ALONE);
+    for is_wasm in [false, true] {
+        for number in 0.. {
+            let directory = tempdir()?;
+            let log: &dyn Engine = match is_wasm {
+                true => &WasmLog::open(&directory, Mode::Write, segments_of(2))?,
+                false => &NativeLog::open(directory.path(), segments_of(2))?,
+            };
+            (0..3).try_for_each(|_| put(log, "old").map(drop))?;
+            if with_failing_sync(number, || log.truncate_after(Offset(0))).is_none() {
+                break;
+            }
+            for offset in 0..put(log, "new")?.0 {
+                assert_eq!(log.read(Offset(offset))?.value(), b"old");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_synced_record_survives_an_earlier_lack_of_descriptors() -> Outcome {
+    let _alone = lock(&ALONE);
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = Some(256);
+    setrlimit(Resource::Nofile, limit)?;
+    for free in 0..4 {
+        let (directory, any) = (tempdir()?, tempfile::tempfile()?);
+        let options = Options::new().segment_bytes_max(1000);
+        let log = WasmLog::open(&directory, Mode::Write, options.clone())?;
+        put(&log, "a")?;
+        let mut taken = Vec::from_iter(iter::from_fn(|| any.try_clone().ok()));
+        taken.truncate(taken.len() - free);
+        let _ = put(&log, &"x".repeat(2000));
+        drop(taken);
+        let offset = put(&log, "synced")?;
+        drop(log);
+        let next = Log::open(&directory, options)?.next_offset();
+        assert_eq!(next, offset.next(), "with {free} free");
+    }
+    Ok(())
+}
