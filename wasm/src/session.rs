@@ -4,7 +4,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::{cell::Cell, fmt::Display, rc::Rc, time::Duration};
+use std::{fmt::Display, time::Duration};
 
 use proglog::{
     AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
@@ -47,8 +47,6 @@ struct OpenLog<S: Storage> {
     durability: Durability,
     log: Log<S::Backend>,
     begun: Vec<Begun>,
-    /// The offset of the last redaction that was begun, unless a truncation has removed its record.
-    to_redact: Rc<Cell<Option<i64>>>,
 }
 
 /// The last result. Its bytes are valid until the next call.
@@ -188,7 +186,6 @@ impl<S: Storage> Session<S> {
             durability,
             log,
             begun: Vec::new(),
-            to_redact: Rc::default(),
         });
         self.next_handle = next_handle;
         Ok(handle)
@@ -365,10 +362,7 @@ impl<S: Storage> Session<S> {
     ///
     /// An argument is invalid, or the log returns an error.
     pub fn truncate_after(&mut self, handle: i32, offset: i64) -> Result<(), Box<Failure>> {
-        let open = open_log(&self.logs, handle)?;
-        open.log.truncate_after(offset_arg(offset)?)?;
-        open.to_redact.update(|it| it.filter(|&it| it <= offset));
-        Ok(())
+        Ok(log(&self.logs, handle)?.truncate_after(offset_arg(offset)?)?)
     }
 
     /// Calls [`Log::reset`].
@@ -377,10 +371,7 @@ impl<S: Storage> Session<S> {
     ///
     /// The handle is invalid, or the log returns an error.
     pub fn reset(&mut self, handle: i32) -> Result<(), Box<Failure>> {
-        let open = open_log(&self.logs, handle)?;
-        open.log.reset()?;
-        open.to_redact.set(None);
-        Ok(())
+        Ok(log(&self.logs, handle)?.reset()?)
     }
 
     /// Calls [`Log::skip_to_because`]. `cause` is the numeric code of a [`GapCause`].

@@ -2,7 +2,6 @@
 
 use std::{
     pin::Pin,
-    rc::Rc,
     task::{Context, Poll, Waker},
 };
 
@@ -12,7 +11,8 @@ use super::{Failure, Held, OpenLog, Session, compaction, invalid, json, not_open
 use crate::{Storage, abi::Work};
 
 /// Unfinished work. Each poll is a step, and the result is JSON.
-pub(super) type Begun = (Work, Pin<Box<dyn Future<Output = Json>>>);
+pub(super) type Begun = (Work, Steps);
+type Steps = Pin<Box<dyn Future<Output = Json>>>;
 type Json = Result<Vec<u8>, Box<Failure>>;
 
 impl<S: Storage> Session<S> {
@@ -36,21 +36,22 @@ impl<S: Storage> Session<S> {
         if let Work::Compact | Work::Redact = work {
             open.to_rewrite()?;
         }
-        if work == Work::Redact {
-            open.to_redact.set(Some(a));
-        }
-        let (log, to_redact) = (open.log.clone(), Rc::clone(&open.to_redact));
-        let steps = async move {
-            match work {
-                Work::Compact => json(&log.compact_in_steps(&compaction(a, b, c)?).await?),
-                // The offset may belong to a new record by now. From the first step on, the log itself watches for that.
-                Work::Redact if to_redact.get().is_none() => json(&false),
-                Work::Redact => json(&log.redact_in_steps(offset_arg(a)?).await?),
-                Work::Verify => json(&log.verify_in_steps().await?),
-                Work::FindProducers => json(&log.find_producers_in_steps().await?),
+        let log = open.log.clone();
+        let steps: Steps = match work {
+            Work::Compact => {
+                Box::pin(async move { json(&log.compact_in_steps(&compaction(a, b, c)?).await?) })
+            }
+            Work::Redact => {
+                // Watch for truncations from now on. By the first step, the offset may belong to a new record.
+                let redaction = offset_arg(a).map(|offset| log.redact_in_steps(offset));
+                Box::pin(async move { json(&redaction?.await?) })
+            }
+            Work::Verify => Box::pin(async move { json(&log.verify_in_steps().await?) }),
+            Work::FindProducers => {
+                Box::pin(async move { json(&log.find_producers_in_steps().await?) })
             }
         };
-        open.begun.push((work, Box::pin(steps)));
+        open.begun.push((work, steps));
         Ok(())
     }
 
