@@ -1,5 +1,7 @@
 // Checks that scans and subscriptions do not yield records that were removed after they had been read ahead.
 
+/* global proglog */
+
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { after, test } from "node:test";

@@ -1,7 +1,7 @@
 // Runs the plain module in node:wasi, which stands in for hosts that refuse calls or list directories in their own ways.
 
 import assert from "node:assert/strict";
-import { mkdirSync, readFileSync, readdirSync } from "node:fs";
+import { mkdirSync, readFileSync, readdirSync, symlinkSync } from "node:fs";
 import { join } from "node:path";
 import { after, test } from "node:test";
 import { WASI } from "node:wasi";
@@ -34,7 +34,7 @@ function open(name, replace = () => ({})) {
   const log = x.open(...put("/log"), 0, 100n, 0n, 0n, 0n);
   const packed = x.last_error();
   const error = `${Buffer.from(x.memory.buffer, Number(packed & 0xffffffffn), Number(packed >> 32n))}`;
-  return { x, log, error, append: () => x.append(log, ...put("twenty bytes of text"), 0n, 1, -1n) };
+  return { x, log, error, put, append: () => x.append(log, ...put("twenty bytes of text"), 0n, 1, -1n) };
 }
 
 /** Returns where each whole entry of a listing ends. @param {DataView} view @param {number} at @param {number} bytes */
@@ -90,4 +90,33 @@ test("a listing in short pieces is read to its end, and one that lacks files is 
   const { x, log } = open("listed", listing(true));
   assert.deepEqual([x.lowest_offset(log), x.next_offset(log)], [0n, 432n]);
   for (let offset = 0n; offset < 432n; offset++) assert.ok(x.read(log, offset) > 0n);
+});
+
+test("a host that ignores the cookie of a listing neither doubles nor hides a segment", () => {
+  // The second listing is longer than the module's first buffer.
+  for (const records of [10n, 600n]) {
+    const first = open(`cookie-${records}`);
+    for (let n = 0; n < records; n++) first.append();
+    first.x.close(first.log);
+    const { x, log, error } = open(`cookie-${records}`, (stock) => ({
+      fd_readdir: (/** @type {unknown[]} */ ...[fd, at, bytes, , used]) => stock.fd_readdir(fd, at, bytes, 0n, used),
+    }));
+    assert.equal(error, "");
+    assert.equal(x.truncate_before(log, 3n), 0);
+    assert.deepEqual([x.lowest_offset(log), x.next_offset(log)], [2n, records]);
+    assert.ok(readdirSync(join(scratch.path, `cookie-${records}`)).includes("2.store"));
+    for (let offset = 2n; offset < records; offset++) assert.ok(x.read(log, offset) > 0n);
+  }
+});
+
+test("a directory has one writer, whatever path names it", () => {
+  const LOCKED = -5;
+  const { x, put } = open("aliases");
+  const openAt = (/** @type {string} */ path) => x.open(...put(path), 0, 0n, 0n, 0n, 0n);
+  const [a, b] = ["/log/a", "/log/b"].map(openAt);
+  assert.ok(a > 0 && b > 0);
+  symlinkSync("a", join(scratch.path, "aliases/link"));
+  for (const path of ["/log/", "/log//a", "/log/a/.", "/log/b/../a", "/log/link"]) assert.equal(openAt(path), LOCKED, path);
+  assert.equal(x.close(a), 0);
+  assert.ok(openAt("/log/a/") > 0);
 });
