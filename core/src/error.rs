@@ -394,16 +394,6 @@ impl Error {
         }
     }
 
-    /// Returns whether this is an [`Error::Io`] whose `action` equals `attempted`, such as "write" or "sync".
-    pub(crate) fn is_of(&self, attempted: &str) -> bool {
-        matches!(self, Self::Io { action, .. } if *action == attempted)
-    }
-
-    /// Returns whether the replacement of a file failed midway, so that only recovery can tell which file counts.
-    pub(crate) fn is_half_done(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if source.kind() == crate::storage::replace::HALF_DONE)
-    }
-
     /// Returns whether another program keeps a file from being renamed or removed.
     pub(crate) fn is_held(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::ResourceBusy)

@@ -95,9 +95,8 @@
 //! * **One writer.** If a log is already open for writing, opening it again returns [`Error::Locked`].
 //!   [`Log::open_read_only`] works while a writer has the log open.
 //! * **No panic and no hang**, whatever bytes are in the directory. Memory use is limited to the largest record or
-//!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. As in every program that maps
-//!   files, there is one exception: if another program ignores the directory's lock and shortens a file while the log
-//!   reads it, the reading process is killed (SIGBUS).
+//!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. The one exception is
+//!   [the risk of mapped files](FileAccess::Mapped).
 
 mod atomic_arc;
 mod error;

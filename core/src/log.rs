@@ -21,6 +21,7 @@ mod segment_list;
 mod ship;
 mod subscribe;
 mod subscribers;
+mod timestamps;
 mod worker;
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -48,7 +49,7 @@ use self::{
     follow::Patience,
     open::{Listed, open_beside_writer, open_to_write},
     segment_list::{OpenedSegments, SegmentList},
-    subscribers::Subscribers,
+    subscribers::{Postponed, Subscribers},
     worker::Worker,
 };
 #[cfg(not(target_family = "wasm"))]
@@ -143,6 +144,8 @@ struct Shared<B: Backend> {
     /// The error that poisoned the log, if any. After it, the contents of the files are unknown.
     poison: OnceLock<String>,
     closed: AtomicBool,
+    /// Whether closing the log has published its last records.
+    has_ended: AtomicBool,
     /// The number of clones of the [`Log`].
     handles: AtomicUsize,
     /// `None` until the log is first shipped. If the writer is locked too, it is locked first.
@@ -182,11 +185,11 @@ impl Log<FsBackend> {
     }
 
     /// Opens the log in a directory that is already open as an [`FsBackend`]. The backend determines how files are
-    /// accessed and how much space is prepared. Otherwise this works like [`Log::open`].
+    /// accessed and how much space is prepared. Otherwise this works like [`Log::open`]. A backend from
+    /// [`FsBackend::open_read_only`] gives a read-only log.
     ///
     /// With [`FileAccess::Calls`](crate::FileAccess::Calls) no file is mapped into memory, so each read costs a system
-    /// call and a copy. In return, two failures become errors instead of killing the process with SIGBUS: reading a bad
-    /// sector, and writing to a full disk when the store shares blocks with a copy (as after `cp` on XFS and btrfs).
+    /// call and a copy. In return, it avoids [the risk of mapped files](crate::FileAccess::Mapped).
     ///
     /// # Errors
     ///
@@ -205,7 +208,9 @@ impl Log<FsBackend> {
     /// ```
     pub fn open_files(files: FsBackend, options: Options) -> Result<Self> {
         let log = Self::open_on(files, options)?;
-        log.employ_worker();
+        if !log.shared.read_only {
+            log.employ_worker();
+        }
         Ok(log)
     }
 
@@ -302,6 +307,7 @@ impl<B: Backend> Log<B> {
 
     fn open_as(backend: B, options: Options, read_only: bool) -> Result<Self, BoxedError> {
         options.check()?;
+        let read_only = read_only || backend.is_read_only();
         let opened = if read_only {
             open_existing(&backend, &options)?
         } else {
@@ -330,6 +336,7 @@ impl<B: Backend> Log<B> {
             age_clock: Mutex::default(),
             poison: OnceLock::new(),
             closed: false.into(),
+            has_ended: false.into(),
             handles: 1.into(),
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             outbox: Mutex::default(),
@@ -891,6 +898,7 @@ impl<B: Backend> Shared<B> {
     fn close(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.read_only {
             self.closed.store(true, Release);
+            self.has_ended.store(true, Release);
             self.subscribers.wake_anyway();
             return Ok(());
         }
@@ -907,9 +915,12 @@ impl<B: Backend> Shared<B> {
         self: &Arc<Self>,
         last: impl FnOnce(&Leading<'_, B>, &mut Writer<B>) -> Result<(), BoxedError>,
     ) -> Option<Result<(), BoxedError>> {
+        // Let the threads work until a running rewrite ends. Stop them without a lock, because they may need any.
+        drop(self.compacting());
+        self.stop_workers();
+        let _wakes = Postponed::begin();
         // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.
         let _compacting = self.compacting();
-        self.stop_workers();
         let _removing = self.removing();
         let leading = self.lead();
         let mut writer = self.writer_anyway();
@@ -927,6 +938,7 @@ impl<B: Backend> Shared<B> {
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         let done = done.map(|done| done.and(stored));
         self.backend.release();
+        self.has_ended.store(true, Release);
         self.subscribers.wake_anyway();
         done
     }

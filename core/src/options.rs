@@ -388,6 +388,9 @@ impl Clock {
 
     /// Returns a clock that calls `now_ms` for the time.
     ///
+    /// The function must not call the log. An append reads the clock while it holds the log's lock, so that times of
+    /// arrival have the order of the offsets. If the function panics there, the log is poisoned.
+    ///
     /// ```
     /// use proglog::Clock;
     /// assert_eq!(Clock::custom(|| 1_700_000_000_000).now_ms(), Some(1_700_000_000_000));
@@ -395,6 +398,10 @@ impl Clock {
     #[must_use]
     pub const fn custom(now_ms: fn() -> u64) -> Self {
         Self(Some(now_ms))
+    }
+
+    pub(crate) fn exists(self) -> bool {
+        self.0.is_some()
     }
 
     /// Returns the current time, or `None` for [`Clock::NONE`].

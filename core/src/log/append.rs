@@ -13,6 +13,7 @@ use std::{
 use super::{
     Segment, SegmentFiles, Shared,
     producers::{Admitted, BATCHES_MAX, ProducerBatch, Producers},
+    subscribers::Postponed,
 };
 use crate::{AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset, error::BoxedError};
 
@@ -49,6 +50,8 @@ pub(super) struct Writer<B: Backend> {
     producers: Option<Box<Producers>>,
     /// How many times records were removed from the end of the log.
     removals: u64,
+    /// Whether the log's latest timestamp has yet to be found: see `timestamps.rs`.
+    pub(super) lacks_timestamp: bool,
     /// The position up to which the active store may grow before the disk's free space is checked again.
     pub(super) space_to: u64,
     /// Whether the last check found space; `false` before the first.
@@ -64,6 +67,7 @@ impl<B: Backend> Writer<B> {
             unsynced_since: None,
             producers: None,
             removals: 0,
+            lacks_timestamp: false,
             space_to: 0,
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             had_space: false,
@@ -261,6 +265,13 @@ impl<B: Backend> Shared<B> {
         records: &[NewRecord<'_>],
         durability: Durability,
     ) -> Result<Option<Appended<'a, B>>, BoxedError> {
+        if writer.lacks_timestamp
+            && records
+                .iter()
+                .any(|it| self.gets_timestamp(it.timestamp_ms))
+        {
+            self.require_timestamp(&mut writer)?;
+        }
         let batch = writer.active.batch(records)?;
         if records.is_empty() {
             return Ok(Some((writer, batch.first..batch.first, 0)));
@@ -276,7 +287,10 @@ impl<B: Backend> Shared<B> {
         let before = writer.active.store_bytes();
         let mapped = writer.maps();
         let appended = writer.active.append_frames(&batch, durability, mapped);
-        let offsets = self.poison_if_begun(appended, &mut writer, before)?;
+        let offsets = match appended {
+            Ok(offsets) => offsets,
+            Err(e) => return Err(self.poison_if_begun(e, writer, before)),
+        };
         let bytes = writer.active.store_bytes() - before;
         Ok(Some((writer, offsets, bytes)))
     }
@@ -291,16 +305,23 @@ impl<B: Backend> Shared<B> {
         let bytes = drafts.len() as u64;
         self.append_awaited();
         loop {
-            let writer = self.writer()?;
+            let mut writer = self.writer()?;
             let next = writer.active.next_offset();
             let is_expected = options.expected_next_offset.is_none_or(|it| it == next);
             let Some(drafts) = writer.active.verbatim(drafts).filter(|_| is_expected) else {
                 return Ok(None);
             };
+            if writer.lacks_timestamp && drafts.latest_ms > 0 {
+                self.require_timestamp(&mut writer)?;
+                continue;
+            }
             if let Some(mut writer) = self.with_room(writer, drafts.records, bytes)? {
                 let before = writer.active.store_bytes();
                 let appended = writer.active.append_verbatim(&drafts, durability);
-                let offsets = self.poison_if_begun(appended, &mut writer, before)?;
+                let offsets = match appended {
+                    Ok(offsets) => offsets,
+                    Err(e) => return Err(self.poison_if_begun(e, writer, before)),
+                };
                 return self
                     .wait_for_durability(writer, offsets, bytes, durability)
                     .map(Some);
@@ -308,23 +329,23 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    /// Poisons the log if `appended` is an error, unless the failure left the segment unchanged. In that case earlier
+    /// Poisons the log after a failed append, unless the failure left the segment unchanged. In that case earlier
     /// buffered records stay in memory, and are written once the disk has space.
-    #[inline]
-    fn poison_if_begun<T>(
+    #[cold]
+    fn poison_if_begun(
         &self,
-        appended: Result<T, BoxedError>,
-        writer: &mut Writer<B>,
+        e: BoxedError,
+        mut writer: MutexGuard<'_, Writer<B>>,
         store_bytes_before: u64,
-    ) -> Result<T, BoxedError> {
-        appended.map_err(|e| {
-            let is_begun = !writer.active.is_as_before(store_bytes_before);
-            if is_begun || !e.is_unchanged() {
-                return self.poisoned_by(e);
-            }
+    ) -> BoxedError {
+        let _wakes = Postponed::begin();
+        if e.is_unchanged() && writer.active.is_as_before(store_bytes_before) {
             writer.doubt_space();
-            e
-        })
+        } else {
+            self.poison_with(e.to_string());
+        }
+        drop(writer);
+        e
     }
 
     /// Returns `writer` if the active segment is empty or has room for `records` records totalling `bytes` bytes.
@@ -333,10 +354,11 @@ impl<B: Backend> Shared<B> {
     #[cold]
     pub(super) fn with_room<'a>(
         self: &'a Arc<Self>,
-        mut writer: MutexGuard<'a, Writer<B>>,
+        writer: MutexGuard<'a, Writer<B>>,
         records: u64,
         bytes: u64,
     ) -> Result<Option<MutexGuard<'a, Writer<B>>>, BoxedError> {
+        let (_wakes, mut writer) = (Postponed::begin(), writer);
         self.check_fits_index(records)?;
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
         match self.with_space(writer, records, bytes)? {
@@ -379,7 +401,10 @@ impl<B: Backend> Shared<B> {
             self.publish(&segment, offsets.end);
             return Ok(offsets);
         }
-        segment.publish(offsets.end);
+        // An empty batch must not publish earlier records that are waiting for their sync.
+        if bytes > 0 {
+            segment.publish(offsets.end);
+        }
         if let Some(interval) = self.options.sync_interval
             && self.sync_due(&mut writer, interval)
         {
@@ -412,6 +437,8 @@ impl<B: Backend> Shared<B> {
     pub(super) fn publish(&self, segment: &SegmentFiles<B::File>, next: Offset) {
         if segment.publish(next) {
             self.subscribers.wake();
+        } else {
+            self.subscribers.wake_if_owed();
         }
     }
 
@@ -419,24 +446,22 @@ impl<B: Backend> Shared<B> {
     /// them to readers. Fails if the log's files were replaced: the new files may not have these records.
     pub(super) fn keep_promise_of_before(
         self: &Arc<Self>,
-        mut writer: MutexGuard<'_, Writer<B>>,
+        writer: MutexGuard<'_, Writer<B>>,
         end: Offset,
         durability: Durability,
     ) -> Result<(), BoxedError> {
+        let (_wakes, mut writer) = (Postponed::begin(), writer);
         let segment = Arc::clone(writer.active.reader());
-        match durability {
-            Durability::Synced => {
-                drop(writer);
-                self.commit(end)?;
-            }
-            Durability::Written => {
-                let flushed = writer.active.write_out();
-                self.poison_if_failed(flushed)?;
-            }
-            Durability::Buffered => {}
+        // Check under the lock. Afterwards the log itself may replace or remove the segment.
+        self.poison_if_failed(segment.check_in_place())?;
+        if durability == Durability::Written {
+            self.poison_unless_unchanged(writer.active.write_out())?;
         }
-        let in_place = segment.check_in_place();
-        self.poison_if_failed(in_place)?;
+        drop(writer);
+        // Unpublished records are waiting for their sync, and readers must not see them before it.
+        if durability == Durability::Synced || segment.next_offset() < end {
+            self.commit(end)?;
+        }
         self.publish(&segment, end);
         Ok(())
     }
@@ -519,33 +544,6 @@ impl<B: Backend> Shared<B> {
         Ok(())
     }
 
-    /// Restores the log's latest timestamp, which new frames must store. Each timestamped frame stores the maximum so
-    /// far, so the last such frame is enough. Searches back through at most `RECORDS_READ_MAX` records.
-    pub(super) fn continue_timestamps(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
-        const RECORDS_READ_MAX: u64 = 64;
-        let list = self.segments.load();
-        let (lowest, mut end) = (list.lowest(), list.next_offset());
-        for _ in 0..RECORDS_READ_MAX {
-            if end <= lowest {
-                break;
-            }
-            let last = Offset(end.0 - 1);
-            end = match self.read_as_it_is(&list, last) {
-                Ok(record) => match record.latest_ms() {
-                    Some(latest_ms) => {
-                        writer.active.not_before(latest_ms);
-                        break;
-                    }
-                    None => last,
-                },
-                Err(e) if let Error::Gap { first, .. } = *e => first,
-                Err(e) if e.is_not_yet() => return Err(e),
-                Err(_) => last,
-            };
-        }
-        Ok(())
-    }
-
     /// Returns whether the appender has to sync now, because records have been unsynced for `interval`. If the log has
     /// a worker, tells it when to sync and returns `false`.
     fn sync_due(self: &Arc<Self>, writer: &mut Writer<B>, interval: Duration) -> bool {
@@ -553,7 +551,7 @@ impl<B: Backend> Shared<B> {
         match writer.unsynced_since {
             None => {
                 writer.unsynced_since = Some(now);
-                !self.wake_worker(|wanted| wanted.sync_at = Some(now + interval))
+                !self.wake_worker(|wanted| wanted.sync_at = now.checked_add(interval))
                     && interval.is_zero()
             }
             Some(since) => !self.worker.is_employed() && now.saturating_sub(since) >= interval,
@@ -604,10 +602,7 @@ impl<B: Backend> Shared<B> {
         if self.read_only {
             return Err(Error::ReadOnly.into());
         }
-        let writer = self.writer.lock().unwrap_or_else(|poisoned| {
-            self.appender_panicked();
-            poisoned.into_inner()
-        });
+        let writer = self.writer_anyway();
         self.check_poisoned()?;
         if self.closed.load(Acquire) {
             return Err(Error::Closed.into());
@@ -616,13 +611,20 @@ impl<B: Backend> Shared<B> {
     }
 
     #[cold]
-    fn appender_panicked(&self) {
-        self.poison_with("a thread panicked while appending".to_owned());
+    fn after_panic<'a>(&'a self, writer: MutexGuard<'a, Writer<B>>) -> MutexGuard<'a, Writer<B>> {
+        // Unlock while subscriptions are woken. Every other thread that gets the lock comes here too.
+        drop(writer);
+        if !self.read_only && self.poison.get().is_none() {
+            self.poison_with("a thread panicked while appending".to_owned());
+        }
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Locks the writer, even if the log is read-only, poisoned or closed.
+    /// Locks the writer, even if the log is read-only, poisoned or closed. Poisons the log if a thread has panicked
+    /// with this lock, because it may have left half a batch.
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(super) fn writer_anyway(&self) -> MutexGuard<'_, Writer<B>> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        (self.writer.lock()).unwrap_or_else(|poisoned| self.after_panic(poisoned.into_inner()))
     }
 
     /// Sets the offset below which all records are durable, after the log was truncated or reset, or offsets were

@@ -2,7 +2,6 @@
 //! syncs once for all. Any other call that changes the log first does that work itself, so it overtakes none of them.
 
 use std::{
-    cell::Cell,
     fmt, io, mem,
     ops::Range,
     pin::Pin,
@@ -16,7 +15,12 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use super::{Log, Shared, append::Unsynced, producers::AWAITED_BATCHES_MAX};
+use super::{
+    Log, Shared,
+    append::Unsynced,
+    producers::AWAITED_BATCHES_MAX,
+    subscribers::{Postponed, wake_each},
+};
 use crate::{
     AppendOptions, Backend, Error, Header, NewRecord, Offset, Result, error::BoxedError,
     format::frame_bytes_max,
@@ -137,7 +141,9 @@ impl<T> Future for Appending<T> {
                 Poll::Ready(result.map(self.output))
             }
             None => {
-                progress.waker = Some(context.waker().clone());
+                let before = progress.waker.replace(context.waker().clone());
+                // Unlock first: dropping a waker may drop its task, and with it the log's last clone.
+                drop((progress, before));
                 Poll::Pending
             }
         }
@@ -234,34 +240,6 @@ impl<B: Backend> Awaited<B> {
     }
 }
 
-/// Returns whether this thread is carrying out awaited appends, so that the sealer may be waiting for it.
-pub(super) fn is_busy() -> bool {
-    IS_BUSY.get()
-}
-
-/// Marks a thread that holds the locks of an [`Awaited`]. It may wake a subscription, whose waker may close the log.
-struct Busy;
-
-thread_local! {
-    static IS_BUSY: Cell<bool> = const { Cell::new(false) };
-}
-
-impl Busy {
-    /// Returns `None` if the thread is marked already.
-    fn begin() -> Option<Self> {
-        if IS_BUSY.replace(true) {
-            return None;
-        }
-        Some(Self)
-    }
-}
-
-impl Drop for Busy {
-    fn drop(&mut self) {
-        IS_BUSY.set(false);
-    }
-}
-
 /// An append in the queue.
 struct Queued {
     records: Vec<OwnedRecord>,
@@ -288,15 +266,12 @@ impl Queued {
         size_of::<(Self, Outcome)>() as u64 + self.records.iter().map(of_record).sum::<u64>()
     }
 
-    fn complete(&mut self, result: Result<Range<Offset>>) {
-        let waker = self.outcome.take().and_then(|outcome| {
-            let mut progress = lock(&outcome);
-            progress.result = Some(result);
-            progress.waker.take()
-        });
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+    /// Gives the future its result, and returns its waker.
+    fn complete(&mut self, result: Result<Range<Offset>>) -> Option<Waker> {
+        let outcome = self.outcome.take()?;
+        let mut progress = lock(&outcome);
+        progress.result = Some(result);
+        progress.waker.take()
     }
 }
 
@@ -304,7 +279,7 @@ impl Drop for Queued {
     fn drop(&mut self) {
         if self.outcome.is_some() {
             let cause = "a thread panicked while appending".to_owned();
-            self.complete(Err(Error::Poisoned { cause }));
+            wake_each(self.complete(Err(Error::Poisoned { cause })));
         }
     }
 }
@@ -344,7 +319,7 @@ impl<B: Backend> Shared<B> {
     #[cold]
     #[inline(never)]
     fn append_queued(self: &Arc<Self>) {
-        let Some(_busy) = Busy::begin() else { return };
+        let _wakes = Postponed::begin();
         let mut appended = lock(&self.awaited.appended);
         let mut queued = mem::take(&mut lock(&self.awaited.queued).appends).into_iter();
         while let Some(append) = queued.next() {
@@ -380,7 +355,7 @@ impl<B: Backend> Shared<B> {
             return;
         }
         self.append_queued();
-        let Some(busy) = Busy::begin() else { return };
+        let wakes = Postponed::begin();
         let finishing = lock(&self.awaited.finishing);
         let appended = mem::take(&mut *lock(&self.awaited.appended));
         let finish = |(append, unsynced): (Queued, Appended<B>)| {
@@ -389,11 +364,12 @@ impl<B: Backend> Shared<B> {
         let finished = Vec::from_iter(appended.into_iter().map(finish));
         let bytes = finished.iter().map(|(append, _)| append.bytes()).sum();
         self.awaited.bytes.fetch_sub(bytes, Release);
-        // Unlock first, because a waker may call the log.
-        drop((finishing, busy));
-        for (mut append, result) in finished {
-            append.complete(result.map_err(Error::from));
-        }
+        // Unlock and store all results first, because a waker may call the log, or panic.
+        drop(finishing);
+        let completed = (finished.into_iter())
+            .filter_map(|(mut append, result)| append.complete(result.map_err(Error::from)));
+        wake_each(Vec::from_iter(completed));
+        drop(wakes);
     }
 }
 

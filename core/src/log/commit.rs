@@ -17,7 +17,7 @@ use std::{
 
 use super::{
     Segment, SegmentFiles, Shared, append::ActiveTo, commit_batching::CommitBatching,
-    segment_list::SegmentEntry,
+    segment_list::SegmentEntry, subscribers::Postponed,
 };
 use crate::{Backend, Error, Offset, error::BoxedError, segment::sync_directory};
 
@@ -175,6 +175,7 @@ pub(super) struct Leading<'a, B: Backend> {
     shared: &'a Shared<B>,
     /// Whether the lead was taken by a destructor during a panic. That panic interrupts none of the leader's work.
     was_panicking: bool,
+    wakes: Option<Postponed>,
 }
 
 impl<B: Backend> Drop for Leading<'_, B> {
@@ -191,12 +192,14 @@ impl<'a, B: Backend> Leading<'a, B> {
         Self {
             shared,
             was_panicking: cfg!(not(target_family = "wasm")) && std::thread::panicking(),
+            wakes: Some(Postponed::begin()),
         }
     }
 
     /// Runs `leave` on the state and releases leadership, both under one lock.
-    fn end<T>(self, leave: impl FnOnce(&mut State) -> T) -> T {
+    fn end<T>(mut self, leave: impl FnOnce(&mut State) -> T) -> T {
         let commit = &self.shared.commit;
+        let _wakes = self.wakes.take();
         std::mem::forget(self);
         commit.lead_no_more(leave)
     }
@@ -477,6 +480,7 @@ impl<B: Backend> Shared<B> {
         make: impl FnOnce() -> Result<T, BoxedError>,
         unsynced_after: bool,
     ) -> Result<T, BoxedError> {
+        let _wakes = Postponed::begin();
         // Hold the lock during the sync: another thread that reads `false` relies on the directory being synced.
         let mut unsynced = self
             .commit

@@ -16,6 +16,7 @@ use super::{
     append::{UNSEALED_MAX, Writer},
     open::{Listed, open_beside_writer},
     segment_list::SegmentList,
+    subscribers::Postponed,
 };
 use crate::{Backend, Error, Offset, error::BoxedError};
 
@@ -84,6 +85,7 @@ pub(super) fn may_pass(e: &Error) -> bool {
 impl<B: Backend> Shared<B> {
     /// Updates a read-only log with the writer's appends and removals.
     pub(super) fn refresh(&self) -> Result<(), BoxedError> {
+        let _wakes = Postponed::begin();
         // The lock lets only one thread refresh at a time.
         let mut writer = self.writer_anyway();
         let mut patience = Patience::default();
@@ -224,6 +226,7 @@ impl<B: Backend> Shared<B> {
         failure: Option<&Error>,
         patience: &mut Patience,
     ) -> Result<bool, BoxedError> {
+        let _wakes = Postponed::begin();
         let mut writer = self.writer_anyway();
         if !Arc::ptr_eq(list, &self.segments.load()) {
             return Ok(true);

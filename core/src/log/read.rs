@@ -10,6 +10,7 @@ use super::{
     append::Writer,
     follow::Patience,
     segment_list::{Role, SegmentEntry, SegmentList, summary},
+    subscribers::Postponed,
 };
 use crate::{
     Backend, Damaged, Error, Frames, Location, Offset, Record, Result, SegmentSummary,
@@ -378,6 +379,7 @@ impl<B: Backend> Shared<B> {
         &self,
         entry: &Arc<SegmentEntry<B>>,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        let _wakes = Postponed::begin();
         let _leading = (!self.read_only).then(|| self.lead());
         let mut writer = self.writer_anyway();
         if writer.active().base() != entry.base {

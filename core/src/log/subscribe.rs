@@ -8,7 +8,7 @@ use std::{
 };
 
 #[cfg(not(target_family = "wasm"))]
-use super::subscribers::{Sleeper, Waiting};
+use super::subscribers::{Postponed, Sleeper, Waiting};
 use super::{Log, Shared, scan::Chunk, subscribers::Truncation};
 use crate::{Backend, DefaultBackend, Error, Offset, Record, Result};
 
@@ -35,7 +35,7 @@ const READ_BYTES: usize = 256 << 10;
 ///   The error contains the `lowest` offset of the log.
 /// * [`Error::Truncated`]: [`Log::truncate_after`] or [`Log::reset`] removed records that the subscription had already
 ///   passed. New records get their offsets. The error contains the first of these offsets as `next`. Kafka's consumers
-///   and `tail -F` would continue there.
+///   and `tail -F` would continue there. A subscription has passed all offsets below the one that it began at.
 /// * [`Error::Poisoned`]: no more records will come until the log is opened again.
 ///
 /// The subscription also ends when the log is closed or dropped, after it has returned the remaining records. Some of
@@ -215,7 +215,7 @@ impl<B: Backend> Subscription<B> {
         loop {
             let shared = &self.shared;
             // Load both flags before the next offset. If the log was closed by then, that offset is final.
-            let (closed, poisoned) = (shared.closed.load(Acquire), shared.check_poisoned());
+            let (closed, poisoned) = (shared.has_ended.load(Acquire), shared.check_poisoned());
             if self.next >= shared.segments.load().next_offset() {
                 self.ended = closed;
                 return match poisoned {
@@ -302,6 +302,7 @@ impl<B: Backend> Subscription<B> {
         if !self.shared.read_only || self.shared.closed.load(Acquire) {
             return Ok(None);
         }
+        let _wakes = Postponed::begin();
         // One subscription polls on behalf of all. If it finds a change, it wakes the others.
         let mut looked = self.shared.subscribers.looked();
         let now = Instant::now();
@@ -392,8 +393,8 @@ mod stream {
     /// A [`Subscription`] as a [`Stream`], for any async executor. Appends wake it, so it needs neither a thread nor a
     /// timer.
     ///
-    /// The appending thread calls the waker, sometimes while other threads wait to append. So the waker should only
-    /// schedule the task, as the wakers of executors do, and not run it.
+    /// The appending thread calls the waker, and so may one that is compacting or shipping the log. So the waker should
+    /// only schedule the task, as the wakers of executors do, and not run it.
     ///
     /// The stream reads in the thread that polls it, from memory or from a mapped file. Polling may therefore wait for
     /// the disk. If that is a problem, use a separate thread for a stream that reads much from a slow disk.

@@ -29,6 +29,8 @@
 //! The crate `event-listener` solves the same problem, but took twice as long from append to wake-up: its woken threads
 //! block on a lock that the waking thread still holds.
 
+mod postponed;
+
 #[cfg(not(target_family = "wasm"))]
 use std::time::Instant;
 use std::{
@@ -43,10 +45,11 @@ use std::{
     task::Waker,
 };
 
-#[cfg(not(target_family = "wasm"))]
-pub(super) use waiting::Sleeper;
+pub(super) use postponed::Postponed;
 #[cfg(any(not(target_family = "wasm"), feature = "stream"))]
 pub(super) use waiting::Waiting;
+#[cfg(not(target_family = "wasm"))]
+pub(super) use {postponed::wake_each, waiting::Sleeper};
 
 use crate::Offset;
 
@@ -55,7 +58,7 @@ use crate::Offset;
 pub(super) struct Subscribers {
     /// The number of subscriptions that wait or are about to wait.
     pub(super) waiting: AtomicUsize,
-    wakers: Mutex<Wakers>,
+    wakers: Arc<Mutex<Wakers>>,
     truncations: Mutex<Vec<Weak<Truncation>>>,
     /// The time when a subscription last polled for changes by another process.
     #[cfg(not(target_family = "wasm"))]
@@ -69,6 +72,8 @@ struct Wakers {
     count: u64,
     /// The registered wakers, each with its registration number, in ascending order.
     left: Vec<(u64, Waker)>,
+    /// Whether a thread has postponed waking them.
+    is_owed: bool,
 }
 
 /// The lowest offset to which the log was truncated since the subscription last checked.
@@ -95,10 +100,13 @@ impl Subscribers {
 
     #[cold]
     fn wake_all(&self) {
-        let wakers = std::mem::take(&mut lock(&self.wakers).left);
-        // Release the lock first, because the woken threads may need it.
-        for (_, waker) in wakers {
-            waker.wake();
+        postponed::wake(&self.wakers);
+    }
+
+    /// Carries out a wake-up that another thread has [postponed](Postponed), perhaps for the whole of a long removal.
+    pub(super) fn wake_if_owed(&self) {
+        if self.waiting.load(SeqCst) > 0 && lock(&self.wakers).is_owed {
+            self.wake_all();
         }
     }
 

@@ -27,7 +27,7 @@ use super::{SegmentFiles, Shared};
 use crate::Backend;
 #[cfg(not(target_family = "wasm"))]
 use {
-    super::commit::UNSEALED_KEPT,
+    super::{commit::UNSEALED_KEPT, subscribers::Postponed},
     crate::{FsBackend, Log, Offset},
     std::time::Instant,
 };
@@ -163,12 +163,8 @@ impl<B: Backend> Worker<B> {
     }
 }
 
-/// Returns `false` for the calling thread, and for one that may be waiting for it.
+/// Returns `false` for the calling thread.
 fn can_be_joined(thread: &JoinHandle<()>) -> bool {
-    #[cfg(not(target_family = "wasm"))]
-    if super::awaited::is_busy() {
-        return false;
-    }
     cfg!(target_family = "wasm") || thread.thread().id() != std::thread::current().id()
 }
 
@@ -189,7 +185,7 @@ impl<B: Backend> Shared<B> {
         self.worker.stop();
         self.remover.stop();
         self.sealer.stop();
-        // Appends are left only if this is the sealer's own thread.
+        // Appends are left if this is the sealer's own thread, or if another thread is stopping it.
         self.finish_awaited();
     }
 
@@ -362,6 +358,7 @@ impl Shared<FsBackend> {
     /// Frees the memory and the disk space that an idle log holds for its next appends.
     fn shrink(&self) {
         self.commit.forget_synced_bytes();
+        let _wakes = Postponed::begin();
         if let Ok(mut writer) = self.writer() {
             let _ = self.poison_unless_unchanged(writer.active().shrink());
         }

@@ -4,6 +4,7 @@ use std::io;
 
 use super::{
     Segment, SegmentFiles,
+    batch::map_only_whole_batches,
     examine::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
         last_confirmed, takes_appends,
@@ -154,6 +155,9 @@ impl<B: Backend> Segment<B> {
                 Some(last) => takes_appends(&store, &index, base, last)?,
                 None => true,
             };
+            if !takes_appends {
+                map_only_whole_batches(&store, &index, base)?;
+            }
             let takes_appends = takes_appends && !is_shared;
             let (store, index) = match place {
                 Place::Last => (store, index),
@@ -273,6 +277,9 @@ impl<B: Backend> Segment<B> {
             }
         };
         index.replace(scanned.first.since(base), &scanned.entries)?;
+        if scanned.ends_in_batch {
+            map_only_whole_batches(&store, &index, base)?;
+        }
         if writable {
             // The log must open on a full disk too, so that it can be truncated to free space.
             index.trim_where_space()?;

@@ -309,7 +309,7 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// be the prefix of a checksummed frame whose length was shortened by a flipped bit.
     fn is_believed(&self, offset: Offset, position: u64, bytes: u64) -> Result<bool, BoxedError> {
         let (length, end) = (self.store.len(), position + bytes);
-        if !self.ends_at(offset, end, length)? {
+        if self.store.has_unreadable(position..end) || !self.ends_at(offset, end, length)? {
             return Ok(false);
         }
         if bytes == LENGTH_BYTES as u64 {

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, MutexGuard};
 
-use crate::log::{Log, Segment, Shared, append::Writer, commit::Leading};
+use crate::log::{Log, Segment, Shared, append::Writer, commit::Leading, subscribers::Postponed};
 use crate::{
     Backend, Error, Gap, GapCause, Offset, Options, Result, error::BoxedError,
     format::GAP_FRAME_BYTES_MAX, segment::make_of_gap,
@@ -79,6 +79,7 @@ impl<B: Backend> Shared<B> {
         cause: GapCause,
     ) -> Result<(), BoxedError> {
         self.check_writable()?;
+        let _wakes = Postponed::begin();
         loop {
             let mut writer = self.writer()?;
             let Some(gap) = gap_to(next, cause, writer.active())? else {

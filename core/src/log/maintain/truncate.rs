@@ -5,7 +5,10 @@ use std::sync::{Arc, MutexGuard, TryLockError};
 use super::skip::is_wide;
 #[cfg(doc)]
 use crate::Options;
-use crate::log::{Log, Shared, append::Writer, commit::Leading, segment_list::SegmentList};
+use crate::log::{
+    Log, Shared, append::Writer, commit::Leading, open::keep_sealed, segment_list::SegmentList,
+    subscribers::Postponed,
+};
 use crate::{
     Backend, Durability, Error, Gap, Offset, Result,
     error::BoxedError,
@@ -17,7 +20,7 @@ use crate::{
 };
 
 /// The guard of the lock `Shared::removing`.
-pub(in crate::log) type Removing<'a> = MutexGuard<'a, ()>;
+pub(in crate::log) type Removing<'a> = (MutexGuard<'a, ()>, Postponed);
 
 impl<B: Backend> Log<B> {
     /// Removes the segments in which all records are below `offset`, the lowest first. Only whole segments are removed,
@@ -102,17 +105,19 @@ impl<B: Backend> Log<B> {
 impl<B: Backend> Shared<B> {
     /// Waits for a running removal, and keeps others from beginning.
     pub(in crate::log) fn removing(&self) -> Removing<'_> {
-        self.removing.lock().unwrap_or_else(|poisoned| {
+        let wakes = Postponed::begin();
+        let removing = self.removing.lock().unwrap_or_else(|poisoned| {
             // Unlisted segments may still have their files, so another removal could leave a hole.
             self.poison_with("a thread panicked while removing or verifying segments".to_owned());
             poisoned.into_inner()
-        })
+        });
+        (removing, wakes)
     }
 
     /// Like [`Shared::removing`], but returns `None` instead of waiting.
     pub(in crate::log) fn try_removing(&self) -> Option<Removing<'_>> {
         match self.removing.try_lock() {
-            Ok(removing) => return Some(removing),
+            Ok(removing) => return Some((removing, Postponed::begin())),
             Err(TryLockError::WouldBlock) => return None,
             Err(TryLockError::Poisoned(_)) => {}
         }
@@ -227,6 +232,9 @@ impl<B: Backend> Shared<B> {
             }
             opened.segment = Segment::create(&self.backend, begin, &self.options)?;
             sync_directory(&self.backend)?;
+            if begin > first && left.is_none() {
+                keep_sealed(&self.backend, &bases, begin, &self.options)?;
+            }
         }
         let mut active = opened.segment;
         if let Some(gap) = among_records {
@@ -299,7 +307,7 @@ impl<B: Backend> Shared<B> {
         // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
         leading.seal_all()?;
         let first = self.options.initial_offset;
-        let _closed = self.opened.close();
+        let closed = self.opened.close();
         let list = self.segments.load_full();
         self.subscribers.truncated_to(first);
         list.hide_from(Offset(0));
@@ -318,6 +326,27 @@ impl<B: Backend> Shared<B> {
             .store(Arc::new(SegmentList::new(&[], active.reader())?));
         self.subscribers.truncated_to(first);
         writer.replace_after_removal(active);
+        drop(closed);
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        self.reset_cursor(first);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Durability, Gap, GapCause, Log, MemoryBackend, Offset, Options, Result};
+
+    #[test]
+    fn a_truncation_into_a_gap_that_waits_for_its_sync_leaves_no_damage() -> Result<()> {
+        let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+        log.append_batch(["a", "b"])?;
+        let gap = Gap::new(Offset(2), Offset(9), GapCause::Skipped);
+        let mut writer = log.shared.writer()?;
+        (writer.active()).append_encoded(&gap.to_frame(), gap.next(), Durability::Synced, false)?;
+        drop(writer);
+        log.truncate_after(Offset(4))?;
+        assert_eq!(log.verify()?.damage().next(), None);
         Ok(())
     }
 }

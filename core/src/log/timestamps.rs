@@ -1,0 +1,69 @@
+//! Restores the log's latest timestamp, which new frames must store. Each timestamped frame stores the maximum so far,
+//! so the last such frame is enough.
+
+use std::io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
+
+use super::{Shared, append::Writer};
+use crate::{Backend, Error, Offset, error::BoxedError};
+
+/// How many records are searched at once, so that a log without timestamps opens quickly too.
+const RECORDS_READ_MAX: u64 = 64;
+
+impl<B: Backend> Shared<B> {
+    /// Searches the last records. Leaves the rest of the search to the first append that has a timestamp.
+    pub(super) fn continue_timestamps(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
+        match self.search_timestamp(writer, RECORDS_READ_MAX) {
+            Err(e) if e.is_not_yet() || e.is_directory_unsynced() => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a new record with this `timestamp_ms` is stored with a timestamp.
+    #[inline]
+    pub(super) fn gets_timestamp(&self, timestamp_ms: Option<u64>) -> bool {
+        timestamp_ms.map_or(self.options.clock.exists(), |ms| ms != 0)
+    }
+
+    /// Searches as far back as necessary.
+    #[cold]
+    pub(super) fn require_timestamp(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
+        self.search_timestamp(writer, u64::MAX)
+    }
+
+    fn search_timestamp(&self, writer: &mut Writer<B>, records_max: u64) -> Result<(), BoxedError> {
+        writer.lacks_timestamp = true;
+        let list = self.segments.load();
+        let (mut end, mut read) = (list.next_offset(), 0);
+        while let Some(last) = end.0.checked_sub(1).map(Offset)
+            && let Some(entry) = list.entry_of(last)
+        {
+            if read == records_max {
+                return Ok(());
+            }
+            read += 1;
+            end = match self.read_as_it_is(&list, last) {
+                Ok(record) if let Some(latest_ms) = record.latest_ms() => {
+                    writer.active().not_before(latest_ms);
+                    break;
+                }
+                // The book's program has written this log, and it stores no timestamps.
+                Ok(record) if !record.is_checked() && read >= RECORDS_READ_MAX => break,
+                Ok(_) => last,
+                Err(e) if e.is_missing() => {
+                    self.open_segment(entry, false)?.next_offset().min(last)
+                }
+                Err(e) => match &*e {
+                    Error::Gap { first, .. } => *first,
+                    Error::Io { source, .. } => match source.kind() {
+                        // A segment that will never open must not stop all appends.
+                        NotFound | PermissionDenied | InvalidInput => entry.base,
+                        _ => return Err(e),
+                    },
+                    _ => last,
+                },
+            };
+        }
+        writer.lacks_timestamp = false;
+        Ok(())
+    }
+}
