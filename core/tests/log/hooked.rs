@@ -10,11 +10,15 @@ use proglog::{Access, Backend, BackendFile, MemoryBackend, MemoryFile};
 
 /// The hook. Its arguments are the operation's name, the file name and, for "read", the byte count.
 type Before = dyn Fn(&'static str, &str, usize) + Send + Sync;
+/// Returns whether an operation on a file fails.
+type Fails = dyn Fn(&'static str, &str) -> bool + Send + Sync;
 
 #[derive(Clone)]
 pub(crate) struct Hooked {
     pub(crate) files: MemoryBackend,
+    pub(crate) lists_twice: bool,
     before: Arc<Before>,
+    fails: Arc<Fails>,
 }
 
 impl Hooked {
@@ -23,7 +27,28 @@ impl Hooked {
         before: impl Fn(&'static str, &str, usize) + Send + Sync + 'static,
     ) -> Self {
         let before = Arc::new(before);
-        Self { files, before }
+        Self {
+            files,
+            lists_twice: false,
+            before,
+            fails: Arc::new(|_, _| false),
+        }
+    }
+
+    /// Lets reads, and operations on the directory, fail after they have taken effect.
+    pub(crate) fn failing(
+        mut self,
+        fails: impl Fn(&'static str, &str) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.fails = Arc::new(fails);
+        self
+    }
+
+    fn after<T>(&self, operation: &'static str, name: &str, done: io::Result<T>) -> io::Result<T> {
+        match (self.fails)(operation, name) {
+            true => Err(io::Error::other("an injected fault")),
+            false => done,
+        }
     }
 }
 
@@ -56,7 +81,11 @@ impl Backend for Hooked {
 
     fn list(&self) -> io::Result<Vec<String>> {
         (self.before)("list", "", 0);
-        self.files.list()
+        let mut names = self.files.list()?;
+        if self.lists_twice {
+            names.extend_from_within(..);
+        }
+        Ok(names)
     }
 
     fn open(&self, name: &str, access: Access) -> io::Result<HookedFile> {
@@ -67,7 +96,7 @@ impl Backend for Hooked {
         };
         (self.before)(operation, name, 0);
         Ok(HookedFile {
-            file: self.files.open(name, access)?,
+            file: self.after(operation, name, self.files.open(name, access))?,
             name: name.to_owned(),
             hooked: self.clone(),
         })
@@ -75,12 +104,12 @@ impl Backend for Hooked {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         (self.before)("remove", name, 0);
-        self.files.remove(name)
+        self.after("remove", name, self.files.remove(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         (self.before)("rename", from, 0);
-        self.files.rename(from, to)
+        self.after("rename", from, self.files.rename(from, to))
     }
 
     fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
@@ -90,7 +119,7 @@ impl Backend for Hooked {
 
     fn sync_directory(&self) -> io::Result<()> {
         (self.before)("sync directory", "", 0);
-        self.files.sync_directory()
+        self.after("sync directory", "", self.files.sync_directory())
     }
 }
 
@@ -105,7 +134,7 @@ impl BackendFile for HookedFile {
             .len()
             .min(usize::try_from(rest).unwrap_or(usize::MAX));
         (self.hooked.before)("read", &self.name, bytes);
-        self.file.read_at(buffer, position)
+        (self.hooked).after("read", &self.name, self.file.read_at(buffer, position))
     }
 
     fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {

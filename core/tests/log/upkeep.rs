@@ -1,7 +1,6 @@
 //! Appends continue during removals and other upkeep. Most tests stop the upkeep at a file operation, and act meanwhile.
 
 use std::{
-    num::NonZero,
     pin::pin,
     sync::{
         Arc, Mutex,
@@ -325,29 +324,36 @@ fn wait_until(mut is_done: impl FnMut() -> bool) {
 
 #[test]
 fn interval_syncs_and_awaited_appends_do_not_wait_for_retention() -> Result<()> {
+    static GATE: Mutex<()> = Mutex::new(());
     let directory = tempfile::tempdir().unwrap();
     let log = Log::open(directory.path(), options())?;
     log.append("old")?;
     log.append("old")?;
     log.close()?;
+    // Retention waits in the clock, which records without a timestamp do not need.
+    let clock = Clock::custom(|| {
+        if thread::current().name() == Some("proglog") {
+            drop(GATE.lock());
+        }
+        1
+    });
     let options = options()
-        .retention(Retention::new().bytes_max(1))
+        .retention(Retention::new().bytes_max(1).age_max(NEVER))
+        .clock(clock)
         .sync_interval(Duration::from_millis(1));
-    let log = Log::open(directory.path(), options)?;
-    // Retention cannot finish while a segment is being verified.
-    log.verify_with(NonZero::<usize>::MIN, |segment| {
-        if segment.base > Offset(0) {
-            return;
-        }
-        for _ in 0..3 {
-            let offset = log.append_with("new", Durability::Buffered).unwrap();
-            wait_until(|| log.durable_offset() > offset);
-        }
-        let mut awaited = pin!(log.append_async("awaited"));
-        let mut context = Context::from_waker(Waker::noop());
-        wait_until(|| awaited.as_mut().poll(&mut context).is_ready());
-        assert_eq!(log.lowest_offset(), Offset(0));
-    })?;
+    let gate = GATE.lock();
+    // Bind the gate last, so that a failed assertion opens it before the log waits for its threads.
+    let (log, gate) = (Log::open(directory.path(), options)?, gate);
+    let record = NewRecord::new("new").timestamp_ms(0);
+    for _ in 0..3 {
+        let offset = log.append_with(record, Durability::Buffered)?;
+        wait_until(|| log.durable_offset() > offset);
+    }
+    let mut awaited = pin!(log.append_async(record));
+    let mut context = Context::from_waker(Waker::noop());
+    wait_until(|| awaited.as_mut().poll(&mut context).is_ready());
+    assert_eq!(log.lowest_offset(), Offset(0));
+    drop(gate);
     wait_until(|| log.lowest_offset() == Offset(5));
     log.close()
 }

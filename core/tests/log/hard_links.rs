@@ -1,0 +1,118 @@
+//! Tests that a log changes no file that it shares with a copy, as after `cp -al` or a snapshot.
+#![cfg(unix)]
+
+use std::{collections::BTreeMap, ffi::OsString, fs};
+
+use proglog::{Durability, Log, Offset, Options, Result};
+use tempfile::{TempDir, tempdir};
+
+use super::small_logs::{fill, segments_of};
+
+fn contents(directory: &TempDir) -> BTreeMap<OsString, Vec<u8>> {
+    let files = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    files
+        .map(|it| (it.file_name(), fs::read(it.path()).unwrap()))
+        .collect()
+}
+
+/// Links the files whose names end in `suffix` into a new directory.
+fn linked(directory: &TempDir, suffix: &str) -> TempDir {
+    let copy = tempdir().unwrap();
+    for name in contents(directory).keys() {
+        if name.to_string_lossy().ends_with(suffix) {
+            fs::hard_link(directory.path().join(name), copy.path().join(name)).unwrap();
+        }
+    }
+    copy
+}
+
+/// Returns the files of a log that was closed or killed.
+fn stopped(records: u64, durability: Durability, is_closed: bool) -> Result<TempDir> {
+    let (live, stopped) = (tempdir().unwrap(), tempdir().unwrap());
+    let log = Log::open(&live, segments_of(4).durability(durability))?;
+    fill(&log, records)?;
+    if is_closed {
+        log.close()?;
+    }
+    for (name, bytes) in contents(&live) {
+        fs::write(stopped.path().join(name), bytes).unwrap();
+    }
+    Ok(stopped)
+}
+
+#[test]
+fn a_log_keeps_its_records_and_leaves_its_copy_unchanged() -> Result<()> {
+    use Durability::{Synced, Written};
+    for (records, durability, is_closed) in [
+        (0, Synced, true),
+        (3, Synced, true),
+        (3, Synced, false),
+        (3, Written, false),
+    ] {
+        for suffix in ["", ".store", ".index"] {
+            let what = format!("{records} {durability:?} {is_closed} {suffix}");
+            let directory = stopped(records, durability, is_closed)?;
+            let copy = linked(&directory, suffix);
+            let before = contents(&copy);
+            let log = Log::open(&directory, segments_of(4))?;
+            fill(&log, 6 - records)?;
+            log.truncate_before(Offset(1))?;
+            log.close()?;
+            let log = Log::open(&directory, segments_of(4))?;
+            assert_eq!(log.scan(..).flatten().count(), 6, "{what}");
+            assert!(contents(&copy) == before, "{what}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn opening_a_copy_of_an_open_log_separates_the_two() -> Result<()> {
+    for records in [0, 3] {
+        let directory = stopped(3, Durability::Synced, true)?;
+        let log = Log::open(&directory, Options::new().durability(Durability::Written))?;
+        fill(&log, records)?;
+        log.sync()?;
+        let (copy, before) = (linked(&directory, ""), contents(&directory));
+        let opened = Log::open(&copy, Options::new())?;
+        // The original has mapped its files. If they were shorter now, its next appends would end in SIGBUS.
+        assert!(contents(&directory) == before);
+        let copied = contents(&copy);
+        log.append_batch(["record"; 1000])?;
+        log.close()?;
+        assert!(contents(&copy) == copied);
+        assert_eq!(opened.next_offset(), Offset(3 + records));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_shared_index_is_not_rebuilt_in_place() -> Result<()> {
+    let directory = stopped(6, Durability::Synced, true)?;
+    fs::write(directory.path().join("0.index"), [7; 48]).unwrap();
+    let copy = linked(&directory, "");
+    let before = contents(&copy);
+    let log = Log::open(&directory, segments_of(4))?;
+    assert_eq!(log.scan(..).flatten().count(), 6);
+    assert!(log.verify()?.is_sound() && contents(&copy) == before);
+    Ok(())
+}
+
+#[test]
+fn a_truncation_into_a_leading_gap_after_a_snapshot_loses_no_record() -> Result<()> {
+    let (directory, copy) = (tempdir().unwrap(), tempdir().unwrap());
+    let log = Log::open(&directory, Options::new())?;
+    log.skip_to(Offset(10_000))?;
+    log.snapshot(&copy)?;
+    let before = contents(&copy);
+    log.truncate_after(Offset(4))?;
+    let offset = log.append("synced")?;
+    log.truncate_before(offset)?;
+    log.close()?;
+    assert_eq!(
+        Log::open(&directory, Options::new())?.read(offset)?.value(),
+        b"synced"
+    );
+    assert!(contents(&copy) == before);
+    Ok(())
+}
