@@ -5,11 +5,13 @@
 //! store that has another hard link (see `Segment::recover`). All other files are copied.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom, Write},
     ops::Range,
     path::Path,
     sync::Arc,
+    time::SystemTime,
 };
 
 use super::unfinished::{Unfinished, failed, parent_of};
@@ -21,12 +23,12 @@ use crate::log::{
     ship::OUTBOX_FILE,
 };
 use crate::{
-    Access, Backend, CopyOwner, Error, FileAccess, FsBackend, FsFile, GapCause, LogEnd, Offset,
-    Options, Result,
+    Access, Backend, CopyOwner, Error, FileAccess, FsBackend, FsFile, GapCause, Gaps, LogEnd,
+    Offset, Options, Result,
     error::BoxedError,
     index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX, encode_entry},
-    segment::{Segment, index_name, store_base, store_name},
-    system::{MOVES_OPEN_FILES, current_path},
+    segment::{Place, Segment, index_name, store_base, store_name},
+    system::{MOVES_OPEN_FILES, current_path, identity_of_target},
     zeros,
 };
 
@@ -34,6 +36,11 @@ const ENTRY: usize = 12;
 const _: () = assert!(ENTRY as u64 == ENTRY_BYTES);
 
 type CopyStore<'a> = &'a dyn Fn(&Path, &Path) -> io::Result<()>;
+
+/// A store's identity, length and modification time. The identity alone is not enough, because it can be reused.
+type Version = ((u64, u64), u64, Option<SystemTime>);
+/// Versions of stores, by base offset.
+type Versions = BTreeMap<Offset, Version>;
 
 impl Log<FsBackend> {
     /// Copies the log into another directory, where it can be opened as a log of its own. The copy holds the log as it
@@ -52,7 +59,7 @@ impl Log<FsBackend> {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] when the directory is not empty or lies within the log's own directory;
-    /// [`Error::Io`], for example when a writer truncated the log during every attempt. After an error, nothing is left
+    /// [`Error::Io`], for example when a writer removed records during every attempt. After an error, nothing is left
     /// of the copy.
     ///
     /// # Example
@@ -114,17 +121,15 @@ impl Unfinished {
             let message = format!("{} is not in an unfinished copy", directory.display());
             return Err(Error::InvalidArgument(message));
         }
-        let mut patience = Patience::default();
+        let (mut patience, mut copied) = (Patience::default(), Versions::new());
         let offsets = loop {
-            remove_stores(directory)?;
-            match copy_files(source, directory, copy_store) {
+            match copy_files(source, directory, copy_store, &mut copied) {
                 Ok(Some(offsets)) => break offsets,
                 Err(e) if !may_pass(&e) || !source.is_dir() || !patience.wait() => {
                     return Err(e.into());
                 }
                 Ok(None) if !patience.wait() => {
-                    let changed =
-                        "the log was truncated during every attempt to copy it; try again";
+                    let changed = "records were removed during every attempt to copy it; try again";
                     let changed = io::Error::new(io::ErrorKind::NotFound, changed);
                     return Err(failed("copy", source, changed).into());
                 }
@@ -151,14 +156,25 @@ impl Unfinished {
     }
 }
 
-/// Copies the log as it is at one moment, and returns its offsets. Returns `None` if the log was truncated
-/// in the meantime, because the copied files may not belong together.
+/// Copies the log as it is at one moment, and returns its offsets. Returns `None` if the log was truncated or
+/// rewritten in the meantime, because the copied files may not belong together. For example, a compaction may have
+/// removed a record in favor of one that lies past the copy's end.
+///
+/// `copied` lists the sealed segments that `directory` already has. They are copied again only if they have changed, so
+/// that repeated attempts catch up with a long compaction.
 fn copy_files(
     source: &Path,
     directory: &Path,
     copy_store: CopyStore<'_>,
+    copied: &mut Versions,
 ) -> Result<Option<Range<Offset>>, BoxedError> {
     let files = FsBackend::open_read_only(source)?.file_access(FileAccess::Calls);
+    // Read the versions before opening the log, which determines the copy's end.
+    let listed = Listed::now(&files)?;
+    let sealed = listed.bases().iter().rev().skip(1);
+    let before: Versions = sealed
+        .filter_map(|&base| Some((base, version(source, base).ok()?)))
+        .collect();
     let log = Log::open_read_only_on(files, Options::new())?;
     // With its cursor, a restored outbox does not deliver again what it had delivered.
     let outbox = source.join(OUTBOX_FILE);
@@ -174,12 +190,25 @@ fn copy_files(
         return Ok(None);
     };
     let next = active.next_offset();
+    copied.retain(|&base, then| {
+        base < active.base() && version(source, base).is_ok_and(|now| now == *then)
+    });
+    remove_segments(directory, copied)?;
+    let mut is_consistent = true;
     for entry in list.entries() {
-        let copied = match entry.next {
-            Some(next) => copy_sealed(&log, entry, next, directory, copy_store),
+        let outcome = match entry.next {
+            Some(_) if copied.contains_key(&entry.base) => continue,
+            Some(next) => {
+                copy_sealed(&log, entry, next, directory, copy_store).and_then(|version| {
+                    copied.extend(version.map(|it| (entry.base, it)));
+                    is_consistent =
+                        is_consistent && !may_be_rewritten(&log, entry.base, next, &before)?;
+                    Ok(())
+                })
+            }
             None => copy_active(source, &active, next, directory),
         };
-        match copied {
+        match outcome {
             Err(e) if may_pass(&e) && entry.next.is_some() => {
                 // The store's name is also missing for a moment while Windows replaces it.
                 if Listed::now(&log.shared.backend)?
@@ -189,20 +218,44 @@ fn copy_files(
                     return Err(e);
                 }
                 // The writer has removed this segment, and therefore all lower ones. Discard the copies made so far.
-                remove_stores(directory)?;
+                copied.clear();
+                remove_segments(directory, copied)?;
             }
-            copied => copied?,
+            outcome => outcome?,
         }
     }
     // Give up this attempt if the last segment was removed: after a truncation, new segments may have reused the names
     // of the listed ones.
-    if active.is_removed()? {
+    if !is_consistent || active.is_removed()? {
         return Ok(None);
     }
     if let [.., before, _] = list.entries() {
         keep_sealed(directory, before.base, active.base())?;
     }
     Ok(Some(list.lowest()..next))
+}
+
+fn version(directory: &Path, base: Offset) -> Result<Version, BoxedError> {
+    let path = current_path(&directory.join(store_name(base)));
+    let found = fs::metadata(&path)
+        .and_then(|it| Ok((identity_of_target(&path)?, it.len(), it.modified().ok())));
+    found.map_err(|e| failed("open", &path, e))
+}
+
+/// Returns whether a segment may have been rewritten since the versions `before` were read.
+fn may_be_rewritten(
+    log: &Log<FsBackend>,
+    base: Offset,
+    next: Offset,
+    before: &Versions,
+) -> Result<bool, BoxedError> {
+    let (backend, options) = (&log.shared.backend, &log.shared.options);
+    if before.get(&base) == Some(&version(backend.directory(), base)?) {
+        return Ok(false);
+    }
+    // A busy writer fills and seals segments during every attempt. Unlike a rewrite, that need not leave a gap.
+    let found = Segment::verify(backend, base, Place::Sealed { next }, false, options)?;
+    Ok(found.gaps != Gaps::default())
 }
 
 /// Prevents recovery from mistaking segment `base` for unsealed and dropping segment `last`. That can happen if records
@@ -215,20 +268,23 @@ fn keep_sealed(directory: &Path, base: Offset, last: Offset) -> Result<(), Boxed
         && !Segment::<FsBackend>::is_begun(&backend, last, &options)?
         && Segment::<FsBackend>::may_be_unsealed(&backend, base, last, &options)?
     {
-        Segment::<FsBackend>::extend_index_to(&backend, base, last, &options)?;
+        let writable = FsBackend::open_existing(directory)?.file_access(FileAccess::Calls);
+        Segment::<FsBackend>::extend_index_to(&writable, base, last, &options)?;
     }
     Ok(())
 }
 
+/// Copies a segment other than the last. Returns the version of its store, unless the writer may still change that file.
 fn copy_sealed(
     log: &Log<FsBackend>,
     entry: &Arc<SegmentEntry<FsBackend>>,
     next: Offset,
     directory: &Path,
     copy_store: CopyStore<'_>,
-) -> Result<(), BoxedError> {
+) -> Result<Option<Version>, BoxedError> {
     let backend = &log.shared.backend;
     let source = backend.directory();
+    let version = version(source, entry.base)?;
     let is_closed = Segment::is_closed_to(backend, entry.base, next, &log.shared.options)?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
@@ -242,7 +298,8 @@ fn copy_sealed(
         true if link(&from, &to)? => Ok(()),
         true => copy_store(&from, &to).map_err(|e| failed("copy", &from, e)),
         false => copy_file(&from, &to, u64::MAX).map(drop),
-    }
+    }?;
+    Ok(is_closed.then_some(version))
 }
 
 /// Creates a hard link. Returns `false` if that is not possible, so that the file has to be copied.
@@ -367,13 +424,13 @@ fn copy_with_holes(from: &Path, to: &Path) -> Result<(), BoxedError> {
     copied.map_err(|e| failed("copy", from, e))
 }
 
-/// Removes the segments that were copied so far.
-fn remove_stores(directory: &Path) -> Result<(), BoxedError> {
+/// Removes the segments that were copied so far, except those in `kept`.
+fn remove_segments(directory: &Path, kept: &Versions) -> Result<(), BoxedError> {
     let backend = FsBackend::inspect(directory)?;
     let names = backend.list();
     for name in names.map_err(|e| failed("list", directory, e))? {
         let base = store_base(&name).or_else(|| crate::segment::index_base(&name));
-        if base.is_some() {
+        if base.is_some_and(|base| !kept.contains_key(&base)) {
             let path = directory.join(name);
             fs::remove_file(&path).map_err(|e| failed("remove", &path, e))?;
         }
