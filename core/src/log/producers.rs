@@ -448,18 +448,16 @@ impl<B: Backend> Shared<B> {
 
     /// Returns the first offset after `damaged` that lies outside the damaged region at `bad_position`.
     fn after_bad_bytes(&self, damaged: Offset, bad_position: u64) -> Result<Offset, BoxedError> {
-        let list = self.segments.load_full();
-        let Some(entry) = list.entry_of(damaged) else {
-            return Ok(damaged.next());
-        };
-        let segment = self.open_segment(entry, false)?;
-        let is_in_it = |offset| {
-            segment
-                .position(offset)
-                .is_ok_and(|position| position <= bad_position)
-        };
-        let end = segment.next_offset().max(damaged.next());
-        Ok(first_in(damaged.next()..end, |offset| !is_in_it(offset)))
+        let after = self.in_segment(damaged, |segment| {
+            let is_in_it = |offset| segment.position(offset).is_ok_and(|it| it <= bad_position);
+            let end = segment.next_offset().max(damaged.next());
+            Ok(first_in(damaged.next()..end, |offset| !is_in_it(offset)))
+        });
+        match after {
+            // The record is gone by now. The caller's next read finds out where to continue.
+            Err(e) if !matches!(*e, Error::Io { .. }) => Ok(damaged.next()),
+            after => after,
+        }
     }
 }
 

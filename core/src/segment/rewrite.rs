@@ -53,6 +53,8 @@ pub(crate) struct Removed {
     pub(crate) store_bytes_before: u64,
     /// Length of the store after the rewrite, in bytes.
     pub(crate) store_bytes: u64,
+    /// Whether the old store had another hard link when it was replaced.
+    pub(crate) was_shared: bool,
 }
 
 impl Rewritten {
@@ -61,6 +63,9 @@ impl Rewritten {
     ///
     /// `damage` lists the damaged parts that a scan found. They are left out, and a gap replaces their offsets. Any
     /// other damage is an error.
+    ///
+    /// The caller must sync the directory before it replaces the index. After a crash, recovery needs to see the
+    /// temporary store to know that the index may have been replaced.
     pub(crate) async fn write<B: Backend>(
         backend: &B,
         segment: &SegmentFiles<B::File>,
@@ -84,9 +89,6 @@ impl Rewritten {
             copy.out.finish()?;
             // Sync the store before the index: the index may only have entries of records that are on stable storage.
             copy.index.finish()?;
-            // Sync the directory before the index is renamed. After a crash, recovery needs to see the temporary store
-            // to know that the index may have been replaced.
-            sync_directory(backend)?;
             Ok(copy.removed)
         };
         match written.await {
@@ -99,8 +101,8 @@ impl Rewritten {
         }
     }
 
-    /// Replaces the segment's index by the new one. The store must be replaced next. If the index cannot be replaced,
-    /// nothing was changed, unless the error [is half done](Error::is_half_done).
+    /// Replaces the segment's index by the new one. The store must be replaced next. After an error, the index may
+    /// have been replaced, unless [`BoxedError::is_unchanged`] says otherwise.
     ///
     /// Replacing the index first has two purposes. A reader that opens the index, then the store, and finds the index
     /// not yet replaced, cannot have the old index with the new store. And a crash between the two renames leaves the
@@ -112,10 +114,16 @@ impl Rewritten {
 
     /// Replaces the segment's store by the new one, durably. At any moment, even after a crash, the store's name refers
     /// to a complete store.
-    pub(crate) fn put_store_in_place<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
+    pub(crate) fn put_store_in_place<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
         let (store, _) = copies(self.base);
         sync_directory(backend)?;
-        replace_file(backend, &store, &store_name(self.base))?;
+        // Ask as late as possible, because a snapshot can link the store at any time.
+        let name = store_name(self.base);
+        let is_shared = backend
+            .open(&name, Access::Read)
+            .and_then(|it| it.is_shared());
+        self.removed.was_shared = is_shared.unwrap_or(false);
+        replace_file(backend, &store, &name)?;
         sync_directory(backend)
     }
 
@@ -146,7 +154,8 @@ pub(crate) fn set_aside<B: Backend>(
     })
 }
 
-/// Does the same as [`set_aside`], but reads the store with `read`.
+/// Does the same as [`set_aside`], but reads the store with `read`. An error that concerns only the temporary copy is
+/// marked as unchanged.
 pub(super) fn copy_store<B: Backend>(
     backend: &B,
     base: Offset,
@@ -157,10 +166,12 @@ pub(super) fn copy_store<B: Backend>(
     let file = open_file(backend, &store, Access::Read)?;
     // If a crash leaves this file behind, it is removed when the log is opened.
     let copy = rewritten_name(&store);
-    let length = file.len().map_err(|e| Error::io("inspect", &store, e))?;
+    let length = file
+        .len()
+        .map_err(|e| Error::io("inspect", &store, e).unchanged())?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     let mut chunk = vec![0; CHUNK_BYTES.min(length)];
-    let mut out = SequentialWriter::new(backend, &copy)?;
+    let mut out = SequentialWriter::new(backend, &copy).map_err(BoxedError::unchanged)?;
     let mut write = || {
         loop {
             match read(&file, &mut chunk, out.end()).map_err(|e| Error::io("read", &store, e))? {
@@ -173,7 +184,7 @@ pub(super) fn copy_store<B: Backend>(
     if let Err(e) = write() {
         // A partial copy could keep the disk full.
         let _ = remove_file(backend, &copy);
-        return Err(e);
+        return Err(e.unchanged());
     }
     replace_file(backend, &copy, name)?;
     sync_directory(backend)
@@ -376,6 +387,10 @@ impl<'a, F: BackendFile> Source<'a, F> {
         let Ok((framed, whole)) = framed else {
             return Ok(framed);
         };
+        let range = self.position..self.position + whole;
+        if !framed.is_checked() && self.segment.store.has_unreadable(range) {
+            return Ok(Err(Damaged::Unreadable));
+        }
         if !framed.is_checked()
             && whole < room
             && damaged_from != Some(self.position + whole)

@@ -150,8 +150,9 @@ impl Compacted {
     #[must_use]
     pub fn in_one_segment(mut self, base: Offset, store_bytes: u64, is_damaged: bool) -> Self {
         if self.records_removed > 0 {
-            self.store_bytes_after =
-                (store_bytes + self.store_bytes_after).saturating_sub(self.store_bytes_before);
+            self.store_bytes_after = store_bytes
+                .saturating_add(self.store_bytes_after)
+                .saturating_sub(self.store_bytes_before);
             self.store_bytes_before = store_bytes;
             self.segments.push(CompactedSegment {
                 base,
@@ -255,10 +256,11 @@ impl<B: Backend> Log<B> {
         let (_compacting, cuts) = shared.begin_rewrites();
         // Ignore cuts during the wait for the lock, because no record has been chosen yet.
         cuts.take();
+        // Read the end first, because the search for producers can miss the batches that are appended during it.
+        let end = self.next_offset();
         // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
         // producer's earlier records be removed.
         let kept = Kept(shared.last_batches().await?);
-        let end = self.next_offset();
         // A later record must be durable before the records that it makes obsolete are removed.
         shared.sync()?;
         shared.lead().seal_all()?;

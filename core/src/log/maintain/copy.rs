@@ -52,7 +52,11 @@ impl<B: Backend> Log<B> {
             self.append_to_one_segment(batch, start, end)?;
             if end <= last {
                 // Seal the segment, because recovery would drop an incomplete batch at the end of the active one.
-                self.shared.poison_if_failed(self.seal_with(start))?;
+                self.seal_with(start).map_err(|e| match *e {
+                    // Closing the log has sealed the segment.
+                    Error::Closed => e,
+                    _ => self.shared.poisoned_by(e),
+                })?;
             }
         }
         self.sync()

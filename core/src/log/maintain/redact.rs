@@ -41,17 +41,25 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn redact(&self, offset: Offset) -> Result<bool> {
-        finish(self.redact_in_steps(offset))
+        let cuts = self.shared.subscribers.subscribe();
+        finish(self.redact_unless_truncated(offset, &cuts))
     }
 
     /// Incremental [`Log::redact`] for wasm: each poll runs one step. Do not compact or redact between steps.
+    ///
+    /// The redaction applies to the record that has `offset` now, even if the log is truncated before the first step.
     #[doc(hidden)]
+    pub fn redact_in_steps(&self, offset: Offset) -> impl Future<Output = Result<bool>> + use<B> {
+        let (log, cuts) = (self.clone(), self.shared.subscribers.subscribe());
+        async move { log.redact_unless_truncated(offset, &cuts).await }
+    }
+
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
-    pub async fn redact_in_steps(&self, offset: Offset) -> Result<bool> {
+    async fn redact_unless_truncated(&self, offset: Offset, cuts: &Truncation) -> Result<bool> {
         self.shared.finish_awaited();
         let shared = &self.shared;
         shared.check_writable()?;
-        let (_compacting, cuts) = shared.begin_rewrites();
+        let _compacting = shared.compacting();
         let record_bytes = self.read(offset)?.frame().len() as u64;
         let copy_bytes = shared.in_segment(offset, |segment| {
             // Sealing the segment frees its prepared space.
@@ -64,15 +72,17 @@ impl<B: Backend> Log<B> {
             let name = store_name(entry.base);
             let store = shared.backend.open(&name, Access::Read);
             let is_shared = match store.and_then(|store| store.is_shared()) {
-                Err(_) if self.was_truncated(offset, &cuts)? => return Ok(false),
+                Err(_) if self.was_truncated(offset, cuts)? => return Ok(false),
                 found => found.map_err(|e| Error::io("open", name, e))?,
             };
             let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
-            // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
-            if self.was_truncated(offset, &cuts)?
-                || shared.rewrite(&entry, &[], &mut goes).await?.is_some()
-                || self.was_truncated(offset, &cuts)?
+            if !self.was_truncated(offset, cuts)?
+                && let Some(removed) = shared.rewrite(&entry, &[], &mut goes).await?
             {
+                return Ok(is_shared || removed.was_shared);
+            }
+            // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
+            if self.was_truncated(offset, cuts)? {
                 return Ok(is_shared);
             }
         }
@@ -127,8 +137,11 @@ impl<B: Backend> Log<B> {
             from = match self.read(offset) {
                 _ if offset >= end => break,
                 Err(Error::Gap { next, .. }) => next,
-                // Another thread has truncated the log.
-                Err(Error::OffsetOutOfRange { .. }) => self.lowest_offset().max(offset.next()),
+                // Another thread has truncated the log, at its front or at its end.
+                Err(Error::OffsetOutOfRange { .. }) => match self.lowest_offset() {
+                    lowest if offset < lowest => lowest,
+                    _ => break,
+                },
                 Err(e) => return Err(e),
                 Ok(_) => {
                     let (entry, mut goes) = (self.sealed_entry_of(offset)?, |other| {

@@ -201,10 +201,13 @@ impl<B: Backend> Log<B> {
         let found = repairing.look()?;
         let is_torn = found.report.torn_tails().any(|tail| !tail.sealed)
             || found.active.reader().has_prepared_space()?;
-        if repairing.plan(&found)?.is_empty() && !is_torn {
+        // Opening has scanned the segments that were never sealed. Only recovery may index those, because it first makes
+        // sure that their bytes have reached the disk.
+        let last = found.active.base();
+        let has_unsealed = found.report.segments.iter().any(|it| it.base < last);
+        if repairing.plan(&found)?.is_empty() && !is_torn && !has_unsealed {
             // No record is damaged. Still repair the indexes of sealed segments, because opening the log for writing
             // does not check them.
-            let last = found.active.base();
             repairing.each(&found.sealed, last, Repairing::repair_segment)?;
             backend.release();
             return Ok(repairing.repair);
@@ -401,12 +404,13 @@ impl<'a, B: Backend> Repairing<'a, B> {
                 stretch.last = stretch.last.min(Offset(next.0 - 1));
             }
             let segment = opened.segment.reader();
-            let written = finish(Rewritten::write(
+            let mut written = finish(Rewritten::write(
                 self.backend,
                 segment,
                 &damage,
                 &mut |_| None,
             ))?;
+            sync_directory(self.backend).inspect_err(|_| written.discard(self.backend))?;
             written.put_index_in_place(self.backend)?;
             written.put_store_in_place(self.backend)?;
         } else if !matches!(found.index, IndexState::Sound) {

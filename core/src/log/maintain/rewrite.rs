@@ -4,9 +4,11 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use crate::log::{Shared, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
-    Backend, Damage, Offset,
+    Backend, Damage, Damaged, Offset,
     error::BoxedError,
-    segment::{RecordFilter, Removed, Rewritten, require_unheld},
+    segment::{
+        RecordFilter, Removed, Rewritten, Segment, SegmentFiles, require_unheld, sync_directory,
+    },
     steps::pause,
 };
 
@@ -42,19 +44,25 @@ impl<B: Backend> Shared<B> {
         damage: &[Damage],
         goes: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
-        let written = match self.open_segment(entry, false) {
+        let written = match self.open_to_rewrite(entry) {
             Ok(segment) => {
                 let written = Rewritten::write(&self.backend, &segment, damage, goes).await;
                 written.map_err(|e| self.with_bytes_needed(e, segment.file_bytes()))
             }
             Err(e) => Err(e),
         };
-        let written = match written {
+        if written.is_err() {
+            // Wait for a running truncation, which removes files before it replaces the segment list.
+            drop(self.removing());
+        }
+        let mut written = match written {
             // A truncation may have removed the segment's files.
             Err(_) if !self.segments.load().has(entry) => return Ok(None),
             written => written?,
         };
-        let removed = written.removed;
+        // A failure must poison the log, because this sync also covers the names of a segment that an append has begun.
+        let synced = self.poison_if_failed(sync_directory(&self.backend));
+        synced.inspect_err(|_| written.discard(&self.backend))?;
         pause().await;
         let _removing = self.removing();
         if let Err(e) = self
@@ -67,7 +75,7 @@ impl<B: Backend> Shared<B> {
         let mut index_in_place = Ok(());
         let replaced = self.opened.replace_files(&self.segments, entry, || {
             let put = match written.put_index_in_place(&self.backend) {
-                Err(e) if !e.is_half_done() => {
+                Err(e) if e.is_unchanged() => {
                     index_in_place = Err(e);
                     return Ok(false);
                 }
@@ -82,6 +90,23 @@ impl<B: Backend> Shared<B> {
             written.discard(&self.backend);
             index_in_place?;
         }
-        Ok(replaced.then_some(removed))
+        Ok(replaced.then_some(written.removed))
+    }
+
+    /// Opens a sealed segment. Fails if its store has lost its last records and its index still lists them. With the
+    /// shorter index of a rewrite, recovery could take the segment for unsealed, and reuse the offsets of those records.
+    fn open_to_rewrite(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        let (backend, segment) = (&self.backend, self.open_segment(entry, false)?);
+        let end = segment.next_offset();
+        if let Some(next) = entry.next.filter(|&next| end < next)
+            && end < Segment::gap_before(backend, next)?.unwrap_or(next)
+            && !Segment::may_be_unsealed(backend, entry.base, next, &self.options)?
+        {
+            return Err(segment.corrupt(end, segment.store_bytes(), Damaged::Missing));
+        }
+        Ok(segment)
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::{
     Backend, BackendFile, Offset,
     error::BoxedError,
-    log::{SegmentFiles, Shared},
+    log::{SegmentFiles, Shared, follow::Patience, segment_list::SegmentList},
 };
 
 /// How far back to search, in bytes and in frames. Counts frames instead of offsets, because one gap frame can span a
@@ -25,7 +25,22 @@ pub(super) const WINDOW: Window = Window {
 impl<B: Backend> Shared<B> {
     /// Returns the offset at which the window begins in a log that ends at `next`.
     pub(super) fn window_start(&self, next: Offset, window: Window) -> Result<Offset, BoxedError> {
-        let list = self.segments.load_full();
+        let mut patience = Patience::default();
+        loop {
+            let list = self.segments.load_full();
+            match self.window_start_in(&list, next, window) {
+                Err(e) if self.is_to_try_again(&list, Some(&e), &mut patience)? => {}
+                found => return found,
+            }
+        }
+    }
+
+    fn window_start_in(
+        &self,
+        list: &SegmentList<B>,
+        next: Offset,
+        window: Window,
+    ) -> Result<Offset, BoxedError> {
         let lowest = list.lowest();
         let Window {
             bytes: mut bytes_left,
