@@ -14,6 +14,7 @@ use super::truncate::Removing;
 use crate::log::{
     Log, SegmentFiles, Shared,
     append::UNSEALED_MAX,
+    follow::Patience,
     segment_list::{SegmentEntry, SegmentList},
 };
 use crate::{Backend, BackendFile, Error, Offset, Result, Retention, error::BoxedError};
@@ -134,10 +135,14 @@ impl<B: Backend> Log<B> {
     /// ```
     pub fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
         let now_ms = now_ms.or_else(|| self.shared.options.clock.now_ms());
-        let list = self.shared.segments.load_full();
-        Ok(self
-            .shared
-            .retained_from(&list, retention, now_ms, usize::MAX)?)
+        let (shared, mut patience) = (&self.shared, Patience::default());
+        loop {
+            let list = shared.segments.load_full();
+            match shared.retained_from(&list, retention, now_ms, usize::MAX) {
+                Err(e) if shared.is_to_try_again(&list, Some(&e), &mut patience)? => {}
+                found => return Ok(found?),
+            }
+        }
     }
 
     /// Returns how far [`Options::clock`] is ahead of the time that [`Log::enforce_retention`] last used, or `None` if
@@ -155,10 +160,13 @@ impl<B: Backend> Shared<B> {
         {
             return Ok(());
         }
-        let remove = |removing| self.remove_expired(&removing, REMOVED_BY_APPEND_MAX);
+        let (retention, now_ms) = self.guarded_retention();
+        let remove = |removing| {
+            self.enforce_retention_at(&removing, &retention, now_ms, REMOVED_BY_APPEND_MAX)
+        };
         match self.try_removing().map_or(Ok(()), remove) {
             // A file that another program holds must not fail the append. The next segment tries again.
-            Err(e) if e.is_of("change") => Ok(()),
+            Err(e) if e.is_held() && e.is_unchanged() => Ok(()),
             removed => removed,
         }
     }
@@ -169,10 +177,22 @@ impl<B: Backend> Shared<B> {
             return;
         }
         let list = self.segments.load();
-        let appended_ms = |offset| self.read_as_it_is(&list, offset).ok()?.appended_ms();
+        // An offset in a gap gets the time of the record before the gap.
+        let appended_ms = |mut offset| loop {
+            match self.read_as_it_is(&list, offset) {
+                Ok(record) => return record.appended_ms(),
+                Err(e) => offset = Offset(e.gap()?.first.0.checked_sub(1)?),
+            }
+        };
         let running = self.now().unwrap_or_default();
-        *self.age_clock() =
-            AgeClock::of_log(list.lowest()..list.next_offset(), appended_ms, running);
+        let mut clock = AgeClock::of_log(list.lowest()..list.next_offset(), appended_ms, running);
+        // Without an expected time, the first reading is trusted. So take it now, before there are records to lose.
+        if !clock.has_expected_time()
+            && let Some(wall_ms) = self.options.clock.now_ms()
+        {
+            clock.now_ms(wall_ms, running);
+        }
+        *self.age_clock() = clock;
     }
 
     fn age_clock(&self) -> MutexGuard<'_, AgeClock> {
@@ -183,17 +203,19 @@ impl<B: Backend> Shared<B> {
 
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(in crate::log) fn enforce_retention(&self) -> Result<(), BoxedError> {
-        self.remove_expired(&self.removing(), usize::MAX)
+        let (retention, now_ms) = self.guarded_retention();
+        self.enforce_retention_at(&self.removing(), &retention, now_ms, usize::MAX)
     }
 
-    fn remove_expired(&self, removing: &Removing<'_>, count_max: usize) -> Result<(), BoxedError> {
+    /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, so hold no lock.
+    fn guarded_retention(&self) -> (Retention, Option<u64>) {
         let retention = &self.options.retention;
         let Some(wall_ms) = retention.age_max.and_then(|_| self.options.clock.now_ms()) else {
-            return self.enforce_retention_at(removing, retention, None, count_max);
+            return (retention.clone(), None);
         };
         let running = self.now().unwrap_or_default();
         let guarded = self.age_clock().guard(retention, wall_ms, running);
-        self.enforce_retention_at(removing, &guarded, Some(wall_ms), count_max)
+        (guarded, Some(wall_ms))
     }
 
     /// Removes up to `count_max` segments that `retention` does not keep at the time `now_ms`.
@@ -341,7 +363,8 @@ impl<B: Backend> Shared<B> {
         Ok(found.is_some_and(|found| found.has_young(cutoff)))
     }
 
-    /// Runs `ask` on the segment's files, then `keep` to cache the result. Returns `None` if the files were removed.
+    /// Runs `ask` on the segment's files, then `keep` to cache the result. Returns `None` if the files are lost,
+    /// and fails if they may be missing only because the caller's segment list is outdated.
     fn ask<T>(
         &self,
         entry: &Arc<SegmentEntry<B>>,
@@ -353,7 +376,7 @@ impl<B: Backend> Shared<B> {
             Ok((segment, found))
         });
         let (segment, found) = match asked {
-            Err(e) if e.is_not_found() => {
+            Err(e) if e.is_not_found() && !self.read_only && self.segments.load().has(entry) => {
                 return Ok(None);
             }
             asked => asked?,

@@ -1,6 +1,6 @@
 //! The clock for retention by age. It does not trust a wall clock that jumps ahead.
 
-use std::{ops::Range, time::Duration};
+use std::{iter, ops::Range, time::Duration};
 
 use crate::{Offset, Retention};
 
@@ -8,8 +8,8 @@ use crate::{Offset, Retention};
 pub(super) const AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// A wall clock that is ahead by more than [`AHEAD_MAX_MS`] is trusted after it has kept its new time for this long.
 const DOUBTED_MS: u64 = 60 * 60 * 1000;
-/// The maximum number of records to read when searching for the last one with an arrival time.
-const RECORDS_READ_MAX: usize = 64;
+/// The search for a log's last arrival time tries this many offsets one by one, and then doubles its steps.
+const SINGLE_STEPS: u64 = 64;
 
 /// The clock that retention uses to compute the age of records. It does not trust a wall clock that jumps ahead.
 ///
@@ -71,7 +71,16 @@ impl AgeClock {
         running: Duration,
     ) -> Self {
         let (lowest, next) = (offsets.start.0, offsets.end.0);
-        let mut from_last = (lowest..next).rev().take(RECORDS_READ_MAX);
+        // An earlier time than the last one is still useful: at worst, a correct clock is distrusted for an hour.
+        let earlier = |&at: &u64| {
+            let step = if next - at < SINGLE_STEPS {
+                1
+            } else {
+                next - at
+            };
+            (at > lowest).then(|| at.saturating_sub(step).max(lowest))
+        };
+        let mut from_last = iter::successors(earlier(&next), earlier);
         let Some((last, last_ms)) = from_last.find_map(|at| Some((at, appended_ms(Offset(at))?)))
         else {
             return Self::default();
@@ -102,6 +111,10 @@ impl AgeClock {
             believed: Some(Reading { wall_ms, running }),
             doubted: None,
         }
+    }
+
+    pub(super) fn has_expected_time(&self) -> bool {
+        self.believed.is_some()
     }
 
     /// Returns the current time for computing ages: `wall_ms` if the wall clock is trusted, else the expected time.
