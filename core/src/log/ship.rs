@@ -6,6 +6,7 @@ mod space;
 
 use std::{
     sync::{MutexGuard, PoisonError, atomic::Ordering::Acquire},
+    thread,
     time::Duration,
 };
 
@@ -45,7 +46,8 @@ impl<B: Backend> Log<B> {
     /// is closed meanwhile. These two are returned once, and the next call continues:
     ///
     /// * [`Error::DestinationLost`]: the destination no longer has the last record that it acknowledged. A call without
-    ///   new records checks this too.
+    ///   new records checks this too. The loss goes unnoticed if the destination has given that offset to another record,
+    ///   and then removed that one by retention, compaction or redaction.
     /// * [`Error::OffsetOutOfRange`]: retention or [`Log::truncate_before`] has removed undelivered records.
     ///
     /// # Example
@@ -97,7 +99,7 @@ impl<B: Backend> Log<B> {
     /// ever has that key, so use it as an idempotency key. It has at most 53 ASCII characters.
     ///
     /// Just before each delivery, the call checks that the log is open and still has the record. `deliver` may change or
-    /// close this log, but must not ship it.
+    /// close this log. If it ships this log, that call fails with [`Error::InvalidArgument`].
     ///
     /// # Errors
     ///
@@ -177,6 +179,16 @@ struct Pending {
 impl<'a, B: Backend> Shipping<'a, B> {
     fn begin(log: &'a Log<B>) -> Result<Self> {
         let shared = &log.shared;
+        let shipper = Some(thread::current().id());
+        if shared
+            .outbox()
+            .as_ref()
+            .is_some_and(|it| it.shipper == shipper)
+        {
+            let advice =
+                "a log cannot be shipped from within its own delivery; ship it again afterwards";
+            return Err(Error::InvalidArgument(advice.to_owned()));
+        }
         let turn = shared.shipping.lock();
         let turn = turn.unwrap_or_else(PoisonError::into_inner);
         let is_mapped = shared.writer()?.active().is_mapped();
@@ -200,6 +212,9 @@ impl<'a, B: Backend> Shipping<'a, B> {
         if is_first {
             // Have the next append check the free space by the rules for an outbox.
             shared.writer()?.space_to = 0;
+        }
+        if let Some(outbox) = &mut *shared.outbox() {
+            outbox.shipper = shipper;
         }
         Ok(Self {
             log,
@@ -321,6 +336,14 @@ impl<'a, B: Backend> Shipping<'a, B> {
     }
 }
 
+impl<B: Backend> Drop for Shipping<'_, B> {
+    fn drop(&mut self) {
+        if let Some(outbox) = &mut *self.log.shared.outbox() {
+            outbox.shipper = None;
+        }
+    }
+}
+
 /// Reads the first batches between two offsets. Only the last of them can lack its last record.
 fn whole_batches<B: Backend>(log: &Log<B>, from: Offset, end: Offset) -> Result<Vec<Vec<Record>>> {
     let (mut batches, mut bytes, mut records) = (Vec::<Vec<Record>>::new(), 0, 0);
@@ -389,7 +412,7 @@ impl<B: Backend> Shared<B> {
             }
         };
         let changed = change(outbox);
-        outbox.store(&self.backend)?;
+        outbox.store(self)?;
         Ok(changed)
     }
 
@@ -397,8 +420,16 @@ impl<B: Backend> Shared<B> {
     pub(super) fn renew_source(&self, next: Offset) -> Result<(), BoxedError> {
         let lowest = self.segments.load().lowest();
         let mut outbox = self.outbox();
-        let renew = |it: &mut Outbox| it.renew(&self.backend, lowest..next, self.options.clock);
+        let renew = |it: &mut Outbox| it.renew(self, lowest..next);
         outbox.as_mut().map_or(Ok(()), renew)
+    }
+
+    /// Moves the cursor up to the first offset after a reset, so that shipping does not report the lower ones as removed.
+    /// [`Shared::renew_source`] then stores it.
+    pub(super) fn reset_cursor(&self, first: Offset) {
+        if let Some(outbox) = &mut *self.outbox() {
+            outbox.skip_to(first);
+        }
     }
 
     /// Reads the outbox of a log that is being opened for writing, and begins a new source: the directory may be a
@@ -428,6 +459,6 @@ impl<B: Backend> Shared<B> {
         if let Some(active) = &*self.segments.load().active().reading() {
             active.check_in_place()?;
         }
-        outbox.store(&self.backend)
+        outbox.store(self)
     }
 }

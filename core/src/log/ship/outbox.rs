@@ -4,6 +4,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     io,
     ops::Range,
+    thread::ThreadId,
 };
 
 use bytes::{Buf, BufMut};
@@ -11,8 +12,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Receipt, SourceId};
 use crate::{
-    Access, Backend, BackendFile, Clock, Error, Offset, ProducerLast, error::BoxedError,
-    segment::sync_directory,
+    Access, Backend, BackendFile, Clock, Error, Offset, ProducerLast,
+    error::BoxedError,
+    log::Shared,
+    segment::{CUT_SUFFIX, sync_directory},
 };
 
 pub(in crate::log) const OUTBOX_FILE: &str = "proglog.outbox";
@@ -42,6 +45,10 @@ pub(in crate::log) struct Outbox {
     stored_cursor: Offset,
     /// Counts the cuts and rewrites since opening. Each outdates the records that were read before it.
     pub(super) removals: u64,
+    /// The thread that is shipping the log.
+    pub(super) shipper: Option<ThreadId>,
+    /// Whether the file was created or replaced since the directory was last synced.
+    is_name_unsynced: bool,
 }
 
 impl Outbox {
@@ -58,6 +65,8 @@ impl Outbox {
             receipt: None,
             writes: 0,
             stored_cursor: lowest,
+            shipper: None,
+            is_name_unsynced: true,
             removals: 0,
             stored: Vec::new(),
         })
@@ -128,12 +137,11 @@ impl Outbox {
     /// Begins a new source at the end of the log, which holds these offsets, and stores the change.
     pub(super) fn renew<B: Backend>(
         &mut self,
-        backend: &B,
+        log: &Shared<B>,
         held: Range<Offset>,
-        clock: Clock,
     ) -> Result<(), BoxedError> {
         self.removals += 1;
-        let sources = &mut self.sources;
+        let (sources, clock) = (&mut self.sources, log.options.clock);
         self.cursor = self.cursor.min(held.end);
         sources.retain(|it| it.0 < held.end);
         sources.push((held.end, new_source(clock)));
@@ -149,20 +157,20 @@ impl Outbox {
             }
         }
         // Write both slots, so that damage to one cannot bring back a source that has ended.
-        self.write(backend)?;
-        self.write(backend)
+        self.write(log)?;
+        self.write(log)
     }
 
     /// Makes the state durable, unless it is unchanged.
-    pub(super) fn store<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
+    pub(super) fn store<B: Backend>(&mut self, log: &Shared<B>) -> Result<(), BoxedError> {
         while self.writes < 2 || self.stored != self.encode() {
-            self.write(backend)?;
+            self.write(log)?;
         }
         Ok(())
     }
 
-    fn write<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
-        let state = self.encode();
+    fn write<B: Backend>(&mut self, log: &Shared<B>) -> Result<(), BoxedError> {
+        let (backend, state) = (&log.backend, self.encode());
         let mut slot = vec![0; CHECKSUM_BYTES];
         slot.put_u64(self.writes + 1);
         slot.put_slice(&state);
@@ -171,18 +179,33 @@ impl Outbox {
         slot[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_be_bytes());
         // After a failure the slot may or may not have this state, so the next `store` must write it in any case.
         self.stored.clear();
-        let file = backend.open(OUTBOX_FILE, Access::Create);
+        let file = self.open_unshared(backend);
         let file = file.map_err(|e| failed("open", backend, e))?;
         let written = file.write_at(&slot, self.writes % 2 * SLOT_BYTES as u64);
         written.map_err(|e| failed("write", backend, e))?;
         file.sync().map_err(|e| failed("sync", backend, e))?;
-        if self.writes == 0 {
-            sync_directory(backend)?;
+        if self.is_name_unsynced {
+            // A failure must poison the log, because this sync also covers the names of new segments.
+            log.poison_if_failed(sync_directory(backend))?;
+            self.is_name_unsynced = false;
         }
         self.writes += 1;
         self.stored = state;
         self.stored_cursor = self.cursor;
         Ok(())
+    }
+
+    /// Opens the file for writing. If it has another hard link, as after `cp -al`, first replaces it by a copy.
+    fn open_unshared<B: Backend>(&mut self, backend: &B) -> io::Result<B::File> {
+        let file = backend.open(OUTBOX_FILE, Access::Create)?;
+        if !(file.is_shared()? && backend.copy_for_cut(OUTBOX_FILE, file.len()?)?) {
+            return Ok(file);
+        }
+        drop(file);
+        self.is_name_unsynced = true;
+        // Do not use `Backend::cut`. It may replace a file in several steps, which recovery completes only for segments.
+        backend.rename(&format!("{OUTBOX_FILE}{CUT_SUFFIX}"), OUTBOX_FILE)?;
+        backend.open(OUTBOX_FILE, Access::Write)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -222,6 +245,8 @@ impl Outbox {
             receipt: (source != NO_SOURCE).then_some(Receipt { source, last }),
             writes,
             stored_cursor: cursor,
+            shipper: None,
+            is_name_unsynced: false,
             removals: 0,
             stored: Vec::new(),
         })

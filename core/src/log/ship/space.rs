@@ -65,7 +65,7 @@ impl<B: Backend> Shared<B> {
     ) -> Result<(), BoxedError> {
         let had_space = std::mem::take(&mut writer.had_space);
         // Opening may have found no space to store the source of these records.
-        let stored = self.outbox().as_mut().map(|it| it.store(&self.backend));
+        let stored = self.outbox().as_mut().map(|it| it.store(self));
         let is_outbox = stored.transpose()?.is_some();
         // A quota does not show in the free space, and some backends report none. So an outbox probes after opening.
         let must_probe = is_outbox && !had_space;

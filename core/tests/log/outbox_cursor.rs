@@ -1,0 +1,51 @@
+//! Checks that an outbox's cursor stays right after a copy, a reset and a nested call.
+
+use std::fs;
+
+use proglog::{Error, Log, MemoryBackend, Offset, Options, Result};
+use tempfile::tempdir;
+
+fn new_log() -> Result<Log<MemoryBackend>> {
+    Log::open_on(MemoryBackend::new(), Options::new())
+}
+
+#[test]
+fn opening_a_hard_linked_copy_does_not_make_an_outbox_deliver_twice() -> Result<()> {
+    let (original, copy, orders) = (tempdir().unwrap(), tempdir().unwrap(), new_log()?);
+    let append_and_ship = || {
+        let outbox = Log::open(&original, Options::new())?;
+        outbox.append("order")?;
+        outbox.ship_to(&orders)
+    };
+    append_and_ship()?;
+    for file in fs::read_dir(&original).unwrap().map(Result::unwrap) {
+        fs::hard_link(file.path(), copy.path().join(file.file_name())).unwrap();
+    }
+    append_and_ship()?;
+    Log::open(&copy, Options::new())?.close()?;
+    append_and_ship()?;
+    assert_eq!(orders.next_offset(), Offset(3));
+    Ok(())
+}
+
+#[test]
+fn a_reset_to_a_higher_offset_is_no_loss_of_undelivered_records() -> Result<()> {
+    let (files, orders) = (MemoryBackend::new(), new_log()?);
+    Log::open_on(files.clone(), Options::new())?.append("before")?;
+    let outbox = Log::open_on(files, Options::new().initial_offset(100))?;
+    outbox.ship_to(&orders)?;
+    outbox.reset()?;
+    outbox.append("after")?;
+    assert_eq!(outbox.ship_to(&orders)?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_delivery_that_ships_its_own_log_gets_an_error() -> Result<()> {
+    let (outbox, orders) = (new_log()?, new_log()?);
+    outbox.append("order")?;
+    let nested = outbox.ship_with(|_, _| outbox.ship_to(&orders).map(drop));
+    assert!(matches!(nested, Err(Error::InvalidArgument(_))));
+    assert_eq!(outbox.ship_to(&orders)?, 1);
+    Ok(())
+}
