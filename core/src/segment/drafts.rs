@@ -90,7 +90,7 @@ pub(crate) struct Verbatim<'a> {
     frames: &'a [u8],
     pub(crate) records: u64,
     /// The latest timestamp of the log once it has these records, in milliseconds since 1970.
-    latest_ms: u64,
+    pub(crate) latest_ms: u64,
 }
 
 impl<B: Backend> Segment<B> {
@@ -161,6 +161,7 @@ impl<B: Backend> Segment<B> {
             index(rest, writer.end(), rest.len())?;
             writer.write(store, rest)?;
         }
+        writer.end_append(store);
         let first = self.next;
         (self.next, self.timestamp_ms_min) = (first.plus(drafts.records), drafts.latest_ms);
         Ok(first..self.next)
@@ -178,6 +179,12 @@ impl Draft {
             let record = record.map_err(|reason| {
                 Error::invalid(format!("record {n} of the batch is invalid: {reason}"))
             })?;
+            // Eight zeros are a valid frame in the book's format, but every draft has at least a checksum field.
+            if record.frame().len() == LENGTH_BYTES {
+                return Err(Error::invalid(format!(
+                    "record {n} of the batch is invalid: it has only zeros; pass just the drafts' bytes"
+                )));
+            }
             let headers = record.headers().map(Header::from).collect();
             Ok(Self(record, headers))
         });

@@ -310,3 +310,15 @@ fn only_a_whole_batch_that_continues_the_log_is_appended_verbatim() {
     assert_eq!(earlier.unwrap(), None);
     assert!(log.verify().unwrap().is_sound());
 }
+
+#[test]
+fn zeros_after_drafts_are_refused() {
+    let options = Options::new().clock(Clock::NONE);
+    let log = Log::open_on(MemoryBackend::new(), options.clone()).unwrap();
+    let mut smallest = written(&[NewRecord::new("")], 0, &options);
+    let mut padded = [&smallest[..], &[0; 64]].concat();
+    let refused = log.append_drafts(&mut padded, Durability::Written);
+    assert!(matches!(refused, Err(Error::InvalidArgument(_))));
+    let appended = log.append_drafts(&mut smallest, Durability::Written);
+    assert_eq!(appended.unwrap(), Offset(0)..Offset(1));
+}
