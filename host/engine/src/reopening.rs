@@ -380,8 +380,8 @@ impl<O: Opener> Reopening<O> {
             }
         };
         // Read this only now: the failed log has released the directory, so all its calls have ended.
-        let acknowledged = acknowledged.below(Offset(self.truncated_from.load(SeqCst)));
-        let recovered = acknowledged.compare(&log)?;
+        let truncated_from = Offset(self.truncated_from.load(SeqCst));
+        let recovered = acknowledged.compare(&log, truncated_from)?;
         if matches!(recovered, Recovered::Lost(_)) && lost_offsets == LostOffsets::Skip {
             log.skip_to_because(acknowledged.next, GapCause::Lost)?;
         }
@@ -446,23 +446,16 @@ impl Acknowledged {
         }
     }
 
-    fn below(&self, end: Offset) -> Self {
-        Self {
-            durable: self.durable.min(end),
-            next: self.next.min(end),
-            last: self.last.clone(),
-        }
-    }
-
-    fn compare(&self, reopened: &impl OpenLog) -> Result<Recovered> {
+    fn compare(&self, reopened: &impl OpenLog, truncated_from: Offset) -> Result<Recovered> {
         let (next, expected) = (reopened.next_offset()?, self.next);
         let differs = |last: &Record| {
             let found = reopened.read(last.offset());
             found.is_ok_and(|found| found.frame() != last.frame())
         };
-        if next < self.durable || self.last.as_ref().is_some_and(differs) {
+        if next < self.durable.min(truncated_from) || self.last.as_ref().is_some_and(differs) {
             Ok(Recovered::AnotherLog { next, expected })
-        } else if next < expected {
+        } else if next < expected.min(truncated_from) {
+            // A truncation syncs first. If records below it are lost, it never began, so the later ones are lost too.
             Ok(Recovered::Lost(next..expected))
         } else {
             Ok(Recovered::All)
