@@ -72,19 +72,20 @@ export const OTHER_FILES = ["private", "balanced", "platform"];
  * @param {string} path `PROGRAM::TEST`
  */
 export function hasTest({ programs, tests, shortened }, path) {
-  return Boolean(programs?.some((it) => path.startsWith(`${it}::`))) || matches(tests, path) || matches(shortened, path);
-}
-
-/** Returns whether `make test` runs a short form of a Rust test. @param {string} path `PROGRAM::TEST` */
-export function isShortened(path) {
-  return Object.values(GROUPS).some((group) => matches(group.shortened, path));
+  const [program = "", ...names] = path.split("::");
+  return programs?.includes(program) || [tests, shortened].some((patterns) => patterns?.[program]?.test(names.join("::")));
 }
 
 /**
- * @param {Record<string, RegExp> | undefined} patterns by program
- * @param {string} path `PROGRAM::TEST`
+ * Returns the tests of a Rust program that `make test` runs in a short form, as `PROGRAM::TEST`.
+ *
+ * @param {{ name: string, tests: string[] }} program
  */
-function matches(patterns, path) {
-  const [program = "", ...names] = path.split("::");
-  return Boolean(patterns?.[program]?.test(names.join("::")));
+export function shortenedTests({ name, tests }) {
+  const patterns = Object.values(GROUPS).flatMap((group) => group.shortened?.[name] ?? []);
+  return patterns.flatMap((pattern) => {
+    const found = tests.filter((test) => pattern.test(test));
+    if (found.length === 0) throw new Error(`no test matches ${pattern}; correct tests/runner/groups.mjs`);
+    return found.map((test) => `${name}::${test}`);
+  });
 }

@@ -8,7 +8,7 @@ import { readdirSync } from "node:fs";
 import { availableParallelism } from "node:os";
 import { join } from "node:path";
 
-import { GROUPS, OTHER_FILES, SHORT_SEARCHES, hasTest, isShortened } from "./groups.mjs";
+import { GROUPS, OTHER_FILES, SHORT_SEARCHES, hasTest, shortenedTests } from "./groups.mjs";
 import { CARGO, TestProgram, commandJob, nodeJob } from "./jobs.mjs";
 import { ROOT } from "./process.mjs";
 import { Report } from "./report.mjs";
@@ -53,7 +53,7 @@ async function runQuick() {
   /** @type {Plan["rust"]} */
   const rust = (program, isInLane) => [
     ...program.jobs((test) => isInLane(test) && !isListed(test)),
-    ...program.jobs((test) => isInLane(test) && isShortened(test), SHORT_SEARCHES),
+    ...program.jobs((test) => isInLane(test) && shortenedTests(program).includes(test), SHORT_SEARCHES),
   ];
   const isQuick = (/** @type {string} */ name) => !listed("programs").includes(name);
 
@@ -107,7 +107,9 @@ async function runBoth({ programs: isBuilt, rust, node, checks, last }) {
   const programs = [];
   const builds = [TestProgram.build(["--lib", "--bins", "--example=fuzz", ...tests], programs), buildExamples("core", "host")];
   const hasBuilt = report.stage("Building the Rust tests", tests.length > 0 ? builds : [], BACKGROUND_IN_TURN);
-  const hasPackage = report.stage("Building the npm package", [commandJob(["npm", "--prefix=www", "--silent", "run", "build"])], FOREGROUND);
+  // The compressed sizes depend on the version of zlib, so only `make test-slow` checks them.
+  const packageJob = commandJob([process.execPath, "www/build.js", ...(run === "quick" ? ["--any-size"] : [])]);
+  const hasPackage = report.stage("Building the npm package", [packageJob], FOREGROUND);
   const rustJobs = (/** @type {boolean} */ hasDeadlines) =>
     programs.flatMap((program) => rust(program, (test) => WITHOUT_DEADLINES.test(test) !== hasDeadlines));
 

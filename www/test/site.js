@@ -10,8 +10,6 @@ import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 import { launch as launchFirefox } from "puppeteer-core";
 
-import "./environment.js";
-
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 /** @type {Record<string, string>} */
 const TYPES = { ".html": "text/html", ".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm" };
