@@ -72,10 +72,15 @@ export class Panel {
 
   /** Lists the records from `offset` on, unless the list has that record or is about to get it. @param {bigint} offset */
   reveal(offset) {
-    const { first, last } = this.#list;
-    const isListed = first && last && offset >= first.offset && offset <= last.offset;
-    const isComing = this.#input("follow").checked && (!last || offset > last.offset);
-    if (!isListed && !isComing) this.#run(async () => void (await this.#listFrom(offset)));
+    this.#run(async () => {
+      // A list that follows the log may lag behind it, so its present rows do not count.
+      const { nextOffset } = await this.#subject.offsets();
+      const { first, last } = this.#list;
+      const isListed = this.#input("follow").checked
+        ? offset >= nextOffset - SHOWN_AT_FIRST
+        : first && last && offset >= first.offset && offset <= last.offset;
+      if (!isListed) await this.#listFrom(offset);
+    });
   }
 
   /** Shows a shell command that does the same as the user's latest call. @param {string} command */
@@ -170,7 +175,6 @@ export class Panel {
       try {
         const offsets = await this.#showOffsets();
         const { lowestOffset, nextOffset } = offsets;
-        this.#list.removeBelow(lowestOffset);
         this.#subject.onChange?.(offsets);
         let isAnew = false;
         if (!this.#input("follow").checked) {
@@ -212,6 +216,7 @@ export class Panel {
       ["next", `${nextOffset}`],
       ["durable", `${durableOffset}`],
     ]);
+    this.#list.removeBelow(lowestOffset);
     return offsets;
   }
 

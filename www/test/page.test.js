@@ -331,6 +331,7 @@ test("a record that is chosen while the log is deleted, or that was removed, is 
   }
   await read(log, "5");
   await shows("This browser, record 5:");
+  await becomes(async () => (await listed(log))[0], "5");
   await page.evaluate(async () => {
     const from = "/src/index.js";
     const { Log } = await import(from);
