@@ -41,7 +41,9 @@ fn a_kill_does_not_turn_a_part_of_a_value_into_records() -> Result<()> {
         let whole = files.get("0.store").unwrap();
         let mut store = whole[..bounds[0]].to_vec();
         store.resize(1024, 0);
-        for at in order_of_writes(&bounds) {
+        // Writing a zero changes nothing, and a checksum may end in one.
+        let writes = order_of_writes(&bounds).into_iter();
+        for at in writes.filter(|&at| whole[at] != 0) {
             let killed = MemoryBackend::new();
             killed.insert("0.store", store.clone());
             let log = open(killed)?;

@@ -157,3 +157,16 @@ fn a_synced_record_survives_an_earlier_lack_of_descriptors() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn a_second_opening_syncs_the_parent_if_the_first_could_not() -> Outcome {
+    let (_alone, parent) = (lock(&ALONE), tempdir()?);
+    // An empty parent would have its own name synced first.
+    fs::write(parent.path().join("other"), "")?;
+    let open = || proglog::FsBackend::open(parent.path().join("log"));
+    for _ in 0..2 {
+        assert!(with_failing_sync(0, open).unwrap().is_err());
+    }
+    open()?;
+    Ok(())
+}
