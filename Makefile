@@ -23,7 +23,7 @@ DEV := --workspace --features external-tests --config .cargo/dev.toml
 FASTEST := --profile release-lto --package proglog-host --features grpc,nats,postgres
 
 .PHONY: help run demo dist component dev check one test test-slow test-long test-platforms setup setup-rust setup-node fmt clippy lint types doc host-examples check-benchmarks bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-postgres bench-checksum bench-tail \
-	fuzz instructions instructions-update logrotate openapi public-api tsan
+	fuzz instructions instructions-update logrotate openapi public-api shuttle tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
 
@@ -141,6 +141,11 @@ logrotate: setup-rust ## follow a file through the real logrotate with each of i
 	@.ci/setup logrotate
 	@cargo build $(DEV) --bin proglog --example npm
 	@tests/logrotate.py "$$(.ci/target)/debug/proglog"
+
+# Clippy runs within the build. The build is not optimised, because the tests are short.
+shuttle: setup-rust ## run the core's threads under many seeded schedules (SEED=, PROGLOG_SHUTTLE_ROUNDS=)
+	@RUSTFLAGS='--cfg shuttle' RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings CARGO_PROFILE_DEV_OPT_LEVEL=0 \
+		cargo test --package proglog --lib --target-dir "$$(.ci/target)/shuttle" log::interleavings
 
 fuzz: setup-rust ## run the parsers under libFuzzer, ten minutes each (needs a C++ compiler; TARGETS=, FUZZ_SECONDS=)
 	@exec .ci/fuzz $(TARGETS)

@@ -1,20 +1,23 @@
 //! An `Arc` that one thread can replace while others read it.
 //!
 //! Native builds use the `arc_swap` crate, whose readers take no lock. Wasm builds use a mutex instead: with a single
-//! thread it is never contended, and it keeps the download smaller.
+//! thread it is never contended, and it keeps the download smaller. So does `make shuttle`, which cannot switch
+//! threads inside `arc_swap`.
 
-#[cfg(not(target_family = "wasm"))]
+#[cfg(not(any(target_family = "wasm", all(test, shuttle))))]
 pub(crate) use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
-#[cfg(target_family = "wasm")]
+#[cfg(any(target_family = "wasm", all(test, shuttle)))]
 pub(crate) use single::{ArcSwap, ArcSwapOption, Guard};
 
-#[cfg(target_family = "wasm")]
+#[cfg(any(target_family = "wasm", all(test, shuttle)))]
 mod single {
     use std::{
         ops::Deref,
-        sync::{Arc, Mutex, MutexGuard, PoisonError},
+        sync::{Arc, PoisonError},
     };
+
+    use crate::sync::{Mutex, MutexGuard};
 
     /// Replaces `arc_swap::ArcSwapAny`, with only the methods that this crate uses.
     #[derive(Debug)]

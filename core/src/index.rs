@@ -3,7 +3,7 @@
 mod holes;
 mod positions;
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::PoisonError;
 
 pub(crate) use self::holes::hole_in;
 use self::{holes::Holes, positions::Positions};
@@ -15,6 +15,7 @@ use crate::{
         unreadable::{read_around, unreadable},
     },
     store::out_of_memory,
+    sync::{Mutex, MutexGuard, OnceLock},
     zeros,
 };
 

@@ -113,6 +113,7 @@ mod segment;
 mod steps;
 mod storage;
 mod store;
+mod sync;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 mod system_time;
 #[allow(

@@ -10,6 +10,15 @@ mod commit;
 )]
 mod commit_batching;
 mod follow;
+#[cfg(all(test, shuttle))]
+mod interleavings;
+#[cfg_attr(
+    all(test, shuttle),
+    allow(
+        unfulfilled_lint_expectations,
+        reason = "Clippy does not recognise shuttle's locks"
+    )
+)]
 mod maintain;
 mod open;
 mod producers;
@@ -26,16 +35,7 @@ mod worker;
 
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 use std::path::Path;
-use std::{
-    ops::Range,
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{
-            AtomicBool, AtomicU64, AtomicUsize,
-            Ordering::{AcqRel, Acquire, Relaxed, Release},
-        },
-    },
-};
+use std::{ops::Range, sync::Arc};
 
 use crate::atomic_arc::ArcSwap;
 
@@ -70,6 +70,13 @@ use crate::{
     ProducerLast, Report, Result, SegmentSummary,
     error::BoxedError,
     segment::{Draft, Segment, SegmentFiles, remove_files},
+    sync::{
+        Mutex, OnceLock,
+        atomic::{
+            AtomicBool, AtomicU64, AtomicUsize,
+            Ordering::{AcqRel, Acquire, Relaxed, Release},
+        },
+    },
 };
 
 /// An append-only, durable log of records. Offsets begin at 0, or at [`Options::initial_offset`], and increase by one

@@ -1,18 +1,16 @@
 //! Read-only memory that many threads share without a common reference counter.
 
-use std::{
-    cell::Cell,
-    fmt,
-    ops::Range,
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicUsize, Ordering},
-    },
-};
+use std::{cell::Cell, fmt, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::tail::Region;
+use crate::{
+    sync::{
+        Mutex, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    tail::Region,
+};
 
 /// The number of reference counters, roughly the number of concurrent readers. Each thread always uses the same one.
 #[cfg(not(target_family = "wasm"))]
@@ -158,8 +156,8 @@ impl fmt::Debug for Views {
 /// Returns the index of the view that this thread uses.
 #[inline]
 fn this_thread() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    thread_local! {
+    crate::sync::statics! { static NEXT: AtomicUsize = AtomicUsize::new(0); }
+    crate::sync::thread_local! {
         static NUMBER: Cell<usize> = const { Cell::new(usize::MAX) };
     }
     NUMBER.with(|number| {

@@ -43,6 +43,7 @@ export const GROUPS = {
       subjects: /^garbage::/,
     },
     files: ["search"],
+    checks: ["shuttle"],
   },
   program: {
     tools: ["groff", "python"],

@@ -1,6 +1,6 @@
 //! A growing list of numbers. One thread adds to it, and any number of threads read it without a lock.
 
-use std::sync::{
+use crate::sync::{
     OnceLock,
     atomic::{
         AtomicU64,

@@ -3,10 +3,7 @@
 use std::{
     ops::Range,
     slice,
-    sync::{
-        Arc, MutexGuard, PoisonError,
-        atomic::Ordering::{Acquire, Release},
-    },
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -15,7 +12,14 @@ use super::{
     producers::{Admitted, BATCHES_MAX, ProducerBatch, Producers},
     subscribers::Postponed,
 };
-use crate::{AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset, error::BoxedError};
+use crate::{
+    AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset,
+    error::BoxedError,
+    sync::{
+        MutexGuard,
+        atomic::Ordering::{Acquire, Release},
+    },
+};
 
 /// The maximum number of segments that wait to be sealed. After a crash, opening the log has to scan all of them.
 pub(super) const UNSEALED_MAX: usize = 16;
@@ -563,8 +567,10 @@ impl<B: Backend> Shared<B> {
     pub(super) fn now(&self) -> Option<Duration> {
         #[cfg(not(target_family = "wasm"))]
         {
-            use std::{sync::LazyLock, time::Instant};
-            static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+            use std::sync::LazyLock;
+
+            use crate::sync::{Instant, statics};
+            statics! { static START: LazyLock<Instant> = LazyLock::new(Instant::now); }
             Some(START.elapsed())
         }
         // In a sandbox the only clock is the host's.

@@ -5,13 +5,7 @@ use std::{
     fmt, io, mem,
     ops::Range,
     pin::Pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{
-            AtomicU64,
-            Ordering::{Acquire, Relaxed, Release},
-        },
-    },
+    sync::{Arc, PoisonError, Weak},
     task::{Context, Poll, Waker},
 };
 
@@ -22,8 +16,16 @@ use super::{
     subscribers::{Postponed, wake_each},
 };
 use crate::{
-    AppendOptions, Backend, Error, Header, NewRecord, Offset, Result, error::BoxedError,
+    AppendOptions, Backend, Error, Header, NewRecord, Offset, Result,
+    error::BoxedError,
     format::frame_bytes_max,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
 };
 
 impl<B: Backend> Log<B> {

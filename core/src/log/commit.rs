@@ -6,20 +6,25 @@
 
 use std::{
     collections::VecDeque,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{
-            AtomicBool, AtomicU64, AtomicUsize,
-            Ordering::{AcqRel, Acquire, Relaxed, Release},
-        },
-    },
+    sync::{Arc, PoisonError},
 };
 
 use super::{
     Segment, SegmentFiles, Shared, append::ActiveTo, commit_batching::CommitBatching,
     segment_list::SegmentEntry, subscribers::Postponed,
 };
-use crate::{Backend, Error, Offset, error::BoxedError, segment::sync_directory};
+use crate::{
+    Backend, Error, Offset,
+    error::BoxedError,
+    segment::sync_directory,
+    sync::{
+        Condvar, Mutex, MutexGuard,
+        atomic::{
+            AtomicBool, AtomicU64, AtomicUsize,
+            Ordering::{AcqRel, Acquire, Relaxed, Release},
+        },
+    },
+};
 
 /// Full segments are sealed once this many have accumulated, even during continuous appends without a sync. Deferring
 /// until then keeps the disk writes of sealing from slowing a short burst of appends.

@@ -1,10 +1,12 @@
 //! Helps threads to share a sync: the leader waits briefly for more sync requests before it syncs, and the other
 //! threads wait for a short sync without sleeping.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+use std::time::Duration;
+
+use crate::sync::{
+    Instant,
+    atomic::{AtomicU64, Ordering::Relaxed},
     thread,
-    time::{Duration, Instant},
 };
 
 /// The longest time that a leader waits for more sync requests: long enough for a sleeping thread to wake up. The wait

@@ -6,10 +6,7 @@
 //! (`FORMAT.md`, "Order of writing"). So after opening a file, the reader checks that the store of the last segment was
 //! not removed or replaced. If that check passes, the opened file is the one that was listed.
 
-use std::{
-    io,
-    sync::{Arc, MutexGuard, atomic::Ordering::AcqRel},
-};
+use std::{io, sync::Arc};
 
 use super::{
     Segment, SegmentFiles, Shared,
@@ -18,7 +15,11 @@ use super::{
     segment_list::SegmentList,
     subscribers::Postponed,
 };
-use crate::{Backend, Error, Offset, error::BoxedError};
+use crate::{
+    Backend, Error, Offset,
+    error::BoxedError,
+    sync::{MutexGuard, atomic::Ordering::AcqRel},
+};
 
 /// How many times a reader tries again if the writer has not finished a change. Where threads can sleep, the tries are
 /// a millisecond apart. In a browser and under the fuzzer no one else writes, so there is no need to try again.
@@ -67,7 +68,7 @@ impl Patience {
         }
         #[cfg(not(target_family = "wasm"))]
         if self.waited {
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            crate::sync::thread::sleep(std::time::Duration::from_millis(1));
         }
         self.left -= 1;
         self.waited = true;

@@ -9,7 +9,7 @@ mod window;
 use std::{
     collections::{HashMap, VecDeque},
     ops::Range,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 pub use self::sequencer::{LastBatches, Sequencer};
@@ -19,6 +19,7 @@ use crate::{
     AppendOptions, Backend, Durability, Error, Offset, Producer, ProducerLast, Record,
     error::BoxedError,
     steps::{finish, pause},
+    sync::MutexGuard,
 };
 
 /// The maximum number of producers to remember. The least recently active one is evicted first.

@@ -3,13 +3,7 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{
-            AtomicU64,
-            Ordering::{AcqRel, Acquire},
-        },
-    },
+    sync::{Arc, PoisonError},
 };
 
 use crate::atomic_arc::{ArcSwap, ArcSwapOption, Guard};
@@ -19,6 +13,13 @@ use crate::{
     Backend, Error, Offset, Options, SegmentSummary,
     error::BoxedError,
     segment::{Place, Segment, SegmentFiles, store_name},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{
+            AtomicU64,
+            Ordering::{AcqRel, Acquire},
+        },
+    },
 };
 
 /// How many sealed segments are kept open if their files are mapped. Each takes two memory mappings. The backend has a

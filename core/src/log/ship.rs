@@ -4,16 +4,16 @@ mod destination;
 mod outbox;
 mod space;
 
-use std::{
-    sync::{MutexGuard, PoisonError, atomic::Ordering::Acquire},
-    thread,
-    time::Duration,
-};
+use std::{sync::PoisonError, time::Duration};
 
 pub use self::destination::{Delivery, Destination, Receipt, Shipment, SourceId};
 pub(super) use self::outbox::{OUTBOX_FILE, Outbox};
 use super::{Log, Shared};
-use crate::{Backend, Error, Offset, Record, Result, error::BoxedError};
+use crate::{
+    Backend, Error, Offset, Record, Result,
+    error::BoxedError,
+    sync::{MutexGuard, atomic::Ordering::Acquire, thread},
+};
 
 /// A shipment ends with the batch that reaches one of these limits. The cursor is stored after each shipment.
 const SHIPMENT_BYTES: usize = 256 << 10;

@@ -1,16 +1,17 @@
 //! Subscriptions, which read the records of a log and then wait for new ones.
 
 #[cfg(not(target_family = "wasm"))]
-use std::time::{Duration, Instant};
-use std::{
-    fmt,
-    sync::{Arc, atomic::Ordering::Acquire},
-};
+use std::time::Duration;
+use std::{fmt, sync::Arc};
 
 #[cfg(not(target_family = "wasm"))]
 use super::subscribers::{Postponed, Sleeper, Waiting};
 use super::{Log, Shared, scan::Chunk, subscribers::Truncation};
-use crate::{Backend, DefaultBackend, Error, Offset, Record, Result};
+#[cfg(not(target_family = "wasm"))]
+use crate::sync::Instant;
+use crate::{
+    Backend, DefaultBackend, Error, Offset, Record, Result, sync::atomic::Ordering::Acquire,
+};
 
 /// The number of bytes that a subscription reads at a time if the segment is not mapped into memory.
 const READ_BYTES: usize = 256 << 10;

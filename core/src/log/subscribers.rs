@@ -31,17 +31,8 @@
 
 mod postponed;
 
-#[cfg(not(target_family = "wasm"))]
-use std::time::Instant;
 use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{
-            AtomicU64, AtomicUsize,
-            Ordering::{Acquire, Release, SeqCst},
-            fence,
-        },
-    },
+    sync::{Arc, PoisonError, Weak},
     task::Waker,
 };
 
@@ -51,7 +42,19 @@ pub(super) use waiting::Waiting;
 #[cfg(not(target_family = "wasm"))]
 pub(super) use {postponed::wake_each, waiting::Sleeper};
 
-use crate::Offset;
+#[cfg(not(target_family = "wasm"))]
+use crate::sync::Instant;
+use crate::{
+    Offset,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{
+            AtomicU64, AtomicUsize,
+            Ordering::{Acquire, Release, SeqCst},
+            fence,
+        },
+    },
+};
 
 /// The subscriptions of a log.
 #[derive(Debug, Default)]
@@ -171,28 +174,27 @@ impl Truncation {
 #[cfg(any(not(target_family = "wasm"), feature = "stream"))]
 mod waiting {
     #[cfg(not(target_family = "wasm"))]
-    use std::{
-        sync::atomic::{
+    use std::task::Wake;
+    use std::{sync::Arc, task::Waker};
+
+    use super::lock;
+    #[cfg(not(target_family = "wasm"))]
+    use crate::sync::{
+        Instant,
+        atomic::{
             AtomicBool,
             Ordering::{Acquire, Release},
         },
-        task::Wake,
         thread::{self, Thread},
-        time::Instant,
     };
-    use std::{
-        sync::{
-            Arc,
-            atomic::{
-                Ordering::{Relaxed, SeqCst},
-                fence,
-            },
+    use crate::{
+        Backend,
+        log::Shared,
+        sync::atomic::{
+            Ordering::{Relaxed, SeqCst},
+            fence,
         },
-        task::Waker,
     };
-
-    use super::lock;
-    use crate::{Backend, log::Shared};
 
     /// The registration of a waker, which is woken at most once. After registering, the caller must check for new
     /// records once more before it sleeps.

@@ -12,24 +12,26 @@ mod alarm;
 
 use std::{
     fmt,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{
-            AtomicBool,
-            Ordering::{Acquire, Relaxed, Release},
-        },
-    },
-    thread::JoinHandle,
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
 use super::{SegmentFiles, Shared};
-use crate::Backend;
+use crate::{
+    Backend,
+    sync::{
+        Condvar, Mutex, MutexGuard, OnceLock,
+        atomic::{
+            AtomicBool,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+        thread::{self, JoinHandle},
+    },
+};
 #[cfg(not(target_family = "wasm"))]
 use {
     super::{commit::UNSEALED_KEPT, subscribers::Postponed},
-    crate::{FsBackend, Log, Offset},
-    std::time::Instant,
+    crate::{FsBackend, Log, Offset, sync::Instant},
 };
 
 /// The tasks of one thread.
@@ -165,7 +167,7 @@ impl<B: Backend> Worker<B> {
 
 /// Returns `false` for the calling thread.
 fn can_be_joined(thread: &JoinHandle<()>) -> bool {
-    cfg!(target_family = "wasm") || thread.thread().id() != std::thread::current().id()
+    cfg!(target_family = "wasm") || thread.thread().id() != thread::current().id()
 }
 
 impl<B: Backend> Shared<B> {
@@ -400,7 +402,7 @@ struct Ending<'a, B: Backend>(&'a Shared<B>, &'a Worker<B>);
 impl<B: Backend> Drop for Ending<'_, B> {
     fn drop(&mut self) {
         let Self(shared, worker) = self;
-        if std::thread::panicking() {
+        if thread::panicking() {
             shared.poison_with("a thread panicked while doing background work".to_owned());
             worker.wanted().stop = true;
             shared.awaited.abandon();
@@ -435,8 +437,8 @@ impl Log<FsBackend> {
     /// Allows the log to start its background threads when there is something to do. Starts the worker at once if
     /// segments can expire by age.
     pub(super) fn employ_worker(&self) {
-        fn thread() -> std::thread::Builder {
-            std::thread::Builder::new().name("proglog".to_owned())
+        fn thread() -> thread::Builder {
+            thread::Builder::new().name("proglog".to_owned())
         }
         let Shared { worker, sealer, .. } = &*self.shared;
         let _ = worker

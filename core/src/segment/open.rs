@@ -759,7 +759,7 @@ fn settled<T>(
     let (mut bad, mut found) = look()?;
     while again && bad.is_some() {
         #[cfg(not(target_family = "wasm"))]
-        std::thread::sleep(std::time::Duration::from_millis(1));
+        crate::sync::thread::sleep(std::time::Duration::from_millis(1));
         let before = bad;
         (bad, found) = look()?;
         if bad == before {

@@ -1,15 +1,6 @@
 //! The store and the index of a segment, shared by its readers and its writer. Readers never wait for the writer.
 
-use std::{
-    io,
-    sync::{
-        OnceLock,
-        atomic::{
-            AtomicBool, AtomicU64,
-            Ordering::{Acquire, Relaxed, Release, SeqCst},
-        },
-    },
-};
+use std::io;
 
 use bytes::Bytes;
 
@@ -25,6 +16,13 @@ use crate::{
     recovery::leading_gap,
     storage::BackendFile,
     store::{StoreFile, out_of_memory},
+    sync::{
+        OnceLock,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release, SeqCst},
+        },
+    },
 };
 
 /// The store and the index of a segment.

@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
 };
 
 pub use self::power::PowerCuts;
@@ -15,6 +15,7 @@ use super::{
     replace::{held, write_cut_copy},
     unreadable::{unreadable, unwritten},
 };
+use crate::sync::{Mutex, MutexGuard};
 
 /// The default size of a sector, which a disk writes completely or not at all.
 const SECTOR_BYTES: usize = 512;

@@ -1,16 +1,6 @@
 //! The file of a store, shared by its readers and its writer. Readers never wait for the writer.
 
-use std::{
-    io,
-    ops::Range,
-    sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{
-            AtomicBool, AtomicU64,
-            Ordering::{Acquire, Relaxed, Release},
-        },
-    },
-};
+use std::{io, ops::Range, sync::PoisonError};
 
 use crate::atomic_arc::ArcSwapOption;
 use bytes::Bytes;
@@ -22,6 +12,13 @@ use crate::{
     storage::{
         BackendFile,
         unreadable::{BLOCK_BYTES, read_around},
+    },
+    sync::{
+        Mutex, MutexGuard, OnceLock,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
     zeros,
 };

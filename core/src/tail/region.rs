@@ -1,16 +1,13 @@
 //! Memory whose beginning is read while the rest may still change.
 
-use std::{
-    io,
-    mem::ManuallyDrop,
-    ptr, slice,
-    sync::atomic::{
-        AtomicUsize,
-        Ordering::{Acquire, Release},
-    },
-};
+use std::{io, mem::ManuallyDrop, ptr, slice};
 
 use bytes::Bytes;
+
+use crate::sync::atomic::{
+    AtomicUsize,
+    Ordering::{Acquire, Release},
+};
 
 /// A block of initialised memory. Shared references cover only bytes that are final, and a [`Tail`](super::Tail)
 /// borrows only bytes after those.

@@ -1,7 +1,7 @@
 //! Replaces `commit_batching.rs` in wasm builds: they have a single thread, so there are no other sync requests to wait
 //! for.
 
-use std::sync::atomic::AtomicU64;
+use crate::sync::atomic::AtomicU64;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CommitBatching;

@@ -4,7 +4,7 @@ mod arrivals;
 mod clock;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, PoisonError},
     time::Duration,
 };
 
@@ -17,7 +17,11 @@ use crate::log::{
     follow::Patience,
     segment_list::{SegmentEntry, SegmentList},
 };
-use crate::{Backend, BackendFile, Error, Offset, Result, Retention, error::BoxedError};
+use crate::{
+    Backend, BackendFile, Error, Offset, Result, Retention,
+    error::BoxedError,
+    sync::{Mutex, MutexGuard},
+};
 #[cfg(doc)]
 use crate::{Options, Record};
 

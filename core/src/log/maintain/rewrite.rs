@@ -1,6 +1,6 @@
 //! Rewrites sealed segments without some of their records.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, PoisonError};
 
 use crate::log::{Shared, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
@@ -10,6 +10,7 @@ use crate::{
         RecordFilter, Removed, Rewritten, Segment, SegmentFiles, require_unheld, sync_directory,
     },
     steps::pause,
+    sync::MutexGuard,
 };
 
 impl<B: Backend> Shared<B> {

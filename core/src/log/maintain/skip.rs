@@ -1,11 +1,11 @@
 //! Skipping offsets, which leaves a gap in the log.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use crate::log::{Log, Segment, Shared, append::Writer, commit::Leading, subscribers::Postponed};
 use crate::{
     Backend, Error, Gap, GapCause, Offset, Options, Result, error::BoxedError,
-    format::GAP_FRAME_BYTES_MAX, segment::make_of_gap,
+    format::GAP_FRAME_BYTES_MAX, segment::make_of_gap, sync::MutexGuard,
 };
 
 /// The maximum number of offsets in a gap that shares a segment with records. Each offset takes an index entry, so a

@@ -1,6 +1,6 @@
 //! Truncation: removes whole segments from the front, any number of records from the end, or all records.
 
-use std::sync::{Arc, MutexGuard, TryLockError};
+use std::sync::{Arc, TryLockError};
 
 use super::skip::is_wide;
 #[cfg(doc)]
@@ -17,6 +17,7 @@ use crate::{
         CutCopy, Segment, make_of_gap, remove_files, remove_index, remove_store, require_unheld,
         sync_directory,
     },
+    sync::MutexGuard,
 };
 
 /// The guard of the lock `Shared::removing`.

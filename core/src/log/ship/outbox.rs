@@ -4,7 +4,6 @@ use std::{
     hash::{BuildHasher, RandomState},
     io,
     ops::Range,
-    thread::ThreadId,
 };
 
 use bytes::{Buf, BufMut};
@@ -16,6 +15,7 @@ use crate::{
     error::BoxedError,
     log::Shared,
     segment::{CUT_SUFFIX, sync_directory},
+    sync::thread::ThreadId,
 };
 
 pub(in crate::log) const OUTBOX_FILE: &str = "proglog.outbox";

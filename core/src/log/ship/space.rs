@@ -4,11 +4,12 @@
 //! * An append that would use the margin removes the delivered records, or else fails before it changes anything.
 //! * Only whole segments can be removed, so an outbox begins them early on a disk that cannot hold a full one.
 
-use std::sync::MutexGuard;
 #[cfg(unix)]
-use std::{sync::Arc, thread, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use super::outbox::OUTBOX_BYTES;
+#[cfg(unix)]
+use crate::sync::thread;
 use crate::{
     Access, Backend, BackendFile, Error, Offset,
     error::BoxedError,
@@ -16,6 +17,7 @@ use crate::{
     log::{Shared, append::Writer},
     segment::{probe_space, store_name},
     storage::unreadable::BLOCK_BYTES,
+    sync::MutexGuard,
 };
 
 /// The margin is this part of the log's size, within these limits.

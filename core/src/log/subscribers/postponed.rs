@@ -5,13 +5,14 @@ use std::{
     cell::Cell,
     marker::PhantomData,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::Waker,
 };
 
 use super::{Wakers, lock};
+use crate::sync::Mutex;
 
-thread_local! {
+crate::sync::thread_local! {
     /// The number of this thread's [`Postponed`] guards.
     static GUARDS: Cell<usize> = const { Cell::new(0) };
     /// The wakers that this thread has to wake. They stay registered, so another thread can wake them sooner.

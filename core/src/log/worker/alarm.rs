@@ -3,22 +3,27 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak},
-    thread,
-    time::{Duration, Instant},
+    sync::{Arc, PoisonError, Weak},
+    time::Duration,
 };
 
-use crate::{FsBackend, log::Shared};
+use crate::{
+    FsBackend,
+    log::Shared,
+    sync::{Condvar, Instant, Mutex, MutexGuard, thread},
+};
 
 /// The pause after a worker's thread could not be started.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-static ALARMS: Mutex<Alarms> = Mutex::new(Alarms {
-    logs: BTreeMap::new(),
-    count: 0,
-    has_thread: false,
-});
-static CHANGED: Condvar = Condvar::new();
+crate::sync::statics! {
+    static ALARMS: Mutex<Alarms> = Mutex::new(Alarms {
+        logs: BTreeMap::new(),
+        count: 0,
+        has_thread: false,
+    });
+    static CHANGED: Condvar = Condvar::new();
+}
 
 struct Alarms {
     logs: BTreeMap<Key, Weak<Shared<FsBackend>>>,
