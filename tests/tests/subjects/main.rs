@@ -3,6 +3,7 @@
 mod book_bugs;
 mod conformance;
 mod copying;
+mod failed_reset;
 mod garbage;
 mod golden;
 mod large_batches;
@@ -17,6 +18,7 @@ fn main() -> ExitCode {
         ("book_bugs", book_bugs::cases()),
         ("conformance", conformance::cases()),
         ("copying", copying::cases()),
+        ("failed_reset", failed_reset::cases()),
         ("garbage", garbage::cases()),
         ("golden", golden::cases()),
         ("large_batches", large_batches::cases()),

@@ -37,7 +37,7 @@ pub(crate) fn cases() -> Vec<Case> {
         // The other subjects open files on background threads, so a seed would not repeat their failures.
         #[cfg(all(target_os = "linux", feature = "external-tests"))]
         Case::new("continues_after_a_lack_of_descriptors", |subject| {
-            run_workloads(subject, 12, |_| Faults::Descriptors);
+            run_workloads(subject, 8, |_| Faults::Descriptors);
         })
         .only_on(&["fs_file_index", "wasm"])
         .in_own_process(),

@@ -95,7 +95,7 @@ impl<'a> Cursors<'a> {
 fn assert_is_next(reader: &str, found: Option<&Record>, at: u64, contents: &Contents) {
     let expected = contents.frames.range(at..).next();
     assert!(
-        found.map(|record| &record.frame()[..]) == expected.map(|(_, frame)| &frame[..]),
+        found.map(|record| record.frame()) == expected.map(|(_, frame)| &frame[..]),
         "{reader} at {at} returned a stale or wrong record, {:?}; the log has {contents:?}",
         found.map(|record| record.offset().0)
     );

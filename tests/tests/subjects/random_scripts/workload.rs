@@ -260,7 +260,7 @@ impl Workload<'_> {
         self.trace.push(format!("read {offset} without a refresh"));
         let found = reader.read(offset);
         let is_legal = match &found {
-            Ok(record) => record.offset() == offset && self.history.contains(&record.frame()[..]),
+            Ok(record) => record.offset() == offset && self.history.contains(record.frame()),
             Err(error) => matches!(error.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange),
         };
         assert!(is_legal, "a read without a refresh: {found:?}");
