@@ -1,7 +1,8 @@
 //! Reopens a log after a failed write or sync. The native and wasm engines share this module.
 //!
 //! The call that fails returns its error. The next call that changes the log reopens it first, at most once per
-//! [`PAUSE`]. Until reopening succeeds, reads go to the failed log, or to the same directory opened read-only.
+//! [`PAUSE`]. Until reopening succeeds, reads go to the failed log, or to the same directory opened read-only. They
+//! fail if an interrupted reset has left nothing to open.
 
 mod directory;
 
@@ -41,6 +42,10 @@ pub trait Opener: Send + Sync {
     /// Fails if the directory no longer contains a log. Opening such a directory would create an empty log.
     fn require_log(&self) -> Result<()> {
         directory::require_log(self.directory())
+    }
+    /// Returns whether the directory is known to have no store, as in the middle of a reset.
+    fn has_no_store(&self) -> bool {
+        directory::has_no_store(self.directory())
     }
     /// Fails if another program is changing the log's files, for example to restore a backup.
     fn require_quiet(&self) -> Result<()> {
@@ -98,7 +103,7 @@ pub struct Reopening<O: Opener> {
 }
 
 pub(crate) struct State<L> {
-    /// Shared with running calls. `None` once the log is closed.
+    /// Shared with running calls. `None` once the log is closed, and while it is reopened after a reset left no store.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
     /// Set if the reopened log reuses offsets, because its files were replaced or a failed truncation took effect.
@@ -237,7 +242,7 @@ impl<O: Opener> Reopening<O> {
     /// Makes a best-effort check that an append would succeed, without appending anything.
     pub fn check(&self) -> Result<()> {
         // Run a no-op to detect a background failure. If there was one, `change` reopens the log.
-        let _ = self.run(&self.log()?, |_| Ok(()));
+        let _ = self.log().and_then(|log| self.run(&log, |_| Ok(())));
         self.change(|_| Ok(()))?;
         if self.outage.is_on() {
             self.opener.probe()?;
@@ -363,9 +368,15 @@ impl<O: Opener> Reopening<O> {
             Some(acknowledged) => acknowledged,
             none => {
                 let acknowledged = Acknowledged::by(&*self.log()?);
-                // Swap in a read-only log. The failed log then unlocks the directory once its running calls end.
-                let read_only = opener.open(Mode::Read, &self.options)?;
-                let _failed = self.replace(&mut self.state_mut(), read_only);
+                // Let go of the failed log, which then unlocks the directory once its running calls end.
+                let was_truncating = self.truncated_from.load(SeqCst) != u64::MAX;
+                let _failed = if was_truncating && opener.has_no_store() {
+                    // A read-only log would wait for the end of the reset, which only a writer can complete.
+                    self.state_mut().log.take()
+                } else {
+                    let read_only = opener.open(Mode::Read, &self.options)?;
+                    self.replace(&mut self.state_mut(), read_only)
+                };
                 none.insert(acknowledged)
             }
         };
@@ -407,7 +418,14 @@ impl<O: Opener> Reopening<O> {
 impl<L> State<L> {
     fn log(&self) -> Result<Arc<L>> {
         let log = self.log.clone();
-        log.ok_or_else(|| proglog::Error::Closed.into())
+        log.ok_or_else(|| match &self.poison {
+            Some(poison) => poison.error(),
+            None => proglog::Error::Closed.into(),
+        })
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.log.is_none() && self.poison.is_none()
     }
 }
 

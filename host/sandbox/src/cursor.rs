@@ -73,6 +73,10 @@ impl<'a> Cursor<'a> {
         };
         self.version = self.log.version();
         let (open, opener) = (self.log.inner.log(), self.log.inner.opener());
+        if matches!(&open, Err(e) if e.kind() == ErrorKind::Poisoned) {
+            // A failed reset has left no records, and the log is not reopened yet.
+            return Ok(());
+        }
         if open.is_err() && self.next >= *self.closed_at.insert(*opener.closed_at.wait()) {
             return Ok(());
         }

@@ -41,7 +41,7 @@ impl<'a> WasmSubscription<'a> {
             cursor: Cursor::new(log, from),
             truncations: log.removals().watch(),
             generation: log.inner.generation(),
-            ended: log.inner.log().is_err(),
+            ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
             found: now,
             due: now,
         }

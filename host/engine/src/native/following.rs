@@ -17,7 +17,7 @@ pub(super) struct Following<'a, B: Backend, O: Opener> {
     log: &'a Reopening<O>,
     generation: u64,
     next: Offset,
-    /// `None` if the log was already closed.
+    /// `None` if no log was open.
     records: Option<proglog::Subscription<B>>,
     /// Whether an error ended the iteration.
     is_ended: bool,
@@ -64,7 +64,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
             self.resubscribe()?;
         }
         let Some(records) = &mut self.records else {
-            return Ok(Some(Next::Ended));
+            return Ok(self.log.state().is_closed().then_some(Next::Ended));
         };
         let found = match wait {
             Duration::ZERO => records.try_next(),
@@ -72,7 +72,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
         };
         self.next = records.offset();
         match found {
-            Ok(Next::Ended) if self.log.state().log.is_some() => Ok(None),
+            Ok(Next::Ended) if !self.log.state().is_closed() => Ok(None),
             Err(proglog::Error::Poisoned { .. }) => Ok(None),
             Ok(found) => Ok(Some(found)),
             Err(e) => {

@@ -32,6 +32,10 @@ pub(super) fn require_log(directory: &Path) -> Result<()> {
     )))
 }
 
+pub(super) fn has_no_store(directory: &Path) -> bool {
+    log_files(directory).is_ok_and(|files| !files.keys().any(|name| name.ends_with(".store")))
+}
+
 pub(super) fn require_quiet(directory: &Path) -> Result<()> {
     let before = log_files(directory)?;
     thread::sleep(QUIET);
