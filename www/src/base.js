@@ -243,15 +243,18 @@ export class LogBase {
     if (to !== undefined) checkOffset(to);
     checkOffset(from ?? 0n);
     let next = from ?? undefined;
-    let [hasBegun, isStale] = [false, false];
+    // Only a start that the caller has chosen can be out of range.
+    let [hasBegun, isStale] = [next === undefined, false];
     while (to === undefined || next === undefined || next < to) {
       const { records, revision } = await this.#queue.read(async (call) => {
         // A truncation at either end may have overtaken the scan.
         if (next === undefined || (hasBegun && next < this.lowestOffset)) next = this.lowestOffset;
-        const isAtEnd = hasBegun && next > this.nextOffset;
-        const records = isAtEnd ? [] : decodeFrames(await call("readBatch", next, isStale ? RESCANNED_BYTES : SCANNED_BYTES));
+        const at = next;
+        const isOvertaken = () => hasBegun && (at < this.lowestOffset || at > this.nextOffset);
+        const records = isOvertaken() ? [] : await readAhead(call, at, isStale, isOvertaken);
         return { records, revision: this.#calls.revision };
       });
+      if (!records) continue;
       if (records.length === 0) return;
       hasBegun = true;
       for (const record of records) {
@@ -295,9 +298,10 @@ export class LogBase {
         seen = ends.length;
         // Take the offsets before reading, so that an append during the read counts as a change.
         const { offsets } = this.#calls;
-        const records = next === offsets.nextOffset ? [] : decodeFrames(await call("readBatch", next, isStale ? RESCANNED_BYTES : SCANNED_BYTES));
+        const records = next === offsets.nextOffset ? [] : await readAhead(call, next, isStale, () => ends.length !== seen);
         return { offsets, records, revision: this.#calls.revision };
       });
+      if (!records) continue;
       for (const record of records) {
         if (signal?.aborted) return;
         yield record;
@@ -562,4 +566,22 @@ export class LogBase {
 /** @param {Uint8Array | string} id */
 function copied(id) {
   return new Uint8Array(toBytes(id));
+}
+
+/**
+ * Reads the next records of a scan or subscription. Returns `undefined` if the caller has to correct its position,
+ * because another tab's truncation reached the leader just before the read.
+ *
+ * @param {(call: string, ...args: any[]) => Promise<any>} call
+ * @param {bigint} from
+ * @param {boolean} isStale whether a removal has made the last read useless
+ * @param {() => boolean} isOvertaken called after a failed read, whose answer has updated the offsets
+ */
+async function readAhead(call, from, isStale, isOvertaken) {
+  try {
+    return decodeFrames(await call("readBatch", from, isStale ? RESCANNED_BYTES : SCANNED_BYTES));
+  } catch (error) {
+    if (error instanceof ProglogError && error.kind === "OffsetOutOfRange" && isOvertaken()) return undefined;
+    throw error;
+  }
 }

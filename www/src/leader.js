@@ -244,6 +244,8 @@ export class Leader {
         } catch (error) {
           return this.#fail(error);
         }
+        // Reopening drops the records that were not written.
+        if (!this.#isClosed) this.#tell([], true);
       }
       const { lowestOffset, nextOffset, revision } = log.offsets;
       const answered = this.#asked[0]?.call === "append" ? await this.#append(log) : await this.#answer(log);

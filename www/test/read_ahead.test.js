@@ -7,6 +7,7 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 
 import { Log } from "../src/node.js";
+import { OpenLog } from "../src/open_log.js";
 import * as browser from "./in_browser.js";
 import { Scratch } from "./program.js";
 import { Site } from "./site.js";
@@ -40,6 +41,45 @@ for (const [name, remove, ...expected] of REMOVALS) {
     assert.deepEqual(await next(), expected);
   });
 }
+
+/**
+ * Opens a log of five records. `remove` runs just before its second read, as a call of another tab could.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {(log: OpenLog) => unknown} remove
+ */
+async function openOvertaken(t, remove) {
+  const log = await Log.open(join(scratch.path, t.name), { indexBytesMax: 2 * 12, lock: false });
+  t.after(() => log.close());
+  for (const value of "abcde") await log.append(value);
+  /** @type {(this: OpenLog, from: bigint, bytesMax: number) => any} */
+  const overtaken = async function (from, bytesMax) {
+    await remove(this);
+    return this.readBatch(from, bytesMax);
+  };
+  t.mock.method(OpenLog.prototype, "readBatch").mock.mockImplementationOnce(overtaken, 1);
+  return log;
+}
+
+test("a scan continues if a removal overtakes its read", async (t) => {
+  const log = await openOvertaken(t, (it) => it.truncateBefore(4n));
+  const scan = log.scan();
+  await scan.next();
+  await log.truncateBefore(2n);
+  assert.equal((await scan.next()).value?.offset, 4n);
+  await assert.rejects(log.scan({ from: 0n }).next(), { kind: "OffsetOutOfRange" });
+});
+
+test("a subscription rewinds if a cut overtakes its read", async (t) => {
+  const log = await openOvertaken(t, (it) => it.truncateAfter(1n));
+  const subscription = log.subscribe({ from: 3n });
+  await subscription.next();
+  await log.redact(0n);
+  const next = subscription.next();
+  while (log.nextOffset > 2n) await new Promise((resolve) => setImmediate(resolve));
+  await log.append("new");
+  assert.equal((await next).value?.offset, 2n);
+});
 
 browser.test("a leader tells a tab that only scans of a redaction", async () => {
   const site = await Site.start();
