@@ -179,9 +179,8 @@ pub trait Engine: Send + Sync {
     /// Closes the log even if it is still in use: running calls finish first, and later ones fail. Engines that do not
     /// support this use the default implementation, which only syncs the log.
     ///
-    /// If an earlier failed write has lost unsynced records, [`Engine::close`] fails. This method instead marks their
-    /// offsets as a gap, and succeeds. Do not call it from the callback of [`Engine::verify_with`], which is part of a
-    /// running call.
+    /// If a failed write has lost unsynced records and no call has reopened the log since, [`Engine::close`] fails.
+    /// This method instead marks their offsets as a gap, and succeeds.
     fn close_anyway(&self) -> Result<()> {
         self.sync()
     }

@@ -7,7 +7,10 @@ use std::{
     iter,
     num::NonZero,
     ops::Range,
+    panic::resume_unwind,
     path::{Path, PathBuf},
+    sync::mpsc,
+    thread,
     time::Duration,
 };
 
@@ -107,9 +110,28 @@ where
     forward!(retention to Self::change);
     forward!(long work to Self::query, Self::change);
     forward!(to Self::change { fn append_frames(frames: Frames) -> (); });
-    forward!(to Self::query {
-        fn verify_with(threads_max: NonZero<usize>, seen: &mut dyn FnMut(&SegmentReport)) -> Report;
-    });
+
+    fn verify_with(
+        &self,
+        threads_max: NonZero<usize>,
+        seen: &mut dyn FnMut(&SegmentReport),
+    ) -> Result<Report> {
+        // Closing or reopening the log waits for the verification. `seen` may do either, so it must not block that.
+        let (sender, segments) = mpsc::channel();
+        let verify = move || {
+            let send = |segment: &SegmentReport| _ = sender.send(segment.clone());
+            Ok(Log::verify_with(&*self.inner.log()?, threads_max, send)?)
+        };
+        thread::scope(
+            |scope| match thread::Builder::new().spawn_scoped(scope, verify) {
+                Ok(verifying) => {
+                    segments.iter().for_each(|segment| seen(&segment));
+                    verifying.join().unwrap_or_else(|it| resume_unwind(it))
+                }
+                Err(_) => (self.verify()).inspect(|report| report.segments.iter().for_each(seen)),
+            },
+        )
+    }
 
     fn truncate_after(&self, offset: Offset) -> Result<()> {
         let truncate = |log: &Log<B>| Ok(log.truncate_after(offset)?);

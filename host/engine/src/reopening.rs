@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{AppendOptions, Durability, GapCause, NewRecord, Offset, Options, Record};
+use proglog::{AppendOptions, Durability, GapCause, Location, NewRecord, Offset, Options, Record};
 
 use crate::{
     Error, ErrorKind, Mode, Result, lock,
@@ -69,6 +69,8 @@ pub trait OpenLog: Send + Sync {
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()>;
     fn sync(&self) -> Result<()>;
     fn read(&self, offset: Offset) -> Result<Record>;
+    fn locate(&self, offset: Offset) -> Result<Location>;
+    fn lowest_offset(&self) -> Result<Offset>;
     fn next_offset(&self) -> Result<Offset>;
     fn durable_offset(&self) -> Result<Offset>;
     /// Fails if the log takes no more appends. Called before every change, so it must be cheap.
@@ -98,7 +100,7 @@ pub struct Reopening<O: Opener> {
     retry_at: Mutex<Option<Instant>>,
     /// Whether every append waits for a sync.
     syncs_all: AtomicBool,
-    /// If a truncation has poisoned the log, the first offset that it was to remove. Otherwise `u64::MAX`.
+    /// If a truncation has failed halfway, the lowest offset at which the log may now end. Otherwise `u64::MAX`.
     truncated_from: AtomicU64,
 }
 
@@ -210,9 +212,12 @@ impl<O: Opener> Reopening<O> {
     /// records do not count as lost.
     pub fn truncate(&self, from: Offset, call: impl FnOnce(&O::Log) -> Result<()>) -> Result<()> {
         self.change(|log| {
+            let kept = kept_by_cut(log, from)?;
+            // A log hides the records before it removes any.
+            let has_begun = || Ok::<_, Error>(log.next_offset()? <= log.lowest_offset()?.max(from));
             call(log).inspect_err(|_| {
-                if log.check_poisoned().is_err() {
-                    self.truncated_from.fetch_min(from.0, SeqCst);
+                if log.check_poisoned().is_err() && has_begun().unwrap_or(true) {
+                    self.truncated_from.fetch_min(kept.0, SeqCst);
                 }
             })
         })
@@ -241,8 +246,7 @@ impl<O: Opener> Reopening<O> {
 
     /// Makes a best-effort check that an append would succeed, without appending anything.
     pub fn check(&self) -> Result<()> {
-        // Run a no-op to detect a background failure. If there was one, `change` reopens the log.
-        let _ = self.log().and_then(|log| self.run(&log, |_| Ok(())));
+        self.notice_background_failure();
         self.change(|_| Ok(()))?;
         if self.outage.is_on() {
             self.opener.probe()?;
@@ -253,6 +257,9 @@ impl<O: Opener> Reopening<O> {
     /// Waits for running calls and closes the log. Fails if records are lost and no gap shows it.
     pub fn close(&self, lost_offsets: LostOffsets) -> Result<()> {
         let _reopening = lock(&self.retry_at);
+        if lost_offsets == LostOffsets::Skip {
+            self.notice_background_failure();
+        }
         // Reopen a failed log first, because reopening syncs records that were written but may not be durable.
         let reopened = self.reopen_now(lost_offsets);
         let closed = self.take().map_or(Ok(()), OpenLog::close);
@@ -268,6 +275,11 @@ impl<O: Opener> Reopening<O> {
         }
     }
 
+    /// Waits until a running [`Reopening::close`] has returned.
+    pub fn wait_for_close(&self) {
+        drop(lock(&self.retry_at));
+    }
+
     /// Waits for running calls to finish, then takes ownership of the log. Later calls fail.
     pub fn take(&self) -> Option<O::Log> {
         let mut state = self.state_mut();
@@ -281,6 +293,11 @@ impl<O: Opener> Reopening<O> {
             }
             self.opener.sleep(POLL_INTERVAL);
         }
+    }
+
+    /// Records a failure that no call has reported, such as one of the sync timer, so that the log gets reopened.
+    fn notice_background_failure(&self) {
+        let _ = self.log().and_then(|log| self.run(&log, |_| Ok(())));
     }
 
     /// Runs `call` unless the log is already poisoned. Records any failure.
@@ -415,6 +432,23 @@ impl<O: Opener> Reopening<O> {
     }
 }
 
+/// Returns the lowest offset at which the log ends during a cut at `from`. A cut into a gap removes the whole gap before
+/// it writes a shorter one.
+fn kept_by_cut(log: &impl OpenLog, from: Offset) -> Result<Offset> {
+    let gap = log
+        .next_offset()
+        .and_then(|next| match from.0.checked_sub(1) {
+            Some(last) if from < next => Ok(log.locate(Offset(last))?.gap),
+            _ => Ok(None),
+        });
+    match gap {
+        Ok(Some(gap)) if gap.next() > from => Ok(gap.first),
+        Err(e) if e.kind() == ErrorKind::Trapped => Err(e),
+        // The cut handles or reports any other error itself.
+        _ => Ok(from),
+    }
+}
+
 impl<L> State<L> {
     fn log(&self) -> Result<Arc<L>> {
         let log = self.log.clone();
@@ -473,7 +507,6 @@ impl Acknowledged {
         if next < self.durable.min(truncated_from) || self.last.as_ref().is_some_and(differs) {
             Ok(Recovered::AnotherLog { next, expected })
         } else if next < expected.min(truncated_from) {
-            // A truncation syncs first. If records below it are lost, it never began, so the later ones are lost too.
             Ok(Recovered::Lost(next..expected))
         } else {
             Ok(Recovered::All)

@@ -1,12 +1,14 @@
 //! Reads ahead from a guest, for scans and subscriptions.
 
-use proglog::{Frames, Offset, Options, Record};
-use proglog_engine::reopening::Opener;
+use std::sync::{Arc, OnceLock};
+
+use proglog::{Access, Backend, BackendFile, Frames, FsFile, Offset, Options, Record};
+use proglog_engine::{lock, native::files_to_read, reopening::Opener};
 
 use super::{
     WasmLog,
     guest::{Fault, Guest},
-    guest_log::GuestLog,
+    guest_log::{GuestLog, Runner},
 };
 use crate::{Error, ErrorKind, Mode, Result};
 
@@ -15,6 +17,29 @@ use crate::{Error, ErrorKind, Mode, Result};
 const READ_BYTES_MAX: usize = 256 << 10;
 /// Number of bytes requested after a removal has made the last read useless. Each further read doubles the number.
 const READ_BYTES_MIN: usize = 4 << 10;
+
+/// The final state of a closed log.
+pub(super) struct Closed {
+    end: Offset,
+    /// Whoever truncates or replaces the log also removes or replaces this file.
+    last_store: Option<FsFile>,
+}
+
+impl Closed {
+    pub(super) fn new(runner: &Runner, end: Offset) -> Self {
+        let last_store = runner.bases().last().and_then(|base| {
+            let files = files_to_read(&runner.opener.directory).ok()?;
+            let store = files.open(&format!("{base}.store"), Access::Read).ok()?;
+            runner.directory.host().is_in_place().ok()?.then_some(store)
+        });
+        Self { end, last_store }
+    }
+
+    /// Returns whether the offsets below `end` still belong to this log's records.
+    fn is_in_place(&self) -> bool {
+        (self.last_store.as_ref()).is_some_and(|store| matches!(store.is_removed(), Ok(false)))
+    }
+}
 
 /// An offset in a [`WasmLog`], with the frames that were read ahead from there.
 pub(super) struct Cursor<'a> {
@@ -25,6 +50,7 @@ pub(super) struct Cursor<'a> {
     /// The value of [`WasmLog::version`] for which `frames` is valid.
     version: u64,
     read_bytes: usize,
+    closed: Arc<OnceLock<Closed>>,
     /// The log's final next offset, once the cursor has found the log closed.
     closed_at: Option<Offset>,
     /// Reads the remaining records of a closed log.
@@ -33,12 +59,16 @@ pub(super) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(log: &'a WasmLog, next: Offset) -> Self {
+        let mut shared = lock(&log.inner.opener().closed);
+        let closed = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&closed);
         Self {
             log,
             next,
             frames: Frames::default(),
             version: 0,
             read_bytes: READ_BYTES_MAX,
+            closed,
             closed_at: None,
             reader: None,
         }
@@ -77,15 +107,26 @@ impl<'a> Cursor<'a> {
             // A failed reset has left no records, and the log is not reopened yet.
             return Ok(());
         }
-        if open.is_err() && self.next >= *self.closed_at.insert(*opener.closed_at.wait()) {
-            return Ok(());
+        if let Err(error) = &open {
+            if error.kind() == ErrorKind::Closed {
+                self.log.inner.wait_for_close();
+                self.closed_at = Some(self.closed.get().map_or(Offset(0), |closed| closed.end));
+            }
+            // A log that is neither open nor closed was emptied by a failed reset.
+            if self.closed_at.is_none_or(|end| self.next >= end) {
+                return Ok(());
+            }
         }
         let log: &GuestLog = match (&open, &mut self.reader) {
             (Ok(log), _) => log,
             (_, Some(reader)) => reader,
             (_, none) => none.insert(opener.open(Mode::Read, &Options::new())?),
         };
-        self.frames = log.call(|guest| read(guest, &mut self.next, self.read_bytes))?;
+        let frames = log.call(|guest| read(guest, &mut self.next, self.read_bytes));
+        if open.is_err() && !self.closed.get().is_some_and(Closed::is_in_place) {
+            return Err(proglog::Error::Closed.into());
+        }
+        self.frames = frames?;
         Ok(())
     }
 

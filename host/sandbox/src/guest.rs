@@ -8,7 +8,7 @@ mod steps;
 use std::{
     num::NonZero,
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    sync::{Arc, Mutex, OnceLock, Weak, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -26,6 +26,7 @@ pub(super) use self::steps::Begun;
 pub(super) use self::steps::compaction_scans;
 use super::{
     Limits,
+    cursor::Closed,
     directory::GuestDir,
     module::{GuestModule, Runtime},
     removals::Removals,
@@ -42,8 +43,8 @@ pub(super) struct GuestOpener {
     pub(super) limits: Limits,
     pub(super) restarts: Arc<AtomicU64>,
     pub(super) removals: Arc<Removals>,
-    /// The log's final next offset. Set when the log has been closed.
-    pub(super) closed_at: Arc<OnceLock<Offset>>,
+    /// Set when the log is closed. The cursors own it, so that a closed log without readers keeps no file open.
+    pub(super) closed: Arc<Mutex<Weak<OnceLock<Closed>>>>,
     #[cfg(feature = "test-guests")]
     pub(super) call_counts: Arc<crate::call_counts::CallCounts>,
 }

@@ -9,7 +9,9 @@ use std::{
     },
 };
 
-use proglog::{AppendOptions, Durability, GapCause, NewRecord, Offset, Options, Record, Retention};
+use proglog::{
+    AppendOptions, Durability, GapCause, Location, NewRecord, Offset, Options, Record, Retention,
+};
 use proglog_engine::{
     failed, forward, lock,
     outage::describe_offsets,
@@ -18,6 +20,7 @@ use proglog_engine::{
 
 use super::{
     RESTARTS,
+    cursor::Closed,
     directory::GuestDir,
     guest::{Fault, Guest, GuestOpener},
     store_reader::StoreReader,
@@ -135,6 +138,8 @@ impl GuestLog {
 impl OpenLog for GuestLog {
     forward!(to Self::call {
         fn read(offset: Offset) -> Record;
+        fn locate(offset: Offset) -> Location;
+        fn lowest_offset() -> Offset;
         fn durable_offset() -> Offset;
     });
 
@@ -195,7 +200,9 @@ impl OpenLog for GuestLog {
         // If the guest breaks here, its replacement does the closing.
         let end = runner.call(Guest::end).or_else(|_| runner.call(Guest::end));
         let closed = runner.close();
-        let _ = runner.opener.closed_at.set(end.unwrap_or_default());
+        if let Some(for_cursors) = lock(&runner.opener.closed).upgrade() {
+            let _ = for_cursors.set(Closed::new(&runner, end.unwrap_or_default()));
+        }
         closed.and_then(|()| runner.report_loss())
     }
 }
@@ -242,6 +249,10 @@ impl Runner {
                 && guest.is_poisoned()?
             {
                 let _ = self.poison.set(error.clone());
+                // `TooLarge` would promise that the call has changed nothing.
+                if error.kind() == ErrorKind::TooLarge {
+                    return Err(Fault::Refused(Error::new(ErrorKind::Io, error.to_string())));
+                }
             }
             result
         })
@@ -273,15 +284,23 @@ impl Runner {
     /// offsets become a gap. Only buffered records can be lost, since all others are in the files.
     fn start(&self) -> Result<(Box<Guest>, Option<Range<Offset>>), Fault> {
         let mut guest = Box::new(Guest::open(&self.opener, &self.directory, &self.options)?);
+        let mut gap = None;
         if let Some(end) = self.buffered_end()
             && let lost = (guest.next_offset()?..end)
             && !lost.is_empty()
         {
             *lock(&self.lost) = Some(lost.clone());
             guest.skip_to(end, GapCause::Lost)?;
-            return Ok((guest, Some(lost)));
+            gap = Some(lost);
         }
-        Ok((guest, None))
+        let mut interrupted_at = lock(&self.opener.removals.interrupted_at);
+        if interrupted_at.is_some() && self.directory.mode() == Mode::Write {
+            let end = guest.end()?;
+            if interrupted_at.take().is_some_and(|before| end < before) {
+                self.opener.removals.note_truncation(end);
+            }
+        }
+        Ok((guest, gap))
     }
 
     fn take_or_start(&self, slot: &mut Option<Box<Guest>>) -> Result<Box<Guest>> {

@@ -193,7 +193,7 @@ impl WasmLog {
             limits,
             restarts: Arc::default(),
             removals: Arc::default(),
-            closed_at: Arc::default(),
+            closed: Arc::default(),
             #[cfg(feature = "test-guests")]
             call_counts: Arc::default(),
         };

@@ -1,6 +1,9 @@
 //! Runs long operations, such as compaction, in steps. Other calls can use the guest between the steps.
 
-use std::time::{Duration, Instant};
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
 
 use proglog::{
     Backend, Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report, Retention,
@@ -38,7 +41,11 @@ impl Runner {
         let truncations = self.opener.removals.watch();
         let _alone = lock(&self.turns.rewriting);
         let begun = self.call(|guest| match truncations.take() {
-            Some(next) if next <= offset => Ok(None),
+            Some(next) if next <= offset => match self.poison.get() {
+                // The truncation may have failed and left the record in its file.
+                Some(error) => Err(Fault::Refused(error.clone())),
+                None => Ok(None),
+            },
             _ => guest.begin_redaction(offset).map(Some),
         })?;
         begun.map_or(Ok(false), |begun| self.finish(begun))
@@ -111,7 +118,7 @@ impl Runner {
     }
 
     /// Returns the base offsets of the segments, lowest first.
-    fn bases(&self) -> Vec<Offset> {
+    pub(super) fn bases(&self) -> Vec<Offset> {
         // Use the files' names, because the guest would open every segment to list it.
         let names = self.directory.host().list().unwrap_or_default();
         let base = |name: &String| name.strip_suffix(".store")?.parse().ok().map(Offset);
@@ -127,7 +134,7 @@ impl Runner {
             let end = guest.end()?;
             let truncated = guest.truncate_after(offset);
             match next < end {
-                true => self.note_truncation(guest, truncated, next, next),
+                true => self.note_truncation(guest, truncated, next..end, next),
                 false => truncated,
             }
         })
@@ -136,30 +143,39 @@ impl Runner {
     pub(super) fn reset(&self) -> Result<()> {
         let _alone = lock(&self.turns.removing);
         self.change(|guest| {
+            let end = guest.end()?;
             let reset = guest.reset();
-            self.note_truncation(guest, reset, Offset(0), self.options.initial_offset)
+            self.note_truncation(guest, reset, Offset(0)..end, self.options.initial_offset)
         })
     }
 
-    /// Records that the records at or above `from` are gone and that appends continue at `next`, unless `outcome` shows
+    /// Records that the records at `removed` are gone and that appends continue at `next`, unless `outcome` shows
     /// that nothing was changed. Returns `outcome`.
     fn note_truncation(
         &self,
         guest: &mut Guest,
         mut outcome: Result<(), Fault>,
-        from: Offset,
+        removed: Range<Offset>,
         next: Offset,
     ) -> Result<(), Fault> {
-        if let Err(Fault::Refused(_)) = outcome {
-            match guest.is_poisoned() {
+        if let Err(Fault::Refused(error)) = &outcome {
+            // A log hides the records before it removes any.
+            let has_begun = guest.is_poisoned().and_then(|is_poisoned| {
+                Ok(is_poisoned && guest.end()? <= guest.lowest_offset()?.max(removed.start))
+            });
+            match has_begun {
                 Ok(false) => return outcome,
-                Ok(true) => {}
-                Err(broken) => outcome = Err(broken),
+                Err(broken @ Fault::Broken(_)) => outcome = Err(broken),
+                _ => _ = self.poison.set(error.clone()),
             }
         }
-        guest.buffered_end = guest.buffered_end.min(Some(from));
+        guest.buffered_end = guest.buffered_end.min(Some(removed.start));
         guest.knows_producers = false;
-        self.opener.removals.note_truncation(next);
+        let removals = &self.opener.removals;
+        match outcome {
+            Err(Fault::Broken(_)) => *lock(&removals.interrupted_at) = Some(removed.end),
+            _ => removals.note_truncation(next),
+        }
         outcome
     }
 

@@ -13,6 +13,8 @@ use proglog_engine::lock;
 pub(super) struct Removals {
     count: AtomicU64,
     watches: Mutex<Vec<Weak<TruncationWatch>>>,
+    /// The log's next offset before a truncation in which the guest broke. The next guest shows what was removed.
+    pub(super) interrupted_at: Mutex<Option<Offset>>,
 }
 
 /// The lowest offset from which the log was truncated since the watcher last checked.

@@ -18,8 +18,8 @@ pub(super) struct WasmScan<'a>(Cursor<'a>);
 impl<'a> WasmScan<'a> {
     /// Fails if the log is closed, or cannot be read at `from`.
     pub(super) fn new(log: &'a WasmLog, from: Offset) -> Result<Self> {
-        log.inner.log()?;
         let mut cursor = Cursor::new(log, from);
+        log.inner.log()?;
         cursor.fill(|guest, _, bytes| guest.read_unchecked(from, bytes))?;
         Ok(Self(cursor))
     }

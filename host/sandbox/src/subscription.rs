@@ -28,6 +28,8 @@ pub(super) struct WasmSubscription<'a> {
     /// How often the log had been reopened when this subscription last checked for truncations.
     generation: u64,
     ended: bool,
+    /// The `next` of the [`proglog::Error::Truncated`] that has ended the subscription.
+    truncated_to: Option<Offset>,
     /// When a poll last found a record. The polling interval grows with the time since then.
     found: Instant,
     due: Instant,
@@ -42,6 +44,7 @@ impl<'a> WasmSubscription<'a> {
             truncations: log.removals().watch(),
             generation: log.inner.generation(),
             ended: (log.inner.log()).is_err_and(|e| e.kind() == ErrorKind::Closed),
+            truncated_to: None,
             found: now,
             due: now,
         }
@@ -72,6 +75,7 @@ impl<'a> WasmSubscription<'a> {
             };
             self.cursor.seek(offset);
             if next < offset {
+                self.truncated_to = Some(next);
                 return Err(proglog::Error::Truncated { offset, next }.into());
             }
         }
@@ -129,8 +133,10 @@ impl Subscription for WasmSubscription<'_> {
     }
 
     fn seek(&mut self, to: Offset) {
-        // Discard any pending truncation, which applied to the old offset.
-        self.take_truncation();
+        // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
+        if self.truncated_to.take().is_none_or(|next| to > next) {
+            self.take_truncation();
+        }
         self.cursor.seek(to);
         self.ended = false;
     }

@@ -467,7 +467,7 @@ fn a_guest_that_lies_is_replaced() {
         log.truncate_before(Offset(0)),
         "5 instead of a status",
     );
-    assert_discarded(&log, log.truncate_after(Offset(0)), "not a status");
+    assert_discarded(&log, log.truncate_after(Offset(9)), "not a status");
     assert_discarded(&log, log.lowest_offset(), "not a status");
     assert_discarded(&log, log.locate(Offset(0)), "an invalid location");
     assert_discarded(&log, log.producer_last(b"a"), "not 16 bytes");

@@ -1,10 +1,10 @@
-//! Tests the sandbox when directory syncs fail or file descriptors run out. These tests need a process of their own,
-//! because they replace the C library's `fsync` and use up all descriptors.
+//! Tests the sandbox when writes or directory syncs fail, or file descriptors run out. These tests need a process of
+//! their own, because they replace functions of the C library and use up all descriptors.
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
-use std::{cell::Cell, fs, iter, path::Path, sync::Mutex};
+use std::{cell::Cell, fs, iter, path::Path, sync::Mutex, time::Duration};
 
-use proglog::{Durability, Log, MemoryBackend, NewRecord, Offset, Options};
+use proglog::{Durability, GapCause, Log, MemoryBackend, NewRecord, Next, Offset, Options};
 use proglog_engine::{lock, native::NativeLog};
 use proglog_sandbox::{Engine, ErrorKind, Mode, Result, WasmLog};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -19,19 +19,38 @@ thread_local! {
     /// How many directory syncs this thread has made, and the number of the one that fails.
     static SYNCS: Cell<u32> = const { Cell::new(0) };
     static FAILING: Cell<Option<u32>> = const { Cell::new(None) };
+    static NEXT_WRITE_FAILS: Cell<bool> = const { Cell::new(false) };
+}
+
+#[allow(unsafe_code, reason = "sets the C library's `errno`")]
+fn fail_with_io_error() -> i8 {
+    unsafe extern "C" {
+        safe fn __errno_location() -> *mut i32;
+    }
+    // SAFETY: the C library returns a valid pointer to this thread's `errno`.
+    unsafe { *__errno_location() = rustix::io::Errno::IO.raw_os_error() };
+    -1
+}
+
+#[allow(unsafe_code, reason = "replaces a function of the C library")]
+#[unsafe(no_mangle)]
+unsafe extern "C" fn pwrite64(fd: i32, bytes: *const u8, len: usize, at: i64) -> isize {
+    unsafe extern "C" {
+        fn __pwrite64(fd: i32, bytes: *const u8, len: usize, at: i64) -> isize;
+    }
+    if NEXT_WRITE_FAILS.take() {
+        return fail_with_io_error().into();
+    }
+    // SAFETY: this is the replaced function, with the caller's arguments.
+    unsafe { __pwrite64(fd, bytes, len, at) }
 }
 
 #[allow(unsafe_code, reason = "replaces a function of the C library")]
 #[unsafe(no_mangle)]
 extern "C" fn fsync(fd: i32) -> i32 {
-    unsafe extern "C" {
-        safe fn __errno_location() -> *mut i32;
-    }
     let is_directory = Path::new(&format!("/proc/self/fd/{fd}")).is_dir();
     if is_directory && FAILING.get() == Some(SYNCS.replace(SYNCS.get() + 1)) {
-        // SAFETY: the C library returns a valid pointer to this thread's `errno`.
-        unsafe { *__errno_location() = rustix::io::Errno::IO.raw_os_error() };
-        return -1;
+        return fail_with_io_error().into();
     }
     0
 }
@@ -48,6 +67,13 @@ fn with_failing_sync<T>(number: u32, work: impl FnOnce() -> T) -> Option<T> {
 
 fn put(log: &dyn Engine, value: &str) -> Result<Offset> {
     Ok(log.append_batch(&[NewRecord::new(value)])?.start)
+}
+
+fn open(is_wasm: bool, path: &Path, options: Options) -> Result<Box<dyn Engine>> {
+    Ok(match is_wasm {
+        true => Box::new(WasmLog::open(path, Mode::Write, options)?),
+        false => Box::new(NativeLog::open(path, options)?),
+    })
 }
 
 fn segments_of(records: u64) -> Options {
@@ -119,10 +145,7 @@ fn a_failed_truncation_leaves_no_gap() -> Outcome {
     for is_wasm in [false, true] {
         for number in 0.. {
             let directory = tempdir()?;
-            let log: &dyn Engine = match is_wasm {
-                true => &WasmLog::open(&directory, Mode::Write, segments_of(2))?,
-                false => &NativeLog::open(directory.path(), segments_of(2))?,
-            };
+            let log = &*open(is_wasm, directory.path(), segments_of(2))?;
             (0..3).try_for_each(|_| put(log, "old").map(drop))?;
             if with_failing_sync(number, || log.truncate_after(Offset(0))).is_none() {
                 break;
@@ -130,6 +153,66 @@ fn a_failed_truncation_leaves_no_gap() -> Outcome {
             for offset in 0..put(log, "new")?.0 {
                 assert_eq!(log.read(Offset(offset))?.value(), b"old");
             }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_truncation_that_never_began_is_not_reported_and_hides_no_loss() -> Outcome {
+    let _alone = lock(&ALONE);
+    for is_reset in [false, true] {
+        let directory = tempdir()?;
+        let log = WasmLog::open(&directory, Mode::Write, Options::new())?;
+        put(&log, "a").and_then(|_| put(&log, "b"))?;
+        log.append_batch_with(&[NewRecord::new("lost")], Durability::Buffered.into())?;
+        let mut subscription = log.subscribe(Offset(3));
+        NEXT_WRITE_FAILS.set(true);
+        match is_reset {
+            true => log.reset().unwrap_err(),
+            false => log.truncate_after(Offset(0)).unwrap_err(),
+        };
+        assert_eq!(put(&log, "new")?, Offset(3));
+        let next = subscription.next_timeout(Duration::ZERO)?;
+        assert!(matches!(next, Next::Record(record) if record.value() == b"new"));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_failed_cut_into_a_gap_is_not_taken_for_another_log() -> Outcome {
+    static REPORTED: Mutex<String> = Mutex::new(String::new());
+    let _alone = lock(&ALONE);
+    for number in 0.. {
+        let directory = tempdir()?;
+        let log = NativeLog::open(directory.path(), Options::new())?;
+        log.report_to(Box::new(|line: &str| lock(&REPORTED).push_str(line)));
+        put(&log, "a")?;
+        log.skip_to_because(Offset(9), GapCause::Skipped)?;
+        put(&log, "b")?;
+        if with_failing_sync(number, || log.truncate_after(Offset(4))).is_none() {
+            break;
+        }
+        put(&log, "new")?;
+    }
+    let reported = lock(&REPORTED);
+    assert!(reported.contains("was opened again"), "{reported}");
+    assert!(!reported.contains("another log"), "{reported}");
+    Ok(())
+}
+
+#[test]
+fn a_log_is_reopened_after_a_failed_reset() -> Outcome {
+    let _alone = lock(&ALONE);
+    for is_wasm in [false, true] {
+        for number in 0.. {
+            let directory = tempdir()?;
+            let log = &*open(is_wasm, directory.path(), Options::new())?;
+            put(log, "old")?;
+            if with_failing_sync(number, || log.reset()).is_none() {
+                break;
+            }
+            assert_eq!(log.read(put(log, "new")?)?.value(), b"new");
         }
     }
     Ok(())

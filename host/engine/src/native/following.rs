@@ -21,6 +21,8 @@ pub(super) struct Following<'a, B: Backend, O: Opener> {
     records: Option<proglog::Subscription<B>>,
     /// Whether an error ended the iteration.
     is_ended: bool,
+    /// Whether that error reported that the reopened log is shorter. `records` then waits where that log ended.
+    is_rewound: bool,
 }
 
 impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
@@ -32,6 +34,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
             next,
             records: state.log.as_ref().map(|log| log.subscribe(next)),
             is_ended: false,
+            is_rewound: false,
         }
     }
 
@@ -43,10 +46,11 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
         let Some(log) = &state.log else {
             return Ok(());
         };
-        self.records = Some(log.subscribe(self.next));
+        let records = self.records.insert(log.subscribe(self.next));
         match state.shortened {
             Some((generation, next)) if generation > before && next < self.next => {
-                self.is_ended = true;
+                records.seek(next);
+                (self.is_ended, self.is_rewound) = (true, true);
                 let offset = self.next;
                 Err(proglog::Error::Truncated { offset, next }.into())
             }
@@ -126,7 +130,11 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
     fn seek(&mut self, to: Offset) {
         self.next = to;
         self.is_ended = false;
-        if let Some(records) = &mut self.records {
+        let is_rewound = std::mem::take(&mut self.is_rewound);
+        // Seeking would discard the notice of a truncation that has followed the reported one.
+        if let Some(records) = &mut self.records
+            && !(is_rewound && records.offset() == to)
+        {
             records.seek(to);
         }
     }

@@ -3,8 +3,8 @@
 use std::{iter, num::NonZero, ops::Range, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, Frames, GapCause, Limitation, Log, NewRecord, Next, Offset, Record,
-    Report, SegmentReport,
+    AppendOptions, Backend, Frames, GapCause, Limitation, Location, Log, NewRecord, Next, Offset,
+    Record, Report, SegmentReport,
 };
 
 use crate::{
@@ -81,9 +81,11 @@ where
         fn skip_to_because(next: Offset, cause: GapCause) -> ();
         fn sync() -> ();
         fn read(offset: Offset) -> Record;
+        fn locate(offset: Offset) -> Location;
         fn check_poisoned() -> ();
     });
     forward!(to infallible {
+        fn lowest_offset() -> Offset;
         fn next_offset() -> Offset;
         fn durable_offset() -> Offset;
     });

@@ -121,11 +121,8 @@ fn other_calls_run_between_the_segments_of_a_removal() {
     }
 }
 
-#[test]
-fn a_waiting_redaction_spares_the_record_appended_after_a_truncation() {
-    let directory = directory();
-    let log = writer(&directory, Options::new());
-    let offset = put(&log, &["kept", "old"]);
+/// Redacts a record, and runs `meanwhile` while the redaction waits for its turn.
+fn redact_after(log: &WasmLog, offset: Offset, meanwhile: impl FnOnce()) -> Result<bool> {
     let open = log.inner.log().unwrap();
     thread::scope(|scope| {
         let other_rewrite = lock(&open.runner.turns.rewriting);
@@ -134,10 +131,37 @@ fn a_waiting_redaction_spares_the_record_appended_after_a_truncation() {
             assert!(began.elapsed().as_secs() < 120, "it never began");
             thread::yield_now();
         }
+        meanwhile();
+        drop(other_rewrite);
+        redaction.join().unwrap()
+    })
+}
+
+#[test]
+fn a_waiting_redaction_spares_the_record_appended_after_a_truncation() {
+    let directory = directory();
+    let log = writer(&directory, Options::new());
+    let offset = put(&log, &["kept", "old"]);
+    let redacted = redact_after(&log, offset, || {
         log.truncate_after(Offset(0)).unwrap();
         put(&log, &["new"]);
-        drop(other_rewrite);
-        assert_eq!(redaction.join().unwrap(), Ok(false));
     });
+    assert_eq!(redacted, Ok(false));
     assert_eq!(log.read(offset).unwrap().value(), b"new");
+}
+
+#[cfg(unix)]
+#[test]
+fn a_waiting_redaction_does_not_rely_on_a_failed_truncation() {
+    let directory = directory();
+    let log = writer(&directory, Options::new().index_bytes_max(12));
+    put(&log, &["a", "secret", "c", "d"]);
+    let redacted = redact_after(&log, Offset(1), || {
+        let obstacle = directory.path().join("2.index");
+        fs::remove_file(&obstacle).unwrap();
+        fs::create_dir(obstacle).unwrap();
+        log.truncate_after(Offset(0)).unwrap_err();
+    });
+    assert!(directory.path().join("1.store").exists());
+    assert!(redacted.is_err(), "{redacted:?}");
 }

@@ -85,8 +85,8 @@ impl Failing {
         offsets.map(|offsets| offsets.start.0)
     }
 
-    /// Poisons the log, and asserts that the next append reports the failure.
-    fn fail(&self) {
+    /// Poisons the log without the engine noticing, as a failure of the sync timer does.
+    fn poison(&self) {
         match &self.log {
             Log::Native(_) => {
                 PANICS.set(true);
@@ -99,6 +99,11 @@ impl Failing {
                 log.inner.log().unwrap().runner.poison.set(error).unwrap();
             }
         }
+    }
+
+    /// Poisons the log, and asserts that the next append reports the failure.
+    fn fail(&self) {
+        self.poison();
         let error = self.append("nor this", Durability::Synced).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Poisoned, "{error}");
     }
@@ -187,6 +192,19 @@ fn closing_a_failed_log_fails_if_records_are_lost() {
 }
 
 #[test]
+fn close_anyway_leaves_a_gap_after_a_failure_that_no_call_has_reported() {
+    for log in Failing::both() {
+        assert_eq!(log.append("kept", Durability::Synced), Ok(0));
+        assert_eq!(log.append("lost", Durability::Buffered), Ok(1));
+        log.poison();
+        log.engine().close_anyway().unwrap();
+        let reopened = proglog::Log::open(log.directory(), Options::new()).unwrap();
+        let gap = reopened.locate(Offset(1)).unwrap().gap.unwrap();
+        assert_eq!(gap.cause, GapCause::Lost);
+    }
+}
+
+#[test]
 fn a_subscription_that_has_read_lost_records_waits_through_the_reopening() {
     for log in Failing::both() {
         assert_eq!(log.append("lost", Durability::Buffered), Ok(0));
@@ -256,6 +274,13 @@ fn a_log_that_was_put_in_the_place_of_another_is_opened() {
         assert_eq!(log.values(), expected);
         let error = subscription.next_timeout(Duration::ZERO).unwrap_err();
         assert!(error.to_string().contains("continue from"), "{error}");
+        // A truncation that precedes the seek is reported too.
+        log.engine().reset().unwrap();
+        for (offset, value) in expected {
+            assert_eq!(log.append(&value, Durability::Synced), Ok(offset));
+        }
+        subscription.seek(Offset(1));
+        subscription.next_timeout(Duration::ZERO).unwrap_err();
         drop(subscription);
         let reported = log.reported();
         let another = |line: &String| line.contains("holds another log than before");

@@ -101,6 +101,22 @@ fn a_subscription_reports_a_truncation_although_the_log_has_grown_again() {
 }
 
 #[test]
+fn a_subscription_reports_a_second_truncation_that_precedes_its_seek() {
+    on_both(Options::new(), |log| {
+        put(log, &["old"; 3]);
+        let mut subscription = log.subscribe(Offset(3));
+        log.truncate_after(Offset(1)).unwrap();
+        assert_yields(&mut *subscription, &["OffsetOutOfRange"]);
+        log.truncate_after(Offset(0)).unwrap();
+        put(log, &["b", "c"]);
+        subscription.seek(Offset(2));
+        assert_yields(&mut *subscription, &["OffsetOutOfRange"]);
+        subscription.seek(Offset(1));
+        assert_yields(&mut *subscription, &["b", "c"]);
+    });
+}
+
+#[test]
 fn a_subscription_ignores_a_truncation_that_removes_nothing() {
     on_both(Options::new().initial_offset(5), |log| {
         let mut subscription = log.subscribe(Offset(7));
@@ -131,6 +147,29 @@ fn a_subscription_of_a_closed_log_ignores_the_next_writer() {
     log.close_anyway().unwrap();
     put(&writer(&directory, Options::new()), &["later"]);
     assert_yields(&mut *subscription, &["a", "Ended"]);
+}
+
+#[cfg(unix)]
+#[test]
+fn a_subscription_of_a_closed_log_delivers_no_replaced_record() {
+    let removals: [fn(&Path); 2] = [
+        |path| fs::remove_dir_all(path).unwrap(),
+        |path| {
+            writer(path, Options::new())
+                .truncate_after(Offset(0))
+                .unwrap()
+        },
+    ];
+    for remove in removals {
+        let directory = directory();
+        let log = writer(&directory, Options::new());
+        put(&log, &["own"; 2]);
+        let mut subscription = log.subscribe(Offset(1));
+        log.close_anyway().unwrap();
+        remove(directory.path());
+        put(&writer(&directory, Options::new()), &["foreign"; 2]);
+        assert_yields(&mut *subscription, &["Closed", "Ended"]);
+    }
 }
 
 #[test]

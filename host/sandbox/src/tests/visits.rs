@@ -93,3 +93,14 @@ fn the_callback_can_close_the_log() {
         assert_eq!(log.sync().unwrap_err().kind(), ErrorKind::Closed);
     });
 }
+
+#[test]
+fn the_callback_of_a_verification_can_close_the_log() {
+    readers::on_both(Options::new(), |log| {
+        put(log, &["a"]);
+        let threads = std::num::NonZero::<usize>::MIN;
+        let report = log.verify_with(threads, &mut |_| log.close_anyway().unwrap());
+        assert!(report.unwrap().is_sound());
+        assert_eq!(log.sync().unwrap_err().kind(), ErrorKind::Closed);
+    });
+}
