@@ -50,7 +50,8 @@ pub enum Error {
     Truncated {
         /// The offset of the record that the subscription would have returned next.
         offset: Offset,
-        /// The lowest offset that was removed. New records start there.
+        /// The lowest offset that was removed. New records start there. A read-only log reports its new end instead, which
+        /// is higher if the writer has already appended again.
         next: Offset,
     },
 

@@ -14,7 +14,6 @@ use crate::{
         BackendFile,
         unreadable::{read_around, unreadable},
     },
-    store::out_of_memory,
     sync::{Mutex, MutexGuard, OnceLock},
     zeros,
 };
@@ -360,22 +359,27 @@ impl<F: BackendFile> Index<F> {
             return Ok(());
         }
         let count = usize::try_from(count).map_or(ENTRIES_AT_A_TIME, |n| n.min(ENTRIES_AT_A_TIME));
-        let mut entries = Vec::new();
-        let reserved = entries.try_reserve_exact(count);
-        reserved.map_err(|_| out_of_memory(&self.name))?;
+        // A lack of memory must not fail the flush, because the records are already synced.
+        let (mut small, mut large) = ([[0; ENTRY]; 16], Vec::new());
+        let entries = if count > small.len() && large.try_reserve_exact(count).is_ok() {
+            large.resize(count, [0; ENTRY]);
+            &mut large[..]
+        } else {
+            &mut small[..]
+        };
         while writing.written < end {
-            entries.clear();
-            let mut next = writing.written;
+            let (mut next, mut filled) = (writing.written, 0);
             // `recent` stores positions in several chunks, so copy one chunk at a time.
-            while next < end && entries.len() < count {
-                let positions = self.recent.some_from(next - self.opened);
-                let numbered = (next..end).zip(positions).take(count - entries.len());
-                // The conversion never fails, because an index has at most 2^32 entries.
-                let relative = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
-                entries.extend(numbered.map(|(n, position)| encode_entry(relative(n), position)));
-                next = writing.written + entries.len() as u64;
+            while next < end && filled < entries.len() {
+                let numbered = (next..end).zip(self.recent.some_from(next - self.opened));
+                for (entry, (n, position)) in entries[filled..].iter_mut().zip(numbered) {
+                    // The conversion never fails, because an index has at most 2^32 entries.
+                    *entry = encode_entry(u32::try_from(n).unwrap_or(u32::MAX), position);
+                    filled += 1;
+                }
+                next = writing.written + filled as u64;
             }
-            self.write_file(file, &mut writing, entries.as_flattened())?;
+            self.write_file(file, &mut writing, entries[..filled].as_flattened())?;
         }
         Ok(())
     }

@@ -723,7 +723,7 @@ impl<B: Backend> Log<B> {
     /// can: see `Log::open_read_only`.) If the log has no segments, because a reset is in progress or was interrupted,
     /// it is empty. On a log opened for writing the call does nothing.
     ///
-    /// Sealed segments are opened again when they are next read, so avoid a refresh before every read.
+    /// The next read of each sealed segment takes a few system calls, to notice a redaction or compaction.
     ///
     /// # Errors
     ///
@@ -975,7 +975,9 @@ impl<B: Backend> Shared<B> {
             list.entries().iter().rev().map(|entry| entry.base),
         )?;
         #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        crate::segment::remove_file(&self.backend, ship::OUTBOX_FILE)?;
+        for name in [ship::OUTBOX_COPY, ship::OUTBOX_FILE] {
+            crate::segment::remove_file(&self.backend, name)?;
+        }
         let directory = self.backend.remove_directory();
         directory.map_err(|e| Error::io("remove directory", self.backend.name(), e))
     }

@@ -168,6 +168,8 @@ impl<F: BackendFile> Store<F> {
     ///
     /// This includes the frames that the file had when it was opened. An earlier failed sync may have left them only in
     /// the cache, so the first call compares them with the disk, or writes them again if the backend cannot compare.
+    /// If they differ, the call fails each time the file is opened, because some file systems lose even bytes that are
+    /// written again in place. A store cannot replace its file: copy the file yourself, and open the copy.
     ///
     /// # Errors
     ///

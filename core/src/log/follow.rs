@@ -86,6 +86,16 @@ pub(super) fn may_pass(e: &Error) -> bool {
 impl<B: Backend> Shared<B> {
     /// Updates a read-only log with the writer's appends and removals.
     pub(super) fn refresh(&self) -> Result<(), BoxedError> {
+        self.poll()?;
+        self.opened.expire();
+        let list = self.segments.load();
+        list.entries().iter().for_each(|entry| entry.facts.forget());
+        Ok(())
+    }
+
+    /// Like [`Shared::refresh`], but may miss rewrites of segments that were already sealed. That is enough for a reader
+    /// at the end of the log, and does not slow down other readers.
+    pub(super) fn poll(&self) -> Result<(), BoxedError> {
         let _wakes = Postponed::begin();
         // The lock lets only one thread refresh at a time.
         let mut writer = self.writer_anyway();
@@ -107,10 +117,6 @@ impl<B: Backend> Shared<B> {
             && matches!(active.refresh(), Ok(true));
         self.wake_if_longer(end);
         if is_refreshed {
-            // A rewrite replaces a sealed segment's files under the same names. Mapped files are closed, and so cannot
-            // be asked whether that has happened.
-            drop(self.opened.close());
-            list.entries().iter().for_each(|entry| entry.facts.forget());
             return Ok(self.learn_durable(&list, active));
         }
         self.open_anew(writer, &list)

@@ -287,13 +287,13 @@ fn open_unsealed<B: Backend>(
     let unsealed = sealed.split_off(first_unsealed);
     for (at, &base) in unsealed.iter().enumerate() {
         let next = unsealed.get(at + 1).copied().unwrap_or(last);
-        let mut opened = Segment::recover(backend, base, Place::Last, writable, options)?;
+        let reaches_to = Segment::gap_before(backend, next)?.unwrap_or(next);
+        let mut opened = Segment::recover_to(backend, base, Some(reaches_to), writable, options)?;
         let torn = opened
             .report
             .as_ref()
             .is_some_and(|report| report.torn_tail.as_ref().is_some_and(|tail| !tail.zeros));
         report.segments.extend(opened.report.take());
-        let reaches_to = Segment::gap_before(backend, next)?.unwrap_or(next);
         if opened.segment.next_offset() == reaches_to && !torn {
             if writable {
                 opened.segment.seal_where_space()?;
@@ -399,8 +399,11 @@ fn remove_leftovers<B: Backend>(
 ) -> Result<(), BoxedError> {
     let mut removed = false;
     for name in names {
+        let is_copy = cut_name(name).is_some();
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let is_copy = is_copy || name == super::ship::OUTBOX_COPY;
         if index_base(name).is_some_and(|base| !held.contains(&base))
-            || cut_name(name).is_some()
+            || is_copy
             || rewritten_to(name).is_some()
             || is_waste(name)
         {

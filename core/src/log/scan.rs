@@ -311,7 +311,8 @@ impl<B: Backend> Log<B> {
     /// scan starts at the lowest offset.
     ///
     /// The starting record is found by binary search, which works because each frame stores the maximum timestamp so
-    /// far.
+    /// far. A log forgets that maximum if, when it is opened or truncated, its last 10,000 records or 64 MiB have no
+    /// timestamp. If earlier timestamps are then appended, the scan may start too late.
     ///
     /// # Errors
     ///

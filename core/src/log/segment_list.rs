@@ -45,6 +45,8 @@ pub(super) struct SegmentEntry<B: Backend> {
     pub(super) next: Option<Offset>,
     pub(super) facts: Facts,
     reader: ArcSwapOption<SegmentFiles<B::File>>,
+    /// Open files that may be used again unless another process has replaced them: see [`OpenedSegments::expire`].
+    expired: Mutex<Option<Arc<SegmentFiles<B::File>>>>,
 }
 
 /// The files of a segment if they are open. They stay open as long as this value exists.
@@ -91,6 +93,7 @@ impl<B: Backend> SegmentList<B> {
                 next: Some(between.unwrap_or(active.base())),
                 facts: Facts::default(),
                 reader: ArcSwapOption::new(last.reader.load_full()),
+                expired: Mutex::default(),
             });
         }
         entries.extend(between.map(|base| SegmentEntry::sealed(base, active.base())));
@@ -200,6 +203,7 @@ impl<B: Backend> SegmentEntry<B> {
             next: Some(next),
             facts: Facts::default(),
             reader: ArcSwapOption::empty(),
+            expired: Mutex::default(),
         })
     }
 
@@ -209,6 +213,7 @@ impl<B: Backend> SegmentEntry<B> {
             next: None,
             facts: Facts::default(),
             reader: ArcSwapOption::new(Some(Arc::clone(reader))),
+            expired: Mutex::default(),
         })
     }
 
@@ -226,6 +231,11 @@ impl<B: Backend> SegmentEntry<B> {
     /// Closes the segment's files, once no reader uses them. The next read opens them again.
     pub(super) fn forget(&self) {
         self.reader.store(None);
+        *self.expired() = None;
+    }
+
+    fn expired(&self) -> MutexGuard<'_, Option<Arc<SegmentFiles<B::File>>>> {
+        self.expired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -313,6 +323,12 @@ impl<B: Backend> OpenedSegments<B> {
         if !list.load().has(entry) {
             let kind = io::ErrorKind::NotFound;
             return Err(Error::io("open", backend.name(), kind.into()));
+        }
+        if let Some(files) = entry.expired().take() {
+            match files.is_removed() {
+                Ok(false) => entry.reader.store(Some(files)),
+                _ => opened.retain(|other| !Arc::ptr_eq(other, entry)),
+            }
         }
         if let Some(reader) = entry.reader.load_full()
             && (reader.is_index_verified() || !index_verified)
@@ -418,6 +434,18 @@ impl<B: Backend> OpenedSegments<B> {
         let mut removal = self.begin_removal();
         removal.opened.drain(..).for_each(|entry| entry.forget());
         removal
+    }
+
+    /// Makes the next read of each sealed segment notice if another process has rewritten it. A store that is only
+    /// mapped cannot be asked whether it was replaced, so it is opened again.
+    pub(super) fn expire(&self) {
+        self.begin_removal().opened.retain(|entry| {
+            if let Some(files) = entry.reader.load_full() {
+                entry.forget();
+                *entry.expired() = files.has_store_file().then_some(files);
+            }
+            entry.expired().is_some()
+        });
     }
 
     /// Returns a watch for bytes that are about to be read ahead. Call this before loading the segment list.

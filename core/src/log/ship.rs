@@ -7,7 +7,7 @@ mod space;
 use std::{sync::PoisonError, time::Duration};
 
 pub use self::destination::{Delivery, Destination, Receipt, Shipment, SourceId};
-pub(super) use self::outbox::{OUTBOX_FILE, Outbox};
+pub(super) use self::outbox::{OUTBOX_COPY, OUTBOX_FILE, Outbox};
 use super::{Log, Shared};
 use crate::{
     Backend, Error, Offset, Record, Result,

@@ -51,10 +51,12 @@ const READ_BYTES: usize = 256 << 10;
 ///
 /// A writer in another process cannot wake subscriptions in this one. So a waiting subscription polls for new records,
 /// as if it called [`Log::refresh`]. The polling interval is an eighth of the time since the last new record, but at
-/// least 1 ms and at most 100 ms. If several subscriptions of the log wait, one of them polls for all.
+/// least 1 ms and at most 100 ms. If several subscriptions of the log wait, one of them polls for all. Other readers of
+/// the log still need [`Log::refresh`] to notice that older records were redacted or compacted.
 ///
-/// The log may be truncated and grow past the subscription's offset between two polls. Then the subscription does not
-/// return the new records at offsets that it has already passed.
+/// A poll sees only where the log ends now. If the log is truncated and grows again between two polls, `next` in
+/// [`Error::Truncated`] is that end, although records below it were replaced too. If the log has regained its length or
+/// reached the subscription's offset, there is no error. The subscription does not return the records that it so misses.
 ///
 /// [`Subscription::try_next`] and streams do not poll the files. They find new records after a call of
 /// [`Log::refresh`], which also wakes streams.
@@ -92,6 +94,8 @@ pub struct Subscription<B: Backend = DefaultBackend> {
     chunk: Option<Chunk<B>>,
     truncation: Arc<Truncation>,
     ended: bool,
+    /// Whether [`Error::Truncated`] has ended the subscription.
+    is_truncated: bool,
     #[cfg(not(target_family = "wasm"))]
     pace: Pace,
 }
@@ -134,6 +138,7 @@ impl<B: Backend> Log<B> {
             chunk: None,
             truncation: self.shared.subscribers.subscribe(),
             ended: false,
+            is_truncated: false,
             #[cfg(not(target_family = "wasm"))]
             pace: Pace::default(),
         }
@@ -164,8 +169,15 @@ impl<B: Backend> Subscription<B> {
     /// Continues at another offset, even if an error has ended the subscription.
     pub fn seek(&mut self, to: Offset) {
         self.chunk = None;
-        // Discard any pending truncation notice, which applied to the old offset.
-        self.truncation.take();
+        // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
+        if !std::mem::take(&mut self.is_truncated) {
+            self.truncation.take();
+        }
+        // Polls have ignored rewrites of the segments behind the subscription.
+        #[cfg(not(target_family = "wasm"))]
+        if to < self.next && self.pace.found.take().is_some() {
+            self.shared.opened.expire();
+        }
         self.next = to;
         self.ended = false;
     }
@@ -203,6 +215,7 @@ impl<B: Backend> Subscription<B> {
                 self.ended = false;
                 if next < before {
                     let offset = before;
+                    self.is_truncated = true;
                     return self.end_with(Error::Truncated { offset, next });
                 }
                 // The record may have been read before the truncation, so read again.
@@ -241,6 +254,14 @@ impl<B: Backend> Subscription<B> {
                 }
                 // The log was truncated in the meantime.
                 Err(Error::OffsetOutOfRange { next, .. }) if self.next >= next => Ok(Next::NotYet),
+                Err(e @ Error::OffsetOutOfRange { lowest, .. }) => {
+                    // Wait for a running reset, which announces its first offset before the log has it.
+                    drop(shared.opened.hold());
+                    if shared.segments.load().lowest() < lowest {
+                        continue;
+                    }
+                    self.end_with(e)
+                }
                 Err(e) => match shared.after_damage(&e) {
                     Some(after) => {
                         self.next = after;
@@ -316,7 +337,7 @@ impl<B: Backend> Subscription<B> {
         {
             return Ok(Some(due));
         }
-        let refreshed = self.shared.refresh();
+        let refreshed = self.shared.poll();
         let now = Instant::now();
         *looked = Some(now);
         drop(looked);

@@ -8,6 +8,9 @@ use crate::{Backend, Error, Offset, error::BoxedError};
 
 /// How many records are searched at once, so that a log without timestamps opens quickly too.
 const RECORDS_READ_MAX: u64 = 64;
+/// The whole search ends after this many records or bytes, because all appends wait for it.
+const SEARCH_RECORDS_MAX: u64 = 10_000;
+const SEARCH_BYTES_MAX: u64 = 64 << 20;
 
 impl<B: Backend> Shared<B> {
     /// Searches the last records. Leaves the rest of the search to the first append that has a timestamp.
@@ -24,7 +27,7 @@ impl<B: Backend> Shared<B> {
         timestamp_ms.map_or(self.options.clock.exists(), |ms| ms != 0)
     }
 
-    /// Searches as far back as necessary.
+    /// Completes the search.
     #[cold]
     pub(super) fn require_timestamp(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         self.search_timestamp(writer, u64::MAX)
@@ -33,9 +36,11 @@ impl<B: Backend> Shared<B> {
     fn search_timestamp(&self, writer: &mut Writer<B>, records_max: u64) -> Result<(), BoxedError> {
         writer.lacks_timestamp = true;
         let list = self.segments.load();
-        let (mut end, mut read) = (list.next_offset(), 0);
+        let (mut end, mut read, mut bytes) = (list.next_offset(), 0, 0);
         while let Some(last) = end.0.checked_sub(1).map(Offset)
             && let Some(entry) = list.entry_of(last)
+            && read < SEARCH_RECORDS_MAX
+            && (bytes < SEARCH_BYTES_MAX || read < RECORDS_READ_MAX)
         {
             if read == records_max {
                 return Ok(());
@@ -48,7 +53,10 @@ impl<B: Backend> Shared<B> {
                 }
                 // The book's program has written this log, and it stores no timestamps.
                 Ok(record) if !record.is_checked() && read >= RECORDS_READ_MAX => break,
-                Ok(_) => last,
+                Ok(record) => {
+                    bytes += record.frame().len() as u64;
+                    last
+                }
                 Err(e) if e.is_missing() => {
                     self.open_segment(entry, false)?.next_offset().min(last)
                 }

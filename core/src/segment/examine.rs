@@ -192,14 +192,14 @@ pub(super) fn confirmed_end<F: BackendFile>(
     Ok(0)
 }
 
-/// Scans the files of a segment from `start` on, and reports what they hold. If the next segment begins with a gap that
-/// starts before its base, `gap_from` is the first offset of this gap.
+/// Scans the files of a segment from `start` on, and reports what they hold. `ends_at` is where the records should end
+/// according to a later segment: at its base, or at the first offset of a gap that it begins with.
 pub(super) fn examine<F: BackendFile>(
     store: &StoreFile<F>,
     index: Option<&Index<F>>,
     base: Offset,
     place: Place,
-    gap_from: Option<Offset>,
+    ends_at: Option<Offset>,
     start: Scanned,
     options: &Options,
 ) -> Result<(Scanned, SegmentReport), BoxedError> {
@@ -209,11 +209,32 @@ pub(super) fn examine<F: BackendFile>(
         },
         Place::Sealed { next } => End::Sealed {
             next,
-            gap_from: gap_from.unwrap_or(next),
+            gap_from: ends_at.unwrap_or(next),
         },
     };
     let entries_max = options.index_entries_max();
-    let scanned = scan(store, index, base, end, entries_max, start)?;
+    let mut scanned = scan(store, index, base, end, entries_max, start)?;
+    // Batches never span segments. So an incomplete batch that ends just where the next segment begins is not torn: a
+    // truncation has kept it, even if the index no longer confirms that.
+    if let Some(confirmed) = ends_at
+        && scanned.torn_tail.as_ref().is_some_and(|it| it.records > 0)
+    {
+        let end = End::MayBeTorn { confirmed };
+        let kept = scan(
+            store,
+            index,
+            base,
+            end,
+            entries_max,
+            Scanned::at_start(base),
+        )?;
+        if kept.next == confirmed
+            && kept.damage.len() == scanned.damage.len()
+            && kept.torn_tail.as_ref().is_none_or(|it| it.zeros)
+        {
+            scanned = kept;
+        }
+    }
     let skipped = scanned.first.since(base);
     let state = match index {
         Some(index) => index_state(index, skipped, &scanned.entries)?,

@@ -116,7 +116,30 @@ impl<B: Backend> Segment<B> {
     ) -> Result<Opened<B>, BoxedError> {
         match Self::recover_closed(backend, base, place, writable, options)? {
             Some(opened) => Ok(opened),
-            None => Self::scan_part(backend, base, place, writable, Part::Unconfirmed, options),
+            None => Self::scan_part(
+                backend,
+                base,
+                place,
+                writable,
+                Part::Unconfirmed,
+                None,
+                options,
+            ),
+        }
+    }
+
+    /// Recovers a segment as the last one, although a later one shows that its records should end at `ends_at`.
+    pub(crate) fn recover_to(
+        backend: &B,
+        base: Offset,
+        ends_at: Option<Offset>,
+        writable: bool,
+        options: &Options,
+    ) -> Result<Opened<B>, BoxedError> {
+        let (place, part) = (Place::Last, Part::Unconfirmed);
+        match Self::recover_closed(backend, base, place, writable, options)? {
+            Some(opened) => Ok(opened),
+            None => Self::scan_part(backend, base, place, writable, part, ends_at, options),
         }
     }
 
@@ -182,7 +205,7 @@ impl<B: Backend> Segment<B> {
         writable: bool,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        Self::scan_part(backend, base, place, writable, Part::Whole, options)
+        Self::scan_part(backend, base, place, writable, Part::Whole, None, options)
     }
 
     fn scan_part(
@@ -191,13 +214,21 @@ impl<B: Backend> Segment<B> {
         place: Place,
         writable: bool,
         part: Part,
+        ends_at: Option<Offset>,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
         let is_active = writable && matches!(place, Place::Last);
         let mut files = Self::open_files(backend, base, place, writable, options)?;
-        if is_active && files.1.as_ref().map_or(Ok(false), Index::is_shared)? {
+        // A writer scans the whole store only after it has recovered the segment, so no other log is appending to it.
+        if is_active
+            && part == Part::Unconfirmed
+            && files.1.as_ref().map_or(Ok(false), Index::is_shared)?
+        {
             drop(files);
-            Self::unshare(backend, base)?;
+            match Self::unshare(backend, base) {
+                Err(e) if !e.needs_space() => return Err(e),
+                _ => {}
+            }
             files = Self::open_files(backend, base, place, writable, options)?;
         }
         let (store, index) = files;
@@ -210,13 +241,14 @@ impl<B: Backend> Segment<B> {
                 index.as_ref(),
                 confirmed,
                 part,
+                ends_at,
                 options,
             )?
         } else {
-            let gap_from = Self::gap_after(backend, place)?;
+            let ends_at = Self::gap_after(backend, place)?.or(ends_at);
             let (scanned, report) = settled(matches!(place, Place::Last), || {
                 let (index, start) = (index.as_ref(), Scanned::at_start(base));
-                let found = examine(&store, index, base, place, gap_from, start, options)?;
+                let found = examine(&store, index, base, place, ends_at, start, options)?;
                 Ok((first_bad(&found.0), found))
             })?;
             (store, scanned, report)
@@ -233,13 +265,16 @@ impl<B: Backend> Segment<B> {
                 store = Self::cut_records(backend, base, scanned.end, options)?;
             }
         }
-        // A shared store must not be trimmed. One without records must take the next ones.
-        if is_active
-            && store.is_shared()?
-            && (scanned.next == base || store.file_bytes()? != scanned.end)
-        {
+        // The log must open on a full disk too. Shared files are then recovered in place, as the other log would recover
+        // them, and take no appends. But a segment without records must take the next ones.
+        let must_append = is_active && scanned.next == base;
+        let where_space = |copied: Result<(), BoxedError>| match copied {
+            Err(e) if e.needs_space() && is_active && !must_append => Ok(()),
+            copied => copied,
+        };
+        if is_active && store.is_shared()? && (must_append || store.file_bytes()? != scanned.end) {
             drop(store);
-            unshare_file(backend, &store_name(base))?;
+            where_space(replace_by_copy(backend, &store_name(base), scanned.end))?;
             store = Self::open_store_again(backend, base, options)?;
         }
         store.end_at(scanned.end);
@@ -252,7 +287,8 @@ impl<B: Backend> Segment<B> {
                 Place::Sealed { .. } => store.sync()?,
             }
         }
-        let takes_appends = scanned.takes_appends() && !store.is_shared()?;
+        // A reader keeps the store open, so that it can tell after a refresh whether the scan is still valid.
+        let keeps_store_open = !writable;
         // Never shorten the index of a sealed segment: its length shows that the segment was sealed.
         let writable = match (place, &index) {
             (Place::Sealed { .. }, Some(index)) => {
@@ -264,10 +300,10 @@ impl<B: Backend> Segment<B> {
             Some(index) if !writable => index,
             None if !writable => Index::in_memory(index_name(base), options.index_bytes_max),
             old => {
-                if report.index != IndexState::Sound
+                if (must_append || report.index != IndexState::Sound)
                     && old.as_ref().map_or(Ok(false), Index::is_shared)?
                 {
-                    unshare_file(backend, &index_name(base))?;
+                    where_space(unshare_file(backend, &index_name(base)).map(drop))?;
                 }
                 let file = open_file(backend, &index_name(base), Access::Create)?;
                 if old.is_none() {
@@ -284,8 +320,11 @@ impl<B: Backend> Segment<B> {
             // The log must open on a full disk too, so that it can be truncated to free space.
             index.trim_where_space()?;
         }
+        let is_shared = store.is_shared()? || is_active && index.is_shared()?;
+        let takes_appends = scanned.takes_appends() && !is_shared;
         let (store, index) = match place {
             Place::Last => (store, index),
+            Place::Sealed { .. } if keeps_store_open => (store, index.seal()),
             Place::Sealed { .. } => (store.seal(), index.seal()),
         };
         let index_verified = scanned.first == base;
@@ -316,6 +355,7 @@ impl<B: Backend> Segment<B> {
 
     /// Makes the bytes that the index does not confirm durable, and scans the last store. A sync is not enough: after a
     /// failed write-back the page cache holds bytes that the disk lacks, and later syncs succeed without writing them.
+    #[expect(clippy::too_many_arguments, reason = "one step of `scan_part`")]
     fn scan_durably(
         backend: &B,
         base: Offset,
@@ -323,6 +363,7 @@ impl<B: Backend> Segment<B> {
         index: Option<&Index<B::File>>,
         confirmed: Offset,
         part: Part,
+        ends_at: Option<Offset>,
         options: &Options,
     ) -> Result<(StoreFile<B::File>, Scanned, SegmentReport), BoxedError> {
         let from = confirmed_end(&store, index, base, confirmed)?;
@@ -350,7 +391,7 @@ impl<B: Backend> Segment<B> {
             let mut start = start.take().unwrap_or_else(|| Scanned::at_start(base));
             start.zeros_from = Some(zeros_from);
             let (scanned, report) =
-                examine(&store, index, base, Place::Last, None, start, options)?;
+                examine(&store, index, base, Place::Last, ends_at, start, options)?;
             let is_plausible = report.damage.is_empty()
                 && report.index != IndexState::Disagrees
                 && !scanned.drops_visible_records;
@@ -616,15 +657,16 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Removes all records from `next` on, durably, and opens the segment as the last one of its log. If a crash
-    /// interrupts this, the log still has either all of these records or none.
+    /// interrupts this, the log still has either all of these records or none. `ends_at` is the end of a sealed segment.
     pub(crate) fn cut(
         backend: &B,
         base: Offset,
         next: Offset,
+        ends_at: Option<Offset>,
         copy: Option<super::CutCopy<'_, B>>,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        let opened = Self::recover(backend, base, Place::Last, true, options)?;
+        let opened = Self::recover_to(backend, base, ends_at, true, options)?;
         if next >= opened.segment.next {
             return Ok(opened);
         }
@@ -632,7 +674,15 @@ impl<B: Backend> Segment<B> {
         let reader = if reader.is_index_verified() {
             reader.clone()
         } else {
-            let verified = Self::scan_files(backend, base, Place::Last, true, options)?;
+            let verified = Self::scan_part(
+                backend,
+                base,
+                Place::Last,
+                true,
+                Part::Whole,
+                ends_at,
+                options,
+            )?;
             verified.segment.reader
         };
         let position = reader.end_of_record_before(next)?;
@@ -679,6 +729,10 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// first removes or replaces the last store.
     pub(crate) fn is_removed(&self) -> Result<bool, BoxedError> {
         self.store.is_removed()
+    }
+
+    pub(crate) fn has_store_file(&self) -> bool {
+        !self.store.is_sealed()
     }
 
     pub(crate) fn has_index_file(&self) -> bool {

@@ -30,7 +30,7 @@ fn replace_in_steps<B: Backend + ?Sized>(backend: &B, from: &str, to: &str) -> i
     let next = format!("{to}{NEXT_SUFFIX}");
     let half_done = |e| io::Error::new(HALF_DONE, e);
     let sync = || backend.sync_directory().map_err(half_done);
-    // The host of a module syncs within each call, so a call that fails may have done its work.
+    // A call that reports a failure may still have taken effect.
     let unless_gone = |name, e| match backend.list() {
         Ok(names) if names.iter().any(|it| it == name) => Ok(e),
         _ => Err(half_done(e)),

@@ -1,9 +1,9 @@
 //! Tests that a log changes no file that it shares with a copy, as after `cp -al` or a snapshot.
 #![cfg(unix)]
 
-use std::{collections::BTreeMap, ffi::OsString, fs};
+use std::{collections::BTreeMap, ffi::OsString, fs, io};
 
-use proglog::{Durability, Log, Offset, Options, Result};
+use proglog::{Access, Backend, Durability, FsBackend, FsFile, Log, Offset, Options, Result};
 use tempfile::{TempDir, tempdir};
 
 use super::small_logs::{fill, segments_of};
@@ -114,5 +114,86 @@ fn a_truncation_into_a_leading_gap_after_a_snapshot_loses_no_record() -> Result<
         b"synced"
     );
     assert!(contents(&copy) == before);
+    Ok(())
+}
+
+/// A directory that has space only for copies of up to this many bytes.
+#[derive(Debug)]
+struct NearlyFull(FsBackend, u64);
+
+impl Backend for NearlyFull {
+    type File = FsFile;
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.list()
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<FsFile> {
+        if name.ends_with(".rewritten") {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.0.open(name, access)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        self.0.sync_directory()
+    }
+
+    fn copy_for_cut(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        if bytes > self.1 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.0.copy_for_cut(name, bytes)
+    }
+}
+
+#[test]
+fn a_cut_of_a_shared_segment_needs_space_only_for_what_stays() -> Result<()> {
+    let directory = stopped(6, Durability::Synced, true)?;
+    let copy = linked(&directory, "");
+    let before = contents(&copy);
+    let log = Log::open_on(NearlyFull(FsBackend::open(&directory)?, 60), segments_of(4))?;
+    log.truncate_after(Offset(0))?;
+    assert_eq!(log.append("new")?, Offset(1));
+    assert!(contents(&copy) == before);
+    Ok(())
+}
+
+#[test]
+fn a_killed_log_with_shared_files_can_be_truncated_on_a_full_disk() -> Result<()> {
+    use Durability::{Synced, Written};
+    for (records, durability) in [(0, Synced), (3, Synced), (3, Written)] {
+        let directory = stopped(records, durability, false)?;
+        let copy = linked(&directory, "");
+        let log = Log::open_on(NearlyFull(FsBackend::open(&directory)?, 0), segments_of(4))?;
+        assert_eq!(log.append("new")?, Offset(records));
+        log.truncate_before(Offset(records))?;
+        assert_eq!(log.scan(..).flatten().count(), 1);
+        let copy = Log::open(&copy, segments_of(4))?;
+        assert_eq!(copy.next_offset(), Offset(records));
+        assert!(copy.verify()?.is_sound());
+    }
+    Ok(())
+}
+
+#[test]
+fn an_unfinished_copy_of_the_outbox_is_removed() -> Result<()> {
+    let directory = stopped(1, Durability::Synced, true)?;
+    let leftover = directory.path().join("proglog.outbox.cut");
+    fs::write(&leftover, "left").unwrap();
+    Log::open(&directory, Options::new())?;
+    assert!(!leftover.exists());
     Ok(())
 }

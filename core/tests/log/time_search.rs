@@ -2,7 +2,7 @@
 
 use proglog::{Drafts, Durability, Log, MemoryBackend, NewRecord, Offset, Options, Result};
 
-use super::small_logs::segments_of;
+use super::{hooked::Hooked, small_logs::segments_of};
 
 fn at(timestamp_ms: u64) -> NewRecord<'static> {
     NewRecord::new("record").timestamp_ms(timestamp_ms)
@@ -52,6 +52,21 @@ fn a_search_ends_although_a_wide_gap_is_damaged() -> Result<()> {
     assert_eq!(
         Log::open_on(files, Options::new())?.first_since(20)?,
         Offset(1)
+    );
+    Ok(())
+}
+
+#[test]
+fn the_first_timed_append_does_not_read_the_whole_log() -> Result<()> {
+    let files = MemoryBackend::new();
+    let log = Log::open_on(files.clone(), segments_of(10_000))?;
+    log.append(at(0))?;
+    log.append_batch(vec![at(0); 10_000])?;
+    log.close()?;
+    let hooked = Hooked::new(files, |_, name, _| assert_ne!(name, "0.store"));
+    assert_eq!(
+        Log::open_on(hooked, Options::new())?.append(at(1))?,
+        Offset(10_001)
     );
     Ok(())
 }

@@ -1,7 +1,9 @@
 //! Appends the frames of another log, byte for byte.
 
 use super::skip::is_wide;
-use crate::{Backend, Durability, Error, Frame, Frames, Log, Offset, Result};
+use crate::{
+    Backend, Durability, Error, Frame, Frames, Log, Offset, Result, log::subscribers::Postponed,
+};
 
 impl<B: Backend> Log<B> {
     /// Appends frames of another log as they are, so that this log becomes an exact copy. Unlike a normal append, this
@@ -65,6 +67,7 @@ impl<B: Backend> Log<B> {
     fn append_to_one_segment(&self, frames: &[Frame], start: Offset, end: Offset) -> Result<()> {
         let shared = &self.shared;
         let bytes = frames.iter().map(|frame| frame.bytes().len() as u64).sum();
+        let _wakes = Postponed::begin();
         let mut writer = loop {
             if let Some(writer) = shared.with_room(shared.writer()?, end.since(start), bytes)? {
                 break writer;

@@ -18,6 +18,8 @@ impl<B: Backend> Log<B> {
     /// copy still has the record, so redact it there too. The bytes may also remain on disk until their blocks are
     /// reused. If another thread truncates the record meanwhile, the result says nothing about copies.
     ///
+    /// The files `*.store.damaged-N` that a repair has kept are neither changed nor reported. Delete them yourself.
+    ///
     /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
     ///
     /// This rewrites the record's segment, and temporarily needs disk space for a copy of it. Without that space it

@@ -179,9 +179,16 @@ impl<B: Backend> Shared<B> {
         let gap = self.gap_around(&mut writer, &list, next)?;
         let kept = gap.map_or(next, |gap| gap.first);
         let untouched = list.bases()[1..].partition_point(|&base| base < kept);
+        // Open the new last segment while it is still sealed. This rebuilds a lost index, without which recovery would
+        // take an incomplete batch at its end for a torn tail.
+        let last = &list.entries()[untouched];
+        let ends_at = match last.next {
+            Some(_) => Some(self.open_segment(last, false)?.next_offset()),
+            None => None,
+        };
         let copy = self.copy_for_cut(&mut writer, &list, kept)?;
         require_unheld(&self.backend, &list.bases()[untouched..])?;
-        let truncated = self.truncate_to(&mut writer, &list, next, gap, copy);
+        let truncated = self.truncate_to(&mut writer, &list, next, gap, ends_at, copy);
         self.poison_if_failed(truncated.and_then(|()| self.renew_source(next)))
     }
 
@@ -191,6 +198,7 @@ impl<B: Backend> Shared<B> {
         list: &SegmentList<B>,
         next: Offset,
         gap: Option<Gap>,
+        ends_at: Option<Offset>,
         copy: Option<CutCopy<'_, B>>,
     ) -> Result<(), BoxedError> {
         copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
@@ -211,7 +219,14 @@ impl<B: Backend> Shared<B> {
             last = below;
         }
         remove_files(&self.backend, removed)?;
-        let mut opened = Segment::cut(&self.backend, last, kept.max(last), copy, &self.options)?;
+        let mut opened = Segment::cut(
+            &self.backend,
+            last,
+            kept.max(last),
+            ends_at,
+            copy,
+            &self.options,
+        )?;
         let first = opened.segment.next_offset();
         let left = gap.map(|gap| Gap::new(gap.first.max(first), next, gap.cause));
         let (wide, among_records) = match left {

@@ -11,14 +11,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Receipt, SourceId};
 use crate::{
-    Access, Backend, BackendFile, Clock, Error, Offset, ProducerLast,
-    error::BoxedError,
-    log::Shared,
-    segment::{CUT_SUFFIX, sync_directory},
-    sync::thread::ThreadId,
+    Access, Backend, BackendFile, Clock, Error, Offset, ProducerLast, error::BoxedError,
+    log::Shared, segment::sync_directory, sync::thread::ThreadId,
 };
 
 pub(in crate::log) const OUTBOX_FILE: &str = "proglog.outbox";
+/// The temporary copy that [`Backend::copy_for_cut`] makes of that file.
+pub(in crate::log) const OUTBOX_COPY: &str = "proglog.outbox.cut";
 
 /// The file has two slots, which are written in turn. So a torn write leaves the earlier state.
 const SLOT_BYTES: usize = 4096;
@@ -204,7 +203,7 @@ impl Outbox {
         drop(file);
         self.is_name_unsynced = true;
         // Do not use `Backend::cut`. It may replace a file in several steps, which recovery completes only for segments.
-        backend.rename(&format!("{OUTBOX_FILE}{CUT_SUFFIX}"), OUTBOX_FILE)?;
+        backend.rename(OUTBOX_COPY, OUTBOX_FILE)?;
         backend.open(OUTBOX_FILE, Access::Write)
     }
 
