@@ -103,10 +103,6 @@ impl<'a> Cursor<'a> {
         };
         self.version = self.log.version();
         let (open, opener) = (self.log.inner.log(), self.log.inner.opener());
-        if matches!(&open, Err(e) if e.kind() == ErrorKind::Poisoned) {
-            // A failed reset has left no records, and the log is not reopened yet.
-            return Ok(());
-        }
         if let Err(error) = &open {
             if error.kind() == ErrorKind::Closed {
                 self.log.inner.wait_for_close();

@@ -134,16 +134,19 @@ impl ServedLog {
         };
         lock(&OPEN).remove(&self.this.as_ptr().addr());
         writer.staging = None;
-        let is_recovered = writer.generation.take() == Some(open.engine().generation());
-        if is_recovered && !writer.is_deleted {
+        let generation = writer.generation.take();
+        // Closing can reopen a failed log, so this is asked again afterwards.
+        let is_recovered = || generation == Some(open.engine().generation());
+        if is_recovered() && !writer.is_deleted {
             // Ignore errors: without a checkpoint, the next opening only takes longer.
             let _ = writer.policy.files().and_then(|it| it.close(open.engine()));
         }
         self.count_senders(&*writer.policy);
         let closed = open.engine().close_anyway();
+        let is_current = is_recovered() && closed.is_ok();
         self.change_view(|view| {
             view.open = None;
-            view.is_current &= is_recovered && closed.is_ok();
+            view.is_current &= is_current;
         });
         closed
     }
