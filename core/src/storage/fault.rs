@@ -79,8 +79,7 @@ pub enum Fault {
     Full,
     /// The same as [`Fault::Full`], but a quota is used up instead of the disk.
     Quota,
-    /// The operation takes effect and then returns an I/O error. A rename fails as with [`Fault::Error`], because
-    /// [`Backend::rename`] must change nothing if it fails.
+    /// The operation takes effect and then returns an I/O error. A rename instead fails as with [`Fault::Error`].
     After,
 }
 
