@@ -94,8 +94,8 @@ pub struct Subscription<B: Backend = DefaultBackend> {
     chunk: Option<Chunk<B>>,
     truncation: Arc<Truncation>,
     ended: bool,
-    /// Whether [`Error::Truncated`] has ended the subscription.
-    is_truncated: bool,
+    /// The `next` of the [`Error::Truncated`] that has ended the subscription.
+    truncated_to: Option<Offset>,
     #[cfg(not(target_family = "wasm"))]
     pace: Pace,
 }
@@ -138,7 +138,7 @@ impl<B: Backend> Log<B> {
             chunk: None,
             truncation: self.shared.subscribers.subscribe(),
             ended: false,
-            is_truncated: false,
+            truncated_to: None,
             #[cfg(not(target_family = "wasm"))]
             pace: Pace::default(),
         }
@@ -170,7 +170,7 @@ impl<B: Backend> Subscription<B> {
     pub fn seek(&mut self, to: Offset) {
         self.chunk = None;
         // A pending notice applied to the old offset. But a caller that follows one truncation must learn of the next.
-        if !std::mem::take(&mut self.is_truncated) {
+        if self.truncated_to.take().is_none_or(|next| to > next) {
             self.truncation.take();
         }
         // Polls have ignored rewrites of the segments behind the subscription.
@@ -215,7 +215,7 @@ impl<B: Backend> Subscription<B> {
                 self.ended = false;
                 if next < before {
                     let offset = before;
-                    self.is_truncated = true;
+                    self.truncated_to = Some(next);
                     return self.end_with(Error::Truncated { offset, next });
                 }
                 // The record may have been read before the truncation, so read again.

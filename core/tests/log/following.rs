@@ -98,3 +98,17 @@ fn a_subscription_can_continue_where_a_running_reset_tells_it_to() -> Result<()>
     assert!(matches!(found.recv().unwrap()?, Next::NotYet));
     Ok(())
 }
+
+#[test]
+fn a_subscription_that_seeks_past_a_truncation_forgets_earlier_notices() -> Result<()> {
+    let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    log.append_batch(["a", "b", "c"])?;
+    let mut subscription = log.subscribe(Offset(3));
+    log.truncate_after(Offset(1))?;
+    subscription.try_next().unwrap_err();
+    log.truncate_after(Offset(0))?;
+    log.append_batch(["B", "C", "D"])?;
+    subscription.seek(log.next_offset());
+    assert!(matches!(subscription.try_next()?, Next::NotYet));
+    Ok(())
+}
