@@ -56,6 +56,8 @@ pub(super) struct Writer<B: Backend> {
     removals: u64,
     /// Whether the log's latest timestamp has yet to be found: see `timestamps.rs`.
     pub(super) lacks_timestamp: bool,
+    /// Where that search begins: the log's end when it was opened or last cut.
+    pub(super) unsearched_to: Offset,
     /// The position up to which the active store may grow before the disk's free space is checked again.
     pub(super) space_to: u64,
     /// Whether the last check found space; `false` before the first.
@@ -72,6 +74,7 @@ impl<B: Backend> Writer<B> {
             producers: None,
             removals: 0,
             lacks_timestamp: false,
+            unsearched_to: Offset(0),
             space_to: 0,
             #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
             had_space: false,

@@ -15,6 +15,7 @@ const SEARCH_BYTES_MAX: u64 = 64 << 20;
 impl<B: Backend> Shared<B> {
     /// Searches the last records. Leaves the rest of the search to the first append that has a timestamp.
     pub(super) fn continue_timestamps(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
+        writer.unsearched_to = self.segments.load().next_offset();
         match self.search_timestamp(writer, RECORDS_READ_MAX) {
             Err(e) if e.is_not_yet() || e.is_directory_unsynced() => Err(e),
             _ => Ok(()),
@@ -36,7 +37,7 @@ impl<B: Backend> Shared<B> {
     fn search_timestamp(&self, writer: &mut Writer<B>, records_max: u64) -> Result<(), BoxedError> {
         writer.lacks_timestamp = true;
         let list = self.segments.load();
-        let (mut end, mut read, mut bytes) = (list.next_offset(), 0, 0);
+        let (mut end, mut read, mut bytes) = (list.next_offset().min(writer.unsearched_to), 0, 0);
         while let Some(last) = end.0.checked_sub(1).map(Offset)
             && let Some(entry) = list.entry_of(last)
             && read < SEARCH_RECORDS_MAX

@@ -70,3 +70,18 @@ fn the_first_timed_append_does_not_read_the_whole_log() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn untimed_appends_after_opening_do_not_hide_the_latest_timestamp() -> Result<()> {
+    let files = MemoryBackend::new();
+    let at = |ms| NewRecord::new("x").timestamp_ms(ms);
+    let log = Log::open_on(files.clone(), Options::new())?;
+    log.append(at(900))?;
+    log.append_batch(vec![at(0); 64])?;
+    log.close()?;
+    let log = Log::open_on(files, Options::new())?;
+    log.append_batch(vec![at(0); 10_000])?;
+    log.append(at(100))?;
+    assert_eq!(log.first_since(500)?, Offset(0));
+    Ok(())
+}
