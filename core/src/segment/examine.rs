@@ -217,7 +217,7 @@ pub(super) fn examine<F: BackendFile>(
     // Batches never span segments. So an incomplete batch that ends just where the next segment begins is not torn: a
     // truncation has kept it, even if the index no longer confirms that.
     if let Some(confirmed) = ends_at
-        && scanned.torn_tail.as_ref().is_some_and(|it| it.records > 0)
+        && (scanned.torn_tail.as_ref()).is_some_and(|it| !it.zeros && !it.sealed)
     {
         let end = End::MayBeTorn { confirmed };
         let kept = scan(

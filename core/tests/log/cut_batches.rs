@@ -39,3 +39,15 @@ fn a_cut_into_a_gap_keeps_an_earlier_segment_that_has_no_index() -> Result<()> {
     assert_eq!(open(&files)?.scan(..).flatten().count(), 5);
     Ok(())
 }
+
+#[test]
+fn a_short_index_does_not_free_the_offset_of_a_redacted_record() -> Result<()> {
+    for entries in 0..5 {
+        let files = cut_within_a_batch()?;
+        open(&files)?.redact(Offset(4))?;
+        files.insert("0.index", &files.get("0.index").unwrap()[..entries * 12]);
+        assert_eq!(open(&files)?.append("new")?, Offset(5), "{entries}");
+        assert!(open(&files)?.verify()?.is_sound());
+    }
+    Ok(())
+}
