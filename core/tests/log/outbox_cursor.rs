@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use proglog::{Error, Log, MemoryBackend, Offset, Options, Result};
+use proglog::{Error, Log, MemoryBackend, Offset, Options, Result, Unfinished};
 use tempfile::tempdir;
 
 fn new_log() -> Result<Log<MemoryBackend>> {
@@ -47,5 +47,28 @@ fn a_delivery_that_ships_its_own_log_gets_an_error() -> Result<()> {
     let nested = outbox.ship_with(|_, _| outbox.ship_to(&orders).map(drop));
     assert!(matches!(nested, Err(Error::InvalidArgument(_))));
     assert_eq!(outbox.ship_to(&orders)?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_snapshot_during_a_shipment_reports_no_delivered_record_as_removed() -> Result<()> {
+    let (original, copy, orders) = (tempdir().unwrap(), tempdir().unwrap(), new_log()?);
+    let outbox = Log::open(&original, Options::new().segment_bytes_max(1))?;
+    outbox.ship_to(&orders)?;
+    for _ in 0..3 {
+        outbox.append("order")?;
+    }
+    let unfinished = Unfinished::begin(&original, &copy)?;
+    // A directory in its place keeps the first store from being linked, so that the closure is called.
+    fs::create_dir(copy.path().join("0.store")).unwrap();
+    Unfinished::copy_log_with(original.path(), unfinished.path(), &|from, to| {
+        if fs::remove_dir(to).is_ok() {
+            outbox.ship_to(&orders)?;
+        }
+        fs::copy(from, to).map(drop)
+    })?;
+    unfinished.finish()?;
+    assert_eq!(Log::open(&copy, Options::new())?.ship_to(&orders)?, 0);
+    assert_eq!(orders.next_offset(), Offset(3));
     Ok(())
 }

@@ -176,15 +176,6 @@ fn copy_files(
         .filter_map(|&base| Some((base, version(source, base).ok()?)))
         .collect();
     let log = Log::open_read_only_on(files, Options::new())?;
-    // With its cursor, a restored outbox does not deliver again what it had delivered.
-    let outbox = source.join(OUTBOX_FILE);
-    match fs::read(&outbox) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        read => {
-            let copied = read.and_then(|bytes| fs::write(directory.join(OUTBOX_FILE), bytes));
-            copied.map_err(|e| failed("copy", &outbox, e))?;
-        }
-    }
     let list = log.shared.segments.load_full();
     let Some(active) = list.active().reading().clone() else {
         return Ok(None);
@@ -222,6 +213,16 @@ fn copy_files(
                 remove_segments(directory, copied)?;
             }
             outcome => outcome?,
+        }
+    }
+    // With its cursor, a restored outbox does not deliver again what it had delivered. Copy it after the
+    // segments, so that it lies above those that shipping has removed meanwhile.
+    let outbox = source.join(OUTBOX_FILE);
+    match fs::read(&outbox) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        read => {
+            let copied = read.and_then(|bytes| fs::write(directory.join(OUTBOX_FILE), bytes));
+            copied.map_err(|e| failed("copy", &outbox, e))?;
         }
     }
     // Give up this attempt if the last segment was removed: after a truncation, new segments may have reused the names
