@@ -134,12 +134,22 @@ where
     }
 
     fn truncate_after(&self, offset: Offset) -> Result<()> {
-        let truncate = |log: &Log<B>| Ok(log.truncate_after(offset)?);
-        self.inner.truncate(offset.next(), truncate)
+        self.inner.truncate(offset.next(), |log| {
+            let end = Log::next_offset(log);
+            log.truncate_after(offset)?;
+            if offset.next() < end {
+                self.inner.note_truncation(offset.next());
+            }
+            Ok(())
+        })
     }
 
     fn reset(&self) -> Result<()> {
-        self.inner.truncate(Offset(0), |log| Ok(log.reset()?))
+        self.inner.truncate(Offset(0), |log| {
+            log.reset()?;
+            self.inner.note_truncation(self.inner.initial_offset());
+            Ok(())
+        })
     }
 
     fn visit_records(

@@ -108,8 +108,8 @@ pub(crate) struct State<L> {
     /// Shared with running calls. `None` once the log is closed, and while it is reopened after a reset left no store.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
-    /// Set if the reopened log reuses offsets, because its files were replaced or a failed truncation took effect.
-    /// Holds that log's generation and next offset.
+    /// Set if the reopened log reuses offsets, because its files were replaced or it was truncated.
+    /// Holds that log's generation and its lowest next offset.
     pub(crate) shortened: Option<(u64, Offset)>,
 }
 
@@ -172,6 +172,17 @@ impl<O: Opener> Reopening<O> {
     pub fn shortened_since(&self, generation: u64) -> Option<Offset> {
         let (shortened_in, next) = self.state().shortened?;
         (shortened_in > generation).then_some(next)
+    }
+
+    /// Records a truncation for the subscriptions that have not moved to the reopened log yet.
+    pub(crate) fn note_truncation(&self, next: Offset) {
+        let (mut state, generation) = (self.state_mut(), self.generation());
+        let earlier = state.shortened.filter(|it| it.0 == generation);
+        state.shortened = Some((generation, earlier.map_or(next, |it| it.1.min(next))));
+    }
+
+    pub(crate) fn initial_offset(&self) -> Offset {
+        self.options.initial_offset
     }
 
     /// Returns the current log, for calls that change nothing.

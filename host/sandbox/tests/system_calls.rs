@@ -253,3 +253,46 @@ fn a_second_opening_syncs_the_parent_if_the_first_could_not() -> Outcome {
     open()?;
     Ok(())
 }
+
+/// Makes a write fail, so that the next change reopens the log.
+fn fail_an_append(log: &dyn Engine) {
+    NEXT_WRITE_FAILS.set(true);
+    let appended = log.append_batch_with(&[NewRecord::new("failed")], Durability::Written.into());
+    appended.unwrap_err();
+}
+
+#[test]
+fn a_reopening_hides_no_truncation_from_a_subscription() -> Outcome {
+    let _alone = lock(&ALONE);
+    let mut missed = Vec::new();
+    for is_wasm in [false, true] {
+        for number in 0.. {
+            let directory = tempdir()?;
+            let log = &*open(is_wasm, directory.path(), Options::new())?;
+            (0..3).try_for_each(|_| put(log, "old").map(drop))?;
+            let [mut subscription, mut moved] = [3, 3].map(|it| log.subscribe(Offset(it)));
+            let cut = || log.truncate_after(Offset(0));
+            match number {
+                0 => cut().map(|()| fail_an_append(log))?,
+                1 => {
+                    fail_an_append(log);
+                    cut()?;
+                }
+                _ if with_failing_sync(number - 2, cut).is_none() => break,
+                _ => {}
+            }
+            let is_cut = log.append_batch(&[NewRecord::new("new"); 3])?.start < Offset(3);
+            let next = subscription.next_timeout(Duration::ZERO);
+            if is_cut && !next.is_err_and(|e| e.kind() == ErrorKind::OffsetOutOfRange) {
+                missed.push((is_wasm, number));
+            }
+            for (subscription, to) in [(&mut subscription, 1), (&mut moved, 2)] {
+                subscription.seek(Offset(to));
+                let next = subscription.next_timeout(Duration::ZERO)?;
+                assert!(matches!(next, Next::Record(record) if record.offset().0 == to));
+            }
+        }
+    }
+    assert_eq!(missed, []);
+    Ok(())
+}

@@ -41,14 +41,24 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
     /// Subscribes to the reopened log. Fails if that log lacks records that were already returned.
     #[cold]
     fn resubscribe(&mut self) -> Result<()> {
+        // The previous log may still hold the notice of a truncation.
+        let pending = match self.records.as_mut().map(|records| records.try_next()) {
+            Some(Err(proglog::Error::Truncated { next, .. })) => Some(next),
+            _ => None,
+        };
         let state = self.log.state();
         let before = std::mem::replace(&mut self.generation, self.log.generation());
-        let Some(log) = &state.log else {
-            return Ok(());
+        let records = match (&state.log, &mut self.records) {
+            (Some(log), records) => records.insert(log.subscribe(self.next)),
+            (None, Some(records)) => {
+                records.seek(self.next);
+                records
+            }
+            (None, None) => return Ok(()),
         };
-        let records = self.records.insert(log.subscribe(self.next));
-        match state.shortened {
-            Some((generation, next)) if generation > before && next < self.next => {
+        let shortened = state.shortened.filter(|it| it.0 > before).map(|it| it.1);
+        match pending.into_iter().chain(shortened).min() {
+            Some(next) if next < self.next => {
                 records.seek(next);
                 (self.is_ended, self.is_rewound) = (true, true);
                 let offset = self.next;
@@ -128,6 +138,10 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
     }
 
     fn seek(&mut self, to: Offset) {
+        if !self.is_ended && self.generation != self.log.generation() {
+            // Earlier truncations applied to the old offset.
+            let _ = self.resubscribe();
+        }
         self.next = to;
         self.is_ended = false;
         let is_rewound = std::mem::take(&mut self.is_rewound);
