@@ -111,6 +111,8 @@ pub(crate) struct State<L> {
     /// Set if the reopened log reuses offsets, because its files were replaced or it was truncated.
     /// Holds that log's generation and its lowest next offset.
     pub(crate) shortened: Option<(u64, Offset)>,
+    /// The generation of the last log that was opened to take changes. Earlier logs are outdated.
+    pub(crate) changed_in: u64,
 }
 
 /// The reason the log rejects appends. It applies until the log is reopened.
@@ -141,6 +143,7 @@ impl<O: Opener> Reopening<O> {
                 log: Some(Arc::new(opener.open(mode, &options)?)),
                 poison: None,
                 shortened: None,
+                changed_in: 0,
             }),
             outage: Outage::new(opener.directory()),
             opener,
@@ -353,6 +356,7 @@ impl<O: Opener> Reopening<O> {
             let reopened = self.reopen_now(LostOffsets::Skip);
             *retry_at = Some(self.opener.now() + PAUSE);
             reopened?;
+            self.state_mut().changed_in = self.generation();
         }
         self.writable()
     }

@@ -296,3 +296,23 @@ fn a_reopening_hides_no_truncation_from_a_subscription() -> Outcome {
     assert_eq!(missed, []);
     Ok(())
 }
+
+#[test]
+fn a_scan_does_not_continue_in_a_failed_log_whose_successor_is_closed() -> Outcome {
+    let _alone = lock(&ALONE);
+    for is_wasm in [false, true] {
+        let directory = tempdir()?;
+        let log = &*open(is_wasm, directory.path(), Options::new())?;
+        let scan = log.scan(put(log, "secret")?);
+        fail_an_append(log);
+        put(log, "new")?;
+        log.redact(Offset(0))?;
+        log.close_anyway()?;
+        let found = Vec::from_iter(scan.map(|it| it.map(|it| it.offset().0).map_err(|e| e.kind())));
+        assert!(
+            matches!(found[..], [Ok(1) | Err(ErrorKind::Closed)]),
+            "{found:?}"
+        );
+    }
+    Ok(())
+}

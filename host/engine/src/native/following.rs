@@ -50,6 +50,11 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
         let before = std::mem::replace(&mut self.generation, self.log.generation());
         let records = match (&state.log, &mut self.records) {
             (Some(log), records) => records.insert(log.subscribe(self.next)),
+            // The previous log lacks the later appends, and may still show removed records.
+            (None, records) if before < state.changed_in && state.is_closed() => {
+                *records = None;
+                return Err(proglog::Error::Closed.into());
+            }
             (None, Some(records)) => {
                 records.seek(self.next);
                 records
