@@ -92,13 +92,6 @@ impl Status {
             Error::Conflict { .. } => Self::Conflict,
             Error::SequenceConflict { .. } => Self::SequenceConflict,
             Error::Io { source, .. } if is_for_want_of_space(source) => Self::StorageFull,
-            // Only for the module's own memory. If the host has none, a write may have failed halfway.
-            Error::Io { source, .. }
-                if source.kind() == io::ErrorKind::OutOfMemory
-                    && source.raw_os_error().is_none() =>
-            {
-                Self::OutOfMemory
-            }
             // Also covers errors that may be added in later versions.
             _ => Self::Io,
         }
@@ -567,16 +560,6 @@ mod tests {
                 assert_eq!(decoded.prepare_bytes_max, expected);
             }
         }
-    }
-
-    #[test]
-    fn a_failed_allocation_has_its_own_status() {
-        let error = Error::Io {
-            action: "allocate memory for",
-            file: "0.store".into(),
-            source: io::ErrorKind::OutOfMemory.into(),
-        };
-        assert_eq!(Status::of(&error), Status::OutOfMemory);
     }
 
     #[test]

@@ -244,15 +244,10 @@ impl Runner {
         self.call(|guest| {
             let result = call(guest);
             if let Err(Fault::Refused(error)) = &result
-                // The module reports a lack of memory as `TooLarge`.
-                && (error.kind().leaves_outcome_unknown() || error.kind() == ErrorKind::TooLarge)
+                && error.kind().leaves_outcome_unknown()
                 && guest.is_poisoned()?
             {
                 let _ = self.poison.set(error.clone());
-                // `TooLarge` would promise that the call has changed nothing.
-                if error.kind() == ErrorKind::TooLarge {
-                    return Err(Fault::Refused(Error::new(ErrorKind::Io, error.to_string())));
-                }
             }
             result
         })

@@ -97,23 +97,6 @@ fn the_next_guest_shows_what_a_trapped_truncation_has_removed() {
     assert_eq!(truncations.take(), Some(Offset(1)));
 }
 
-#[cfg(unix)]
-#[test]
-fn a_lack_of_memory_that_poisons_the_log_leaves_the_outcome_unknown() {
-    let root = directory();
-    let path = root.path().join("log");
-    let log = writer(&path, buffered());
-    put(&log, &["a"]);
-    fs::rename(&path, root.path().join("aside")).unwrap();
-    let failed = log.work(|runner| {
-        runner.change::<()>(|guest| {
-            guest.sync().unwrap_err();
-            Err(Fault::Refused(Error::new(ErrorKind::TooLarge, "no memory")))
-        })
-    });
-    assert_eq!(failed.unwrap_err().kind(), ErrorKind::Io);
-}
-
 #[test]
 fn a_panic_in_the_host_counts_as_a_trap() {
     let directory = directory();
