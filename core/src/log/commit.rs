@@ -379,11 +379,15 @@ impl<B: Backend> Leading<'_, B> {
             match self.sync_in_order(false) {
                 // The disk is full. Free the preallocated space, so that records and index entries can use it, and
                 // retry. Only a failed write may be retried, never a failed sync.
-                Err(e) if e.needs_space() => {
-                    if !self.shared.give_back_prepared()? {
+                Err(e) if e.needs_space() => match self.shared.give_back_prepared() {
+                    Ok(true) => {}
+                    Err(e) if !e.needs_space() => return Err(e),
+                    _ => {
+                        // Full segments keep their preallocated space until they are sealed.
+                        self.seal_unsealed(0, false)?;
                         return self.sync_in_order(true);
                     }
-                }
+                },
                 synced => return synced,
             }
         }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_lite::future::block_on;
-use proglog::{Durability, Error, Log, Offset, Options, Result};
+use proglog::{Durability, Error, FileAccess, FsBackend, Log, Offset, Options, Result};
 
 const DISK_BYTES: u64 = 4 << 20;
 
@@ -186,5 +186,22 @@ fn reserved_space_is_not_kept_for_the_cursor() -> Result<()> {
     log.reserve(32 << 10)?;
     fill_by_another(&disk);
     assert!(fill(&log, 1000) >= 30);
+    Ok(())
+}
+
+#[test]
+fn a_sync_uses_the_space_that_full_segments_have_preallocated() -> Result<()> {
+    let Some(disk) = small_disk() else {
+        return Ok(());
+    };
+    // Without threads, the first segment stays unsealed until the sync.
+    let files = FsBackend::open(disk.join("log"))?.file_access(FileAccess::Calls);
+    let log = Log::open_on(files, Options::new().index_bytes_max(12))?;
+    log.reserve(1 << 20)?;
+    log.append_with("first", Durability::Buffered)?;
+    log.append_with("second", Durability::Buffered)?;
+    fill_by_another(&disk);
+    log.sync()?;
+    assert_eq!(log.durable_offset(), Offset(2));
     Ok(())
 }
