@@ -44,7 +44,7 @@ pub enum Status {
     IndexFull = -9,
     /// A file operation failed.
     Io = -10,
-    /// There is not enough memory.
+    /// For hosts to report that `alloc` returned 0. Other exports report a lack of memory as [`Status::Io`].
     OutOfMemory = -11,
     /// The next record would not get the expected offset.
     Conflict = -12,

@@ -52,6 +52,8 @@ pub trait Engine: Send + Sync {
     ///
     /// The engine may stop before any record, even the first: at a gap, at damage, or where it has no fast path.
     /// [`Engine::read_batch`] continues from there, and reports any error.
+    ///
+    /// A visit counts as one read: it may include records that are removed after it has begun.
     fn visit_records(
         &self,
         offsets: Range<Offset>,
