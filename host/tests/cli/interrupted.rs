@@ -333,8 +333,16 @@ fn no_verb_succeeds_when_it_is_denied_an_input() {
         for denied in inputs.split(' ') {
             let output = run(Some(denied));
             let told = stderr(&output) + &String::from_utf8_lossy(&output.stdout);
+            // If the files' owner repairs a stream, the repair restores their permissions.
+            let is_restored = !geteuid().is_root()
+                && line == "repair data"
+                && denied.starts_with("data/streams/s");
+            let expected = match is_restored {
+                true => "can be read again",
+                false => "Permission denied",
+            };
             assert!(
-                !output.status.success() && told.contains("Permission denied"),
+                output.status.success() == is_restored && told.contains(expected),
                 "{line} without {denied}: {output:?}"
             );
         }
