@@ -757,6 +757,11 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn check_poisoned(&self) -> Result<()> {
+        // Notice an append that has panicked. Shuttle's mutex cannot be asked.
+        #[cfg(not(all(test, shuttle)))]
+        if self.shared.writer.is_poisoned() {
+            self.shared.appender_panicked();
+        }
         Ok(self.shared.check_poisoned()?)
     }
 

@@ -623,10 +623,15 @@ impl<B: Backend> Shared<B> {
     fn after_panic<'a>(&'a self, writer: MutexGuard<'a, Writer<B>>) -> MutexGuard<'a, Writer<B>> {
         // Unlock while subscriptions are woken. Every other thread that gets the lock comes here too.
         drop(writer);
+        self.appender_panicked();
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[cold]
+    pub(super) fn appender_panicked(&self) {
         if !self.read_only && self.poison.get().is_none() {
             self.poison_with("a thread panicked while appending".to_owned());
         }
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the writer, even if the log is read-only, poisoned or closed. Poisons the log if a thread has panicked
