@@ -141,7 +141,8 @@ fn named_in(file: &str, path: &str) -> Vec<String> {
                 let Some((named, rest)) = part.split_once(['"', '\'']) else {
                     continue;
                 };
-                if named.starts_with('#') {
+                // The bundler resolves the package's name. Only the sources of a bundle still have it.
+                if named.starts_with('#') || named == "proglog" {
                     continue;
                 }
                 if before.starts_with("new") && !rest.starts_with(", import.meta.url") {
