@@ -40,6 +40,7 @@ const browser = new Panel(find(root, ".logs"), {
   whereOpen: () => browserLog.role && WHERE_OPEN[browserLog.role],
   onChoose: (record) => void choose(record.offset),
   onChange({ lowestOffset, nextOffset }) {
+    browserHost.removeBelow(lowestOffset);
     if (chosen !== undefined && (chosen < lowestOffset || chosen >= nextOffset)) forget();
     else void picture.update();
   },
@@ -94,7 +95,7 @@ serverHost.onRecord = (record, action) => {
 control(front, "remove").addEventListener("click", () => {
   removing = removing.then(() => note.tell(removeOldestSegment));
 });
-picture.onChoose = (offset) => void choose(offset, true);
+picture.onChoose = (offset) => browserHost.show(choose(offset, true));
 picture.onPoint = (offset) => {
   const shown = offset ?? chosen;
   if (shown !== undefined) void showBytes(shown);
@@ -120,6 +121,7 @@ async function removeOldestSegment() {
  *
  * @param {bigint} offset
  * @param {boolean} [isNear] whether to select the nearest record if `offset` is out of range
+ * @returns {Promise<bigint | undefined>} the selected offset, if any
  */
 async function choose(offset, isNear = false) {
   // The log has no offsets while it is being deleted.
@@ -135,6 +137,7 @@ async function choose(offset, isNear = false) {
   browser.mark(offset);
   remote.mark(undefined);
   await Promise.all([showBytes(offset), picture.show(offset)]);
+  return offset;
 }
 
 /**

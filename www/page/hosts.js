@@ -33,7 +33,7 @@ export class Host {
   constructor(name, calls) {
     this.name = name;
     this.#root = find(front, `[data-host=${name}]`);
-    this.#empty = this.#root.cloneNode(true);
+    this.#empty = /** @type {HTMLElement} */ (this.#root.cloneNode(true));
     this.#calls = calls;
   }
 
@@ -47,6 +47,24 @@ export class Host {
   /** Shows the log's last record, without calling `onRecord`. */
   showLast() {
     this.#run(undefined, lastOffset);
+  }
+
+  /** Shows a record, without calling `onRecord`. @param {Promise<bigint | undefined>} offset */
+  show(offset) {
+    this.#run(undefined, () => offset);
+  }
+
+  /** Stops showing the record if the log now begins after it. @param {bigint} lowestOffset */
+  removeBelow(lowestOffset) {
+    this.#last = this.#last.then(() => {
+      const card = this.#root;
+      const shown = card.dataset["shown"];
+      if (shown === undefined || BigInt(shown) >= lowestOffset) return;
+      delete card.dataset["shown"];
+      for (const part of ["[data-call=read]", "dl"]) find(card, part).replaceChildren(...find(this.#empty, part).cloneNode(true).childNodes);
+      // Keep the error of a later call.
+      if (!card.querySelector(".status.failed")) new Status(find(card, ".status")).say(`Record ${shown} was removed with its segment.`);
+    });
   }
 
   /** Appends a record, and reads it back. @param {Entered} record */
@@ -93,6 +111,7 @@ export class Host {
       const { call, value, record } = await calls.read(offset).catch(showFailure(card, "read"));
       showCall(card, "read", call, literal(value));
       find(card, "dl").replaceChildren(...fieldsOf(record));
+      card.dataset["shown"] = `${offset}`;
       if (action && card === this.#root) this.onRecord(record, action);
       return `Record ${offset} is a frame of ${counted(record.frame.length, "byte")}:`;
     };

@@ -34,6 +34,7 @@ test("from a file server below /demo/, the page appends, rolls segments, removes
   await becomes(segments, ["0 1 2 3", "4 5 6 7", "8"]);
   await button(REMOVE).click();
   await becomes(segments, ["4 5 6 7", "8"]);
+  await said(region(BROWSER), "Record 8 is a frame");
 
   await page.reload();
   await becomes(segments, ["4 5 6 7", "8"]);
@@ -87,6 +88,8 @@ test("the picture follows the appends and removals of every tab", async () => {
   await follower.getByText(REMOVE).click();
   await bothShow("");
   for (const tab of [leader, follower]) await becomes(() => tab.locator(".record, .records td").count(), 0);
+  await leader.getByText("Record 4 was removed").waitFor();
+  await follower.getByText("Record 5 was removed").waitFor();
   await follower.getByText(REMOVE).click();
   await said(region("This browser’s log"), "no records to remove");
   await leader.close();
@@ -125,8 +128,14 @@ test("beside a server, the picture follows five appends, and a removal never rea
   context.on("request", (it) => requests.push(`${it.method()} ${new URL(it.url()).pathname}`));
   await page.getByText("More options").click();
   await page.getByLabel("server", { exact: true }).check();
+  await page.locator('.slots [data-offset="1"]').click();
+  await region(BROWSER).getByText('read(1) → "hello world"').waitFor();
+  assert.match(await region(BROWSER).locator("[data-field=offset] dd").innerText(), /^\w\w 01/);
   await button(REMOVE).dblclick();
   await becomes(segments, [""]);
+  await said(region(BROWSER), "Record 1 was removed");
+  assert.doesNotMatch(await region(BROWSER).innerText(), /read\(1\)|68 65 6c/);
+  await said(region("Native code on the server"), "Record 4 is a frame");
   // The page goes on following the server's log.
   await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("from elsewhere") }) });
   await becomes(() => region("The server").locator(".offsets dd").allInnerTexts(), ["0", "6", "6"]);
