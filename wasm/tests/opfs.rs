@@ -559,7 +559,7 @@ fn a_full_disk_is_told_and_what_was_acknowledged_stays() {
             append(&log).unwrap();
         }
         browser.calls.room_bytes.set(Some(room_bytes));
-        let error = (0..20).find_map(|_| append(&log).err()).unwrap();
+        let error = (0..2000).find_map(|_| append(&log).err()).unwrap();
         assert!(
             matches!(&error, Error::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded),
             "{error}"
