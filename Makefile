@@ -16,7 +16,7 @@ GROUP =
 
 WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
-GUEST := --package proglog --package proglog-wasm
+GUEST := --package proglog --package proglog-abi --package proglog-wasm
 # All crates, without the wasm modules.
 DEV := --workspace --features external-tests --config .cargo/dev.toml
 # The program of `make dist`, which the benchmarks measure.

@@ -16,6 +16,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+pub use proglog_abi::Conflict;
 #[doc(inline)]
 pub use proglog_engine::{
     Copies, Engine, Error, ErrorKind, Mode, Records, RemoteAccess, RemoteLog, Result, Subscription,
@@ -39,4 +40,3 @@ pub use proglog_server::{
     WriteRules, http, journal, limit_memory, metadata, open, open_telling, restore, snapshot,
     snapshot_streams,
 };
-pub use proglog_wasm::abi::Conflict;

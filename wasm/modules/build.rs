@@ -97,6 +97,7 @@ fn watch(workspace: &Path) {
     ]
     .into_iter()
     .chain(["core/FORMAT.md", "wasm/Cargo.toml", "wasm/src"])
+    .chain(["wasm/abi/Cargo.toml", "wasm/abi/src"])
     .map(|name| workspace.join(name));
     // Skip missing files: Cargo treats them as changed, and would rerun this script on every build.
     for path in files.filter(|path| path.exists()) {

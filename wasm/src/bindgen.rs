@@ -183,7 +183,7 @@ fn failed(name: &str, error: &io::Error) -> JsValue {
     let status = match error.kind() {
         io::ErrorKind::InvalidData => Status::Corrupt,
         io::ErrorKind::InvalidInput => Status::InvalidArgument,
-        _ if abi::is_for_want_of_space(error) => Status::StorageFull,
+        _ if abi::is_storage_full(error) => Status::StorageFull,
         _ => Status::Io,
     };
     let message = format!("the files of \"{name}\": {error}");

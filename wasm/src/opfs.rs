@@ -36,7 +36,7 @@ use self::{
     manifest::{BYTES_MAX, NAME_BYTES_MAX},
     state::{Named, State},
 };
-use crate::abi::is_for_want_of_space;
+use crate::abi::is_storage_full;
 
 /// Maximum space preallocated with zeros after a log's records, in bytes. Appending into it does not change the file's
 /// size, so a flush writes no metadata. In Chromium on ext4, that nearly halves the flush time.
@@ -166,7 +166,7 @@ impl<H: Handle> Opfs<H> {
         let loaded = &state.copies[copy];
         match write_all(loaded, &read_all(loaded, BYTES_MAX)?, 0) {
             // The log must open on a full disk too.
-            Err(e) if is_for_want_of_space(&e) => {}
+            Err(e) if is_storage_full(&e) => {}
             written => written?,
         }
         loaded.flush()?;

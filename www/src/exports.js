@@ -1,4 +1,4 @@
-// Calls the exports of the wasm module, which the native program calls too. wasm/src/abi.rs describes them.
+// Calls the exports of the wasm module, which the native program calls too. docs/module.md describes them.
 
 import { toBytes } from "../frame.js";
 import { checkDurability } from "./check.js";

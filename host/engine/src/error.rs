@@ -2,7 +2,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use proglog_wasm::abi::{Conflict, Status};
+use proglog_abi::{Conflict, Status};
 
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -15,7 +15,7 @@ use std::{
 };
 
 use proglog::{BackendFile, FsFile};
-use proglog_wasm::abi::Span;
+use proglog_abi::Span;
 use wasi_common::{Error, snapshots::preview_1::types::Errno};
 
 use super::write_back::WriteBack;

@@ -17,7 +17,7 @@ use proglog::{
     AgeClock, AppendOptions, Clock, Drafts, Durability, Frames, GapCause, Location, NewRecord,
     Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary, system::AddressShare,
 };
-use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
+use proglog_abi::{self as abi, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
 
 use self::calls::Exports;

@@ -8,8 +8,8 @@ use std::{
 use proglog::{
     Backend, Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report, Retention,
 };
+use proglog_abi::Work;
 use proglog_engine::lock;
-use proglog_wasm::abi::Work;
 use serde::de::DeserializeOwned;
 
 use super::{

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use proglog_wasm::abi::Span;
+use proglog_abi::Span;
 use wasi_common::{
     Table, WasiClocks, WasiCtx,
     pipe::WritePipe,

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use proglog::Offset;
-use proglog_wasm::abi::Conflict;
+use proglog_abi::Conflict;
 use serde::Deserialize;
 use ureq::http::{HeaderName, StatusCode, header, response::Parts};
 

@@ -1,7 +1,7 @@
 //! Errors as JSON.
 
 use proglog::Offset;
-use proglog_wasm::abi::Conflict;
+use proglog_abi::Conflict;
 use serde::Serialize;
 
 use crate::ErrorKind;

@@ -1,7 +1,7 @@
 //! Calls the module's exports, checks their results, and passes bytes through the module's memory.
 
 use proglog::Offset;
-use proglog_wasm::abi::{self, Conflict, Span, Status};
+use proglog_abi::{self as abi, Conflict, Span, Status};
 use serde::de::DeserializeOwned;
 use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
 
@@ -209,7 +209,7 @@ impl Guest {
 
 macro_rules! exports {
     ($($name:ident: $params:ty => $result:ty,)*) => {
-        /// The functions that a guest exports. They are described in [`proglog_wasm::abi`].
+        /// The functions that a guest exports. They are described in [`proglog_abi`].
         pub(super) struct Exports {
             $(pub(super) $name: TypedFunc<$params, $result>,)*
         }

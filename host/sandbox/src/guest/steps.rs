@@ -6,7 +6,7 @@ use std::{
 };
 
 use proglog::{Compaction, Offset};
-use proglog_wasm::abi::Work;
+use proglog_abi::Work;
 use serde::de::DeserializeOwned;
 
 use super::{Fault, Guest, Result, SCAN_BYTES_PER_SECOND_MIN, time_arg};

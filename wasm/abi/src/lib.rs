@@ -2,6 +2,8 @@
 //!
 //! Both builds of the module export their `memory` and the functions that `docs/module.md` describes. In the source
 //! their names begin with `proglog_`, which the build removes. These types encode their arguments and results.
+//!
+//! The crate `proglog-wasm` implements the functions. A host needs only this crate to call them.
 
 mod entry;
 
@@ -91,7 +93,7 @@ impl Status {
             Error::IndexFull { .. } => Self::IndexFull,
             Error::Conflict { .. } => Self::Conflict,
             Error::SequenceConflict { .. } => Self::SequenceConflict,
-            Error::Io { source, .. } if is_for_want_of_space(source) => Self::StorageFull,
+            Error::Io { source, .. } if is_storage_full(source) => Self::StorageFull,
             // Also covers errors that may be added in later versions.
             _ => Self::Io,
         }
@@ -162,7 +164,9 @@ impl Work {
     }
 }
 
-pub(crate) fn is_for_want_of_space(error: &io::Error) -> bool {
+/// Returns whether `error` is reported as [`Status::StorageFull`].
+#[must_use]
+pub fn is_storage_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
@@ -307,7 +311,7 @@ pub struct Flags {
 
 impl Flags {
     /// The bits that [`Flags::limits`] uses.
-    pub(crate) const LIMITS: i32 = 0x7fff_ff00;
+    pub const LIMITS: i32 = 0x7fff_ff00;
 
     /// Returns the bits that carry two more options. Bits 8 to 15 are `open_segments_max`. Bits 16 to 30 are
     /// `prepare_bytes_max` in whole KiB, plus 1. For each, 0 selects the default.
@@ -318,7 +322,7 @@ impl Flags {
     }
 
     /// Sets the options that [`Flags::limits`] has encoded in `flags`.
-    pub(crate) fn apply_limits(flags: i32, options: &mut Options) {
+    pub fn apply_limits(flags: i32, options: &mut Options) {
         let [_, segments, prepare @ ..] = flags.to_le_bytes();
         if let Some(segments) = NonZero::new(segments) {
             options.open_segments_max = segments;
