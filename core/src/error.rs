@@ -32,7 +32,7 @@ const _: () = assert!(size_of::<Result<(), BoxedError>>() == size_of::<usize>())
 #[non_exhaustive]
 pub enum Error {
     /// The log has no such offset: it is below the lowest offset, or it is not in use yet.
-    #[error("offset {offset} is not in the log, which {}", held(*lowest, *next))]
+    #[error("offset {offset} is not in the log, which {}", describe_range(*lowest, *next))]
     OffsetOutOfRange {
         /// The requested offset.
         offset: Offset,
@@ -273,7 +273,7 @@ impl BoxedError {
 
     /// Returns whether the failed step can be repeated once there is more disk space.
     pub(crate) fn needs_space(&self) -> bool {
-        self.is_unchanged() && self.is_for_want_of_space()
+        self.is_unchanged() && self.is_disk_full()
     }
 
     /// Returns whether a sync of the directory has failed. Not even optional work may ignore that.
@@ -313,7 +313,7 @@ impl Error {
     #[cold]
     pub(crate) fn write(file: &str, source: io::Error) -> BoxedError {
         match Self::io("write", file, source) {
-            e if e.is_for_want_of_space() => e.unchanged(),
+            e if e.is_disk_full() => e.unchanged(),
             e => e,
         }
     }
@@ -335,7 +335,7 @@ impl Error {
         #[cfg(target_os = "wasi")]
         let source = match source.to_string().split_once(" (os error ") {
             Some(_) if source.raw_os_error() == Some(rustix::io::Errno::BUSY.raw_os_error()) => {
-                crate::storage::replace::held()
+                held()
             }
             Some((text, _)) => {
                 // On WASI the standard library has no `ErrorKind` for `ENOSPC` and `EDQUOT`, so map them here.
@@ -362,7 +362,7 @@ impl Error {
 impl Error {
     /// Returns whether the file is still being opened: see [`Backend::open`](crate::Backend::open). It is neither
     /// missing nor damaged, so propagate the error and let the caller retry.
-    pub(crate) fn is_not_yet(&self) -> bool {
+    pub(crate) fn is_would_block(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
 
@@ -406,16 +406,34 @@ impl Error {
 
     /// Returns whether the disk is full or a quota is used up. Optional work, such as trimming an index, ignores this
     /// error.
-    pub(crate) fn is_for_want_of_space(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 }
 
-fn held(lowest: Offset, next: Offset) -> String {
+fn describe_range(lowest: Offset, next: Offset) -> String {
     if lowest == next {
         format!("is empty; the next record will be {next}")
     } else {
         format!("holds {lowest} to {}", next.0 - 1)
     }
+}
+
+impl Gap {
+    /// Returns the error of a read at `offset`, which is in the gap.
+    pub(crate) fn error(self, offset: Offset) -> BoxedError {
+        BoxedError::from(Error::Gap {
+            offset,
+            cause: self.cause,
+            first: self.first,
+            next: self.next(),
+        })
+    }
+}
+
+/// Returns the error for a file that another program keeps from being renamed or removed.
+pub(crate) fn held() -> io::Error {
+    let what = "another program, such as a virus scanner, holds it; try again later";
+    io::Error::new(io::ErrorKind::ResourceBusy, what)
 }

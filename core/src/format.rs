@@ -1,5 +1,8 @@
+mod entry;
 mod frame;
+pub(crate) mod record;
 
+pub(crate) use self::entry::{ENTRY, ENTRY_BYTES, decode_entry, encode_entry};
 pub(crate) use self::frame::{
     CHECKSUM, CHECKSUM_BYTES, Check, FRAME_BYTES_MIN, FrameRow, FrameToWrite, Framed,
     GAP_FRAME_BYTES_MAX, GAP_FRAME_BYTES_MIN, LENGTH_BYTES, Layout, RECORD_BYTES_LIMIT, Times,

@@ -4,14 +4,11 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Error, Offset,
-    error::BoxedError,
-    format::{encode_gap, parse_gap},
-};
+use crate::Offset;
 
 /// A range of offsets that were removed on purpose. In the store, a single frame with a checksum replaces them, so a
-/// gap is not damage. Reading one of these offsets returns [`Error::Gap`], and iterators skip them.
+/// gap is not damage. Reading one of these offsets returns [`Error::Gap`](crate::Error::Gap), and iterators skip
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Gap {
@@ -77,36 +74,6 @@ impl Gap {
     #[must_use]
     pub fn contains(&self, offset: Offset) -> bool {
         (self.first..=self.last).contains(&offset)
-    }
-
-    /// Returns the frame that represents the gap in a store.
-    ///
-    /// ```
-    /// use proglog::{Gap, GapCause, Offset};
-    ///
-    /// let gap = Gap::of(Offset(3)..=Offset(9), GapCause::Compacted);
-    /// assert_eq!(gap.and_then(|gap| Gap::from_frame(&gap.to_frame())), gap);
-    /// ```
-    #[must_use]
-    pub fn to_frame(&self) -> Vec<u8> {
-        encode_gap(*self)
-    }
-
-    /// Reads the gap from a whole frame, including its eight bytes of length. Returns `None` unless the frame is, byte
-    /// for byte, the one that [`Gap::to_frame`] returns.
-    #[must_use]
-    pub fn from_frame(frame: &[u8]) -> Option<Self> {
-        parse_gap(frame)
-    }
-
-    /// Returns the error of a read at `offset`, which is in the gap.
-    pub(crate) fn error(self, offset: Offset) -> BoxedError {
-        BoxedError::from(Error::Gap {
-            offset,
-            cause: self.cause,
-            first: self.first,
-            next: self.next(),
-        })
     }
 }
 

@@ -10,19 +10,14 @@ use self::{holes::Holes, positions::Positions};
 use crate::{
     Error, Result, Tail, Views,
     error::BoxedError,
+    format::{ENTRY, ENTRY_BYTES, decode_entry, encode_entry},
     storage::{
         BackendFile,
         unreadable::{read_around, unreadable},
+        zeros,
     },
     sync::{Mutex, MutexGuard, OnceLock},
-    zeros,
 };
-
-/// Size of an entry in bytes. An entry is the offset minus the segment's base (u32) and the position (u64), both
-/// big-endian.
-const ENTRY: usize = size_of::<u32>() + size_of::<u64>();
-pub(crate) const ENTRY_BYTES: u64 = ENTRY as u64;
-const _: () = assert!(ENTRY_BYTES == 12);
 
 /// The maximum length of an index file with exactly one entry. The first entry (offset 0, position 0) is all zeros, so
 /// only the file's length distinguishes it from preallocated space.
@@ -200,12 +195,12 @@ impl<F: BackendFile> Index<F> {
             Some(entry)
         });
         match mapped {
-            Some(entry) if entry != [0; ENTRY] => Ok(decode(entry)),
-            Some(_) => self.entry_of_zeros(n).map(decode),
+            Some(entry) if entry != [0; ENTRY] => Ok(decode_entry(entry)),
+            Some(_) => self.entry_of_zeros(n).map(decode_entry),
             None => {
                 let mut entry = [0; ENTRY];
                 self.read_file(&mut entry, n)?;
-                Ok(decode(entry))
+                Ok(decode_entry(entry))
             }
         }
     }
@@ -228,7 +223,7 @@ impl<F: BackendFile> Index<F> {
         };
         let mut two = [[0; ENTRY]; 2];
         self.read_stored(two.as_flattened_mut(), first * ENTRY_BYTES)?;
-        Ok(decode(two[0]).1 == decode(two[1]).1)
+        Ok(decode_entry(two[0]).1 == decode_entry(two[1]).1)
     }
 
     #[inline]
@@ -279,7 +274,7 @@ impl<F: BackendFile> Index<F> {
         let recent = self.opened.max(start)..end;
         let recent = recent.map(|n| self.recent.get(n - self.opened).unwrap_or_default());
         Ok(entries
-            .map(|&entry| decode(entry).1)
+            .map(|&entry| decode_entry(entry).1)
             .chain(recent)
             .collect())
     }
@@ -385,17 +380,17 @@ impl<F: BackendFile> Index<F> {
     }
 
     /// Does the same as [`Index::flush_to`], but ignores a full disk if the file already has entries. Missing entries
-    /// can be rebuilt from the store. Only the first one must be in the file: see [`Index::sync_begun`].
-    pub(crate) fn flush_where_space(&self, end: u64) -> Result<(), BoxedError> {
+    /// can be rebuilt from the store. Only the first one must be in the file: see [`Index::sync_first_entries`].
+    pub(crate) fn flush_best_effort(&self, end: u64) -> Result<(), BoxedError> {
         match self.flush_to(end) {
-            Err(e) if e.is_for_want_of_space() && self.writing().written > 0 => Ok(()),
+            Err(e) if e.is_disk_full() && self.writing().written > 0 => Ok(()),
             flushed => flushed,
         }
     }
 
     /// Syncs the file once, after its first entries were written. Recovery takes a non-empty index as proof that all
     /// earlier segments were sealed.
-    pub(crate) fn sync_begun(&self) -> Result<(), BoxedError> {
+    pub(crate) fn sync_first_entries(&self) -> Result<(), BoxedError> {
         let Some(file) = &self.file else {
             return Ok(());
         };
@@ -481,7 +476,7 @@ impl<F: BackendFile> Index<F> {
     pub fn close(self) -> Result<()> {
         self.trim()?;
         // Even if nothing has changed, the entries that the file had may never have been synced.
-        Ok(self.sync_begun()?)
+        Ok(self.sync_first_entries()?)
     }
 
     /// Flushes, truncates and syncs the file like [`Index::close`], but keeps the index usable.
@@ -492,9 +487,9 @@ impl<F: BackendFile> Index<F> {
 
     /// Does the same as [`Index::trim`], but does not fail on a full disk. Entries that do not fit stay in memory for a
     /// later flush.
-    pub(crate) fn trim_where_space(&self) -> Result<(), BoxedError> {
+    pub(crate) fn trim_best_effort(&self) -> Result<(), BoxedError> {
         match self.flush_to(self.entries()) {
-            Err(e) if e.is_for_want_of_space() => {}
+            Err(e) if e.is_disk_full() => {}
             flushed => flushed?,
         }
         self.cut_to_written()
@@ -547,7 +542,7 @@ impl<F: BackendFile> Index<F> {
     /// Adds encoded entries, even if the index is full.
     pub(crate) fn extend(&self, entries: &[u8]) -> Result<(), BoxedError> {
         for entry in entries.chunks_exact(ENTRY) {
-            self.push(entry.try_into().map(decode).unwrap_or_default().1)?;
+            self.push(entry.try_into().map(decode_entry).unwrap_or_default().1)?;
         }
         Ok(())
     }
@@ -590,7 +585,7 @@ impl<F: BackendFile> Index<F> {
             let found = chunk[..read].as_chunks().0.iter().zip(n..);
             let following = found
                 .take_while(|&(&entry, n)| {
-                    let (relative, position) = decode(entry);
+                    let (relative, position) = decode_entry(entry);
                     u64::from(relative) == n && goes_on(position)
                 })
                 .count()
@@ -641,7 +636,7 @@ impl<F: BackendFile> Index<F> {
     }
 
     /// Returns whether the file is non-empty, which implies that a record of its segment has been synced.
-    pub(crate) fn is_begun(&self) -> Result<bool, BoxedError> {
+    pub(crate) fn has_index_bytes(&self) -> Result<bool, BoxedError> {
         Ok(self.file_bytes()?.is_some_and(|bytes| bytes > 0))
     }
 
@@ -690,7 +685,7 @@ impl<F: BackendFile> Index<F> {
         let is_there = |n: u64| -> Result<bool, BoxedError> {
             let mut entry = [0; ENTRY];
             self.read_file(&mut entry, n)?;
-            Ok(self.entry(n)? == Some(decode(entry)))
+            Ok(self.entry(n)? == Some(decode_entry(entry)))
         };
         let (mut there, mut end) = (known, end.min(bytes / ENTRY_BYTES));
         // Before the binary search, try the common cases: the file has all `end` entries, or still only `known`.
@@ -720,7 +715,7 @@ impl<F: BackendFile> Index<F> {
         let in_place = |n: u64| -> Result<bool, BoxedError> {
             let mut entry = [0; ENTRY];
             self.read_file(&mut entry, n)?;
-            Ok(u64::from(decode(entry).0) == n)
+            Ok(u64::from(decode_entry(entry).0) == n)
         };
         let all = whole.min(ENTRIES_LIMIT);
         if all == 0 || in_place(all - 1)? {
@@ -787,21 +782,4 @@ pub(crate) fn bytes_in_memory(entries: u64) -> usize {
 #[inline]
 pub(crate) fn push_entry(entries: &mut Vec<u8>, offset: u32, position: u64) {
     entries.extend_from_slice(&encode_entry(offset, position));
-}
-
-/// Encodes an entry as it is stored in the file. `offset` is the record's offset minus the segment's base.
-#[inline]
-pub(crate) fn encode_entry(offset: u32, position: u64) -> [u8; ENTRY] {
-    let mut entry = [0; ENTRY];
-    entry[..size_of::<u32>()].copy_from_slice(&offset.to_be_bytes());
-    entry[size_of::<u32>()..].copy_from_slice(&position.to_be_bytes());
-    entry
-}
-
-fn decode(entry: [u8; ENTRY]) -> (u32, u64) {
-    let [a, b, c, d, position @ ..] = entry;
-    (
-        u32::from_be_bytes([a, b, c, d]),
-        u64::from_be_bytes(position),
-    )
 }

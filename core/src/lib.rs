@@ -98,36 +98,25 @@
 //!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. The one exception is
 //!   [the risk of mapped files](FileAccess::Mapped).
 
-mod atomic_arc;
 mod error;
+mod file_names;
 mod gap;
 mod index;
 mod log;
 mod offset;
 mod options;
-mod prefetch;
-mod record;
-mod recovery;
 mod report;
 mod segment;
 mod steps;
 mod storage;
 mod store;
 mod sync;
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-mod system_time;
-#[allow(
-    unsafe_code,
-    reason = "memory shared by a writer and its readers; each block says why it holds"
-)]
-mod tail;
-mod views;
-mod zeros;
 
 #[doc = include_str!("../FORMAT.md")]
 pub mod format;
 
 pub use error::{Damaged, Error, Result};
+pub use format::record::{Frame, Frames, Header, NewRecord, Producer, ProducerLast, Record};
 pub use gap::{Gap, GapCause};
 pub use index::Index;
 #[cfg(feature = "stream")]
@@ -143,7 +132,6 @@ pub use log::{Appending, Unfinished};
 pub use log::{Delivery, Destination, Receipt, Shipment, SourceId};
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};
-pub use record::{Frame, Frames, Header, NewRecord, Producer, ProducerLast, Record};
 pub use report::{
     Damage, Gaps, IndexState, Location, Report, SegmentReport, SegmentSummary, TornTail,
 };
@@ -160,10 +148,10 @@ pub use storage::{
     fault::{Fault, FaultBackend, FaultFile, PowerCuts},
     limitation::Limitation,
     memory::{MemoryBackend, MemoryFile},
+    tail::Tail,
+    views::Views,
 };
 pub use store::Store;
-pub use tail::Tail;
-pub use views::Views;
 
 /// The default backend of a [`Log`]: the file system, or memory on targets without a file system.
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]

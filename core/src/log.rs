@@ -37,8 +37,6 @@ mod worker;
 use std::path::Path;
 use std::{ops::Range, sync::Arc};
 
-use crate::atomic_arc::ArcSwap;
-
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub use self::ship::{Delivery, Destination, Receipt, Shipment, SourceId};
 #[cfg(feature = "stream")]
@@ -76,6 +74,7 @@ use crate::{
             AtomicBool, AtomicU64, AtomicUsize,
             Ordering::{AcqRel, Acquire, Relaxed, Release},
         },
+        atomic_arc::ArcSwap,
     },
 };
 
@@ -320,7 +319,7 @@ impl<B: Backend> Log<B> {
         } else {
             open_to_write(&backend, &options)?
         };
-        let list = SegmentList::new(&opened.sealed, opened.active.reader())?;
+        let list = SegmentList::new(&opened.sealed, opened.active.files())?;
         let shared = Arc::new(Shared {
             backend,
             options,
@@ -352,7 +351,7 @@ impl<B: Backend> Log<B> {
         });
         if read_only {
             let mut writer = shared.writer_anyway();
-            let learned = shared.learn_durable(&shared.segments.load(), writer.active().reader());
+            let learned = shared.learn_durable(&shared.segments.load(), writer.active().files());
             drop(writer);
             if !learned {
                 shared.refresh()?;
@@ -961,13 +960,13 @@ impl<B: Backend> Shared<B> {
         writer: &mut Writer<B>,
     ) -> Result<(), BoxedError> {
         self.check_poisoned()?;
-        writer.active().write_out()?;
+        writer.active().flush_buffer()?;
         leading.seal_all()?;
         writer.active().seal()?;
         // Appends through other clones may be waiting for this sync.
         let next = writer.active().next_offset();
         self.durable_is(next);
-        self.publish(writer.active().reader(), next);
+        self.publish(writer.active().files(), next);
         Ok(())
     }
 

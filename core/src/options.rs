@@ -1,11 +1,16 @@
 //! Options: how a log is opened, how durable its appends are, and how much of it is kept.
 
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+mod system_time;
+
 use std::{fmt, num::NonZero, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, Offset, Result, error::BoxedError, format::RECORD_BYTES_LIMIT, index::ENTRY_BYTES,
+    Error, Offset, Result,
+    error::BoxedError,
+    format::{ENTRY_BYTES, RECORD_BYTES_LIMIT},
 };
 
 /// Options to open a log. Start from [`Options::new`] and change what you need.
@@ -384,7 +389,7 @@ impl Clock {
 
     /// The system's clock. It does not exist on wasm32-unknown-unknown.
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    pub const SYSTEM: Self = Self(Some(crate::system_time::now_ms));
+    pub const SYSTEM: Self = Self(Some(system_time::now_ms));
 
     /// Returns a clock that calls `now_ms` for the time.
     ///

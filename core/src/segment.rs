@@ -8,6 +8,7 @@ mod extend_index;
 mod files;
 mod log_end;
 mod open;
+mod recovery;
 mod rewrite;
 mod segment_files;
 mod standalone;
@@ -18,19 +19,16 @@ pub(crate) use self::{
     batch::Batch,
     cut_copy::CutCopy,
     files::{
-        CUT_SUFFIX, cut_name, damaged_name, index_base, is_waste, next_of, remove_files,
-        remove_index, remove_store, require_unheld, rewritten_to, settle_replacement, store_base,
-        store_name, sync_directory,
+        remove_files, remove_index, remove_store, require_unheld, settle_replacement,
+        sync_directory,
     },
     open::{Opened, Place},
-    rewrite::{RecordFilter, Removed, Rewritten, make_of_gap, set_aside},
+    recovery::GAP_ENTRIES_MAX,
+    rewrite::{RecordFilter, Removed, Rewritten, create_gap_segment, set_aside},
     segment_files::SegmentFiles,
 };
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub(crate) use self::{
-    cut_copy::probe_space,
-    files::{index_name, remove_file},
-};
+pub(crate) use self::{cut_copy::probe_space, files::remove_file};
 pub(crate) use drafts::Draft;
 pub use drafts::Drafts;
 pub use log_end::{Extension, LogEnd};
@@ -41,8 +39,8 @@ use crate::Error;
 use crate::{
     Durability, NewRecord, Offset, Options, Record, Result,
     error::BoxedError,
-    format::{FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
-    index::{ENTRY_BYTES, Index},
+    format::{ENTRY_BYTES, FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
+    index::Index,
     storage::Backend,
     store::{StoreFile, StoreWriter, out_of_memory},
 };
@@ -70,7 +68,7 @@ const MAPPED_RECORD_BYTES_MAX: u64 = 4 << 10;
 /// # Ok::<(), proglog::Error>(())
 /// ```
 pub struct Segment<B: Backend> {
-    reader: Arc<SegmentFiles<B::File>>,
+    files: Arc<SegmentFiles<B::File>>,
     writer: StoreWriter,
     next: Offset,
     /// Latest timestamp of the log's records so far, in milliseconds since 1970. The next frame stores this time or a
@@ -116,10 +114,10 @@ impl<B: Backend> Segment<B> {
         // than a segment, can need more.
         let entries = options.segment_bytes_max / FRAME_BYTES_MIN + 1;
         index.expect_bytes(entries.saturating_mul(ENTRY_BYTES));
-        store.end_is_known();
+        store.mark_all_final();
         let writer = StoreWriter::after(&store);
         Self {
-            reader: Arc::new(SegmentFiles::new(
+            files: Arc::new(SegmentFiles::new(
                 base,
                 next,
                 store,
@@ -136,8 +134,8 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Returns the store and the index, which readers share with the writer.
-    pub(crate) fn reader(&self) -> &Arc<SegmentFiles<B::File>> {
-        &self.reader
+    pub(crate) fn files(&self) -> &Arc<SegmentFiles<B::File>> {
+        &self.files
     }
 
     /// Appends a record and returns its offset. The record waits in the buffer until [`Segment::flush`].
@@ -163,15 +161,15 @@ impl<B: Backend> Segment<B> {
         self.standalone.check_writable()?;
         let mut batch = self.batch(records)?;
         if self.room() < batch.records.len() as u64 {
-            return Err(self.reader.index.full().into());
+            return Err(self.files.index.full().into());
         }
         self.continue_timestamps(&mut batch)?;
         let store_bytes = self.store_bytes();
         let offsets = match self.append_frames(&batch, Durability::Buffered, false) {
-            Err(e) if self.is_as_before(store_bytes) => return Err(e.into()),
+            Err(e) if self.is_unchanged_since(store_bytes) => return Err(e.into()),
             appended => self.standalone.poison.if_failed(appended)?,
         };
-        self.reader.publish(offsets.end);
+        self.files.publish(offsets.end);
         Ok(offsets)
     }
 
@@ -197,8 +195,8 @@ impl<B: Backend> Segment<B> {
         mapped: bool,
     ) -> Result<Range<Offset>, BoxedError> {
         debug_assert_eq!(batch.first, self.next);
-        let Self { reader, writer, .. } = self;
-        let (store, index) = (&reader.store, &reader.index);
+        let Self { files, writer, .. } = self;
+        let (store, index) = (&files.store, &files.index);
         let records = batch.records.len() as u64;
         let mapped = mapped
             && durability != Durability::Synced
@@ -234,7 +232,7 @@ impl<B: Backend> Segment<B> {
             let filled = row.finish();
             writer.fill(store, filled);
             if next.is_some() && cfg!(not(target_os = "unknown")) {
-                writer.turn_over_in_batch(store)?;
+                writer.switch_buffer_aligned(store)?;
             }
         }
         writer.end_append(store);
@@ -258,8 +256,8 @@ impl<B: Backend> Segment<B> {
         mapped: bool,
     ) -> Result<Range<Offset>, BoxedError> {
         let first = self.next;
-        let Self { reader, writer, .. } = self;
-        let (store, index) = (&reader.store, &reader.index);
+        let Self { files, writer, .. } = self;
+        let (store, index) = (&files.store, &files.index);
         let position = writer.end();
         for _ in 0..end.since(first) {
             index.push(position)?;
@@ -282,8 +280,8 @@ impl<B: Backend> Segment<B> {
 
     /// Takes the writer's pending request to map part of the file in advance, as `(position, length in bytes)`.
     #[inline]
-    pub(crate) fn take_wanted(&mut self) -> Option<(u64, usize)> {
-        self.writer.take_wanted()
+    pub(crate) fn take_map_request(&mut self) -> Option<(u64, usize)> {
+        self.writer.take_map_request()
     }
 
     /// Reads the record at `offset`.
@@ -293,10 +291,10 @@ impl<B: Backend> Segment<B> {
     /// [`Error::OffsetOutOfRange`] if the segment does not have this offset. [`Error::Gap`] if the offset was removed
     /// on purpose. [`Error::Corrupt`] if the record is damaged. [`Error::Io`] if the files cannot be read.
     pub fn read(&self, offset: Offset) -> Result<Record> {
-        match self.reader.read(offset) {
-            Err(e) if e.is_corrupt() && !self.reader.is_index_verified() => {
+        match self.files.read(offset) {
+            Err(e) if e.is_corrupt() && !self.files.is_index_verified() => {
                 self.correct_index()?;
-                Ok(self.reader.read(offset)?)
+                Ok(self.files.read(offset)?)
             }
             read => Ok(read?),
         }
@@ -306,7 +304,7 @@ impl<B: Backend> Segment<B> {
     /// segment.
     #[must_use]
     pub fn is_maxed(&self) -> bool {
-        self.writer.end() >= self.options.segment_bytes_max || self.reader.index.is_full()
+        self.writer.end() >= self.options.segment_bytes_max || self.files.index.is_full()
     }
 
     /// Returns whether a batch of this many records and bytes fits into the segment.
@@ -317,7 +315,7 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Marks the segment as full, so that it has no [room](Self::has_room_for) for any record.
-    pub(crate) fn take_no_more(&mut self) {
+    pub(crate) fn mark_full(&mut self) {
         self.options.segment_bytes_max = 0;
     }
 
@@ -325,10 +323,10 @@ impl<B: Backend> Segment<B> {
     #[inline]
     fn room(&self) -> u64 {
         debug_assert_eq!(
-            self.reader.index.entries(),
-            self.next.since(self.reader.base())
+            self.files.index.entries(),
+            self.next.since(self.files.base())
         );
-        self.reader.index.room()
+        self.files.index.room()
     }
 
     /// Hands all appended records to the operating system. They then survive if the process is killed.
@@ -338,11 +336,11 @@ impl<B: Backend> Segment<B> {
     /// [`Error::Io`] if writing fails.
     pub fn flush(&mut self) -> Result<()> {
         self.standalone.poison.check()?;
-        Ok(self.write_out()?)
+        Ok(self.flush_buffer()?)
     }
 
-    pub(crate) fn write_out(&mut self) -> Result<(), BoxedError> {
-        self.writer.flush(&self.reader.store)
+    pub(crate) fn flush_buffer(&mut self) -> Result<(), BoxedError> {
+        self.writer.flush(&self.files.store)
     }
 
     /// Returns once all appended records are on stable storage.
@@ -355,21 +353,21 @@ impl<B: Backend> Segment<B> {
             return Ok(());
         }
         self.flush()?;
-        match self.reader.sync(self.next, false) {
+        match self.files.sync(self.next, false) {
             Err(e) if e.is_unchanged() => Err(e.into()),
             synced => self.standalone.poison.if_failed(synced),
         }
     }
 
     /// Frees the preallocated zeros after the last frame, so that other files can use their space. No more zeros are
-    /// written until [`Segment::prepare_again`]. Returns `false` and changes nothing if there are no such zeros, or if
+    /// written until [`Segment::resume_preallocation`]. Returns `false` and changes nothing if there are no such zeros, or if
     /// frames are written through the file's mapped memory.
-    pub(crate) fn give_back_prepared(&mut self) -> Result<bool, BoxedError> {
-        if self.is_mapped() || !self.reader.has_prepared_space()? {
+    pub(crate) fn release_preallocated(&mut self) -> Result<bool, BoxedError> {
+        if self.is_mapped() || !self.files.has_prepared_space()? {
             return Ok(false);
         }
-        self.write_out()?;
-        self.reader.give_back_prepared()?;
+        self.flush_buffer()?;
+        self.files.release_preallocated()?;
         Ok(true)
     }
 
@@ -384,28 +382,28 @@ impl<B: Backend> Segment<B> {
         self.writer.reserved
     }
 
-    /// See [`StoreWriter::prepare_again`].
-    pub(crate) fn prepare_again(&mut self, bytes: u64) -> Result<(), BoxedError> {
-        self.writer.prepare_again(&self.reader.store, bytes)
+    /// See [`StoreWriter::resume_preallocation`].
+    pub(crate) fn resume_preallocation(&mut self, bytes: u64) -> Result<(), BoxedError> {
+        self.writer.resume_preallocation(&self.files.store, bytes)
     }
 
     /// See [`StoreWriter::shrink`].
     #[cfg(not(target_family = "wasm"))]
     pub(crate) fn shrink(&mut self) -> Result<(), BoxedError> {
-        self.writer.shrink(&self.reader.store)
+        self.writer.shrink(&self.files.store)
     }
 
     /// Syncs the segment and cuts off everything after its last frame and its last entry. The segment then opens
     /// without a scan.
     pub(crate) fn seal(&mut self) -> Result<(), BoxedError> {
-        self.write_out()?;
-        self.reader.seal()
+        self.flush_buffer()?;
+        self.files.seal()
     }
 
     /// Does the same as [`Segment::seal`], but does not fail if a full disk has no space for the rest of the index.
-    pub(crate) fn seal_where_space(&mut self) -> Result<(), BoxedError> {
-        self.write_out()?;
-        self.reader.seal_where_space()
+    pub(crate) fn seal_best_effort(&mut self) -> Result<(), BoxedError> {
+        self.flush_buffer()?;
+        self.files.seal_best_effort()
     }
 
     /// Syncs and closes the segment. It then opens without a scan.
@@ -436,7 +434,7 @@ impl<B: Backend> Segment<B> {
     /// Returns the segment's base offset.
     #[must_use]
     pub fn base(&self) -> Offset {
-        self.reader.base()
+        self.files.base()
     }
 
     /// Returns the offset that the next record will get.
@@ -457,8 +455,8 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Returns whether a failed append left the store and index unchanged. `store_bytes` is the store's earlier size.
-    pub(crate) fn is_as_before(&self, store_bytes: u64) -> bool {
-        let entries = self.reader.index.entries();
+    pub(crate) fn is_unchanged_since(&self, store_bytes: u64) -> bool {
+        let entries = self.files.index.entries();
         self.store_bytes() == store_bytes && entries == self.next.since(self.base())
     }
 
@@ -468,7 +466,7 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Raises `timestamp_ms_min` to at least `timestamp_ms`.
-    pub(crate) fn not_before(&mut self, timestamp_ms: u64) {
+    pub(crate) fn advance_timestamp(&mut self, timestamp_ms: u64) {
         self.timestamp_ms_min = self.timestamp_ms_min.max(timestamp_ms);
     }
 }

@@ -5,8 +5,16 @@ pub(crate) mod fault;
 pub(crate) mod fs;
 pub(crate) mod limitation;
 pub(crate) mod memory;
+pub(crate) mod prefetch;
 pub(crate) mod replace;
+#[allow(
+    unsafe_code,
+    reason = "memory shared by a writer and its readers; each block says why it holds"
+)]
+pub(crate) mod tail;
 pub(crate) mod unreadable;
+pub(crate) mod views;
+pub(crate) mod zeros;
 
 use std::{
     fmt,

@@ -38,7 +38,7 @@ use crate::{
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Store<F> {
-    reader: StoreFile<F>,
+    file: StoreFile<F>,
     writer: StoreWriter,
     /// The length of the file when it was opened, or 0 once those bytes are known to be on stable storage.
     inherited_bytes: u64,
@@ -58,13 +58,13 @@ impl<F: BackendFile> Store<F> {
     ///
     /// [`Error::Io`] if the file's length cannot be read.
     pub fn new(file: F, name: impl Into<String>) -> Result<Self> {
-        let mut reader = StoreFile::new(file, name)?;
-        reader.unmap();
-        reader.fail_on_bad_sectors();
-        let writer = StoreWriter::after(&reader);
+        let mut file = StoreFile::new(file, name)?;
+        file.unmap();
+        file.fail_on_bad_sectors();
+        let writer = StoreWriter::after(&file);
         Ok(Self {
-            inherited_bytes: reader.len(),
-            reader,
+            inherited_bytes: file.len(),
+            file,
             writer,
             poison: Poison::default(),
         })
@@ -90,21 +90,21 @@ impl<F: BackendFile> Store<F> {
         let position = self.len();
         let bytes = LENGTH_BYTES + record.len();
         let length = (record.len() as u64).to_be_bytes();
-        if let Some(spare) = self.writer.spare(&self.reader, bytes, false)? {
+        if let Some(spare) = self.writer.spare(&self.file, bytes, false)? {
             let (head, rest) = spare.split_at_mut(LENGTH_BYTES);
             head.copy_from_slice(&length);
             rest[..record.len()].copy_from_slice(record);
-            self.writer.fill(&self.reader, bytes);
+            self.writer.fill(&self.file, bytes);
         } else {
             let mut frame = Vec::new();
             let reserved = frame.try_reserve_exact(bytes);
-            reserved.map_err(|_| out_of_memory(self.reader.name()))?;
+            reserved.map_err(|_| out_of_memory(self.file.name()))?;
             frame.extend_from_slice(&length);
             frame.extend_from_slice(record);
             self.flush()?;
-            if let Err(e) = self.writer.write(&self.reader, &frame) {
+            if let Err(e) = self.writer.write(&self.file, &frame) {
                 // Remove the part that was written, or the next opening would take it for a frame.
-                let _ = self.poison.if_failed(self.reader.trim());
+                let _ = self.poison.if_failed(self.file.trim());
                 return Err(e.into());
             }
         }
@@ -124,11 +124,11 @@ impl<F: BackendFile> Store<F> {
         let bytes = frame_bytes(&length[..read], room).ok_or_else(|| {
             Error::InvalidArgument(format!(
                 "{} has no frame at position {position}: {}",
-                self.reader.name(),
+                self.file.name(),
                 Damaged::Length
             ))
         })?;
-        let frame = self.reader.read_exact(position, bytes)?;
+        let frame = self.file.read_exact(position, bytes)?;
         Ok(frame.slice(LENGTH_BYTES..))
     }
 
@@ -139,13 +139,13 @@ impl<F: BackendFile> Store<F> {
     ///
     /// [`Error::Io`] if reading fails.
     pub fn read_at(&self, buffer: &mut [u8], position: u64) -> Result<usize> {
-        Ok(self.reader.read_at(buffer, position)?)
+        Ok(self.file.read_at(buffer, position)?)
     }
 
     /// Returns the length of all frames in bytes, including the frames in the buffer.
     #[must_use]
     pub fn len(&self) -> u64 {
-        self.reader.len()
+        self.file.len()
     }
 
     /// Returns whether the store has no frames.
@@ -161,7 +161,7 @@ impl<F: BackendFile> Store<F> {
     /// [`Error::Io`] if writing fails.
     pub fn flush(&mut self) -> Result<()> {
         self.poison.check()?;
-        Ok(self.writer.flush(&self.reader)?)
+        Ok(self.writer.flush(&self.file)?)
     }
 
     /// Flushes the buffer and returns once all frames are on stable storage.
@@ -176,16 +176,16 @@ impl<F: BackendFile> Store<F> {
     /// [`Error::Io`] if writing or syncing fails. It is then unknown which frames are on stable storage.
     pub fn sync(&mut self) -> Result<()> {
         self.flush()?;
-        let synced = self.reader.sync().and_then(|()| self.sync_inherited());
+        let synced = self.file.sync().and_then(|()| self.sync_inherited());
         self.poison.if_failed(synced)
     }
 
     fn sync_inherited(&mut self) -> Result<(), BoxedError> {
         let bytes = std::mem::take(&mut self.inherited_bytes);
-        if bytes == 0 || self.reader.sync_and_compare(0..bytes)? {
+        if bytes == 0 || self.file.sync_and_compare(0..bytes)? {
             return Ok(());
         }
-        match self.reader.write_again(0) {
+        match self.file.write_again(0) {
             // The file is open only for reading, so its durability is up to its writer.
             Err(e)
                 if let Error::Io { source, .. } = &*e

@@ -4,6 +4,7 @@
 //! `log/interleavings.rs` decide which thread runs next. Code that bypasses this module, as the file system backend
 //! does, runs there as a single step, and must not use this module while it holds a lock.
 
+pub(crate) mod atomic_arc;
 #[cfg(all(test, shuttle))]
 pub(crate) mod simulated;
 

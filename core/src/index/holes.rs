@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{CHUNK, ENTRY, ENTRY_BYTES, decode, encode_entry};
+use super::{CHUNK, ENTRY, ENTRY_BYTES, decode_entry, encode_entry};
 use crate::error::BoxedError;
 
 /// The minimum number of entries in a hole. A smaller hole would save almost no disk space.
@@ -33,7 +33,7 @@ impl Holes {
         while let bytes @ ENTRY.. = read(&mut chunk, n * ENTRY_BYTES)? {
             for &entry in chunk[..bytes].as_chunks().0 {
                 if entry != [0; ENTRY] {
-                    let (relative, position) = decode(entry);
+                    let (relative, position) = decode_entry(entry);
                     let is_in_place = u64::from(relative) == n;
                     if let Some((start, position_before)) = before
                         && is_in_place

@@ -242,7 +242,7 @@ impl<B: Backend> Shared<B> {
                     );
                 }
                 self.count_appended(&mut writer, offsets.end, bytes);
-                break (offsets, Some(Arc::clone(writer.active.reader())));
+                break (offsets, Some(Arc::clone(writer.active.files())));
             }
         };
         Ok(Unsynced { offsets, segment })
@@ -346,7 +346,7 @@ impl<B: Backend> Shared<B> {
         store_bytes_before: u64,
     ) -> BoxedError {
         let _wakes = Postponed::begin();
-        if e.is_unchanged() && writer.active.is_as_before(store_bytes_before) {
+        if e.is_unchanged() && writer.active.is_unchanged_since(store_bytes_before) {
             writer.doubt_space();
         } else {
             self.poison_with(e.to_string());
@@ -400,7 +400,7 @@ impl<B: Backend> Shared<B> {
         durability: Durability,
     ) -> Result<Range<Offset>, BoxedError> {
         self.count_appended(&mut writer, offsets.end, bytes);
-        let segment = writer.active.reader();
+        let segment = writer.active.files();
         if durability == Durability::Synced {
             let segment = Arc::clone(segment);
             drop(writer);
@@ -432,8 +432,8 @@ impl<B: Backend> Shared<B> {
         if let Some(unsynced) = &mut writer.unsynced_bytes {
             *unsynced += bytes;
         }
-        if let Some((start, bytes)) = writer.active.take_wanted() {
-            let segment = Arc::clone(writer.active.reader());
+        if let Some((start, bytes)) = writer.active.take_map_request() {
+            let segment = Arc::clone(writer.active.files());
             // Have the worker map the next part of the file. Without a worker, it is mapped when it is needed.
             self.wake_worker(|wanted| wanted.map = Some((segment, start, bytes)));
         }
@@ -458,11 +458,11 @@ impl<B: Backend> Shared<B> {
         durability: Durability,
     ) -> Result<(), BoxedError> {
         let (_wakes, mut writer) = (Postponed::begin(), writer);
-        let segment = Arc::clone(writer.active.reader());
+        let segment = Arc::clone(writer.active.files());
         // Check under the lock. Afterwards the log itself may replace or remove the segment.
         self.poison_if_failed(segment.check_in_place())?;
         if durability == Durability::Written {
-            self.poison_unless_unchanged(writer.active.write_out())?;
+            self.poison_unless_unchanged(writer.active.flush_buffer())?;
         }
         drop(writer);
         // Unpublished records are waiting for their sync, and readers must not see them before it.
@@ -489,7 +489,7 @@ impl<B: Backend> Shared<B> {
         match self.roll(writer) {
             Err(e) if e.is_unchanged() => {
                 // Poison the log after all if its directory was moved or replaced, because a retry cannot succeed.
-                self.poison_if_failed(writer.active.reader().check_in_place())?;
+                self.poison_if_failed(writer.active.files().check_in_place())?;
                 writer.doubt_space();
                 Err(e)
             }
@@ -533,15 +533,15 @@ impl<B: Backend> Shared<B> {
         gap: Option<Gap>,
     ) -> Result<(), BoxedError> {
         let base = gap.map_or(writer.active.next_offset(), |gap| gap.next());
-        writer.active.write_out()?;
+        writer.active.flush_buffer()?;
         let mut next =
             self.make_new_files(|| Segment::create(&self.backend, base, &self.options))?;
-        next.not_before(writer.active.timestamp_ms_min());
+        next.advance_timestamp(writer.active.timestamp_ms_min());
         let list = self.segments.load();
-        let rolled = list.rolled(gap.map(|gap| gap.last), next.reader())?;
+        let rolled = list.rolled(gap.map(|gap| gap.last), next.files())?;
         // Publish all records of the old segment first. Once a later segment is in the list, unpublished records before
         // it would look like missing ones.
-        writer.active.reader().publish(writer.active.next_offset());
+        writer.active.files().publish(writer.active.next_offset());
         let old = writer.replace(next);
         // Replace the list before the old segment can be sealed. Sealing closes the segment's files in the current
         // list, which must never happen to the active segment.
@@ -593,16 +593,16 @@ impl<B: Backend> Shared<B> {
     /// all its records below that offset durable.
     pub(super) fn flush_for_sync(&self) -> Result<ActiveTo<B, Offset>, BoxedError> {
         let mut writer = self.writer()?;
-        writer.active.write_out()?;
+        writer.active.flush_buffer()?;
         writer.unsynced_since = None;
         writer.unsynced_bytes = Some(0);
         let next = writer.active.next_offset();
-        Ok((Arc::clone(writer.active.reader()), next))
+        Ok((Arc::clone(writer.active.files()), next))
     }
 
     /// Frees the disk space that was prepared for future records. Returns whether there was any.
-    pub(super) fn give_back_prepared(&self) -> Result<bool, BoxedError> {
-        self.writer()?.active.give_back_prepared()
+    pub(super) fn release_preallocated(&self) -> Result<bool, BoxedError> {
+        self.writer()?.active.release_preallocated()
     }
 
     /// Locks the writer. Fails if the log is read-only, poisoned or closed.

@@ -139,7 +139,7 @@ impl<B: Backend> Commit<B> {
         let mut unsealed = self.lock_unsealed();
         unsealed.push_back(Unsealed {
             entry: Arc::clone(entry),
-            reader: Arc::clone(segment.reader()),
+            reader: Arc::clone(segment.files()),
             next: segment.next_offset(),
         });
         self.unsealed_count.store(unsealed.len(), Release);
@@ -379,7 +379,7 @@ impl<B: Backend> Leading<'_, B> {
             match self.sync_in_order(false) {
                 // The disk is full. Free the preallocated space, so that records and index entries can use it, and
                 // retry. Only a failed write may be retried, never a failed sync.
-                Err(e) if e.needs_space() => match self.shared.give_back_prepared() {
+                Err(e) if e.needs_space() => match self.shared.release_preallocated() {
                     Ok(true) => {}
                     Err(e) if !e.needs_space() => return Err(e),
                     _ => {
@@ -436,7 +436,7 @@ impl<B: Backend> Leading<'_, B> {
             };
             shared.sync_new_files()?;
             match entries_may_wait {
-                true => reader.seal_in_place_where_space()?,
+                true => reader.seal_best_effort_checked()?,
                 false => reader.seal()?,
             }
             shared.durable.fetch_max(next.0, AcqRel);

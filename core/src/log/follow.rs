@@ -109,7 +109,7 @@ impl<B: Backend> Shared<B> {
     fn take_in(&self, writer: &mut MutexGuard<'_, Writer<B>>) -> Result<bool, BoxedError> {
         let list = self.segments.load_full();
         let listed = Listed::now(&self.backend)?;
-        let active = writer.active().reader();
+        let active = writer.active().files();
         let end = list.next_offset();
         let is_refreshed = listed.bases() == list.bases()
             && (active.has_index_file() || !listed.has_index(active.base()))
@@ -139,7 +139,7 @@ impl<B: Backend> Shared<B> {
     ) -> Result<bool, BoxedError> {
         let Some(opened) = open_beside_writer(&self.backend, &self.options)? else {
             // There are no segments: the writer is resetting the log and has not created the first new one yet.
-            let last = writer.active().reader();
+            let last = writer.active().files();
             let end = old.next_offset();
             self.tell_if_truncated(end, last.base());
             let _closed = self.opened.close();
@@ -150,11 +150,11 @@ impl<B: Backend> Shared<B> {
             return Ok(true);
         };
         let end = old.next_offset();
-        let list = Arc::new(SegmentList::new(&opened.sealed, opened.active.reader())?);
+        let list = Arc::new(SegmentList::new(&opened.sealed, opened.active.files())?);
         let last = std::mem::replace(&mut **writer, Writer::new(opened.active));
         let last = last.into_active();
         // If the last segment was removed, records at the end of the log may be gone.
-        let is_cut = last.reader().is_removed().unwrap_or(true);
+        let is_cut = last.files().is_removed().unwrap_or(true);
         if is_cut {
             self.durable_is(opened.durable);
         } else {
@@ -165,7 +165,7 @@ impl<B: Backend> Shared<B> {
         self.segments.store(Arc::clone(&list));
         self.tell_if_truncated(end, list.next_offset());
         self.wake_if_longer(end);
-        Ok(self.learn_durable(&list, writer.active().reader()))
+        Ok(self.learn_durable(&list, writer.active().files()))
     }
 
     /// Notifies subscriptions of a truncation if the log's new end, `next`, is below its old `end`.
@@ -241,7 +241,7 @@ impl<B: Backend> Shared<B> {
         if !self.read_only {
             return Ok(false);
         }
-        if self.is_as_listed(list, writer.active().reader())? {
+        if self.is_as_listed(list, writer.active().files())? {
             return Ok(failure.is_some_and(may_pass) && patience.wait());
         }
         if !patience.wait() {

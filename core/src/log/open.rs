@@ -2,18 +2,15 @@
 
 use std::{collections::BinaryHeap, io, ops::RangeInclusive};
 
-use crate::{
-    Access, Backend, BackendFile, Error, Offset, Options, Report,
-    error::BoxedError,
-    segment::{
-        Opened, Place, Segment, cut_name, index_base, is_waste, next_of, remove_files,
-        rewritten_to, settle_replacement, store_base, sync_directory,
-    },
-};
-
 use super::{
     append::UNSEALED_MAX,
     follow::{Patience, may_pass},
+};
+use crate::{
+    Access, Backend, BackendFile, Error, Offset, Options, Report,
+    error::BoxedError,
+    file_names::{cut_name, index_base, is_garbage, replacement_target, rewritten_to, store_base},
+    segment::{Opened, Place, Segment, remove_files, settle_replacement, sync_directory},
 };
 
 /// The opened segments of a log.
@@ -40,7 +37,7 @@ impl Listed {
         let names = backend.list();
         let mut names = names.map_err(|e| Error::io("list", backend.name(), e))?;
         // A writer replaces one file at a time.
-        if let Some(replaced) = names.iter().find_map(|name| next_of(name))
+        if let Some(replaced) = names.iter().find_map(|name| replacement_target(name))
             && !names.iter().any(|name| name == replaced)
         {
             names.push(replaced.to_owned());
@@ -127,7 +124,7 @@ fn still_there<B: Backend>(
     // Compare both listings, because a single one can miss files that are created or removed while it runs.
     let then = listed.bases.iter().filter(|&&base| base >= lowest);
     let last = listed.bases.last().copied().unwrap_or(active);
-    if lowest > active || !then.eq(now.bases_to(last)) || opened.active.reader().is_removed()? {
+    if lowest > active || !then.eq(now.bases_to(last)) || opened.active.files().is_removed()? {
         let changed = io::Error::new(
             io::ErrorKind::NotFound,
             "its files changed during every attempt to open them; try again",
@@ -146,7 +143,11 @@ pub(super) fn open_to_write<B: Backend>(
     // A killed process may have created or removed files without syncing the directory.
     sync_directory(backend)?;
     let mut listed = Listed::now(backend)?;
-    while let Some(replaced) = listed.names.iter().find_map(|name| next_of(name)) {
+    while let Some(replaced) = listed
+        .names
+        .iter()
+        .find_map(|name| replacement_target(name))
+    {
         settle_replacement(backend, replaced)?;
         listed = Listed::now(backend)?;
     }
@@ -220,12 +221,12 @@ fn open_listed<B: Backend>(
             report.segments.extend(opened.report.take());
         }
         if !opened.takes_appends {
-            opened.segment.seal_where_space()?;
+            opened.segment.seal_best_effort()?;
             let next = opened.segment.next_offset();
             match Segment::create(backend, next, options) {
                 // The log must open on a full disk too. The first append then begins the segment.
                 Err(e) if e.needs_space() => {
-                    opened.segment.take_no_more();
+                    opened.segment.mark_full();
                 }
                 created => {
                     sealed.push(active);
@@ -287,16 +288,16 @@ fn open_unsealed<B: Backend>(
     let unsealed = sealed.split_off(first_unsealed);
     for (at, &base) in unsealed.iter().enumerate() {
         let next = unsealed.get(at + 1).copied().unwrap_or(last);
-        let reaches_to = Segment::gap_before(backend, next)?.unwrap_or(next);
-        let mut opened = Segment::recover_to(backend, base, Some(reaches_to), writable, options)?;
+        let pad_index_to = Segment::gap_before(backend, next)?.unwrap_or(next);
+        let mut opened = Segment::recover_to(backend, base, Some(pad_index_to), writable, options)?;
         let torn = opened
             .report
             .as_ref()
             .is_some_and(|report| report.torn_tail.as_ref().is_some_and(|tail| !tail.zeros));
         report.segments.extend(opened.report.take());
-        if opened.segment.next_offset() == reaches_to && !torn {
+        if opened.segment.next_offset() == pad_index_to && !torn {
             if writable {
-                opened.segment.seal_where_space()?;
+                opened.segment.seal_best_effort()?;
             }
             sealed.push(base);
             continue;
@@ -353,7 +354,7 @@ pub(super) fn keep_sealed<B: Backend>(
     }
     match Segment::<B>::extend_index_to(backend, before, last, options) {
         // A full disk must not keep the log from opening. The next open may then remove the last segment.
-        Err(e) if e.is_for_want_of_space() && !e.is_directory_unsynced() => Ok(()),
+        Err(e) if e.is_disk_full() && !e.is_directory_unsynced() => Ok(()),
         reached => reached,
     }
 }
@@ -371,7 +372,7 @@ fn first_unsealed<B: Backend>(
     let mut later = last;
     while first > 0
         && sealed.len() - first < UNSEALED_MAX
-        && !Segment::<B>::is_begun(backend, later, options)?
+        && !Segment::<B>::has_index_bytes(backend, later, options)?
         && Segment::<B>::may_be_unsealed(backend, sealed[first - 1], later, options)?
     {
         first -= 1;
@@ -384,7 +385,7 @@ fn first_unsealed<B: Backend>(
     let plausible = unsealed.iter().all(|&base| has_index(base))
         && (first == 0
             || unsealed.is_empty()
-            || Segment::<B>::is_begun(backend, later, options)?
+            || Segment::<B>::has_index_bytes(backend, later, options)?
             || !Segment::<B>::may_be_unsealed(backend, sealed[first - 1], later, options)?);
     Ok(if plausible { first } else { sealed.len() })
 }
@@ -405,7 +406,7 @@ fn remove_leftovers<B: Backend>(
         if index_base(name).is_some_and(|base| !held.contains(&base))
             || is_copy
             || rewritten_to(name).is_some()
-            || is_waste(name)
+            || is_garbage(name)
         {
             // Ignore errors: the file does no harm if it stays.
             removed |= backend.remove(name).is_ok();

@@ -383,7 +383,7 @@ impl<B: Backend> Shared<B> {
         let _leading = (!self.read_only).then(|| self.lead());
         let mut writer = self.writer_anyway();
         if writer.active().base() != entry.base {
-            return Ok(Arc::clone(writer.active().reader()));
+            return Ok(Arc::clone(writer.active().files()));
         }
         self.prove_writer(&mut writer)
     }
@@ -394,32 +394,32 @@ impl<B: Backend> Shared<B> {
         writer: &mut Writer<B>,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
         let active = writer.active();
-        if active.reader().is_index_verified() {
-            return Ok(Arc::clone(active.reader()));
+        if active.files().is_index_verified() {
+            return Ok(Arc::clone(active.files()));
         }
         let can_write = !self.read_only && !self.closed.load(Acquire);
         if can_write && self.poison.get().is_some() {
             // Do not scan a poisoned log. The scan would find records whose sync failed, which readers must not see.
-            return Ok(Arc::clone(active.reader()));
+            return Ok(Arc::clone(active.files()));
         }
         let verified = if can_write {
             let verified = active.verify_index(&self.backend);
             self.poison_unless_unchanged(verified)?
         } else {
-            let next = active.reader().next_offset();
+            let next = active.files().next_offset();
             let (backend, options) = (&self.backend, &self.options);
             let base = active.base();
             let opened = Segment::scan_files(backend, base, Place::Last, false, options)?;
-            if active.reader().is_removed()? {
+            if active.files().is_removed()? {
                 // The store was replaced, so the scan may have read a different file of the same name.
                 let replaced = io::ErrorKind::NotFound.into();
                 return Err(Error::io("open", backend.name(), replaced));
             }
             let mut verified = opened.segment;
-            verified.reaches_to(next)?;
+            verified.pad_index_to(next)?;
             verified
         };
-        let reader = Arc::clone(verified.reader());
+        let reader = Arc::clone(verified.files());
         // Use the current list. The caller's entry may be out of date after a truncation.
         self.segments.load().active().replace_files(&reader);
         // The scan may have found records that readers have not seen before.

@@ -80,8 +80,8 @@ impl<B: Backend> Shared<B> {
                 return Ok(());
             }
             let active = writer.active();
-            active.prepare_again(bytes)?;
-            (active.reader().clone(), active.store_bytes())
+            active.resume_preallocation(bytes)?;
+            (active.files().clone(), active.store_bytes())
         };
         let to = end.saturating_add(bytes).min(self.end_of(&segment));
         let wanted = to.saturating_sub(segment.prepared_to().max(end));

@@ -12,7 +12,7 @@ use super::{Log, Shared, segment_list::RemovalWatch};
 use crate::Gap;
 use crate::{
     Backend, Damaged, DefaultBackend, Error, Offset, Record, Result, error::BoxedError,
-    format::Layout, prefetch, segment::SegmentFiles,
+    format::Layout, segment::SegmentFiles, storage::prefetch,
 };
 
 /// How many bytes a scan reads at a time if the file is not mapped.

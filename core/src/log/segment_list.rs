@@ -6,19 +6,19 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use crate::atomic_arc::{ArcSwap, ArcSwapOption, Guard};
-
 use super::maintain::retain::Facts;
 use crate::{
     Backend, Error, Offset, Options, SegmentSummary,
     error::BoxedError,
-    segment::{Place, Segment, SegmentFiles, store_name},
+    file_names::store_name,
+    segment::{Place, Segment, SegmentFiles},
     sync::{
         Mutex, MutexGuard,
         atomic::{
             AtomicU64,
             Ordering::{AcqRel, Acquire},
         },
+        atomic_arc::{ArcSwap, ArcSwapOption, Guard},
     },
 };
 
@@ -344,7 +344,7 @@ impl<B: Backend> OpenedSegments<B> {
                 Segment::recover(backend, entry.base, place, mend, options)
             }
         };
-        let is_final = |e: &BoxedError| e.is_not_yet() || e.is_directory_unsynced();
+        let is_final = |e: &BoxedError| e.is_would_block() || e.is_directory_unsynced();
         // Opening also corrects a wrong index: in its file if possible, otherwise only in memory.
         let open_files = || {
             if role != Role::Writer {
@@ -376,7 +376,7 @@ impl<B: Backend> OpenedSegments<B> {
                 io::ErrorKind::NotFound.into(),
             ));
         }
-        let reader = Arc::clone(found.segment.reader());
+        let reader = Arc::clone(found.segment.files());
         reader.hide_from(list.load().hidden_from());
         entry.reader.store(Some(Arc::clone(&reader)));
         let open_max = if reader.is_mapped() {

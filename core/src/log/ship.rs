@@ -200,7 +200,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
         log.sync()?;
         let is_first = shared.outbox().is_none();
         match shared.change_outbox(|_| ()) {
-            Err(e) if e.is_for_want_of_space() => {
+            Err(e) if e.is_disk_full() => {
                 // Report the cursor's error if this frees nothing.
                 let _ = shared.free_prepared().and(shared.remove_delivered(true));
                 // Keep appends from probing the disk, which takes the margin for a moment.
@@ -438,7 +438,7 @@ impl<B: Backend> Shared<B> {
         *self.outbox() = Outbox::load(&self.backend)?;
         match self.renew_source(self.segments.load().next_offset()) {
             // The log must open on a full disk. The new source is then stored before anything is appended or shipped.
-            Err(e) if e.is_for_want_of_space() => Ok(()),
+            Err(e) if e.is_disk_full() => Ok(()),
             renewed => renewed,
         }
     }

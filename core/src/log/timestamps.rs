@@ -17,7 +17,7 @@ impl<B: Backend> Shared<B> {
     pub(super) fn continue_timestamps(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         writer.unsearched_to = self.segments.load().next_offset();
         match self.search_timestamp(writer, RECORDS_READ_MAX) {
-            Err(e) if e.is_not_yet() || e.is_directory_unsynced() => Err(e),
+            Err(e) if e.is_would_block() || e.is_directory_unsynced() => Err(e),
             _ => Ok(()),
         }
     }
@@ -49,7 +49,7 @@ impl<B: Backend> Shared<B> {
             read += 1;
             end = match self.read_as_it_is(&list, last) {
                 Ok(record) if let Some(latest_ms) = record.latest_ms() => {
-                    writer.active().not_before(latest_ms);
+                    writer.active().advance_timestamp(latest_ms);
                     break;
                 }
                 // The book's program has written this log, and it stores no timestamps.

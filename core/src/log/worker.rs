@@ -372,7 +372,7 @@ impl Shared<FsBackend> {
         let (segment, end) = {
             let mut writer = self.writer_anyway();
             let active = writer.active();
-            (Arc::clone(active.reader()), active.store_bytes())
+            (Arc::clone(active.files()), active.store_bytes())
         };
         let at_rest = || self.appended() == appended && !self.worker.wanted().stop;
         let _ = self.prepare(&segment, end.saturating_add(ahead), at_rest);

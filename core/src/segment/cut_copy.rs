@@ -1,10 +1,14 @@
 //! The shorter copy of a store that a cut makes before it changes anything.
 
 use super::{
-    files::{CUT_SUFFIX, index_name, remove_file, replace_file, store_name, sync_directory},
+    files::{remove_file, replace_file, sync_directory},
     rewrite::SequentialWriter,
 };
-use crate::{Access, Backend, Error, Offset, error::BoxedError};
+use crate::{
+    Access, Backend, Error, Offset,
+    error::BoxedError,
+    file_names::{CUT_SUFFIX, index_name, store_name},
+};
 
 const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -80,11 +84,7 @@ pub(crate) fn probe_space<B: Backend>(
         .and_then(|()| SequentialWriter::new(backend, &empty).map(drop));
     // Ignore errors: the next open removes leftover files.
     let _ = remove_file(backend, &spare_name(base)).and(remove_file(backend, &empty));
-    match written
-        .err()
-        .filter(|e| e.is_for_want_of_space())
-        .map(Error::from)
-    {
+    match written.err().filter(|e| e.is_disk_full()).map(Error::from) {
         Some(Error::Io { source, .. }) => Err(source),
         _ => Ok(()),
     }

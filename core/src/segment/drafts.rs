@@ -128,8 +128,8 @@ impl<B: Backend> Segment<B> {
         drafts: &Verbatim<'_>,
         durability: Durability,
     ) -> Result<Range<Offset>, BoxedError> {
-        let Self { reader, writer, .. } = self;
-        let (store, mut rest) = (&reader.store, drafts.frames);
+        let Self { files, writer, .. } = self;
+        let (store, mut rest) = (&files.store, drafts.frames);
         // Adds the index entries of the frames that fit into `room`, and returns the size of those frames.
         let index = |frames: &[u8], start: u64, room: usize| {
             let mut bytes = 0;
@@ -137,7 +137,7 @@ impl<B: Backend> Segment<B> {
                 if frame.len() > room - bytes {
                     break;
                 }
-                reader.index.push(start + bytes as u64)?;
+                files.index.push(start + bytes as u64)?;
                 bytes += frame.len();
             }
             Ok::<_, BoxedError>(bytes)
@@ -152,7 +152,7 @@ impl<B: Backend> Segment<B> {
             spare[..row.len()].copy_from_slice(row);
             writer.fill(store, row.len());
             if !rest.is_empty() {
-                writer.turn_over_in_batch(store)?;
+                writer.switch_buffer_aligned(store)?;
             }
         }
         if !rest.is_empty() {

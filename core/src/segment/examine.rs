@@ -1,16 +1,17 @@
 //! Examines the files of a segment without changing them.
 
-use super::Place;
+use super::{
+    Place,
+    recovery::{End, Scanned, scan},
+};
 use crate::{
     Offset, Options,
     error::BoxedError,
-    format::{Framed, LENGTH_BYTES, frame_bytes, parse_framed},
-    index::{ENTRY_BYTES, Index},
-    recovery::{End, Scanned, scan},
+    format::{ENTRY_BYTES, Framed, LENGTH_BYTES, frame_bytes, parse_framed},
+    index::Index,
     report::{IndexState, SegmentReport},
-    storage::BackendFile,
+    storage::{BackendFile, zeros},
     store::StoreFile,
-    zeros,
 };
 
 /// The end of a segment according to its index.

@@ -3,14 +3,15 @@
 use super::{
     Place, Segment,
     examine::examine,
-    files::{index_name, replace_file, rewritten_name, sync_directory},
+    files::{replace_file, sync_directory},
+    recovery::Scanned,
     rewrite::SequentialWriter,
 };
 use crate::{
     Backend, Error, Offset, Options,
     error::BoxedError,
-    index::{ENTRY_BYTES, encode_entry},
-    recovery::Scanned,
+    file_names::{index_name, rewritten_name},
+    format::{ENTRY_BYTES, encode_entry},
 };
 
 impl<B: Backend> Segment<B> {

@@ -1,71 +1,16 @@
-//! The names of a segment's files, and operations on files by name.
+//! Opens, replaces, truncates and removes a segment's files by name.
 
 use std::io;
 
 use crate::{
     Error, Offset,
-    error::BoxedError,
+    error::{BoxedError, held},
+    file_names::{CUT_SUFFIX, MAY_BE_WINDOWS, NEXT_SUFFIX, index_name, rewritten_name, store_name},
     storage::{
         Access, Backend, BackendFile,
-        replace::{HALF_DONE, MAY_BE_WINDOWS, NEXT_SUFFIX, held, open_current, replace},
+        replace::{HALF_DONE, open_current, replace},
     },
 };
-
-/// Returns the base offset in the name of a store file, where it is a decimal number without padding. Returns `None`
-/// for any other name.
-pub(crate) fn store_base(name: &str) -> Option<Offset> {
-    base_of(name, ".store")
-}
-
-/// Returns the base offset in the name of an index file. Returns `None` for any other name.
-pub(crate) fn index_base(name: &str) -> Option<Offset> {
-    base_of(name, ".index")
-}
-
-fn base_of(name: &str, suffix: &str) -> Option<Offset> {
-    let digits = name.strip_suffix(suffix)?;
-    let base = digits.parse::<u64>().ok()?;
-    (base.to_string() == digits).then_some(Offset(base))
-}
-
-/// The suffix of the shorter copy while a file is being cut.
-pub(crate) const CUT_SUFFIX: &str = ".cut";
-
-/// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
-pub(crate) fn cut_name(name: &str) -> Option<&str> {
-    segment_file_before(name, CUT_SUFFIX)
-}
-
-/// If `name` is the new file of an unfinished [`replace`], returns the name that it was to get.
-pub(crate) fn next_of(name: &str) -> Option<&str> {
-    MAY_BE_WINDOWS.then(|| segment_file_before(name, NEXT_SUFFIX))?
-}
-
-fn segment_file_before<'a>(name: &'a str, suffix: &str) -> Option<&'a str> {
-    let file = name.strip_suffix(suffix)?;
-    (store_base(file).is_some() || index_base(file).is_some()).then_some(file)
-}
-
-/// Returns the temporary name of a new file that will be renamed to `name`.
-pub(super) fn rewritten_name(name: &str) -> String {
-    format!("{name}.rewritten")
-}
-
-/// The inverse of `rewritten_name`. Returns `None` unless `name` is the temporary name of a store or index.
-pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
-    segment_file_before(name, ".rewritten")
-}
-
-/// Returns whether `name` is that of a file that nothing needs: a store that version 0.1.0 preallocated, or a file that
-/// was being removed on Windows.
-pub(crate) fn is_waste(name: &str) -> bool {
-    base_of(name, ".prepared").is_some() || base_of(name, ".proglog.deleted").is_some()
-}
-
-/// Returns the name of the `n`th copy of a segment's store that a repair kept.
-pub(crate) fn damaged_name(base: Offset, n: u64) -> String {
-    format!("{}.damaged-{n}", store_name(base))
-}
 
 /// Renames the file `from` to `to`. If there was a file `to`, it is replaced.
 pub(super) fn replace_file<B: Backend>(
@@ -119,14 +64,6 @@ pub(crate) fn require_unheld<B: Backend>(backend: &B, bases: &[Offset]) -> Resul
         Some(name) => Err(Error::io("change", file_path(backend, &name), held()).unchanged()),
         None => Ok(()),
     }
-}
-
-pub(crate) fn store_name(base: Offset) -> String {
-    format!("{base}.store")
-}
-
-pub(crate) fn index_name(base: Offset) -> String {
-    format!("{base}.index")
 }
 
 /// Removes the files of segments, one segment after the other, durably. The store is removed before the index: an index
@@ -205,7 +142,7 @@ pub(super) fn undo_creation<B: Backend>(
 ) -> BoxedError {
     use io::ErrorKind::{InvalidInput, NotFound};
     // The backend is still creating the file.
-    if failure.is_not_yet() {
+    if failure.is_would_block() {
         return failure;
     }
     let name = store_name(base);

@@ -3,12 +3,11 @@
 use super::{
     Place, Segment,
     examine::{Ending, ending, takes_appends},
-    files::{index_name, store_base, store_name},
 };
 use crate::{
     Backend, Error, Offset, Options, Result,
-    format::frame_bytes,
-    index::{ENTRY_BYTES, encode_entry},
+    file_names::{index_name, replacement_target, store_base, store_name},
+    format::{ENTRY_BYTES, encode_entry, frame_bytes},
 };
 
 /// The place in a closed log's files where the next record goes.
@@ -78,7 +77,7 @@ impl LogEnd {
         let names = backend.list();
         let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
         let bases = || names.iter().filter_map(|name| store_base(name));
-        let needs_recovery = names.iter().any(|name| super::next_of(name).is_some());
+        let needs_recovery = names.iter().any(|name| replacement_target(name).is_some());
         let Some(base) = bases().max().filter(|_| !needs_recovery) else {
             return Ok(None);
         };

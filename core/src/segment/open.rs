@@ -9,22 +9,19 @@ use super::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
         last_confirmed, takes_appends,
     },
-    files::{
-        cut_file, index_name, open_file, replace_by_copy, store_name, sync_directory,
-        undo_creation, unshare_file,
-    },
+    files::{cut_file, open_file, replace_by_copy, sync_directory, undo_creation, unshare_file},
+    recovery::{End, SECTOR_BYTES, Scanned, leading_gap, scan, scan_appended, zeros_from},
     rewrite::copy_store,
 };
 use crate::{
     Error, Offset, Options,
     error::BoxedError,
-    format::{FRAME_BYTES_MIN, LENGTH_BYTES, RECORD_BYTES_LIMIT},
-    index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX},
-    recovery::{End, SECTOR_BYTES, Scanned, leading_gap, scan, scan_appended, zeros_from},
+    file_names::{index_name, store_name},
+    format::{ENTRY_BYTES, FRAME_BYTES_MIN, LENGTH_BYTES, RECORD_BYTES_LIMIT},
+    index::{Index, LONE_ENTRY_BYTES_MAX},
     report::{IndexState, SegmentReport},
-    storage::{Access, Backend, BackendFile},
+    storage::{Access, Backend, BackendFile, zeros},
     store::StoreFile,
-    zeros,
 };
 
 /// The place of a segment in its log.
@@ -61,7 +58,7 @@ impl<B: Backend> Segment<B> {
         Self::clear_index_left_behind(backend, base)?;
         let store = Self::create_store(backend, base)?;
         store.expect_bytes(options.segment_bytes_max);
-        store.is_ours();
+        store.allow_mapping_whole_file();
         let name = index_name(base);
         let index = match open_file(backend, &name, Access::Create) {
             Ok(index) => index,
@@ -318,7 +315,7 @@ impl<B: Backend> Segment<B> {
         }
         if writable {
             // The log must open on a full disk too, so that it can be truncated to free space.
-            index.trim_where_space()?;
+            index.trim_best_effort()?;
         }
         let is_shared = store.is_shared()? || is_active && index.is_shared()?;
         let takes_appends = scanned.takes_appends() && !is_shared;
@@ -451,14 +448,14 @@ impl<B: Backend> Segment<B> {
         let name = store_name(base);
         let store = StoreFile::new(open_file(backend, &name, Access::Write)?, name)?;
         store.expect_bytes(options.segment_bytes_max);
-        store.is_ours();
+        store.allow_mapping_whole_file();
         Ok(store)
     }
 
     /// Returns whether the segment is sealed and ends at `next`, or at the gap before `next`. The store of such a
     /// segment is never written again.
     #[cfg(not(target_family = "wasm"))]
-    pub(crate) fn is_closed_to(
+    pub(crate) fn is_sealed_at(
         backend: &B,
         base: Offset,
         next: Offset,
@@ -470,8 +467,8 @@ impl<B: Backend> Segment<B> {
             return Ok(false);
         };
         let closed = closed_cleanly(&store, &index, base)?;
-        let reaches_to = Self::gap_before(backend, next)?.unwrap_or(next);
-        Ok(closed.is_some_and(|closed| closed.next == reaches_to))
+        let pad_index_to = Self::gap_before(backend, next)?.unwrap_or(next);
+        Ok(closed.is_some_and(|closed| closed.next == pad_index_to))
     }
 
     /// Cuts off whole records that an interrupted truncation left in a store, and opens the store again. This replaces
@@ -575,20 +572,20 @@ impl<B: Backend> Segment<B> {
             store.expect_bytes(options.segment_bytes_max);
         }
         if write {
-            store.is_ours();
+            store.allow_mapping_whole_file();
         }
         Ok((store, index))
     }
 
     /// Returns whether the segment's index has any bytes. If it has, all earlier segments were sealed. The index gets
     /// its first bytes, durably, before any record of the segment is acknowledged as synced.
-    pub(crate) fn is_begun(
+    pub(crate) fn has_index_bytes(
         backend: &B,
         base: Offset,
         options: &Options,
     ) -> Result<bool, BoxedError> {
         let (_, index) = Self::open_files(backend, base, Place::Last, false, options)?;
-        index.map_or(Ok(false), |index| index.is_begun())
+        index.map_or(Ok(false), |index| index.has_index_bytes())
     }
 
     /// Returns whether a segment that is not the last one may never have been sealed. This is possible if its index
@@ -612,9 +609,9 @@ impl<B: Backend> Segment<B> {
     /// Reopens the active segment, and rebuilds its index by scanning the store. The index file changes only when the
     /// new index is flushed. Append only to the returned segment afterwards, never to `self`.
     pub(crate) fn verify_index(&mut self, backend: &B) -> Result<Self, BoxedError> {
-        self.write_out()?;
+        self.flush_buffer()?;
         // Stop preallocating through `self`, or the worker could zero the frames that the reopened segment appends.
-        self.reader.end_preparing();
+        self.files.stop_preallocation();
         let (base, end) = (self.base(), self.writer.end());
         let (store, index) = Self::open_files(backend, base, Place::Last, true, &self.options)?;
         store.end_at(end);
@@ -640,19 +637,19 @@ impl<B: Backend> Segment<B> {
         index.replace(0, &scanned.entries)?;
         store.end_at(end);
         let mut verified = Self::of(base, scanned.next, store, index, &self.options, true);
-        verified.reaches_to(self.next)?;
+        verified.pad_index_to(self.next)?;
         verified.next = self.next;
-        verified.not_before(self.timestamp_ms_min);
+        verified.advance_timestamp(self.timestamp_ms_min);
         Ok(verified)
     }
 
     /// Pads the index up to offset `next`, for records that a rescan did not find. Reads then report them as missing.
-    pub(crate) fn reaches_to(&mut self, next: Offset) -> Result<(), BoxedError> {
+    pub(crate) fn pad_index_to(&mut self, next: Offset) -> Result<(), BoxedError> {
         while self.next < next {
-            self.reader.index.push(self.writer.end())?;
+            self.files.index.push(self.writer.end())?;
             self.next = self.next.next();
         }
-        self.reader.publish(next);
+        self.files.publish(next);
         Ok(())
     }
 
@@ -670,9 +667,9 @@ impl<B: Backend> Segment<B> {
         if next >= opened.segment.next {
             return Ok(opened);
         }
-        let reader = opened.segment.reader();
-        let reader = if reader.is_index_verified() {
-            reader.clone()
+        let files = opened.segment.files();
+        let files = if files.is_index_verified() {
+            files.clone()
         } else {
             let verified = Self::scan_part(
                 backend,
@@ -683,11 +680,11 @@ impl<B: Backend> Segment<B> {
                 ends_at,
                 options,
             )?;
-            verified.segment.reader
+            verified.segment.files
         };
-        let position = reader.end_of_record_before(next)?;
-        reader.seal()?;
-        drop((opened, reader));
+        let position = files.end_of_record_before(next)?;
+        files.seal()?;
+        drop((opened, files));
         // Cut the index before the store. Until the store is cut, a crash undoes the truncation, because the store
         // still has all records. Once the store is cut, the index confirms the records that are left, even if they are
         // only the beginning of a batch.

@@ -6,17 +6,17 @@ use bytes::Bytes;
 
 use super::{
     SegmentFiles,
-    files::{
-        index_name, open_file, remove_file, replace_file, rewritten_name, store_name,
-        sync_directory,
-    },
+    files::{open_file, remove_file, replace_file, sync_directory},
+    recovery::leads,
 };
 use crate::{
     Error, Gap, GapCause, Offset, Result,
     error::{BoxedError, Damaged},
-    format::{Framed, LENGTH_BYTES, encode_gap, frame_bytes, parse_framed},
-    index::{ENTRY_BYTES, encode_entry, hole_in},
-    recovery::leads,
+    file_names::{index_name, rewritten_name, store_name},
+    format::{
+        ENTRY_BYTES, Framed, LENGTH_BYTES, encode_entry, encode_gap, frame_bytes, parse_framed,
+    },
+    index::hole_in,
     report::Damage,
     steps::{Step, pause},
     storage::{Access, Backend, BackendFile, unreadable::read_around},
@@ -107,14 +107,14 @@ impl Rewritten {
     /// Replacing the index first has two purposes. A reader that opens the index, then the store, and finds the index
     /// not yet replaced, cannot have the old index with the new store. And a crash between the two renames leaves the
     /// new store under its temporary name, which tells the next open to rebuild the index.
-    pub(crate) fn put_index_in_place<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
+    pub(crate) fn install_index<B: Backend>(&self, backend: &B) -> Result<(), BoxedError> {
         let (_, index) = copies(self.base);
         replace_file(backend, &index, &index_name(self.base))
     }
 
     /// Replaces the segment's store by the new one, durably. At any moment, even after a crash, the store's name refers
     /// to a complete store.
-    pub(crate) fn put_store_in_place<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
+    pub(crate) fn install_store<B: Backend>(&mut self, backend: &B) -> Result<(), BoxedError> {
         let (store, _) = copies(self.base);
         sync_directory(backend)?;
         // Ask as late as possible, because a snapshot can link the store at any time.
@@ -192,7 +192,7 @@ pub(super) fn copy_store<B: Backend>(
 
 /// Creates a sealed segment that has only a gap, durably. The last offset of the gap becomes the segment's base. Even
 /// after a crash, the segment is either complete or missing.
-pub(crate) fn make_of_gap<B: Backend>(backend: &B, gap: Gap) -> Result<(), BoxedError> {
+pub(crate) fn create_gap_segment<B: Backend>(backend: &B, gap: Gap) -> Result<(), BoxedError> {
     let base = gap.last;
     let (made, _) = copies(base);
     // Write the index first, because an index without a store is ignored.

@@ -4,17 +4,16 @@ use std::io;
 
 use bytes::Bytes;
 
+use super::recovery::leading_gap;
 use crate::{
     Error, Frames, Gap, Offset, Record, Result, Verify,
     error::{BoxedError, Damaged},
     format::{
-        Check, LENGTH_BYTES, Layout, frame_bytes, has_checksum, parse_frame, parse_framed,
-        parse_gap,
+        Check, ENTRY_BYTES, LENGTH_BYTES, Layout, frame_bytes, has_checksum, parse_frame,
+        parse_framed, parse_gap,
     },
     index::Index,
-    prefetch,
-    recovery::leading_gap,
-    storage::BackendFile,
+    storage::{BackendFile, prefetch},
     store::{StoreFile, out_of_memory},
     sync::{
         OnceLock,
@@ -262,7 +261,7 @@ impl<F: BackendFile> SegmentFiles<F> {
 
     /// Returns the size of the frames and the index entries.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.store_bytes() + self.index.entries() * crate::index::ENTRY_BYTES
+        self.store_bytes() + self.index.entries() * ENTRY_BYTES
     }
 
     /// Returns the position of a record according to the index.
@@ -467,17 +466,17 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.store.check_in_place()?;
         let end = next.since(self.base);
         if entries_may_wait {
-            self.index.flush_where_space(end)?;
+            self.index.flush_best_effort(end)?;
         } else {
             self.index.flush_to(end)?;
         }
-        self.index.sync_begun()
+        self.index.sync_first_entries()
     }
 
     /// Syncs the segment and cuts off everything after its last frame and its last entry. The segment then opens
     /// without a scan.
     pub(crate) fn seal(&self) -> Result<(), BoxedError> {
-        self.end_preparing();
+        self.stop_preallocation();
         self.store.trim()?;
         self.store.check_in_place()?;
         self.index.trim()
@@ -485,16 +484,16 @@ impl<F: BackendFile> SegmentFiles<F> {
 
     /// Does the same as [`SegmentFiles::seal`], but does not fail on a full disk. Index entries that do not fit stay in
     /// memory. The segment must then be scanned when it is opened again.
-    pub(super) fn seal_where_space(&self) -> Result<(), BoxedError> {
-        self.store.end_preparing();
+    pub(super) fn seal_best_effort(&self) -> Result<(), BoxedError> {
+        self.store.stop_preallocation();
         self.store.trim()?;
-        self.index.trim_where_space()
+        self.index.trim_best_effort()
     }
 
-    /// Like [`SegmentFiles::seal_where_space`], but fails if the store was removed or replaced.
-    pub(crate) fn seal_in_place_where_space(&self) -> Result<(), BoxedError> {
+    /// Like [`SegmentFiles::seal_best_effort`], but fails if the store was removed or replaced.
+    pub(crate) fn seal_best_effort_checked(&self) -> Result<(), BoxedError> {
         match self.seal() {
-            Err(e) if e.needs_space() => self.seal_where_space(),
+            Err(e) if e.needs_space() => self.seal_best_effort(),
             sealed => sealed,
         }
     }
@@ -506,19 +505,19 @@ impl<F: BackendFile> SegmentFiles<F> {
         self.index_verified.fetch_and(entries.is_empty(), Relaxed);
         self.index.extend(entries)?;
         self.store.end_at(end);
-        self.store.end_is_known();
+        self.store.mark_all_final();
         self.publish(next);
         Ok(())
     }
 
-    /// See [`StoreFile::end_preparing`].
-    pub(crate) fn end_preparing(&self) {
-        self.store.end_preparing();
+    /// See [`StoreFile::stop_preallocation`].
+    pub(crate) fn stop_preallocation(&self) {
+        self.store.stop_preallocation();
     }
 
     /// Cuts off prepared space and stops preparing more.
-    pub(super) fn give_back_prepared(&self) -> Result<(), BoxedError> {
-        self.store.end_preparing();
+    pub(super) fn release_preallocated(&self) -> Result<(), BoxedError> {
+        self.store.stop_preallocation();
         self.store.trim()
     }
 
@@ -574,16 +573,16 @@ mod tests {
         files.insert("0.index", [0; 12]);
         let segment = Segment::open(&files, Offset(0), &Options::new()).unwrap();
         let segment = Rc::new(RefCell::new(segment));
-        let reader = Arc::clone(segment.borrow().reader());
+        let files = Arc::clone(segment.borrow().files());
         for last in [Offset(0), Offset(3)] {
-            assert_eq!(reader.next_offset(), last.next());
+            assert_eq!(files.next_offset(), last.next());
             let appending = Rc::clone(&segment);
             let append = move || {
                 let record = NewRecord::new("meanwhile");
                 appending.borrow_mut().append(&record).unwrap();
             };
             MEANWHILE.set(Some((last.next(), Box::new(append))));
-            let found = reader.read(last);
+            let found = files.read(last);
             assert!(MEANWHILE.take().is_none(), "nothing was appended");
             match last {
                 Offset(0) => assert_eq!(found.unwrap().value(), b"a"),
@@ -592,14 +591,14 @@ mod tests {
                     assert!(is_gap, "{found:?}");
                 }
             }
-            let gap = Gap::new(reader.next_offset(), last.plus(4), GapCause::Skipped);
+            let gap = Gap::new(files.next_offset(), last.plus(4), GapCause::Skipped);
             let appended = segment.borrow_mut().append_encoded(
                 &gap.to_frame(),
                 gap.next(),
                 Durability::Buffered,
                 true,
             );
-            reader.publish(appended.unwrap().end);
+            files.publish(appended.unwrap().end);
         }
     }
 }

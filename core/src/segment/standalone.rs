@@ -2,11 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{Batch, Place, Segment, SegmentFiles, next_of, settle_replacement, sync_directory};
+use super::{
+    Batch, Place, Segment, SegmentFiles,
+    recovery::{End, Scanned, scan},
+    settle_replacement, sync_directory,
+};
 use crate::{
     Backend, BackendFile, Error, Offset, Options, Result,
     error::{BoxedError, Damaged},
-    recovery::{End, Scanned, scan},
+    file_names::replacement_target,
     store::Poison,
 };
 
@@ -46,7 +50,7 @@ impl<F: BackendFile> Drop for Standalone<F> {
             && self.check_writable().is_ok()
         {
             // A caller who wants to see errors closes the segment.
-            let _ = files.store.write_rest();
+            let _ = files.store.flush_on_drop();
         }
     }
 }
@@ -59,14 +63,14 @@ impl<B: Backend> Segment<B> {
             false => Self::recover_or_create(backend, base, options)?,
         };
         // No lock keeps a second segment from truncating or overwriting these files.
-        let files = Arc::get_mut(&mut segment.reader).expect("a new segment has no readers");
+        let files = Arc::get_mut(&mut segment.files).expect("a new segment has no readers");
         files.store.unmap();
         files.index.unmap();
         segment.standalone = Standalone {
             is_read_only,
             poison: Poison::default(),
             unsearched_to: segment.next,
-            files: Some(Arc::clone(&segment.reader)),
+            files: Some(Arc::clone(&segment.files)),
         };
         Ok(segment)
     }
@@ -74,7 +78,7 @@ impl<B: Backend> Segment<B> {
     fn recover_or_create(backend: &B, base: Offset, options: &Options) -> Result<Self, BoxedError> {
         let names = backend.list();
         let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
-        for replaced in names.iter().filter_map(|name| next_of(name)) {
+        for replaced in names.iter().filter_map(|name| replacement_target(name)) {
             settle_replacement(backend, replaced)?;
         }
         let segment = match Self::recover(backend, base, Place::Last, true, options) {
@@ -83,7 +87,7 @@ impl<B: Backend> Segment<B> {
                 let segment = opened.segment;
                 let last = Offset(segment.next.0.saturating_sub(1));
                 let end = segment.store_bytes();
-                return Err(segment.reader.corrupt(last, end, Damaged::Malformed));
+                return Err(segment.files.corrupt(last, end, Damaged::Malformed));
             }
             opened => opened?.segment,
         };
@@ -102,7 +106,7 @@ impl<B: Backend> Segment<B> {
             end = Offset(end.0 - 1);
             match self.read(end).map(|record| record.latest_ms()) {
                 Ok(Some(latest_ms)) => {
-                    self.not_before(latest_ms);
+                    self.advance_timestamp(latest_ms);
                     break;
                 }
                 Ok(None) | Err(Error::Corrupt { .. }) => {}
@@ -117,7 +121,7 @@ impl<B: Backend> Segment<B> {
 
     /// Rebuilds the index in memory, so that a wrong entry is not taken for a damaged record.
     pub(super) fn correct_index(&self) -> Result<(), BoxedError> {
-        let (store, index, base) = (&self.reader.store, &self.reader.index, self.base());
+        let (store, index, base) = (&self.files.store, &self.files.index, self.base());
         let end = End::MayBeTorn {
             confirmed: self.next,
         };

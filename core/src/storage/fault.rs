@@ -12,10 +12,13 @@ use std::{
 pub use self::power::PowerCuts;
 use super::{
     Access, Backend, BackendFile,
-    replace::{held, write_cut_copy},
+    replace::write_cut_copy,
     unreadable::{unreadable, unwritten},
 };
-use crate::sync::{Mutex, MutexGuard};
+use crate::{
+    error::held,
+    sync::{Mutex, MutexGuard},
+};
 
 /// The default size of a sector, which a disk writes completely or not at all.
 const SECTOR_BYTES: usize = 512;

@@ -1,14 +1,12 @@
 //! Storage in the file system.
 
-mod journal;
 mod lock;
+pub(crate) mod server_directory;
 #[cfg_attr(
     target_os = "wasi",
     allow(unreachable_pub, reason = "only native programs use it")
 )]
 pub mod system;
-#[cfg(not(target_family = "wasm"))]
-mod unfinished;
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,10 +15,10 @@ use std::{
     sync::{Mutex, OnceLock, PoisonError},
 };
 
-pub use journal::JournalOwner;
 pub use lock::DirectoryLock;
 #[cfg(not(target_family = "wasm"))]
-pub use unfinished::CopyOwner;
+pub use server_directory::CopyOwner;
+pub use server_directory::JournalOwner;
 
 use super::{
     Access, Backend, BackendFile,
@@ -116,7 +114,7 @@ impl FsBackend {
     #[doc(hidden)]
     pub fn open_existing(directory: &Path) -> Result<Self> {
         #[cfg(not(target_family = "wasm"))]
-        unfinished::check_finished(directory)?;
+        server_directory::check_finished(directory)?;
         let lock = DirectoryLock::acquire(directory)?;
         let opened = Self::new(directory, PREPARE_BYTES, Some(lock));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
@@ -133,7 +131,7 @@ impl FsBackend {
     pub fn open_read_only(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
         #[cfg(not(target_family = "wasm"))]
-        unfinished::check_finished(directory)?;
+        server_directory::check_finished(directory)?;
         let opened = fs::read_dir(directory).and_then(|_| Self::new(directory, 0, None));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
     }
@@ -415,7 +413,7 @@ impl Backend for FsBackend {
         let mut all = Vec::from_iter(may_miss_writers.then_some(Limitation::Lock));
         all.extend(self.opened.limitations(lock.is_some()));
         #[cfg(not(target_family = "wasm"))]
-        if lock.is_none() && journal::is_beside(&self.directory) {
+        if lock.is_none() && server_directory::has_journal(&self.directory) {
             all.push(Limitation::Journal);
         }
         all

@@ -6,15 +6,10 @@
 use std::io::{self, ErrorKind};
 
 use super::{Access, Backend};
-use crate::segment::CUT_SUFFIX;
-
-pub(crate) const NEXT_SUFFIX: &str = ".next";
+use crate::file_names::{CUT_SUFFIX, MAY_BE_WINDOWS, NEXT_SUFFIX};
 
 /// The kind of error after which it is unknown which of the two files counts. Any other error has changed nothing.
 pub(crate) const HALF_DONE: ErrorKind = ErrorKind::Interrupted;
-
-/// Whether the storage may have Windows' rules. A browser's never has, so its module can leave out the code.
-pub(crate) const MAY_BE_WINDOWS: bool = cfg!(not(target_os = "unknown"));
 
 /// Renames `from` to `to`, and replaces any file of that name. The caller syncs the directory.
 pub(crate) fn replace<B: Backend + ?Sized>(backend: &B, from: &str, to: &str) -> io::Result<()> {
@@ -85,10 +80,4 @@ pub(crate) fn open_current<B: Backend>(
         }
         opened => opened,
     }
-}
-
-/// Returns the error for a file that another program keeps from being renamed or removed.
-pub(crate) fn held() -> io::Error {
-    let what = "another program, such as a virus scanner, holds it; try again later";
-    io::Error::new(ErrorKind::ResourceBusy, what)
 }

@@ -2,7 +2,6 @@
 
 use std::{io, ops::Range, sync::PoisonError};
 
-use crate::atomic_arc::ArcSwapOption;
 use bytes::Bytes;
 
 use crate::{
@@ -12,6 +11,7 @@ use crate::{
     storage::{
         BackendFile,
         unreadable::{BLOCK_BYTES, read_around},
+        zeros,
     },
     sync::{
         Mutex, MutexGuard, OnceLock,
@@ -19,8 +19,8 @@ use crate::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
         },
+        atomic_arc::ArcSwapOption,
     },
-    zeros,
 };
 
 /// The size of each write of zeros during preallocation. An append waits for at most one such write. The size also
@@ -127,17 +127,17 @@ impl<F: BackendFile> StoreFile<F> {
         self.end.store(end, Release);
     }
 
-    /// Allows mapped reads of the whole file, until [`StoreFile::end_is_known`]. Only the writer may call this, because
+    /// Allows mapped reads of the whole file, until [`StoreFile::mark_all_final`]. Only the writer may call this, because
     /// only it can be sure that no other process truncates the file. It must drop what it has read before it changes
     /// the file.
-    pub(crate) fn is_ours(&self) {
+    pub(crate) fn allow_mapping_whole_file(&self) {
         self.is_recovering.store(true, Relaxed);
     }
 
     /// Declares all frames final, which allows mapped reads of them.
-    pub(crate) fn end_is_known(&self) {
+    pub(crate) fn mark_all_final(&self) {
         self.is_recovering.store(false, Relaxed);
-        self.is_final_to(self.len().min(self.final_to_max.load(Relaxed)));
+        self.mark_final_to(self.len().min(self.final_to_max.load(Relaxed)));
     }
 
     /// Makes reads from `position` on use system calls. For a store that takes no appends, before its end is known.
@@ -415,7 +415,7 @@ impl<F: BackendFile> StoreFile<F> {
     }
 
     /// Writes the buffered frames of a store that is being dropped.
-    pub(crate) fn write_rest(&self) -> Result<(), BoxedError> {
+    pub(crate) fn flush_on_drop(&self) -> Result<(), BoxedError> {
         let written = self.written.load(Acquire);
         let bytes = usize::try_from(self.len() - written).unwrap_or(usize::MAX);
         let Some(rest) = self.slice(written, bytes, bytes) else {
@@ -426,14 +426,14 @@ impl<F: BackendFile> StoreFile<F> {
     }
 
     /// Stops filling the file with zeros, because nothing more will be appended or other files need the space.
-    pub(crate) fn end_preparing(&self) {
+    pub(crate) fn stop_preallocation(&self) {
         *self.prepared() = u64::MAX;
         self.take_next_tail();
     }
 
-    /// Resumes preallocation after `end_preparing`. `end` is the end of all frames, including unflushed ones. Returns
+    /// Resumes preallocation after `stop_preallocation`. `end` is the end of all frames, including unflushed ones. Returns
     /// `false` if preallocation was not stopped.
-    pub(super) fn prepare_again(&self, end: u64) -> Result<bool, BoxedError> {
+    pub(super) fn resume_preallocation(&self, end: u64) -> Result<bool, BoxedError> {
         let mut prepared = self.prepared();
         if *prepared != u64::MAX {
             return Ok(false);
@@ -609,7 +609,7 @@ impl<F: BackendFile> StoreFile<F> {
         self.end.store(end, Release);
     }
 
-    pub(super) fn is_final_to(&self, end: u64) {
+    pub(super) fn mark_final_to(&self, end: u64) {
         self.final_to.store(end, Release);
     }
 

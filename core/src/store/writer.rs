@@ -3,7 +3,12 @@
 use std::ops::RangeInclusive;
 
 use super::{StoreFile, file::TailView};
-use crate::{Error, Tail, error::BoxedError, format::frame_bytes, prefetch, storage::BackendFile};
+use crate::{
+    Error, Tail,
+    error::BoxedError,
+    format::frame_bytes,
+    storage::{BackendFile, prefetch},
+};
 
 /// Size of the frame buffer when writing into preallocated space. Equals `PREPARED_AT_A_TIME`, so that writes match the
 /// size of the cache pages that preallocation created.
@@ -36,8 +41,8 @@ pub(crate) struct StoreWriter {
     refused: bool,
     /// How many bytes to map next.
     mapped_bytes: usize,
-    /// The next result of `take_wanted`.
-    wanted: Option<(u64, usize)>,
+    /// The next result of `take_map_request`.
+    map_request: Option<(u64, usize)>,
     /// An emptied buffer, kept for reuse.
     spare: Option<Tail>,
     end: u64,
@@ -62,7 +67,7 @@ impl StoreWriter {
             mapped: false,
             refused: false,
             mapped_bytes: LARGE_BYTES,
-            wanted: None,
+            map_request: None,
             spare: None,
             end,
             written: end,
@@ -89,9 +94,9 @@ impl StoreWriter {
             return Ok(None);
         }
         if self.room() < bytes || (mapped && !self.mapped && !self.refused) {
-            self.turn_over(store, mapped)?;
+            self.switch_buffer(store, mapped)?;
             if self.room() < bytes {
-                self.turn_over(store, false)?;
+                self.switch_buffer(store, false)?;
             }
         }
         Ok(self.tail.as_mut().map(Tail::spare))
@@ -111,7 +116,7 @@ impl StoreWriter {
 
     /// Flushes the frames and switches to a new buffer or mapping.
     #[cold]
-    fn turn_over<F: BackendFile>(
+    fn switch_buffer<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
         mapped: bool,
@@ -126,7 +131,7 @@ impl StoreWriter {
                     // before the end.
                     let end = self.end - tail.filled() as u64 + tail.capacity() as u64;
                     let start = end.saturating_sub(BUFFER_BYTES as u64);
-                    self.wanted = (!is_first).then_some((start, self.mapped_bytes));
+                    self.map_request = (!is_first).then_some((start, self.mapped_bytes));
                     self.use_tail(store, tail, true);
                     return Ok(());
                 }
@@ -153,7 +158,7 @@ impl StoreWriter {
     ///
     /// The file may then end in a partial frame. That is harmless, because it ends in a partial batch anyway.
     #[cold]
-    pub(crate) fn turn_over_in_batch<F: BackendFile>(
+    pub(crate) fn switch_buffer_aligned<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
     ) -> Result<(), BoxedError> {
@@ -192,7 +197,7 @@ impl StoreWriter {
             Some(spare) if spare.capacity() == capacity => Ok(spare),
             _ => {
                 if self.tail.is_some() {
-                    self.wanted = Some((0, 0));
+                    self.map_request = Some((0, 0));
                 }
                 Tail::heap(capacity).map_err(|e| store.failed("allocate memory for", e))
             }
@@ -250,8 +255,8 @@ impl StoreWriter {
     /// Returns the position and the number of bytes that should be mapped ahead, if any. Each request is returned once.
     /// A request for no bytes only starts the worker, which frees large buffers once the log is idle.
     #[inline]
-    pub(crate) fn take_wanted(&mut self) -> Option<(u64, usize)> {
-        self.wanted.take()
+    pub(crate) fn take_map_request(&mut self) -> Option<(u64, usize)> {
+        self.map_request.take()
     }
 
     /// Switches to a new buffer or mapping. All frames in the old one must already be in the file.
@@ -295,7 +300,7 @@ impl StoreWriter {
     #[inline]
     fn finalize<F: BackendFile>(&self, store: &StoreFile<F>) {
         if self.appended <= self.written {
-            store.is_final_to(self.appended);
+            store.mark_final_to(self.appended);
         }
     }
 
@@ -387,13 +392,13 @@ impl StoreWriter {
     }
 
     /// Resumes preallocation after the last frame, if it was stopped. The next `bytes` bytes stay when the log is idle.
-    pub(crate) fn prepare_again<F: BackendFile>(
+    pub(crate) fn resume_preallocation<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
         bytes: u64,
     ) -> Result<(), BoxedError> {
         self.reserved = self.reserved.max(self.end.saturating_add(bytes));
-        if store.prepare_again(self.end)? {
+        if store.resume_preallocation(self.end)? {
             // While preallocation was stopped, the writer's claim covered the whole file. Reset the claim.
             self.claimed = self.end;
         }

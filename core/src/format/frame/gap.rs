@@ -18,6 +18,28 @@ pub(crate) const GAP_FRAME_BYTES_MIN: usize = LENGTH_BYTES + 2 + CHECKSUM_BYTES;
 const _: () = assert!(GAP_RECORDS == 12 << 3 | VARINT && GAP_CAUSE == 13 << 3 | VARINT);
 const _: () = assert!(CHECKSUM & 7 == FIXED64);
 
+impl Gap {
+    /// Returns the frame that represents the gap in a store.
+    ///
+    /// ```
+    /// use proglog::{Gap, GapCause, Offset};
+    ///
+    /// let gap = Gap::of(Offset(3)..=Offset(9), GapCause::Compacted);
+    /// assert_eq!(gap.and_then(|gap| Gap::from_frame(&gap.to_frame())), gap);
+    /// ```
+    #[must_use]
+    pub fn to_frame(&self) -> Vec<u8> {
+        encode_gap(*self)
+    }
+
+    /// Reads the gap from a whole frame, including its eight bytes of length. Returns `None` unless the frame is, byte
+    /// for byte, the one that [`Gap::to_frame`] returns.
+    #[must_use]
+    pub fn from_frame(frame: &[u8]) -> Option<Self> {
+        parse_gap(frame)
+    }
+}
+
 /// The content of a frame: a record or a gap.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Framed {

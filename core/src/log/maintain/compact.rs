@@ -371,7 +371,7 @@ impl<B: Backend> Log<B> {
                     Err(e) if matches!(*e, Error::Closed | Error::Poisoned { .. }) => {
                         return Err(e);
                     }
-                    Err(e) if e.is_not_yet() => return Err(e),
+                    Err(e) if e.is_would_block() => return Err(e),
                     Err(e) => {
                         self.shared.check_poisoned()?;
                         LeftAloneReason::Failed(e.to_string())

@@ -87,7 +87,7 @@ impl<B: Backend> Log<B> {
             let appended = active.append_encoded(&frame.bytes(), next, Durability::Buffered, false);
             shared.poison_if_failed(appended)?;
             if let Frame::Record(record) = frame {
-                active.not_before(record.latest_ms().unwrap_or(0));
+                active.advance_timestamp(record.latest_ms().unwrap_or(0));
             }
         }
         shared.wait_for_durability(writer, start..end, bytes, Durability::Buffered)?;

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use super::room::REMOVE_RECORDS;
-use crate::log::{Log, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
-    Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result, error::BoxedError,
-    segment::store_name, steps::finish,
+    Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result,
+    error::BoxedError,
+    file_names::store_name,
+    log::{Log, segment_list::SegmentEntry, subscribers::Truncation},
+    steps::finish,
 };
 
 impl<B: Backend> Log<B> {

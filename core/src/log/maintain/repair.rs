@@ -6,16 +6,18 @@ use std::{collections::BTreeMap, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::log::{
-    Log,
-    open::{OpenedLog, open_to_look, open_to_write},
-};
 use crate::{
     Access, Backend, Damage, Damaged, Error, Gap, GapCause, IndexState, Offset, Options, Report,
     Result, SegmentReport,
     error::BoxedError,
-    recovery::GAP_ENTRIES_MAX,
-    segment::{Place, Rewritten, Segment, damaged_name, make_of_gap, set_aside, sync_directory},
+    file_names::damaged_name,
+    log::{
+        Log,
+        open::{OpenedLog, open_to_look, open_to_write},
+    },
+    segment::{
+        GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, set_aside, sync_directory,
+    },
     steps::finish,
 };
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
@@ -200,7 +202,7 @@ impl<B: Backend> Log<B> {
         let mut repairing = Repairing::begin(&backend, &options)?;
         let found = repairing.look()?;
         let is_torn = found.report.torn_tails().any(|tail| !tail.sealed)
-            || found.active.reader().has_prepared_space()?;
+            || found.active.files().has_prepared_space()?;
         // Opening has scanned the segments that were never sealed. Only recovery may index those, because it first makes
         // sure that their bytes have reached the disk.
         let last = found.active.base();
@@ -392,7 +394,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
         // Create the gap's segment first. If this segment's index were shortened first, a crash in between could make
         // this segment look unsealed, and recovery would drop all later segments.
         if let Some(gap) = plan.told_after {
-            make_of_gap(self.backend, gap)?;
+            create_gap_segment(self.backend, gap)?;
             next = gap.last;
         }
         let place = Place::Sealed { next };
@@ -403,7 +405,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
             for stretch in &mut damage {
                 stretch.last = stretch.last.min(Offset(next.0 - 1));
             }
-            let segment = opened.segment.reader();
+            let segment = opened.segment.files();
             let mut written = finish(Rewritten::write(
                 self.backend,
                 segment,
@@ -411,8 +413,8 @@ impl<'a, B: Backend> Repairing<'a, B> {
                 &mut |_| None,
             ))?;
             sync_directory(self.backend).inspect_err(|_| written.discard(self.backend))?;
-            written.put_index_in_place(self.backend)?;
-            written.put_store_in_place(self.backend)?;
+            written.install_index(self.backend)?;
+            written.install_store(self.backend)?;
         } else if !matches!(found.index, IndexState::Sound) {
             // Ignore a failure: the index is derived from the store, so a wrong one loses nothing.
             let _ = Segment::scan_files(self.backend, base, place, true, self.options);

@@ -266,7 +266,7 @@ impl<B: Backend> Shared<B> {
         let leading = self.lead();
         leading.seal_all()?;
         let mut writer = self.writer()?;
-        if self.commit.unsealed() < UNSEALED_MAX && is_old(writer.active().reader())? {
+        if self.commit.unsealed() < UNSEALED_MAX && is_old(writer.active().files())? {
             self.begin_next(&mut writer)?;
         }
         Ok(())

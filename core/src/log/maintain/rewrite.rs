@@ -75,12 +75,12 @@ impl<B: Backend> Shared<B> {
         }
         let mut index_in_place = Ok(());
         let replaced = self.opened.replace_files(&self.segments, entry, || {
-            let put = match written.put_index_in_place(&self.backend) {
+            let put = match written.install_index(&self.backend) {
                 Err(e) if e.is_unchanged() => {
                     index_in_place = Err(e);
                     return Ok(false);
                 }
-                put => put.and_then(|()| written.put_store_in_place(&self.backend)),
+                put => put.and_then(|()| written.install_store(&self.backend)),
             };
             // After a failure here it is unknown which files the log has, so the log is poisoned.
             self.poison_if_failed(put).map(|()| true)

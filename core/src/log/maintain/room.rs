@@ -2,16 +2,17 @@
 
 use std::{io, sync::Arc};
 
-use crate::log::{
-    Shared,
-    append::Writer,
-    segment_list::{SegmentEntry, SegmentList},
-};
 use crate::{
     Access, Backend, BackendFile, Error, Offset,
     error::BoxedError,
-    index::ENTRY_BYTES,
-    segment::{CutCopy, store_name},
+    file_names::store_name,
+    format::ENTRY_BYTES,
+    log::{
+        Shared,
+        append::Writer,
+        segment_list::{SegmentEntry, SegmentList},
+    },
+    segment::CutCopy,
 };
 
 /// The space for the small files of a cut, and for rounding each file up to whole blocks.
@@ -23,7 +24,7 @@ impl<B: Backend> Shared<B> {
         &self,
         writer: &mut Writer<B>,
     ) -> Result<(), BoxedError> {
-        let written = writer.active().write_out();
+        let written = writer.active().flush_buffer();
         written.map_err(|e| match e.is_unchanged() {
             true => self.with_bytes_needed(e, writer.active().buffered_bytes()),
             false => self.poisoned_by(e),
@@ -63,8 +64,8 @@ impl<B: Backend> Shared<B> {
         let needed = store_bytes + spare_bytes;
         loop {
             match CutCopy::make(&self.backend, base, store_bytes, spare_bytes) {
-                Err(e) if e.is_for_want_of_space() && self.give_back(writer)? => {}
-                Err(e) if e.is_for_want_of_space() && self.frees(removed, needed) => {
+                Err(e) if e.is_disk_full() && self.give_back(writer)? => {}
+                Err(e) if e.is_disk_full() && self.frees(removed, needed) => {
                     return Ok(None);
                 }
                 made => return made.map_err(|e| self.with_bytes_needed(e, needed)),
@@ -84,7 +85,7 @@ impl<B: Backend> Shared<B> {
     }
 
     fn give_back(&self, writer: &mut Writer<B>) -> Result<bool, BoxedError> {
-        self.poison_if_failed(writer.active().give_back_prepared())
+        self.poison_if_failed(writer.active().release_preallocated())
     }
 
     /// Fails if the disk is known to have fewer than `bytes` bytes free.
@@ -104,7 +105,7 @@ impl<B: Backend> Shared<B> {
     /// Replaces a removal's error for a lack of space by one that says how much it needs.
     pub(super) fn with_bytes_needed(&self, e: BoxedError, bytes: u64) -> BoxedError {
         match &*e {
-            Error::Io { source, .. } if e.is_for_want_of_space() => {
+            Error::Io { source, .. } if e.is_disk_full() => {
                 self.no_room(REMOVE_RECORDS, source.kind(), bytes)
             }
             _ => e,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::log::{Log, Segment, Shared, append::Writer, commit::Leading, subscribers::Postponed};
 use crate::{
     Backend, Error, Gap, GapCause, Offset, Options, Result, error::BoxedError,
-    format::GAP_FRAME_BYTES_MAX, segment::make_of_gap, sync::MutexGuard,
+    format::GAP_FRAME_BYTES_MAX, segment::create_gap_segment, sync::MutexGuard,
 };
 
 /// The maximum number of offsets in a gap that shares a segment with records. Each offset takes an index entry, so a
@@ -139,10 +139,10 @@ impl<B: Backend> Shared<B> {
         writer: &mut Writer<B>,
         gap: Gap,
     ) -> Result<(), BoxedError> {
-        writer.active().write_out()?;
+        writer.active().flush_buffer()?;
         leading.seal_all()?;
         writer.active().seal()?;
-        make_of_gap(&self.backend, gap)?;
+        create_gap_segment(&self.backend, gap)?;
         self.roll_past(writer, Some(gap))?;
         self.durable_is(gap.next());
         Ok(())

@@ -15,21 +15,23 @@ use std::{
 };
 
 use super::unfinished::{Unfinished, failed, parent_of};
-use crate::log::{
-    Log, SegmentFiles,
-    follow::{Patience, may_pass},
-    open::Listed,
-    segment_list::SegmentEntry,
-    ship::OUTBOX_FILE,
-};
 use crate::{
-    Access, Backend, CopyOwner, Error, FileAccess, FsBackend, FsFile, GapCause, Gaps, LogEnd,
-    Offset, Options, Result,
+    Access, Backend, Error, FileAccess, FsBackend, FsFile, GapCause, Gaps, LogEnd, Offset, Options,
+    Result,
     error::BoxedError,
-    index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX, encode_entry},
-    segment::{Place, Segment, index_name, store_base, store_name},
+    file_names::{index_base, index_name, store_base, store_name},
+    format::{ENTRY_BYTES, encode_entry},
+    index::{Index, LONE_ENTRY_BYTES_MAX},
+    log::{
+        Log, SegmentFiles,
+        follow::{Patience, may_pass},
+        open::Listed,
+        segment_list::SegmentEntry,
+        ship::OUTBOX_FILE,
+    },
+    segment::{Place, Segment},
+    storage::{fs::server_directory::is_in_unfinished_copy, zeros},
     system::{MOVES_OPEN_FILES, current_path, identity_of_target},
-    zeros,
 };
 
 const ENTRY: usize = 12;
@@ -114,10 +116,7 @@ impl Unfinished {
         directory: &Path,
         copy_store: &dyn Fn(&Path, &Path) -> io::Result<()>,
     ) -> Result<Range<Offset>> {
-        // `streams` may be a symbolic link, out of which `..` does not lead back.
-        let above = directory.ancestors().nth(2).unwrap_or(directory);
-        let marks = [directory, above, &directory.join("../..")].map(|it| it.join(CopyOwner::MARK));
-        if !marks.iter().any(|it| it.exists()) {
+        if !is_in_unfinished_copy(directory) {
             let message = format!("{} is not in an unfinished copy", directory.display());
             return Err(Error::InvalidArgument(message));
         }
@@ -266,7 +265,7 @@ fn keep_sealed(directory: &Path, base: Offset, last: Offset) -> Result<(), Boxed
     let bases: Vec<Offset> = Listed::now(&backend)?.bases().to_vec();
     let options = Options::new();
     if bases.contains(&base)
-        && !Segment::<FsBackend>::is_begun(&backend, last, &options)?
+        && !Segment::<FsBackend>::has_index_bytes(&backend, last, &options)?
         && Segment::<FsBackend>::may_be_unsealed(&backend, base, last, &options)?
     {
         let writable = FsBackend::open_existing(directory)?.file_access(FileAccess::Calls);
@@ -286,7 +285,7 @@ fn copy_sealed(
     let backend = &log.shared.backend;
     let source = backend.directory();
     let version = version(source, entry.base)?;
-    let is_closed = Segment::is_closed_to(backend, entry.base, next, &log.shared.options)?;
+    let is_closed = Segment::is_sealed_at(backend, entry.base, next, &log.shared.options)?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
     match copy_with_holes(&current_path(&source.join(&index)), &directory.join(&index)) {
@@ -430,7 +429,7 @@ fn remove_segments(directory: &Path, kept: &Versions) -> Result<(), BoxedError> 
     let backend = FsBackend::inspect(directory)?;
     let names = backend.list();
     for name in names.map_err(|e| failed("list", directory, e))? {
-        let base = store_base(&name).or_else(|| crate::segment::index_base(&name));
+        let base = store_base(&name).or_else(|| index_base(&name));
         if base.is_some_and(|base| !kept.contains_key(&base)) {
             let path = directory.join(name);
             fs::remove_file(&path).map_err(|e| failed("remove", &path, e))?;

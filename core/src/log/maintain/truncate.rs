@@ -14,8 +14,8 @@ use crate::{
     error::BoxedError,
     format::GAP_FRAME_BYTES_MAX,
     segment::{
-        CutCopy, Segment, make_of_gap, remove_files, remove_index, remove_store, require_unheld,
-        sync_directory,
+        CutCopy, Segment, create_gap_segment, remove_files, remove_index, remove_store,
+        require_unheld, sync_directory,
     },
     sync::MutexGuard,
 };
@@ -202,7 +202,7 @@ impl<B: Backend> Shared<B> {
         copy: Option<CutCopy<'_, B>>,
     ) -> Result<(), BoxedError> {
         copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
-        writer.active().reader().seal_in_place_where_space()?;
+        writer.active().files().seal_best_effort_checked()?;
         let kept = gap.map_or(next, |gap| gap.first);
         self.durable_is(self.durable().min(next));
         self.subscribers.truncated_to(next);
@@ -243,7 +243,7 @@ impl<B: Backend> Shared<B> {
             opened.segment.seal()?;
             bases.push(last);
             if let Some(gap) = wide {
-                make_of_gap(&self.backend, gap)?;
+                create_gap_segment(&self.backend, gap)?;
                 bases.push(gap.last);
             }
             opened.segment = Segment::create(&self.backend, begin, &self.options)?;
@@ -256,10 +256,10 @@ impl<B: Backend> Shared<B> {
         if let Some(gap) = among_records {
             active.append_encoded(&gap.to_frame(), gap.next(), Durability::Synced, false)?;
             active.sync()?;
-            active.reader().publish(next);
+            active.files().publish(next);
         }
         self.segments
-            .store(Arc::new(SegmentList::new(&bases, active.reader())?));
+            .store(Arc::new(SegmentList::new(&bases, active.files())?));
         self.subscribers.truncated_to(next);
         writer.replace_after_removal(active);
         drop(closed);
@@ -277,7 +277,7 @@ impl<B: Backend> Shared<B> {
             return Ok(None);
         }
         let active = writer.active();
-        let (segment, end) = (active.reader(), active.next_offset());
+        let (segment, end) = (active.files(), active.next_offset());
         if segment.next_offset() < next {
             // The gap may still be waiting for its sync, and cannot be read until then.
             self.sync_new_files()?;
@@ -339,7 +339,7 @@ impl<B: Backend> Shared<B> {
             remove_index(&self.backend, lowest)?;
         }
         self.segments
-            .store(Arc::new(SegmentList::new(&[], active.reader())?));
+            .store(Arc::new(SegmentList::new(&[], active.files())?));
         self.subscribers.truncated_to(first);
         writer.replace_after_removal(active);
         drop(closed);

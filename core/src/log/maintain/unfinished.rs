@@ -8,25 +8,13 @@ use std::{
 
 #[cfg(unix)]
 use crate::system::LogOwner;
-use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, system};
+use crate::{
+    CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs::server_directory::COPIED,
+    system,
+};
 
 /// A directory that `mkfs` creates. A destination that has nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
-
-/// Names that a copy of a log or server directory can contain besides segment files, each with an optional `.suffix`.
-const COPIED: [&str; 11] = [
-    ".in-snapshot",
-    "proglog.lock",
-    "proglog.unfinished",
-    "streams",
-    "stream.json",
-    "state.json",
-    "summary",
-    "readers.json",
-    "positions.json",
-    "clock.json",
-    "expired.json",
-];
 
 /// A directory for an unfinished copy of a log. It has the marker file [`CopyOwner::MARK`], so other processes refuse
 /// to open it, also after a crash. [`Unfinished::finish`] removes the marker. If this value is dropped before that, the

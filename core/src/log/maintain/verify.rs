@@ -301,7 +301,7 @@ impl<B: Backend> Shared<B> {
             // or a batch, and would seem torn.
             let mut writer = self.writer_anyway();
             if self.poison.get().is_none() && !self.closed.load(Acquire) {
-                self.poison_unless_unchanged(writer.active().write_out())?;
+                self.poison_unless_unchanged(writer.active().flush_buffer())?;
             }
             found.push(self.look_at(&to_look_at(list.active()))?);
         }

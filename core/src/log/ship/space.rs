@@ -13,9 +13,11 @@ use crate::sync::thread;
 use crate::{
     Access, Backend, BackendFile, Error, Offset,
     error::BoxedError,
-    index::{ENTRY_BYTES, PREPARED_BYTES_MIN},
+    file_names::store_name,
+    format::ENTRY_BYTES,
+    index::PREPARED_BYTES_MIN,
     log::{Shared, append::Writer},
-    segment::{probe_space, store_name},
+    segment::probe_space,
     storage::unreadable::BLOCK_BYTES,
     sync::MutexGuard,
 };
@@ -44,11 +46,11 @@ impl<B: Backend> Shared<B> {
         let unsealed = self.commit.unsealed();
         match self.check_space(&mut writer, records, bytes) {
             // Sealing frees the space that was prepared in earlier segments.
-            Err(e) if e.is_for_want_of_space() && unsealed > 0 => {
+            Err(e) if e.is_disk_full() && unsealed > 0 => {
                 drop(writer);
                 self.seal_to_fewer_than(unsealed).map(|()| None)
             }
-            Err(e) if e.is_for_want_of_space() && self.delivered_below(true).is_some() => {
+            Err(e) if e.is_disk_full() && self.delivered_below(true).is_some() => {
                 drop(writer);
                 self.remove_delivered(true)?;
                 self.check_space(&mut *self.writer()?, records, bytes)?;
@@ -73,7 +75,7 @@ impl<B: Backend> Shared<B> {
         let must_probe = is_outbox && !had_space;
         let active = writer.active();
         let (base, next, end) = (active.base(), active.next_offset(), active.store_bytes());
-        let file_bytes = match active.reader().prepared_to() {
+        let file_bytes = match active.files().prepared_to() {
             u64::MAX => end - active.buffered_bytes(),
             prepared => prepared,
         };
@@ -101,7 +103,7 @@ impl<B: Backend> Shared<B> {
         }
         let is_small = end.saturating_add(free) < self.small_disk_bytes();
         if is_outbox && is_small && free > 0 && end >= (free / FREE_PART).max(MARGIN_BYTES_MIN) {
-            active.take_no_more();
+            active.mark_full();
         }
         writer.space_to = (end + bytes + unchecked).next_multiple_of(BLOCK_BYTES);
         writer.had_space = true;
@@ -136,7 +138,7 @@ impl<B: Backend> Shared<B> {
                     self.free_prepared()?;
                 }
                 #[cfg(unix)]
-                let files = Some(Arc::clone(self.writer()?.active().reader()))
+                let files = Some(Arc::clone(self.writer()?.active().files()))
                     .filter(|_| self.worker.is_employed());
                 self.remove_segments_before(&removing, below)?;
                 #[cfg(unix)]
@@ -172,9 +174,9 @@ impl<B: Backend> Shared<B> {
         if active.next_offset() == active.base() {
             return Ok(());
         }
-        active.take_no_more();
+        active.mark_full();
         let sealed =
-            (self.sync_new_files()).and_then(|()| active.reader().seal_in_place_where_space());
+            (self.sync_new_files()).and_then(|()| active.files().seal_best_effort_checked());
         self.poison_if_failed(sealed)
     }
 

@@ -42,7 +42,7 @@ impl DirectoryLock {
         let this = Self { lock };
         // Check for a journal after locking. A server creates its journal and then tests the lock, so at least one of
         // the two processes notices the other.
-        match super::journal::is_foreign_beside(directory) {
+        match super::server_directory::has_foreign_journal(directory) {
             true => Err(Error::Journaled {
                 directory: show(directory),
             }),

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{segment::next_of, storage::replace::NEXT_SUFFIX};
+use crate::file_names::{NEXT_SUFFIX, replacement_target};
 
 /// Returns `path`, or the file that stands for it if it is a missing store or index.
 #[must_use]
@@ -12,7 +12,7 @@ pub fn current_path(path: &Path) -> PathBuf {
         "{}{NEXT_SUFFIX}",
         path.file_name().unwrap_or_default().display()
     );
-    let next = next_of(&name).map(|_| path.with_file_name(&name));
+    let next = replacement_target(&name).map(|_| path.with_file_name(&name));
     next.filter(|it| it.exists() && !path.exists())
         .unwrap_or_else(|| path.to_owned())
 }
@@ -23,7 +23,7 @@ pub fn current_names(mut names: Vec<String>) -> Vec<String> {
     let is_missing = |name: &str| !names.iter().any(|it| it == name);
     if let Some(at) = names
         .iter()
-        .position(|it| next_of(it).is_some_and(is_missing))
+        .position(|it| replacement_target(it).is_some_and(is_missing))
     {
         names[at] = names[at].replace(NEXT_SUFFIX, "");
     }

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use crate::{
     Access, Limitation,
-    segment::{index_base, index_name, store_base, store_name},
+    file_names::{index_base, index_name, store_base, store_name},
 };
 
 /// The directories that this instance has open for writing.

@@ -39,7 +39,7 @@ pub(crate) use self::{
 };
 pub(crate) use super::list_files as list;
 use super::{Amount, LOCK_FILE, Space};
-use crate::{Access, FsBackend, Limitation, segment::is_waste, storage::replace::held};
+use crate::{Access, FsBackend, Limitation, error::held, file_names::is_garbage};
 
 /// Whether a file or its directory can be renamed, replaced and removed while the file is open.
 pub const MOVES_OPEN_FILES: bool = false;
@@ -99,7 +99,7 @@ impl Directory {
     pub(crate) fn remove_if_empty(&self, path: &Path) -> io::Result<()> {
         if list(path)?
             .iter()
-            .all(|name| name == LOCK_FILE || is_waste(name))
+            .all(|name| name == LOCK_FILE || is_garbage(name))
         {
             unlink(&path.join(LOCK_FILE))?;
             super::remove_if_empty(path)?;

@@ -8,7 +8,7 @@ use std::{
 
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::{Tail, Views, system::AddressShare, tail::Region};
+use crate::{Tail, Views, storage::tail::Region, system::AddressShare};
 
 /// With this many maps, no more files are mapped for reading. Linux allows a process 65,530 maps, and threads and the
 /// allocator need some too. Further files are read by system calls.

@@ -5,7 +5,11 @@ use std::io;
 use bytes::Bytes;
 
 use crate::{
-    Error, error::BoxedError, format::LENGTH_BYTES, storage::BackendFile, store::StoreFile, zeros,
+    Error,
+    error::BoxedError,
+    format::LENGTH_BYTES,
+    storage::{BackendFile, zeros},
+    store::StoreFile,
 };
 
 /// The part of the store that is in memory. It moves forward with the scan. If the store is mapped, it goes up to the

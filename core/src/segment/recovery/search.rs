@@ -11,8 +11,7 @@ use crate::{
         checksum_matches, claimed_bytes, fields_bytes, frame_bytes, is_field_tag, parse_framed,
     },
     index::Index,
-    storage::BackendFile,
-    zeros,
+    storage::{BackendFile, zeros},
 };
 
 /// The result of a search after bad bytes.

@@ -5,11 +5,11 @@ use std::{cell::Cell, fmt, ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
+    storage::tail::Region,
     sync::{
         Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    tail::Region,
 };
 
 /// The number of reference counters, roughly the number of concurrent readers. Each thread always uses the same one.

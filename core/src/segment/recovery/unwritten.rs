@@ -5,8 +5,7 @@ use crate::{
     Offset,
     error::BoxedError,
     format::{FRAME_BYTES_MIN, LENGTH_BYTES, RECORD_BYTES_LIMIT},
-    storage::BackendFile,
-    zeros,
+    storage::{BackendFile, zeros},
 };
 
 /// Size of the smallest disk sector in bytes. A disk writes a sector completely or not at all. Larger sectors are a

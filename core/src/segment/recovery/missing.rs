@@ -4,8 +4,8 @@ use super::{End, Scan, Scanned};
 use crate::{
     Offset,
     error::{BoxedError, Damaged},
-    format::{LENGTH_BYTES, RECORD_BYTES_LIMIT},
-    index::{ENTRY_BYTES, Index, bytes_in_memory},
+    format::{ENTRY_BYTES, LENGTH_BYTES, RECORD_BYTES_LIMIT},
+    index::{Index, bytes_in_memory},
     report::Damage,
     storage::BackendFile,
 };

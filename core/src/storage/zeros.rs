@@ -4,7 +4,7 @@
 const BLOCK: usize = 64;
 
 /// Returns how many zeros `bytes` begins with.
-pub(super) fn head(bytes: &[u8]) -> usize {
+pub(crate) fn head(bytes: &[u8]) -> usize {
     let blocks = bytes.chunks_exact(BLOCK).take_while(|block| all(block));
     let at = blocks.count() * BLOCK;
     let rest = bytes[at..].iter().position(|&byte| byte != 0);
@@ -12,7 +12,7 @@ pub(super) fn head(bytes: &[u8]) -> usize {
 }
 
 /// Returns how many zeros `bytes` ends with.
-pub(super) fn tail(bytes: &[u8]) -> usize {
+pub(crate) fn tail(bytes: &[u8]) -> usize {
     let blocks = bytes.rchunks_exact(BLOCK).take_while(|block| all(block));
     let end = bytes.len() - blocks.count() * BLOCK;
     let last = bytes[..end].iter().rposition(|&byte| byte != 0);

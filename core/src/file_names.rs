@@ -1,0 +1,73 @@
+//! The names of a segment's files, and of their temporary copies.
+
+use crate::Offset;
+
+pub(crate) fn store_name(base: Offset) -> String {
+    format!("{base}.store")
+}
+
+pub(crate) fn index_name(base: Offset) -> String {
+    format!("{base}.index")
+}
+
+/// Returns the base offset in the name of a store file, where it is a decimal number without padding. Returns `None`
+/// for any other name.
+pub(crate) fn store_base(name: &str) -> Option<Offset> {
+    base_of(name, ".store")
+}
+
+/// Returns the base offset in the name of an index file. Returns `None` for any other name.
+pub(crate) fn index_base(name: &str) -> Option<Offset> {
+    base_of(name, ".index")
+}
+
+fn base_of(name: &str, suffix: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(suffix)?;
+    let base = digits.parse::<u64>().ok()?;
+    (base.to_string() == digits).then_some(Offset(base))
+}
+
+/// The suffix of the shorter copy while a file is being cut.
+pub(crate) const CUT_SUFFIX: &str = ".cut";
+
+/// If `name` is the temporary copy (`*.cut`) made by a truncation, returns the name of the original file.
+pub(crate) fn cut_name(name: &str) -> Option<&str> {
+    segment_file_before(name, CUT_SUFFIX)
+}
+
+/// Whether the storage may have Windows' rules. A browser's never has, so its module can leave out the code.
+pub(crate) const MAY_BE_WINDOWS: bool = cfg!(not(target_os = "unknown"));
+
+/// The suffix of the new file while a file is being replaced in steps, as on Windows.
+pub(crate) const NEXT_SUFFIX: &str = ".next";
+
+/// If `name` is the new file of an unfinished replacement, returns the name that it was to get.
+pub(crate) fn replacement_target(name: &str) -> Option<&str> {
+    MAY_BE_WINDOWS.then(|| segment_file_before(name, NEXT_SUFFIX))?
+}
+
+fn segment_file_before<'a>(name: &'a str, suffix: &str) -> Option<&'a str> {
+    let file = name.strip_suffix(suffix)?;
+    (store_base(file).is_some() || index_base(file).is_some()).then_some(file)
+}
+
+/// Returns the temporary name of a new file that will be renamed to `name`.
+pub(crate) fn rewritten_name(name: &str) -> String {
+    format!("{name}.rewritten")
+}
+
+/// The inverse of `rewritten_name`. Returns `None` unless `name` is the temporary name of a store or index.
+pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
+    segment_file_before(name, ".rewritten")
+}
+
+/// Returns whether `name` is that of a file that nothing needs: a store that version 0.1.0 preallocated, or a file that
+/// was being removed on Windows.
+pub(crate) fn is_garbage(name: &str) -> bool {
+    base_of(name, ".prepared").is_some() || base_of(name, ".proglog.deleted").is_some()
+}
+
+/// Returns the name of the `n`th copy of a segment's store that a repair kept.
+pub(crate) fn damaged_name(base: Offset, n: u64) -> String {
+    format!("{}.damaged-{n}", store_name(base))
+}
