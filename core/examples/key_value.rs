@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, env, error::Error, path::Path, process::ExitCode};
 
-use proglog::{Compaction, Log, NewRecord, Offset, Options};
+use proglog::{Log, NewRecord, Offset, Options, maintain::Compaction};
 
 /// The map in memory, and the log that stores it.
 struct Map {

@@ -67,7 +67,7 @@ pub enum Error {
         offset: Offset,
         /// The position in the store, in bytes, where the record's frame starts or should start.
         position: u64,
-        /// What is wrong with the record.
+        /// The kind of damage.
         reason: Damaged,
     },
 
@@ -128,7 +128,7 @@ pub enum Error {
         bytes: u64,
         /// The largest accepted size, in bytes.
         bytes_max: u64,
-        /// What to do about the error. Appended to the error message.
+        /// Advice for the user, which ends the error message.
         advice: &'static str,
     },
 
@@ -240,7 +240,7 @@ pub enum Damaged {
     Unreadable,
 }
 
-/// What a failed step has done to the log's files. It decides between a retry and poisoning the log.
+/// The effect of a failed step on the log's files. It decides between a retry and poisoning the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
     /// The step may have taken effect, wholly or in part. This is the default.

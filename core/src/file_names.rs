@@ -2,29 +2,47 @@
 
 use crate::Offset;
 
+/// The end of a store's file name, after the segment's base offset.
+pub const STORE_SUFFIX: &str = ".store";
+/// The end of an index's file name, after the segment's base offset.
+pub const INDEX_SUFFIX: &str = ".index";
+
 pub(crate) fn store_name(base: Offset) -> String {
-    format!("{base}.store")
+    format!("{base}{STORE_SUFFIX}")
 }
 
 pub(crate) fn index_name(base: Offset) -> String {
-    format!("{base}.index")
+    format!("{base}{INDEX_SUFFIX}")
 }
 
-/// Returns the base offset in the name of a store file, where it is a decimal number without padding. Returns `None`
-/// for any other name.
+/// Returns the base offset in the name of a store file. Returns `None` for any other name.
 pub(crate) fn store_base(name: &str) -> Option<Offset> {
-    base_of(name, ".store")
+    base_in_name(name, STORE_SUFFIX)
 }
 
 /// Returns the base offset in the name of an index file. Returns `None` for any other name.
 pub(crate) fn index_base(name: &str) -> Option<Offset> {
-    base_of(name, ".index")
+    base_in_name(name, INDEX_SUFFIX)
 }
 
-fn base_of(name: &str, suffix: &str) -> Option<Offset> {
-    let digits = name.strip_suffix(suffix)?;
-    let base = digits.parse::<u64>().ok()?;
-    (base.to_string() == digits).then_some(Offset(base))
+/// Returns the base offset in a file name that ends in `suffix`. Returns `None` unless the rest of the name is a decimal
+/// number without a sign or leading zeros.
+///
+/// ```
+/// use proglog::{Offset, format::{STORE_SUFFIX, base_in_name}};
+/// assert_eq!(base_in_name("16.store", STORE_SUFFIX), Some(Offset(16)));
+/// assert_eq!(base_in_name("016.store", STORE_SUFFIX), None);
+/// ```
+#[must_use]
+pub fn base_in_name(name: &str, suffix: &str) -> Option<Offset> {
+    lenient_base_in_name(name, suffix)
+        .filter(|base| base.0.to_string().len() + suffix.len() == name.len())
+}
+
+/// Like [`base_in_name`], but also accepts a plus sign and leading zeros. A log ignores files with such names.
+#[must_use]
+pub fn lenient_base_in_name(name: &str, suffix: &str) -> Option<Offset> {
+    name.strip_suffix(suffix)?.parse().ok().map(Offset)
 }
 
 /// The suffix of the shorter copy while a file is being cut.
@@ -64,7 +82,7 @@ pub(crate) fn rewritten_to(name: &str) -> Option<&str> {
 /// Returns whether `name` is that of a file that nothing needs: a store that version 0.1.0 preallocated, or a file that
 /// was being removed on Windows.
 pub(crate) fn is_garbage(name: &str) -> bool {
-    base_of(name, ".prepared").is_some() || base_of(name, ".proglog.deleted").is_some()
+    base_in_name(name, ".prepared").is_some() || base_in_name(name, ".proglog.deleted").is_some()
 }
 
 /// Returns the name of the `n`th copy of a segment's store that a repair kept.

@@ -1,4 +1,8 @@
 //! The index: the file of 12-byte entries that map offsets to positions.
+//!
+//! Every segment has an [`Index`], also in a log. An append adds a position in memory with [`Index::push`]. Once the
+//! store is synced, [`Index::flush_to`] writes the entries, so an entry in the file proves that its record is durable.
+//! A read calls [`Index::entry`], which finds new entries in memory and older ones in the file.
 
 mod holes;
 mod positions;
@@ -41,7 +45,7 @@ const ENTRIES_LIMIT: u64 = 1 << 32;
 /// has records, but never more.
 ///
 /// ```
-/// use proglog::{Access, Backend, Index, MemoryBackend};
+/// use proglog::{Index, storage::{Access, Backend, MemoryBackend}};
 /// let file = MemoryBackend::new().open("0.index", Access::Create)?;
 /// let mut index = Index::new(file, "0.index", 1024)?;
 /// index.write(0, 0)?;

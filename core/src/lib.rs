@@ -35,7 +35,7 @@
 //! | [`Subscription`] | Iterates over existing records, and then waits for new ones. |
 //! | [`Error`] | Says why a call failed. |
 //!
-//! The other types are arguments and results of single calls, or parts for building a storage or a server of your own.
+//! Types that fewer programs need are in [modules](#modules), such as [`storage`] for keeping a log in memory.
 //!
 //! # Structure
 //!
@@ -59,10 +59,13 @@
 //!  Backend  files: FsBackend (files memory-mapped), MemoryBackend, FaultBackend, or your own
 //! ```
 //!
-//! A [`Log`] is a sequence of [`Segment`]s. Each segment has two files: a [`Store`] holds the records, each in a frame,
-//! and an [`Index`] maps each offset to a position in the store. The names come from the book *Distributed Services
+//! A [`Log`] is a sequence of segments. Each segment has two files: a store holds the records, each in a frame,
+//! and an index maps each offset to a position in the store. The names come from the book *Distributed Services
 //! with Go*, and `Log` also opens directories that the book's program wrote. [`mod@format`] describes the files byte by
 //! byte.
+//!
+//! [`Segment`], [`Store`] and [`Index`] also work on their own, as in the book. A log appends through a `Segment`, which
+//! has an `Index`. It has no `Store`, but uses the same code to read and write the store's file.
 //!
 //! # Guarantees
 //!
@@ -96,7 +99,7 @@
 //!   [`Log::open_read_only`] works while a writer has the log open.
 //! * **No panic and no hang**, whatever bytes are in the directory. Memory use is limited to the largest record or
 //!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. The one exception is
-//!   [the risk of mapped files](FileAccess::Mapped).
+//!   [the risk of mapped files](storage::FileAccess::Mapped).
 
 mod error;
 mod file_names;
@@ -105,57 +108,87 @@ mod index;
 mod log;
 mod offset;
 mod options;
-mod report;
 mod segment;
 mod steps;
-mod storage;
 mod store;
 mod sync;
 
 #[doc = include_str!("../FORMAT.md")]
 pub mod format;
+pub mod report;
+pub mod storage;
+
+/// Arguments and results of [`Log::compact`] and [`Log::repair`].
+pub mod maintain {
+    pub use crate::log::{
+        Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,
+        SetAside, SetAsideReason,
+    };
+}
+
+/// Destinations and results of [`Log::ship_to`], which delivers a log's records to another log.
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub mod ship {
+    pub use crate::log::{Delivery, Destination, Receipt, Shipment, SourceId};
+}
+
+/// A simulated disk, to test how a program handles I/O errors and power cuts.
+pub mod testing {
+    pub use crate::storage::fault::{Fault, FaultBackend, FaultFile, PowerCuts};
+}
+
+/// Parts for building a server or a WebAssembly host around logs. Other programs do not need them.
+pub mod embed {
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub use crate::storage::fs::JournalOwner;
+    #[cfg(not(target_family = "wasm"))]
+    pub use crate::{log::Unfinished, storage::fs::CopyOwner};
+    pub use crate::{
+        log::{AgeClock, LastBatches, Sequencer},
+        segment::{Drafts, Extension, LogEnd},
+    };
+}
 
 pub use error::{Damaged, Error, Result};
-pub use format::record::{Frame, Frames, Header, NewRecord, Producer, ProducerLast, Record};
+pub use format::record::{Header, NewRecord, Producer, ProducerLast, Record};
 pub use gap::{Gap, GapCause};
 pub use index::Index;
+#[cfg(not(target_family = "wasm"))]
+pub use log::Appending;
 #[cfg(feature = "stream")]
 pub use log::SubscriptionStream;
-pub use log::{
-    AgeClock, Compacted, CompactedSegment, Compaction, Kept, LastBatches, LeftAlone,
-    LeftAloneReason, Log, Lost, Next, Repair, Scan, Sequencer, SetAside, SetAsideReason,
-    Subscription,
-};
-#[cfg(not(target_family = "wasm"))]
-pub use log::{Appending, Unfinished};
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub use log::{Delivery, Destination, Receipt, Shipment, SourceId};
+pub use log::{Log, Next, Scan, Subscription};
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};
-pub use report::{
-    Damage, Gaps, IndexState, Location, Report, SegmentReport, SegmentSummary, TornTail,
-};
-pub use segment::{Drafts, Extension, LogEnd, Segment};
-#[cfg(not(target_family = "wasm"))]
-pub use storage::fs::CopyOwner;
-#[cfg(not(target_family = "wasm"))]
-#[doc(hidden)]
-pub use storage::fs::system;
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub use storage::fs::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner};
-pub use storage::{
-    Access, Backend, BackendFile,
-    fault::{Fault, FaultBackend, FaultFile, PowerCuts},
-    limitation::Limitation,
-    memory::{MemoryBackend, MemoryFile},
-    tail::Tail,
-    views::Views,
-};
+pub use segment::Segment;
 pub use store::Store;
 
-/// The default backend of a [`Log`]: the file system, or memory on targets without a file system.
+// Programs written for version 0.5 import these names from the root.
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub type DefaultBackend = FsBackend;
-/// The default backend of a [`Log`]: the file system, or memory on targets without a file system.
-#[cfg(all(target_arch = "wasm32", target_os = "unknown"))]
-pub type DefaultBackend = MemoryBackend;
+#[doc(hidden)]
+pub use {
+    embed::JournalOwner,
+    ship::{Delivery, Destination, Receipt, Shipment, SourceId},
+    storage::{DirectoryLock, FileAccess, FsBackend, FsFile},
+};
+#[doc(hidden)]
+pub use {
+    embed::{AgeClock, Drafts, Extension, LastBatches, LogEnd, Sequencer},
+    format::{Frame, Frames},
+    maintain::{
+        Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost, Repair,
+        SetAside, SetAsideReason,
+    },
+    report::{Damage, Gaps, IndexState, Location, Report, SegmentReport, SegmentSummary, TornTail},
+    storage::{
+        Access, Backend, BackendFile, DefaultBackend, Limitation, MemoryBackend, MemoryFile, Tail,
+        Views,
+    },
+    testing::{Fault, FaultBackend, FaultFile, PowerCuts},
+};
+#[cfg(not(target_family = "wasm"))]
+#[doc(hidden)]
+pub use {
+    embed::{CopyOwner, Unfinished},
+    storage::fs::system,
+};

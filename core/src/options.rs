@@ -362,7 +362,7 @@ pub enum Durability {
 /// When reads verify a record's checksum.
 ///
 /// ```
-/// use proglog::{Log, MemoryBackend, Options, Verify};
+/// use proglog::{Log, Options, Verify, storage::MemoryBackend};
 /// let options = Options::new().verify(Verify::Once);
 /// let log = Log::open_on(MemoryBackend::new(), options)?;
 /// # Ok::<(), proglog::Error>(())

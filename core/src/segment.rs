@@ -1,4 +1,18 @@
 //! A segment: one store and its index, named by the base offset.
+//!
+//! [`Segment`] is the writing side, and a log keeps one for its active segment. [`SegmentFiles`] holds the store's file
+//! and the index. Readers share it with the writer, and need nothing else to read a sealed segment.
+//!
+//! * **Append.** [`Segment::batch`] assigns the offsets. [`Segment::append_frames`] encodes the records into the memory
+//!   of the [`StoreWriter`], and adds their positions to the [`Index`]. [`SegmentFiles::publish`] makes them visible.
+//! * **Sync.** [`Segment::flush_buffer`] writes the frames to the file. [`SegmentFiles::sync`] syncs the store, and only
+//!   then writes the index entries.
+//! * **Read.** [`SegmentFiles::read`] looks up the position in the index, gets the frame from the [`StoreFile`], and
+//!   checks its checksum and offset.
+//! * **Open.** [`Segment::recover`] opens the files. After a crash, [`recovery`] finds out which records they hold.
+//!
+//! A log calls these steps itself, so that threads can share a sync and read during an append. The public `open`,
+//! `append`, `sync` and `read` combine the same steps for a [`standalone`] segment.
 
 mod batch;
 mod cut_copy;
@@ -51,14 +65,15 @@ const MAPPED_RECORD_BYTES_MAX: u64 = 4 << 10;
 
 /// A store file and its index file. A segment numbers the records that are appended to it, starting at its base offset.
 ///
-/// A [`Log`](crate::Log) is a series of segments. Use a segment on its own if you follow the book *Distributed Services
-/// with Go*. It then reads and writes with system calls, and knows nothing of other segments or their timestamps.
+/// A [`Log`](crate::Log) appends to its last segment through this type's private methods. Use the public ones if you
+/// follow the book *Distributed Services with Go*. They write the same format, but always use system calls, and know
+/// nothing of other segments or their timestamps.
 ///
 /// After a failed sync, or an append that failed midway, reads still work. Appending, flushing, syncing and closing fail
 /// with [`Error::Poisoned`], until the segment is opened again.
 ///
 /// ```
-/// use proglog::{MemoryBackend, NewRecord, Offset, Options, Segment};
+/// use proglog::{NewRecord, Offset, Options, Segment, storage::MemoryBackend};
 /// let files = MemoryBackend::new();
 /// let mut segment = Segment::open(&files, Offset(16), &Options::new())?;
 /// let offset = segment.append(&NewRecord::new("hello world"))?;
@@ -360,8 +375,8 @@ impl<B: Backend> Segment<B> {
     }
 
     /// Frees the preallocated zeros after the last frame, so that other files can use their space. No more zeros are
-    /// written until [`Segment::resume_preallocation`]. Returns `false` and changes nothing if there are no such zeros, or if
-    /// frames are written through the file's mapped memory.
+    /// written until [`Segment::resume_preallocation`]. Returns `false` and changes nothing if there are no such zeros,
+    /// or if frames are written through the file's mapped memory.
     pub(crate) fn release_preallocated(&mut self) -> Result<bool, BoxedError> {
         if self.is_mapped() || !self.files.has_prepared_space()? {
             return Ok(false);

@@ -1,19 +1,21 @@
-//! The storage of a log's files.
+//! The storage of a log's files: the file system, memory, or a [`Backend`] of your own.
+//!
+//! Pass a backend to [`Log::open_on`](crate::Log::open_on).
 
 pub(crate) mod fault;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub(crate) mod fs;
-pub(crate) mod limitation;
-pub(crate) mod memory;
+mod limitation;
+mod memory;
 pub(crate) mod prefetch;
 pub(crate) mod replace;
 #[allow(
     unsafe_code,
     reason = "memory shared by a writer and its readers; each block says why it holds"
 )]
-pub(crate) mod tail;
+mod tail;
 pub(crate) mod unreadable;
-pub(crate) mod views;
+mod views;
 pub(crate) mod zeros;
 
 use std::{
@@ -22,16 +24,30 @@ use std::{
     ops::Range,
 };
 
-use crate::{Limitation, Tail, Views};
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub use self::fs::{DirectoryLock, FileAccess, FsBackend, FsFile};
+pub use self::{
+    limitation::Limitation,
+    memory::{MemoryBackend, MemoryFile},
+    tail::Tail,
+    views::Views,
+};
 
-/// A directory in which a log keeps its files. It can be in the file system ([`FsBackend`](crate::FsBackend)), in
-/// memory ([`MemoryBackend`](crate::MemoryBackend)), or in any storage for which you implement this trait. All
+/// The default backend of a [`Log`](crate::Log): the file system, or memory on targets without a file system.
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+pub type DefaultBackend = FsBackend;
+/// The default backend of a [`Log`](crate::Log): the file system, or memory on targets without a file system.
+#[cfg(all(target_arch = "wasm32", target_os = "unknown"))]
+pub type DefaultBackend = MemoryBackend;
+
+/// A directory in which a log keeps its files. It can be in the file system ([`FsBackend`]), in
+/// memory ([`MemoryBackend`]), or in any storage for which you implement this trait. All
 /// guarantees of the log depend on what each function promises here.
 ///
 /// A backend need not be `Send`. A `Log<B>` is `Send` and `Sync` if the backend and its files are.
 ///
 /// ```
-/// use proglog::{Access, Backend, BackendFile, MemoryBackend};
+/// use proglog::storage::{Access, Backend, BackendFile, MemoryBackend};
 /// let files = MemoryBackend::new();
 /// let file = files.open("a", Access::Create)?;
 /// file.write_at(b"bytes", 3)?; // the three bytes before them read as zeros

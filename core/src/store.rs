@@ -1,4 +1,14 @@
 //! The store: the file that holds a segment's frames.
+//!
+//! A store has two halves, so that reads do not wait for appends:
+//!
+//! * [`StoreWriter`] appends. The caller asks for [memory](StoreWriter::spare), encodes frames into it, and
+//!   [adds](StoreWriter::fill) them. That memory is a mapped part of the file, or a buffer that [`StoreWriter::flush`]
+//!   writes. Large frames are [written directly](StoreWriter::write).
+//! * [`StoreFile`] is shared between threads. It syncs the file, and reads from the writer's memory, from a mapping, or
+//!   with system calls.
+//!
+//! A segment holds the two halves separately. The public [`Store`] joins them for use without a segment.
 
 mod file;
 mod poison;
@@ -23,13 +33,16 @@ use crate::{
 /// The frames of one segment, one after the other. A frame is the length of the record in bytes (u64, big-endian),
 /// followed by the record. The store does not interpret the records.
 ///
+/// This is the store of the book *Distributed Services with Go*, for use on its own. [`Log`](crate::Log) and
+/// [`Segment`](crate::Segment) do not call it, but share its code for buffering, writing and reading.
+///
 /// Appended frames wait in a buffer. [`Store::flush`] writes them to the file, and [`Store::sync`] puts them on stable
 /// storage. Reads see appended frames at once. The file is never mapped into memory.
 ///
 /// After a failed sync, reads still work, and every other call fails with [`Error::Poisoned`].
 ///
 /// ```
-/// use proglog::{Access, Backend, MemoryBackend, Store};
+/// use proglog::{Store, storage::{Access, Backend, MemoryBackend}};
 /// let file = MemoryBackend::new().open("0.store", Access::Create)?;
 /// let mut store = Store::new(file, "0.store")?;
 /// let (bytes, position) = store.append(b"hello world")?;

@@ -1,6 +1,6 @@
 //! Compares both libraries' public API with `{core,host}/public-api.txt`, so that no change goes unnoticed.
 //!
-//! `make public-api` writes the lists.
+//! `make public-api` writes the lists. They omit hidden re-exports: `core/tests/log/structure.rs` checks the core's.
 
 use std::{
     collections::HashMap,

@@ -456,7 +456,7 @@ fn some_time(ms: u64) -> Option<u64> {
     (ms != 0).then_some(ms)
 }
 
-/// What a frame holds.
+/// The content of a frame: a record or a gap.
 #[derive(Clone, Debug)]
 pub enum Frame {
     /// A record.
@@ -494,7 +494,7 @@ impl Frame {
 /// ```
 /// # use proglog::{Log, MemoryBackend, Offset, Options};
 /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-/// use proglog::Frames;
+/// use proglog::format::Frames;
 /// log.append_batch(["a", "b"])?;
 /// let sent = log.read_batch(Offset(0), 1 << 20)?.as_bytes().to_vec();
 /// let values: Vec<_> = Frames::new(sent).map(|record| record.unwrap().value_bytes()).collect();

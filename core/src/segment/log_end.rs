@@ -17,7 +17,8 @@ use crate::{
 /// open meanwhile.
 ///
 /// ```
-/// use proglog::{Access, AppendOptions, Backend, BackendFile, Log, LogEnd, MemoryBackend, Offset, Options, Sequencer};
+/// use proglog::{AppendOptions, Log, Offset, Options, embed::{LogEnd, Sequencer}};
+/// use proglog::storage::{Access, Backend, BackendFile, MemoryBackend};
 ///
 /// let (files, options) = (MemoryBackend::new(), Options::new());
 /// Log::open_on(files.clone(), options.clone())?.close()?;

@@ -1,4 +1,4 @@
-//! What a segment has to do itself if it does not belong to a log.
+//! Opening, poisoning and timestamps for a segment that is used without a log.
 
 use std::sync::Arc;
 

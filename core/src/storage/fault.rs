@@ -46,7 +46,7 @@ const PAGE_BYTES: usize = 4096;
 /// succeed without writing them. Only a later write to the same sector puts them on the disk.
 ///
 /// ```
-/// use proglog::{Error, Fault, FaultBackend, Log, Options};
+/// use proglog::{Error, Log, Options, testing::{Fault, FaultBackend}};
 /// let disk = FaultBackend::new();
 /// let log = Log::open_on(disk.clone(), Options::new())?;
 /// log.append("durable")?;
@@ -214,7 +214,7 @@ impl FaultBackend {
     /// stay unreadable after the process is killed.
     ///
     /// ```
-    /// use proglog::{Damaged, Error, FaultBackend, Log, Offset, Options};
+    /// use proglog::{Damaged, Error, Log, Offset, Options, testing::FaultBackend};
     /// let disk = FaultBackend::new();
     /// let log = Log::open_on(disk.clone(), Options::new())?;
     /// log.append_batch([&[1; 9000], &[2; 9000], &[3; 9000]])?;
@@ -265,7 +265,7 @@ impl FaultBackend {
     /// lengths or only bytes do. Next come states that lose or keep a single sector, then random ones based on `seed`.
     ///
     /// ```
-    /// use proglog::{FaultBackend, Log, Options};
+    /// use proglog::{Log, Options, testing::FaultBackend};
     /// let disk = FaultBackend::new();
     /// let log = Log::open_on(disk.clone(), Options::new())?;
     /// log.append("durable")?;

@@ -45,7 +45,7 @@ static KEEPS_WORKING_DIRECTORY: std::sync::atomic::AtomicBool =
 /// ```
 /// # let directory = tempfile::tempdir()?;
 /// # let directory = directory.path();
-/// use proglog::{FileAccess, FsBackend, Log, Options};
+/// use proglog::{Log, Options, storage::{FileAccess, FsBackend}};
 /// let files = FsBackend::open(directory)?.file_access(FileAccess::Calls).prepare(0);
 /// let log = Log::open_on(files, Options::new())?;
 /// log.append("hello")?;
@@ -212,7 +212,7 @@ impl FsBackend {
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
-    /// use proglog::FsBackend;
+    /// use proglog::storage::FsBackend;
     /// let keys = directory.path().join("private/keys");
     /// FsBackend::create_directories(&keys)?;
     /// FsBackend::create_file(&keys.join("first"), 0o600)?;
@@ -298,7 +298,7 @@ impl FsBackend {
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
-    /// assert!(proglog::FsBackend::open(directory.path())?.is_in_place()?);
+    /// assert!(proglog::storage::FsBackend::open(directory.path())?.is_in_place()?);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn is_in_place(&self) -> io::Result<bool> {

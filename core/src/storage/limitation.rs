@@ -8,7 +8,7 @@ use std::fmt;
 /// # Example
 ///
 /// ```
-/// use proglog::{Log, MemoryBackend, Options};
+/// use proglog::{Log, Options, storage::MemoryBackend};
 /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
 /// for limitation in log.limitations() {
 ///     eprintln!("note: {limitation}");

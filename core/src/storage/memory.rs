@@ -17,7 +17,7 @@ use super::{Access, Backend, BackendFile};
 /// clone. The files are gone when the last clone is dropped.
 ///
 /// ```
-/// use proglog::{Log, MemoryBackend, Offset, Options};
+/// use proglog::{Log, Offset, Options, storage::MemoryBackend};
 /// let files = MemoryBackend::new();
 /// let log = Log::open_on(files.clone(), Options::new())?;
 /// log.append("kept")?;

@@ -127,8 +127,8 @@ impl<F: BackendFile> StoreFile<F> {
         self.end.store(end, Release);
     }
 
-    /// Allows mapped reads of the whole file, until [`StoreFile::mark_all_final`]. Only the writer may call this, because
-    /// only it can be sure that no other process truncates the file. It must drop what it has read before it changes
+    /// Allows mapped reads of the whole file, until [`StoreFile::mark_all_final`]. Only the writer may call this,
+    /// because only it can be sure that no other process truncates the file. It must drop what it has read before it changes
     /// the file.
     pub(crate) fn allow_mapping_whole_file(&self) {
         self.is_recovering.store(true, Relaxed);
@@ -431,8 +431,8 @@ impl<F: BackendFile> StoreFile<F> {
         self.take_next_tail();
     }
 
-    /// Resumes preallocation after `stop_preallocation`. `end` is the end of all frames, including unflushed ones. Returns
-    /// `false` if preallocation was not stopped.
+    /// Resumes preallocation after `stop_preallocation`. `end` is the end of all frames, including unflushed ones.
+    /// Returns `false` if preallocation was not stopped.
     pub(super) fn resume_preallocation(&self, end: u64) -> Result<bool, BoxedError> {
         let mut prepared = self.prepared();
         if *prepared != u64::MAX {

@@ -1,4 +1,4 @@
-//! What `shuttle` lacks: a clock, timeouts of condition variables, `OnceLock`, and thread-local cells.
+//! Simulates a clock, timeouts of condition variables, `OnceLock` and thread-local cells, which `shuttle` lacks.
 //!
 //! A wait times out only when a test calls [`advance_clock`]. Otherwise timeouts would hide lost wake-ups.
 

@@ -50,6 +50,7 @@ mod small_logs;
 mod snapshots;
 mod stale;
 mod standalone;
+mod structure;
 mod time_search;
 mod unconfirmed;
 mod unwritten;

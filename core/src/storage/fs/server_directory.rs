@@ -1,4 +1,4 @@
-//! All that the core knows about a server's directory, and about unfinished copies of one or of a single log.
+//! All that the core knows about a server's directory, and about unfinished copies.
 //!
 //! ```text
 //! proglog.unfinished          marks an unfinished copy, which only its owner may open

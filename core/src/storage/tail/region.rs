@@ -19,7 +19,7 @@ pub(crate) struct Region {
     pub(super) owner: Owner,
 }
 
-/// What keeps a region's memory alive.
+/// The allocation or mapping that owns a region's memory.
 pub(super) enum Owner {
     Heap,
     Immutable {
