@@ -14,13 +14,13 @@ use std::{
     },
 };
 
-use proglog::{Access, Backend, BackendFile, FsBackend, FsFile, Offset, Record};
+use proglog::{
+    Access, Backend, BackendFile, FsBackend, FsFile, Offset, Record,
+    format::{ENTRY_BYTES, STORE_SUFFIX, decode_entry, lenient_base_in_name},
+};
 use proglog_engine::{lock, visit::visit_pieces};
 
 use super::{WasmLog, directory::GuestDir};
-
-/// The size of an index entry: a `u32` offset relative to the base, and a `u64` position.
-const ENTRY_BYTES: usize = 12;
 
 /// The free permits for concurrent reads in this process. Each read opens up to two files, so all reads together use at
 /// most 1/32 of the file descriptors.
@@ -87,7 +87,7 @@ impl StoreReader {
         known.take_if(|(_, listed_at)| *listed_at != changes);
         if known.is_none() {
             let names = directory.host().list().ok()?;
-            let base = |name: &String| name.strip_suffix(".store")?.parse().ok().map(Offset);
+            let base = |name: &String| lenient_base_in_name(name, STORE_SUFFIX);
             let mut bases: Vec<_> = names.iter().filter_map(base).collect();
             bases.sort_unstable();
             *known = Some((bases, changes));
@@ -103,10 +103,10 @@ impl StoreReader {
 fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u64)> {
     let open = |suffix: &str| files.open(&format!("{base}.{suffix}"), Access::Read);
     let (index, number) = (open("index").ok()?, u32::try_from(offset.0 - base.0).ok()?);
-    let mut entry = [0; ENTRY_BYTES];
-    let read = index.read_at(&mut entry, u64::from(number) * ENTRY_BYTES as u64);
-    let (found, position) = entry.split_first_chunk()?;
-    (read.ok()? == entry.len() && u32::from_be_bytes(*found) == number).then_some(())?;
+    let mut entry = [0; _];
+    let read = index.read_at(&mut entry, u64::from(number) * ENTRY_BYTES);
+    let (found, position) = decode_entry(entry);
+    (read.ok()? == entry.len() && found == number).then_some(())?;
     // Check that the index and the store belong together. A rewrite replaces the index, then renames `store.rewritten`
     // to the store. So `store.rewritten` reveals a rewrite in progress, and a removed index reveals a later one.
     let has = |suffix| !open(suffix).is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
@@ -115,5 +115,5 @@ fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u
         has("store.rewritten") || !proglog::system::MOVES_OPEN_FILES && has("store.next");
     let store = open("store").ok()?;
     let is_pair = !is_rewritten && !index.is_removed().ok()? && files.is_in_place().ok()?;
-    is_pair.then_some((store, u64::from_be_bytes(position.try_into().ok()?)))
+    is_pair.then_some((store, position))
 }

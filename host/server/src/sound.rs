@@ -7,8 +7,6 @@ use proglog_engine::scan::damaged;
 
 use crate::{Engine, Error, ErrorKind, Result, sha256};
 
-/// The size of a record's entry in an index.
-pub(crate) const ENTRY_BYTES: u64 = 12;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the first offset at or after `offset` that is not in a gap.

@@ -16,7 +16,10 @@ use std::{
     process::ExitCode,
 };
 
-use proglog::{Backend, Durability, FsBackend, Offset, Options, Report};
+use proglog::{
+    Backend, Durability, FsBackend, Offset, Options, Report,
+    format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+};
 use proglog_engine::{
     home::{CONFIG_FILE, STREAMS},
     native::files_to_read,
@@ -261,7 +264,9 @@ pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
     let has_entries =
         |base| fs::metadata(directory.join(format!("{base}.index"))).is_ok_and(|it| it.len() > 0);
     let names = file_names(directory);
-    let bases = names.iter().filter_map(|name| base_in_name(name, ".index"));
+    let bases = names
+        .iter()
+        .filter_map(|name| base_in_name(name, INDEX_SUFFIX));
     let alone = bases.filter(|base| !names.contains(&format!("{base}.store")));
     let mut alone: Vec<Offset> = alone.filter(|&base| has_entries(base)).collect();
     alone.sort_unstable();
@@ -372,15 +377,9 @@ impl Rollback {
     }
 }
 
-/// Returns the base offset in the name of a store or index. The offset must be decimal, without leading zeros.
-pub(crate) fn base_in_name(name: &str, suffix: &str) -> Option<Offset> {
-    let base: u64 = name.strip_suffix(suffix)?.parse().ok()?;
-    (name == format!("{base}{suffix}")).then_some(Offset(base))
-}
-
 fn is_of_segment(name: &str) -> bool {
-    let base = base_in_name(name, ".store");
-    base.or_else(|| base_in_name(name, ".index")).is_some()
+    let base = base_in_name(name, STORE_SUFFIX);
+    base.or_else(|| base_in_name(name, INDEX_SUFFIX)).is_some()
 }
 
 /// Prints a note if a log is new, in case its name was mistyped. Called by long-running commands.

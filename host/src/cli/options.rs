@@ -3,14 +3,11 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
-use proglog::{Durability, Offset, Options};
+use proglog::{Durability, Offset, Options, format::ENTRY_BYTES};
 use proglog_engine::wire::milliseconds;
 use proglog_host::http;
 
 use crate::cli::output::note;
-
-/// The size of an index entry, in bytes.
-pub(crate) const ENTRY_BYTES: u64 = 12;
 
 /// Limits on the size of segments and records.
 #[derive(Clone, Copy, Debug, Args)]

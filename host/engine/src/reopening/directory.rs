@@ -9,6 +9,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, lenient_base_in_name};
+
 use crate::{Error, ErrorKind, Result, failed};
 
 /// How long the log's files must stay unchanged before reopening. Avoids opening a half-restored backup.
@@ -20,8 +22,9 @@ const PROBE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn require_log(directory: &Path) -> Result<()> {
     let is_segment_file = |name: &String| {
-        let base = name.strip_suffix(".store").or(name.strip_suffix(".index"));
-        base.is_some_and(|base| base.parse::<u64>().is_ok())
+        let base =
+            lenient_base_in_name(name, STORE_SUFFIX).or(lenient_base_in_name(name, INDEX_SUFFIX));
+        base.is_some()
     };
     if log_files(directory)?.keys().any(is_segment_file) {
         return Ok(());

@@ -8,14 +8,14 @@ use std::{
     },
 };
 
-use proglog::{Offset, Options};
+use proglog::{Offset, Options, format::ENTRY_BYTES};
 
 use super::{
     accounts::Accounts, clock::ServerClock, followers::Followers, metadata::config::Config,
 };
 use crate::{
     Engine, ErrorKind, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, lock,
-    reserve::Reserve, sound::ENTRY_BYTES,
+    reserve::Reserve,
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::Offset;
+use proglog::{Offset, format::ENTRY_BYTES};
 use proglog_engine::{
     catalog::End,
     numbers::{Life, Revision, StreamId},
@@ -32,7 +32,6 @@ use crate::{
     home::directory_name,
     lock,
     served::{Bounds, CommitGroups, Journal, Peers, Resting, ServedLog, Sharing},
-    sound::ENTRY_BYTES,
 };
 
 /// A stream leaves memory after this time without use.

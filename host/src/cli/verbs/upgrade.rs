@@ -8,6 +8,7 @@ use clap::Args;
 use proglog::{
     AppendOptions, Damage, Durability, Error, GapCause, IndexState, Log, NewRecord, Offset,
     Options, Record, TornTail,
+    format::{INDEX_SUFFIX, base_in_name},
 };
 use proglog_engine::native::{files_to_write, open_to_read};
 use proglog_host::DirectoryCopy;
@@ -17,7 +18,7 @@ use self::book::{BookLog, FoundIndex, Missing, Orphan};
 use crate::cli::{
     exchange::{CopiedRecord, continues_batch, is_whole_batch},
     failure::{Done, Failure, exit_code},
-    open::{base_in_name, begin_copy, copy_streams, engine::EngineArgs},
+    open::{begin_copy, copy_streams, engine::EngineArgs},
     output::{findings::damage_note, note, print_json, print_report, progress::Progress},
     signals::Stopped,
     text::{count, offsets},
@@ -131,8 +132,9 @@ impl Upgrade {
         let damaged = copy_streams(&mut copy)?.damaged;
         damaged.iter().for_each(|it| note(&it.to_string()));
         let mut other_files = source.other_names()?;
-        other_files
-            .retain(|it| base_in_name(it, ".index").is_some() || !copy.path().join(it).exists());
+        other_files.retain(|it| {
+            base_in_name(it, INDEX_SUFFIX).is_some() || !copy.path().join(it).exists()
+        });
         let outcome = Outcome {
             lowest_offset: source.log.lowest_offset(),
             next_offset: copier.next,
@@ -241,7 +243,7 @@ impl fmt::Display for Outcome<'_> {
             )?;
         }
         for name in &self.other_files {
-            let what = match base_in_name(name, ".index") {
+            let what = match base_in_name(name, INDEX_SUFFIX) {
                 Some(_) => "belongs to a missing store",
                 None => "does not belong to the log",
             };

@@ -10,7 +10,10 @@ use std::{
     path::Path,
 };
 
-use proglog::{Offset, Record};
+use proglog::{
+    Offset, Record,
+    format::{ENTRY_BYTES, INDEX_SUFFIX, STORE_SUFFIX, decode_entry, lenient_base_in_name},
+};
 
 use super::entry::{Entry, RECORD_BYTES_MIN};
 use crate::{
@@ -18,7 +21,6 @@ use crate::{
     home::disk::{Disk, failed},
 };
 
-const INDEX_ENTRY_BYTES: usize = 12;
 /// An upper bound on the size of a journal record. Limits the cost of a search.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
@@ -52,8 +54,7 @@ pub(super) fn read_part(
     let mut found = Findings::default();
     let names = twice(|| disk.names(path));
     let base_of = |name: &String| {
-        let base = name.strip_suffix(".store").or(name.strip_suffix(".index"));
-        base?.parse().ok().map(Offset)
+        lenient_base_in_name(name, STORE_SUFFIX).or(lenient_base_in_name(name, INDEX_SUFFIX))
     };
     let mut bases: BTreeSet<_> = names.iter().flatten().filter_map(base_of).collect();
     if let Err(error) = &names {
@@ -138,15 +139,11 @@ impl StoredSegment {
     fn confirmed(&self, offset: Offset) -> Option<usize> {
         let number = u32::try_from(offset.0.checked_sub(self.base.0)?).ok()?;
         if number == 0 {
-            let is_alone = self.index.len() == INDEX_ENTRY_BYTES;
+            let is_alone = self.index.len() as u64 == ENTRY_BYTES;
             return (is_alone || self.confirmed(offset.next()).is_some()).then_some(0);
         }
-        let entry = self
-            .index
-            .chunks_exact(INDEX_ENTRY_BYTES)
-            .nth(number as usize)?;
-        let position = entry.strip_prefix(&number.to_be_bytes())?.try_into().ok()?;
-        u64::from_be_bytes(position).try_into().ok()
+        let (found, position) = decode_entry(*self.index.as_chunks().0.get(number as usize)?);
+        position.try_into().ok().filter(|_| found == number)
     }
 
     /// Finds the first undamaged record from byte `position` on with an offset of at least `next`, and its position.

@@ -9,7 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{Offset, Options};
+use proglog::{
+    Offset, Options,
+    format::{ENTRY_BYTES, INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
+};
 use proglog_engine::numbers::StreamId;
 use serde::{Deserialize, Serialize};
 
@@ -23,33 +26,26 @@ use crate::{
         REMOVED,
         disk::{Disk, failed},
     },
-    sound::{ENTRY_BYTES, is_damaged},
+    sound::is_damaged,
     streams::{Config, METADATA_FILES},
 };
 
 const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
-pub(in crate::streams) const STORE: &str = ".store";
-const INDEX: &str = ".index";
-
-/// Returns the base offset in the name of a store or an index.
-fn base_of(name: &str, suffix: &str) -> Option<Offset> {
-    let digits = name.strip_suffix(suffix)?;
-    let base: u64 = digits.parse().ok()?;
-    (base.to_string() == digits).then_some(Offset(base))
-}
+pub(in crate::streams) const STORE: &str = STORE_SUFFIX;
+const INDEX: &str = INDEX_SUFFIX;
 
 pub(in crate::streams) fn last_base(names: &[String], suffix: &str) -> Option<Offset> {
-    names.iter().filter_map(|it| base_of(it, suffix)).max()
+    names.iter().filter_map(|it| base_in_name(it, suffix)).max()
 }
 
 pub(in crate::streams) fn first_base(names: &[String]) -> Option<Offset> {
-    names.iter().filter_map(|it| base_of(it, STORE)).min()
+    names.iter().filter_map(|it| base_in_name(it, STORE)).min()
 }
 
 /// Returns the highest base of an index without a store.
 pub(in crate::streams) fn last_lone_index(names: &[String]) -> Option<Offset> {
-    let stores = HashSet::<_>::from_iter(names.iter().filter_map(|it| base_of(it, STORE)));
-    let indexes = names.iter().filter_map(|it| base_of(it, INDEX));
+    let stores = HashSet::<_>::from_iter(names.iter().filter_map(|it| base_in_name(it, STORE)));
+    let indexes = names.iter().filter_map(|it| base_in_name(it, INDEX));
     indexes.filter(|it| !stores.contains(it)).max()
 }
 
@@ -97,11 +93,13 @@ pub(in crate::streams) fn vanished(loss: &str) -> Error {
 /// Returns whether a file is the store of a sealed segment. `names` are those in its directory.
 pub(in crate::streams) fn is_sealed_store(names: &[String]) -> impl Fn(&str) -> bool + use<> {
     let last = last_base(names, STORE);
-    move |name| base_of(name, STORE).is_some_and(|it| Some(it) != last)
+    move |name| base_in_name(name, STORE).is_some_and(|it| Some(it) != last)
 }
 
 pub(crate) fn is_of_segment(name: &str) -> bool {
-    base_of(name, STORE).or(base_of(name, INDEX)).is_some()
+    base_in_name(name, STORE)
+        .or(base_in_name(name, INDEX))
+        .is_some()
 }
 
 /// Returns whether a copy of a log has the file with this name.
@@ -128,7 +126,7 @@ pub(in crate::streams) fn doubtful_store(disk: &dyn Disk, path: &Path) -> Option
         |file: &Path| (disk.metadata(file).filter(|it| it.is_file())).map_or(0, |it| it.len());
     let indexes = names
         .iter()
-        .filter_map(|it| Some((it, base_of(it, INDEX)?)));
+        .filter_map(|it| Some((it, base_in_name(it, INDEX)?)));
     let mut stores = indexes.map(|(index, base)| (index, path.join(format!("{base}{STORE}"))));
     (stores.find(|(index, store)| size(store) == 0 && size(&path.join(index)) > 0)).map(|it| it.1)
 }
@@ -240,12 +238,12 @@ pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bo
             }
             // The repair of the log keeps the readable parts of a store.
             Err(_)
-                if base_of(name, STORE).is_some()
+                if base_in_name(name, STORE).is_some()
                     && file.is_file()
                     && fs::File::open(&file).is_ok() => {}
             Err(error) if unreadable(&file, &error).is_some() => {
                 set_aside(&file)?;
-                is_whole &= base_of(name, INDEX).is_some();
+                is_whole &= base_in_name(name, INDEX).is_some();
             }
             _ => {}
         }
@@ -253,7 +251,7 @@ pub(crate) fn mend_files(disk: &dyn Disk, home: &Home, path: &Path) -> Result<bo
     let names = list()?;
     if lost_store(disk, home, &names).is_some() {
         let last = last_base(&names, STORE);
-        let indexes = names.iter().filter_map(|it| base_of(it, INDEX));
+        let indexes = names.iter().filter_map(|it| base_in_name(it, INDEX));
         let lone = Vec::from_iter(indexes.filter(|&it| Some(it) > last));
         // Beside an empty store, the repair of the log counts the index's records as lost, and keeps their offsets.
         (lone.iter()).try_for_each(|base| home.backend.write(&format!("{base}{STORE}"), b""))?;

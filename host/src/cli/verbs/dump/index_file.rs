@@ -6,10 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::Offset;
+use proglog::{
+    Offset,
+    format::{ENTRY_BYTES, decode_entry},
+};
 use serde::Serialize;
 
-use crate::cli::{failure::Failure, input::read_at, options::ENTRY_BYTES};
+use crate::cli::{failure::Failure, input::read_at};
 
 pub(crate) struct IndexFile {
     path: PathBuf,
@@ -59,12 +62,11 @@ impl IndexFile {
         }
         // The entry is incomplete if a writer has truncated the file.
         let entry = self.read(n * ENTRY_BYTES, ENTRY_BYTES)?;
-        Ok(entry
-            .first_chunk::<12>()
-            .map(|&[a, b, c, d, position @ ..]| Entry {
-                relative_offset: u32::from_be_bytes([a, b, c, d]),
-                position: u64::from_be_bytes(position),
-            }))
+        let entry = entry.first_chunk().copied().map(decode_entry);
+        Ok(entry.map(|(relative_offset, position)| Entry {
+            relative_offset,
+            position,
+        }))
     }
 
     /// Summarizes the index of a segment that has the offsets `base..end`.

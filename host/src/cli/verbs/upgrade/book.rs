@@ -12,16 +12,13 @@ use std::{
 use bytes::Bytes;
 use proglog::{
     Access, Backend, FsBackend, FsFile, IndexState, Log, Offset, Options, Record, Report,
+    format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::native::files_to_read;
 use proglog_host::ErrorKind;
 use serde::Serialize;
 
-use crate::cli::{
-    failure::Failure,
-    input::read_at,
-    open::{base_in_name, require_directory},
-};
+use crate::cli::{failure::Failure, input::read_at, open::require_directory};
 
 /// A read-only backend that hides the files named in `hidden`.
 #[derive(Debug)]
@@ -90,7 +87,7 @@ impl BookLog {
         require_directory(directory).map_err(|failure| failure.needing_log(directory))?;
         let (mut empty, mut lowest, mut has_invalid) = (Vec::new(), Offset(u64::MAX), false);
         for (name, bytes) in names(directory)? {
-            match (base_in_name(&name, ".store"), bytes) {
+            match (base_in_name(&name, STORE_SUFFIX), bytes) {
                 (Some(INVALID_OFFSET), Some(_)) => has_invalid = true,
                 (Some(base), Some(0)) => empty.push(base),
                 (Some(base), Some(_)) => lowest = lowest.min(base),
@@ -152,7 +149,8 @@ impl BookLog {
     pub(crate) fn other_names(&self) -> Result<Vec<String>, Failure> {
         let bases: Vec<Offset> = self.log.segments().iter().map(|found| found.base).collect();
         let is_ours = |(name, bytes): &(String, Option<u64>)| {
-            let base = base_in_name(name, ".store").or_else(|| base_in_name(name, ".index"));
+            let base =
+                base_in_name(name, STORE_SUFFIX).or_else(|| base_in_name(name, INDEX_SUFFIX));
             let is_segments = |base| bases.contains(&base) || self.empty.contains(&base);
             bytes.is_some() && base.is_some_and(is_segments)
         };

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, fs, io, path::Path, thread, time::Duration};
 
 use proglog::{
     Access, Backend, BackendFile, FsBackend, FsFile, Offset, Options,
+    format::{ENTRY_BYTES, STORE_SUFFIX, lenient_base_in_name},
     system::{current_names, current_path},
 };
 use proglog_engine::native::{files_to_read, open_to_read};
@@ -14,7 +15,6 @@ use proglog_engine::native::{files_to_read, open_to_read};
 use crate::{
     Error, ErrorKind, Result,
     home::{Version, disk::failed, shared_version},
-    sound::ENTRY_BYTES,
 };
 
 /// The file with the cursor of an outbox.
@@ -160,11 +160,11 @@ fn open_segments(
     let mut opened = BTreeMap::new();
     for base in current_names(files.list()?)
         .iter()
-        .filter_map(|it| it.strip_suffix(".store")?.parse::<u64>().ok())
+        .filter_map(|it| lenient_base_in_name(it, STORE_SUFFIX))
     {
         let open = |kind| unless_missing(open_current(files, log, &format!("{base}.{kind}")));
         let index = open("index")?;
-        opened.extend(open("store")?.map(|store| (Offset(base), (index, store))));
+        opened.extend(open("store")?.map(|store| (base, (index, store))));
     }
     Ok(opened)
 }
