@@ -543,6 +543,8 @@ impl<B: Backend> Shared<B> {
         // it would look like missing ones.
         writer.active.files().publish(writer.active.next_offset());
         let old = writer.replace(next);
+        // A late worker must not give the old segment the space that the next append finds free.
+        old.files().stop_preallocation();
         // Replace the list before the old segment can be sealed. Sealing closes the segment's files in the current
         // list, which must never happen to the active segment.
         self.segments.store(Arc::new(rolled));

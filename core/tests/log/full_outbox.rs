@@ -103,6 +103,20 @@ fn an_outbox_that_filled_its_disk_ships_and_takes_appends_again() -> Result<()> 
 }
 
 #[test]
+fn the_indexes_of_unsealed_segments_do_not_take_the_margin() -> Result<()> {
+    let Some(disk) = small_disk() else {
+        return Ok(());
+    };
+    // Without threads, three full segments stay unsealed. Tiny events make their indexes larger than the margin.
+    let files = FsBackend::open(disk.join("outbox"))?.file_access(FileAccess::Calls);
+    let options = Options::new().segment_bytes_max(512 << 10);
+    let outbox = Log::open_on(files, options.durability(Durability::Written))?;
+    let taken = fill(&outbox, 1);
+    assert_eq!(ship(&outbox)?, taken);
+    Ok(())
+}
+
+#[test]
 fn delivered_events_give_way_only_when_space_runs_out() -> Result<()> {
     let Some(disk) = small_disk() else {
         return Ok(());

@@ -79,8 +79,9 @@ impl<B: Backend> Shared<B> {
             u64::MAX => end - active.buffered_bytes(),
             prepared => prepared,
         };
-        // Index entries are written at the next sync.
-        let used = end + next.since(self.durable().clamp(base, next)) * ENTRY_BYTES;
+        // Index entries are written at the next sync, or when their segment is sealed. Each index takes whole blocks.
+        let entries = next.since(self.durable()).min(u32::MAX.into());
+        let used = end + entries * ENTRY_BYTES + self.commit.unsealed() as u64 * BLOCK_BYTES;
         let free = (self.available_bytes().saturating_add(file_bytes)).saturating_sub(used);
         let wanted = bytes + records * ENTRY_BYTES;
         let left = free.saturating_sub(wanted);
