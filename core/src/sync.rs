@@ -8,6 +8,7 @@ pub(crate) mod atomic_arc;
 #[cfg(all(test, shuttle))]
 pub(crate) mod simulated;
 
+use std::sync::PoisonError;
 #[cfg(not(any(all(test, shuttle), target_family = "wasm")))]
 pub(crate) use std::time::Instant;
 #[cfg(not(all(test, shuttle)))]
@@ -24,6 +25,11 @@ pub(crate) use {
     },
     simulated::{Condvar, Instant, OnceLock, local_keys as thread_local},
 };
+
+/// Locks a mutex even if a thread has panicked with it, for data that is valid at every moment.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Declares statics that contain types of this module. Each simulated execution gets its own.
 macro_rules! statics {

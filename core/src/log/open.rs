@@ -1,421 +1,215 @@
-//! Opens the segments in a directory.
+//! The methods that open and close a log.
 
-use std::{collections::BinaryHeap, io, ops::RangeInclusive};
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+use std::path::Path;
 
-use super::{
-    append::UNSEALED_MAX,
-    follow::{Patience, may_pass},
-};
-use crate::{
-    Access, Backend, BackendFile, Error, Offset, Options, Report,
-    error::BoxedError,
-    file_names::{cut_name, index_base, is_garbage, replacement_target, rewritten_to, store_base},
-    segment::{Opened, Place, Segment, remove_files, settle_replacement, sync_directory},
-};
+use super::shared::Shared;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+use crate::FsBackend;
+use crate::{Backend, Log, Options, Result};
+#[cfg(doc)]
+use crate::{Error, Limitation, Subscription};
 
-/// The opened segments of a log.
-pub(super) struct OpenedLog<B: Backend> {
-    /// The base offsets of all segments except the last.
-    pub(super) sealed: Vec<Offset>,
-    pub(super) active: Segment<B>,
-    pub(super) durable: Offset,
-    pub(super) report: Report,
-    /// Whether the directory has the file of an outbox.
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    pub(super) is_shipped: bool,
-}
+/// # Opening a directory
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+impl Log<FsBackend> {
+    /// Opens the log in a directory for reading and appending. Creates the directory if it is missing. After an unclean
+    /// stop, recovers the log: see [`Log::recovery_report`].
+    ///
+    /// Files are mapped into memory; [`Log::open_files`] can open the log without mapping. Background threads named
+    /// `proglog` start as soon as there is work for them: [awaited appends](Log::append_async), sealing full segments,
+    /// preparing space (see [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records
+    /// that are older than [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned,
+    /// as after a failed append. After five seconds without an append, the threads end, and the log frees its buffers and
+    /// most of the space that it has prepared by itself. An open log needs four file descriptors.
+    ///
+    /// A relative path is resolved once, so the process may change its working directory afterwards.
+    ///
+    /// A log that was closed opens without a scan. After an unclean stop, opening may have to scan the last segment,
+    /// and the segments before it that were not sealed yet.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Locked`] if another writer has the directory open, [`Error::InvalidArgument`] for invalid options,
+    /// [`Error::Io`]. A damaged record does not keep the log from opening: only reading that record returns an error.
+    pub fn open(directory: impl AsRef<Path>, options: Options) -> Result<Self> {
+        options.check()?;
+        Self::open_files(FsBackend::open(directory)?, options)
+    }
 
-/// The names of the files in a directory.
-pub(super) struct Listed {
-    names: Vec<String>,
-    /// The base offsets of the segments, in order. Files with other names are ignored.
-    bases: Vec<Offset>,
-}
+    /// Opens the log in a directory for reading only. Never writes to the directory and takes no lock, so a writer in
+    /// this or another process can use the log at the same time.
+    ///
+    /// The log shows its records as they were at one moment during this call. Call [`Log::refresh`] to see what the
+    /// writer has appended or removed since. Until then, a removed record can still be read if its segment is already
+    /// open. If the segment is not open, the read finds its file missing or replaced. It then refreshes the log by
+    /// itself and answers from the new state: with [`Error::OffsetOutOfRange`], or with the record that has this offset
+    /// now.
+    ///
+    /// If the log is a server's stream, its newest records may still be in the server's journal and not visible here.
+    /// On Unix, [`Log::limitations`] then includes [`Limitation::Journal`].
+    ///
+    /// Every record that is returned was in the log at some time, exactly as it was appended. The records of one
+    /// [`Log::read_batch`] were in the log at the same time. A [`Log::scan`] may continue in a later state of the log
+    /// than it began in, but never in an earlier one.
+    ///
+    /// If the writer is truncating or resetting the log during the call, the opened log may still have a prefix of the
+    /// records that are being removed. It may also be empty, with a next offset that is not the final one yet. If a
+    /// reset has removed all segments, the call waits up to about five seconds for the first new one.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let directory = directory.path();
+    /// use proglog::{Error, Log, Offset, Options};
+    ///
+    /// let writer = Log::open(directory, Options::new())?;
+    /// writer.append_batch(["a", "b", "c"])?;
+    /// let reader = Log::open_read_only(directory, Options::new())?;
+    /// writer.truncate_after(Offset(0))?;
+    /// writer.append("d")?;
+    /// reader.refresh()?;
+    /// assert_eq!(reader.read(Offset(1))?.value(), b"d");
+    /// assert!(matches!(reader.read(Offset(2)), Err(Error::OffsetOutOfRange { .. })));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`] if the directory is missing or cannot be read, or if the writer changed the files during every
+    /// attempt to open them; [`Error::InvalidArgument`] if the directory holds no log.
+    pub fn open_read_only(directory: impl AsRef<Path>, options: Options) -> Result<Self> {
+        Self::open_read_only_on(FsBackend::open_read_only(directory)?, options)
+    }
 
-impl Listed {
-    pub(super) fn now<B: Backend>(backend: &B) -> Result<Self, BoxedError> {
-        let names = backend.list();
-        let mut names = names.map_err(|e| Error::io("list", backend.name(), e))?;
-        // A writer replaces one file at a time.
-        if let Some(replaced) = names.iter().find_map(|name| replacement_target(name))
-            && !names.iter().any(|name| name == replaced)
-        {
-            names.push(replaced.to_owned());
+    /// Opens the log in a directory that is already open as an [`FsBackend`]. The backend determines how files are
+    /// accessed and how much space is prepared. Otherwise this works like [`Log::open`]. A backend from
+    /// [`FsBackend::open_read_only`] gives a read-only log.
+    ///
+    /// With [`FileAccess::Calls`](crate::FileAccess::Calls) no file is mapped into memory, so each read costs a system
+    /// call and a copy. In return, it avoids [the risk of mapped files](crate::FileAccess::Mapped).
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Log::open`], except [`Error::Locked`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let directory = directory.path();
+    /// use proglog::{FileAccess, FsBackend, Log, Options};
+    /// let files = FsBackend::open(directory)?.file_access(FileAccess::Calls);
+    /// let log = Log::open_files(files, Options::new())?;
+    /// log.append("hello")?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn open_files(files: FsBackend, options: Options) -> Result<Self> {
+        let log = Self::open_on(files, options)?;
+        #[cfg(not(target_family = "wasm"))]
+        if !log.is_read_only() {
+            super::shared::background::enable(&log.shared);
         }
-        // Use heapsort: it compiles to a tenth of the code of `sort`, which keeps the browser's download small.
-        let bases: BinaryHeap<_> = names.iter().filter_map(|name| store_base(name)).collect();
-        let mut bases = bases.into_sorted_vec();
-        // A listing may repeat names, as that of some WASI hosts does.
-        bases.dedup();
-        Ok(Self { names, bases })
-    }
-
-    pub(super) fn bases(&self) -> &[Offset] {
-        &self.bases
-    }
-
-    /// Returns the base offsets up to and including `last`.
-    pub(super) fn bases_to(&self, last: Offset) -> &[Offset] {
-        let count = self.bases.partition_point(|&base| base <= last);
-        &self.bases[..count]
-    }
-
-    /// Returns whether the directory holds a log, or one that is being reset. During a reset there can be a moment when
-    /// a single index is left, without a store.
-    pub(super) fn is_log<B: Backend>(&self, backend: &B) -> bool {
-        if !self.bases.is_empty() {
-            return true;
-        }
-        let mut indexes = self.names.iter().filter(|name| index_base(name).is_some());
-        let Some(index) = indexes
-            .next()
-            .filter(|&first| indexes.all(|it| it == first))
-        else {
-            return false;
-        };
-        // Rule out an unrelated file: a real index is empty or begins with relative offset 0. If the file has vanished
-        // since the listing, assume that the reset removed it.
-        let mut offset = [0; size_of::<u32>()];
-        match backend.open(index, Access::Read) {
-            Ok(file) => file.read_at(&mut offset, 0).is_ok() && offset == [0; 4],
-            Err(e) => e.kind() == io::ErrorKind::NotFound,
-        }
-    }
-
-    pub(super) fn has_index(&self, base: Offset) -> bool {
-        self.names.iter().any(|name| index_base(name) == Some(base))
-    }
-}
-
-/// Opens the segments in a directory for reading, while another process may be writing. Returns `None` if there are no
-/// segments at the moment.
-///
-/// The writer may remove, replace or truncate files while they are being opened. If that happens, tries again until all
-/// opened files existed at the same time.
-pub(super) fn open_beside_writer<B: Backend>(
-    backend: &B,
-    options: &Options,
-) -> Result<Option<OpenedLog<B>>, BoxedError> {
-    let mut patience = Patience::default();
-    loop {
-        let listed = Listed::now(backend)?;
-        if listed.bases.is_empty() {
-            return Ok(None);
-        }
-        let opened = open_listed(backend, &listed, options, false)
-            .and_then(|opened| still_there(backend, &listed, opened));
-        match opened {
-            Err(e) if may_pass(&e) && patience.wait() => {}
-            opened => return opened.map(Some),
-        }
-    }
-}
-
-/// Lists the directory again, and fails if the segments in `listed` changed while they were being opened. Segments
-/// removed from the front of the log are not an error: they are dropped from `opened`.
-fn still_there<B: Backend>(
-    backend: &B,
-    listed: &Listed,
-    mut opened: OpenedLog<B>,
-) -> Result<OpenedLog<B>, BoxedError> {
-    let active = opened.active.base();
-    let now = Listed::now(backend)?;
-    let lowest = now.bases.first().copied().unwrap_or(active.next());
-    // Compare both listings, because a single one can miss files that are created or removed while it runs.
-    let then = listed.bases.iter().filter(|&&base| base >= lowest);
-    let last = listed.bases.last().copied().unwrap_or(active);
-    if lowest > active || !then.eq(now.bases_to(last)) || opened.active.files().is_removed()? {
-        let changed = io::Error::new(
-            io::ErrorKind::NotFound,
-            "its files changed during every attempt to open them; try again",
-        );
-        return Err(Error::io("open", backend.name(), changed));
-    }
-    opened.sealed.retain(|&base| base >= lowest);
-    Ok(opened)
-}
-
-/// Opens the segments in a directory for writing.
-pub(super) fn open_to_write<B: Backend>(
-    backend: &B,
-    options: &Options,
-) -> Result<OpenedLog<B>, BoxedError> {
-    // A killed process may have created or removed files without syncing the directory.
-    sync_directory(backend)?;
-    let mut listed = Listed::now(backend)?;
-    while let Some(replaced) = listed
-        .names
-        .iter()
-        .find_map(|name| replacement_target(name))
-    {
-        settle_replacement(backend, replaced)?;
-        listed = Listed::now(backend)?;
-    }
-    open_listed(backend, &listed, options, true)
-}
-
-/// Opens the segments in a directory that no process is writing. Works like [`open_to_write`], but changes nothing.
-/// Returns `None` if there is no log.
-pub(super) fn open_to_look<B: Backend>(
-    backend: &B,
-    options: &Options,
-) -> Result<Option<OpenedLog<B>>, BoxedError> {
-    let listed = Listed::now(backend)?;
-    if listed.bases.is_empty() {
-        return Ok(None);
-    }
-    open_listed(backend, &listed, options, false).map(Some)
-}
-
-fn open_listed<B: Backend>(
-    backend: &B,
-    listed: &Listed,
-    options: &Options,
-    writable: bool,
-) -> Result<OpenedLog<B>, BoxedError> {
-    let names = &listed.names;
-    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    let is_shipped = names.iter().any(|name| name == super::ship::OUTBOX_FILE);
-    let mut sealed = listed.bases.clone();
-    let Some(last) = sealed.pop() else {
-        let first = options.initial_offset;
-        let active = Segment::create(backend, first, options)?;
-        sync_directory(backend)?;
-        // Remove leftovers only now that the store exists. Until then, the index left by an interrupted reset signals
-        // to readers that a store will follow.
-        remove_leftovers(backend, names, first..=first)?;
-        return Ok(OpenedLog {
-            sealed,
-            active,
-            durable: first,
-            report: Report::default(),
-            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-            is_shipped,
-        });
-    };
-    let mut report = Report::default();
-    let mut opened = open_unsealed(
-        backend,
-        names,
-        &mut sealed,
-        last,
-        writable,
-        options,
-        &mut report,
-    )?;
-    if writable {
-        let active = opened.segment.base();
-        heal_rewritten(backend, names, &sealed, active, options)?;
-        let lowest = sealed.first().copied().unwrap_or(active);
-        remove_leftovers(backend, names, lowest..=active)?;
-        let may_be_replaced = || match Segment::unshare(backend, active) {
-            // The files need no change, so on a full disk they can stay shared.
-            Err(e) if e.needs_space() => Ok(true),
-            unshared => unshared,
-        };
-        // If the segment holds only damaged bytes, a new segment would have the same base. Run recovery again: the
-        // damage is now at the end of the store, so it is cut off as a torn tail.
-        if !opened.takes_appends && (opened.segment.next_offset() == active || may_be_replaced()?) {
-            drop(opened);
-            opened = Segment::recover(backend, active, Place::Last, true, options)?;
-            report.segments.extend(opened.report.take());
-        }
-        if !opened.takes_appends {
-            opened.segment.seal_best_effort()?;
-            let next = opened.segment.next_offset();
-            match Segment::create(backend, next, options) {
-                // The log must open on a full disk too. The first append then begins the segment.
-                Err(e) if e.needs_space() => {
-                    opened.segment.mark_full();
-                }
-                created => {
-                    sealed.push(active);
-                    opened.segment = created?;
-                    sync_directory(backend)?;
-                }
-            }
-        }
-    }
-    Ok(OpenedLog {
-        sealed,
-        active: opened.segment,
-        durable: opened.durable,
-        report,
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        is_shipped,
-    })
-}
-
-/// Rebuilds the indexes of segments whose rewriting was interrupted. Such an index may belong to a new store that never
-/// replaced the old one.
-fn heal_rewritten<B: Backend>(
-    backend: &B,
-    names: &[String],
-    sealed: &[Offset],
-    active: Offset,
-    options: &Options,
-) -> Result<(), BoxedError> {
-    let left = names
-        .iter()
-        .filter_map(|name| store_base(rewritten_to(name)?));
-    for base in left {
-        if let Ok(at) = sealed.binary_search(&base) {
-            let next = sealed.get(at + 1).copied().unwrap_or(active);
-            let place = Place::Sealed { next };
-            Segment::scan_files(backend, base, place, true, options)?;
-        }
-    }
-    Ok(())
-}
-
-/// Opens the last segment. First recovers the segments before it that may not have been sealed when the log was
-/// stopped.
-///
-/// Before a record is reported as synced, all earlier segments are sealed and its own segment's index has a durable
-/// entry. So a segment other than the last can have a torn tail only if all later indexes are empty. In that case no
-/// later record was ever reported as synced, and the later segments are removed.
-fn open_unsealed<B: Backend>(
-    backend: &B,
-    names: &[String],
-    sealed: &mut Vec<Offset>,
-    last: Offset,
-    writable: bool,
-    options: &Options,
-    report: &mut Report,
-) -> Result<Opened<B>, BoxedError> {
-    let has_index = |base| names.iter().any(|name| index_base(name) == Some(base));
-    let first_unsealed = first_unsealed(backend, sealed, last, has_index, options)?;
-    let unsealed = sealed.split_off(first_unsealed);
-    for (at, &base) in unsealed.iter().enumerate() {
-        let next = unsealed.get(at + 1).copied().unwrap_or(last);
-        let pad_index_to = Segment::gap_before(backend, next)?.unwrap_or(next);
-        let mut opened = Segment::recover_to(backend, base, Some(pad_index_to), writable, options)?;
-        let torn = opened
-            .report
-            .as_ref()
-            .is_some_and(|report| report.torn_tail.as_ref().is_some_and(|tail| !tail.zeros));
-        report.segments.extend(opened.report.take());
-        if opened.segment.next_offset() == pad_index_to && !torn {
-            if writable {
-                opened.segment.seal_best_effort()?;
-            }
-            sealed.push(base);
-            continue;
-        }
-        let dropped = unsealed[at + 1..].iter().copied().chain([last]);
-        let dropped: Vec<Offset> = dropped.rev().collect();
-        for &base in dropped.iter().rev() {
-            let found = Segment::<B>::verify(backend, base, Place::Last, false, options)?;
-            report.segments.push(found.dropped());
-        }
-        if writable {
-            remove_files(backend, dropped)?;
-        }
-        return Ok(opened);
-    }
-    let closed = Segment::recover_closed(backend, last, Place::Last, writable, options)?;
-    let mut opened = match closed {
-        Some(opened) if opened.segment.next_offset() > last => opened,
-        // The segment is empty, or has to be scanned. The scan may cut off a torn tail and leave the segment empty.
-        closed => {
-            drop(closed);
-            if writable && unsealed.is_empty() {
-                keep_sealed(backend, sealed, last, options)?;
-            }
-            Segment::recover(backend, last, Place::Last, writable, options)?
-        }
-    };
-    report.segments.extend(opened.report.take());
-    if !unsealed.is_empty() && !writable {
-        // The unsealed segments were opened without syncing them, so their records may not be durable.
-        opened.durable = opened.durable.min(unsealed[0]);
-    }
-    Ok(opened)
-}
-
-/// Extends the previous segment's index up to `last`, if records are missing before `last` and recovery will leave that
-/// segment empty. Otherwise the next open would mistake the previous segment for unsealed, remove segment `last`, and
-/// reuse the offsets of the missing records.
-pub(super) fn keep_sealed<B: Backend>(
-    backend: &B,
-    sealed: &[Offset],
-    last: Offset,
-    options: &Options,
-) -> Result<(), BoxedError> {
-    let Some(&before) = sealed.last() else {
-        return Ok(());
-    };
-    if !Segment::<B>::may_be_unsealed(backend, before, last, options)? {
-        return Ok(());
-    }
-    let opened = Segment::recover(backend, last, Place::Last, false, options)?;
-    if opened.segment.next_offset() > last {
-        return Ok(());
-    }
-    match Segment::<B>::extend_index_to(backend, before, last, options) {
-        // A full disk must not keep the log from opening. The next open may then remove the last segment.
-        Err(e) if e.is_disk_full() && !e.is_directory_unsynced() => Ok(()),
-        reached => reached,
+        Ok(log)
     }
 }
 
-/// Returns the position in `sealed` of the first segment that may not have been sealed when the log was stopped.
-/// Returns the length of `sealed` if all were sealed.
-fn first_unsealed<B: Backend>(
-    backend: &B,
-    sealed: &[Offset],
-    last: Offset,
-    has_index: impl Fn(Offset) -> bool,
-    options: &Options,
-) -> Result<usize, BoxedError> {
-    let mut first = sealed.len();
-    let mut later = last;
-    while first > 0
-        && sealed.len() - first < UNSEALED_MAX
-        && !Segment::<B>::has_index_bytes(backend, later, options)?
-        && Segment::<B>::may_be_unsealed(backend, sealed[first - 1], later, options)?
-    {
-        first -= 1;
-        later = sealed[first];
+/// # Opening other storage, and closing
+impl<B: Backend> Log<B> {
+    /// Opens the log on a backend for reading and appending. Unlike `Log::open`, starts no background threads. Instead,
+    /// appends seal full segments, preallocate space, and sync within [`Options::sync_interval`].
+    ///
+    /// # Errors
+    ///
+    /// Those of `Log::open`, except [`Error::Locked`]: the caller must make sure that there is no other writer.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// use proglog::{Log, MemoryBackend, Offset, Options};
+    /// let files = MemoryBackend::new();
+    /// let log = Log::open_on(files.clone(), Options::new())?;
+    /// log.append("hello")?;
+    /// log.close()?;
+    /// assert_eq!(Log::open_on(files, Options::new())?.next_offset(), Offset(1));
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn open_on(backend: B, options: Options) -> Result<Self> {
+        let shared = Shared::open(backend, options, false)?;
+        Ok(Self { shared })
     }
-    // Check that a crash could have produced this state. Every unsealed segment must have an index file, because a
-    // power cut can lose only the newest segment's files. And the preceding segment must be provably sealed, by its own
-    // index or the next one. Otherwise the indexes are unreliable, so treat all segments as sealed.
-    let unsealed = &sealed[first..];
-    let plausible = unsealed.iter().all(|&base| has_index(base))
-        && (first == 0
-            || unsealed.is_empty()
-            || Segment::<B>::has_index_bytes(backend, later, options)?
-            || !Segment::<B>::may_be_unsealed(backend, sealed[first - 1], later, options)?);
-    Ok(if plausible { first } else { sealed.len() })
-}
 
-/// Removes files that an interrupted operation left behind: indexes of removed segments, unfinished copies from a
-/// truncation, unfinished files from rewriting a segment, and waste. `held` is the range of the log's base
-/// offsets.
-fn remove_leftovers<B: Backend>(
-    backend: &B,
-    names: &[String],
-    held: RangeInclusive<Offset>,
-) -> Result<(), BoxedError> {
-    let mut removed = false;
-    for name in names {
-        let is_copy = cut_name(name).is_some();
-        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-        let is_copy = is_copy || name == super::ship::OUTBOX_COPY;
-        if index_base(name).is_some_and(|base| !held.contains(&base))
-            || is_copy
-            || rewritten_to(name).is_some()
-            || is_garbage(name)
-        {
-            // Ignore errors: the file does no harm if it stays.
-            removed |= backend.remove(name).is_ok();
-        }
+    /// Opens the log on a backend for reading only. Never writes to the backend. Another writer may append at the same
+    /// time. It may also truncate or reset the log if [`BackendFile::is_removed`](crate::BackendFile::is_removed)
+    /// detects removed files, which it does not on Windows.
+    ///
+    /// # Errors
+    ///
+    /// Those of `Log::open_read_only`.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Error, Log, MemoryBackend, Offset, Options};
+    /// let files = MemoryBackend::new();
+    /// Log::open_on(files.clone(), Options::new())?.append("hello")?;
+    /// let log = Log::open_read_only_on(files, Options::new())?;
+    /// assert_eq!(log.read(Offset(0))?.value(), b"hello");
+    /// assert!(matches!(log.append("no"), Err(Error::ReadOnly)));
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn open_read_only_on(backend: B, options: Options) -> Result<Self> {
+        let shared = Shared::open(backend, options, true)?;
+        Ok(Self { shared })
     }
-    if removed {
-        // Sync the removal. After a power cut, an old index must not reappear beside a new store with the same base
-        // offset.
-        sync_directory(backend)?;
+
+    /// Closes the log, for all its clones. When this returns, every record is on stable storage, and the next open needs
+    /// no scan. [Subscriptions](Subscription) end after they have returned the remaining records.
+    ///
+    /// Shipping ends after the delivery under way, for which the call does not wait.
+    ///
+    /// The call waits for a running removal, compaction or redaction. Other clones can still read, but their changes fail with
+    /// [`Error::Closed`]. To close a log that you have only a reference or an `Arc` to, call `Log::clone(&log).close()`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`]; [`Error::Poisoned`] if an earlier write or sync failed, so that the contents of the files are
+    /// unknown.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let directory = directory.path();
+    /// use proglog::{Log, Options};
+    /// let log = Log::open(directory, Options::new())?;
+    /// log.append("a")?;
+    /// log.close()?;
+    /// assert!(Log::open(directory, Options::new())?.recovery_report().segments.is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn close(self) -> Result<()> {
+        Ok(self.shared.close()?)
     }
-    Ok(())
+
+    /// Closes the log, for all its clones, and removes its files. Removes the directory too if nothing else is in it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`], [`Error::ReadOnly`], [`Error::Closed`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// let directory = directory.path().join("scratch");
+    /// use proglog::{Log, Options};
+    /// let log = Log::open(&directory, Options::new())?;
+    /// log.append("a")?;
+    /// log.remove()?;
+    /// assert!(!directory.exists());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn remove(self) -> Result<()> {
+        Ok(self.shared.remove()?)
+    }
 }

@@ -1,22 +1,113 @@
 //! Iterates over the records of a log.
 
-use std::{
-    ops::{Bound, Range, RangeBounds},
-    sync::Arc,
-};
+use std::ops::{Bound, Range, RangeBounds};
 
 use bytes::Bytes;
 
-use super::{Log, Shared, segment_list::RemovalWatch};
+use super::shared::chunk::Chunk;
 #[cfg(doc)]
 use crate::Gap;
 use crate::{
-    Backend, Damaged, DefaultBackend, Error, Offset, Record, Result, error::BoxedError,
-    format::Layout, segment::SegmentFiles, storage::prefetch,
+    Backend, Damaged, DefaultBackend, Error, Log, Offset, Record, Result, error::BoxedError,
+    format::Layout,
 };
 
 /// How many bytes a scan reads at a time if the file is not mapped.
 const SCAN_BYTES: usize = 256 << 10;
+
+/// # Scanning
+impl<B: Backend> Log<B> {
+    /// Iterates over the records in a range of offsets. If the range begins below the lowest offset, the scan starts at
+    /// the lowest offset. Offsets in a [gap](Gap) are skipped. If the range goes beyond the log, the scan runs until it
+    /// catches up with the end of the log. So it includes records that are appended in the meantime, and ends earlier
+    /// if records are truncated.
+    ///
+    /// For a damaged record the iterator returns an `Err`, and then continues after it. Any other error ends the scan.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.append_batch(["a", "b", "c"])?;
+    /// let mut values = Vec::new();
+    /// for record in log.scan(Offset(1)..) {
+    ///     values.extend_from_slice(record?.value());
+    /// }
+    /// assert_eq!(values, b"bc");
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn scan(&self, range: impl RangeBounds<Offset>) -> Scan<'_, B> {
+        let from = match range.start_bound() {
+            Bound::Included(&from) => from,
+            Bound::Excluded(&before) => before.next(),
+            Bound::Unbounded => Offset(0),
+        };
+        let end = match range.end_bound() {
+            Bound::Included(&last) => Some(last.next()),
+            Bound::Excluded(&end) => Some(end),
+            Bound::Unbounded => None,
+        };
+        Scan::new(self, from.max(self.lowest_offset()), end)
+    }
+
+    /// Iterates over the records, starting with the first one whose timestamp is `timestamp_ms` or later, in
+    /// milliseconds since 1970-01-01 UTC. Later records can have earlier timestamps. A record without a timestamp
+    /// counts as having the timestamp of the next record that has one. If the record to start with was truncated, the
+    /// scan starts at the lowest offset.
+    ///
+    /// The starting record is found by binary search, which works because each frame stores the maximum timestamp so
+    /// far. A log forgets that maximum if, when it is opened or truncated, its last 10,000 records or 64 MiB have no
+    /// timestamp. If earlier timestamps are then appended, the scan may start too late.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// for hour in 0..24 {
+    ///     log.append(NewRecord::new("tick").timestamp_ms(1_700_000_000_000 + hour * 3_600_000))?;
+    /// }
+    /// let afternoon = log.scan_from_time(1_700_000_000_000 + 12 * 3_600_000)?;
+    /// assert_eq!(afternoon.count(), 12);
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn scan_from_time(&self, timestamp_ms: u64) -> Result<Scan<'_, B>> {
+        Ok(self.scan(self.shared.reader.first_since(timestamp_ms)?..))
+    }
+
+    /// Returns the offset of the first record of [`Log::scan_from_time`], or the next offset if there is no such record.
+    /// The record may be damaged, because the time of a damaged record is unknown.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    pub fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
+        // Read the next offset first, so that a record that is appended during the search is not skipped.
+        let next = self.next_offset();
+        let mut scan = self.scan_from_time(timestamp_ms)?;
+        let from = scan.next;
+        match scan.next() {
+            Some(Ok(record)) => Ok(record.offset()),
+            Some(Err(Error::Corrupt { offset, .. })) => Ok(offset),
+            Some(Err(error)) => Err(error),
+            // The search may have refreshed a read-only log.
+            None => Ok(next.max(from).min(self.next_offset())),
+        }
+    }
+
+    /// Returns the offset after the last record of the segment with this base offset.
+    fn end_of_segment(&self, base: Offset) -> Option<Offset> {
+        let list = self.shared.segments.list();
+        let entry = list.entries().iter().find(|entry| entry.base == base)?;
+        let segment = self.shared.segments.open(entry).ok()?;
+        Some(segment.next_offset())
+    }
+}
 
 /// An iterator over the records of a [`Log`], forwards and backwards: see [`Log::scan`].
 ///
@@ -50,15 +141,6 @@ impl<B: Backend> std::fmt::Debug for Scan<'_, B> {
             .field("end", &self.end)
             .finish_non_exhaustive()
     }
-}
-
-/// Bytes of a segment's store that were read ahead.
-pub(super) struct Chunk<B: Backend> {
-    segment: Arc<SegmentFiles<B::File>>,
-    bytes: Bytes,
-    /// The index in `bytes` at which the next frame starts.
-    at: usize,
-    watch: RemovalWatch,
 }
 
 impl<B: Backend> Iterator for Scan<'_, B> {
@@ -149,7 +231,7 @@ impl<'a, B: Backend> Scan<'a, B> {
         // Borrow the bytes from `self.chunk` again. Returning the borrow from `next_in_chunk` would keep `self` mutably
         // borrowed in the code below.
         if let Some((_, frame, layout)) = self.next_in_chunk() {
-            let bytes = &self.chunk.as_ref()?.bytes;
+            let bytes = self.chunk.as_ref()?.bytes();
             return Some(Ok(Record::of(&bytes[frame], layout)));
         }
         match self.next_from_log()? {
@@ -188,12 +270,13 @@ impl<'a, B: Backend> Scan<'a, B> {
             let found = self
                 .log
                 .shared
+                .reader
                 .in_segment(self.next, |segment| segment.read(self.next));
             return match found {
                 Ok(record) => {
                     self.next = self.next.next();
                     // Ignore an error: the next call then reads the record through the log.
-                    self.chunk = self.log.shared.chunk(self.next, SCAN_BYTES).ok();
+                    self.chunk = Chunk::read(&self.log.shared.segments, self.next, SCAN_BYTES).ok();
                     Some(Ok(record))
                 }
                 Err(e) if let Error::Gap { next, .. } = *e => {
@@ -222,183 +305,10 @@ impl<'a, B: Backend> Scan<'a, B> {
 
     /// Continues after a damaged record, and ends the scan after any other error. Returns the error.
     fn pass_over(&mut self, e: BoxedError) -> BoxedError {
-        match self.log.shared.after_damage(&e) {
+        match self.log.shared.segments.after_damage(&e) {
             Some(after) => self.next = after,
             None => self.ended = true,
         }
         e
-    }
-}
-
-impl<B: Backend> Chunk<B> {
-    /// Consumes the next frame and returns `(chunk bytes, frame range, layout)`. Returns `None` unless the frame is a
-    /// valid record at `offset` and is still in the log.
-    #[cfg_attr(not(target_os = "unknown"), inline(always))]
-    pub(super) fn next(&mut self, offset: Offset) -> Option<(&Bytes, Range<usize>, Layout)> {
-        let Chunk {
-            segment,
-            bytes,
-            at,
-            watch,
-        } = self;
-        if offset >= segment.next_offset() || watch.is_stale() {
-            return None;
-        }
-        let start = *at;
-        let (layout, frame_bytes) = segment.layout_in(&bytes[start..], offset)?;
-        *at = start + frame_bytes;
-        prefetch::after(bytes, start..*at);
-        Some((bytes, start..*at, layout))
-    }
-
-    /// Skips gap frames, starting with one for `offset`. Returns the offset after the gaps.
-    pub(super) fn after_gaps(&mut self, mut offset: Offset) -> Offset {
-        let Chunk {
-            segment,
-            bytes,
-            at,
-            watch,
-        } = self;
-        while offset < segment.next_offset()
-            && !watch.is_stale()
-            && let Some((gap, frame_bytes)) = segment.gap_in(&bytes[*at..], offset)
-        {
-            *at += frame_bytes;
-            offset = gap.next();
-        }
-        offset
-    }
-}
-
-impl<B: Backend> Log<B> {
-    /// Iterates over the records in a range of offsets. If the range begins below the lowest offset, the scan starts at
-    /// the lowest offset. Offsets in a [gap](Gap) are skipped. If the range goes beyond the log, the scan runs until it
-    /// catches up with the end of the log. So it includes records that are appended in the meantime, and ends earlier
-    /// if records are truncated.
-    ///
-    /// For a damaged record the iterator returns an `Err`, and then continues after it. Any other error ends the scan.
-    ///
-    /// # Example
-    ///
-    /// ```
-    /// # use proglog::{Log, MemoryBackend, Offset, Options};
-    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-    /// log.append_batch(["a", "b", "c"])?;
-    /// let mut values = Vec::new();
-    /// for record in log.scan(Offset(1)..) {
-    ///     values.extend_from_slice(record?.value());
-    /// }
-    /// assert_eq!(values, b"bc");
-    /// # Ok::<(), proglog::Error>(())
-    /// ```
-    pub fn scan(&self, range: impl RangeBounds<Offset>) -> Scan<'_, B> {
-        let from = match range.start_bound() {
-            Bound::Included(&from) => from,
-            Bound::Excluded(&before) => before.next(),
-            Bound::Unbounded => Offset(0),
-        };
-        let end = match range.end_bound() {
-            Bound::Included(&last) => Some(last.next()),
-            Bound::Excluded(&end) => Some(end),
-            Bound::Unbounded => None,
-        };
-        Scan::new(self, from.max(self.lowest_offset()), end)
-    }
-
-    /// Iterates over the records, starting with the first one whose timestamp is `timestamp_ms` or later, in
-    /// milliseconds since 1970-01-01 UTC. Later records can have earlier timestamps. A record without a timestamp
-    /// counts as having the timestamp of the next record that has one. If the record to start with was truncated, the
-    /// scan starts at the lowest offset.
-    ///
-    /// The starting record is found by binary search, which works because each frame stores the maximum timestamp so
-    /// far. A log forgets that maximum if, when it is opened or truncated, its last 10,000 records or 64 MiB have no
-    /// timestamp. If earlier timestamps are then appended, the scan may start too late.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`].
-    ///
-    /// # Example
-    ///
-    /// ```
-    /// # use proglog::{Log, MemoryBackend, NewRecord, Offset, Options};
-    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-    /// for hour in 0..24 {
-    ///     log.append(NewRecord::new("tick").timestamp_ms(1_700_000_000_000 + hour * 3_600_000))?;
-    /// }
-    /// let afternoon = log.scan_from_time(1_700_000_000_000 + 12 * 3_600_000)?;
-    /// assert_eq!(afternoon.count(), 12);
-    /// # Ok::<(), proglog::Error>(())
-    /// ```
-    pub fn scan_from_time(&self, timestamp_ms: u64) -> Result<Scan<'_, B>> {
-        Ok(self.scan(self.shared.first_since(timestamp_ms)?..))
-    }
-
-    /// Returns the offset of the first record of [`Log::scan_from_time`], or the next offset if there is no such record.
-    /// The record may be damaged, because the time of a damaged record is unknown.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`].
-    pub fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
-        // Read the next offset first, so that a record that is appended during the search is not skipped.
-        let next = self.next_offset();
-        let mut scan = self.scan_from_time(timestamp_ms)?;
-        let from = scan.next;
-        match scan.next() {
-            Some(Ok(record)) => Ok(record.offset()),
-            Some(Err(Error::Corrupt { offset, .. })) => Ok(offset),
-            Some(Err(error)) => Err(error),
-            // The search may have refreshed a read-only log.
-            None => Ok(next.max(from).min(self.next_offset())),
-        }
-    }
-}
-
-impl<B: Backend> Shared<B> {
-    /// Reads bytes of a store ahead, starting with the record `from`. Reads about `bytes_max` bytes, or all remaining
-    /// bytes if they are already in memory.
-    pub(super) fn chunk(&self, from: Offset, bytes_max: usize) -> Result<Chunk<B>, BoxedError> {
-        let watch = self.opened.watch();
-        let list = self.segments.load();
-        let entry = list.entry_of(from);
-        let entry = entry.ok_or_else(|| list.out_of_range(from))?;
-        let segment = self.open_segment(entry, false)?;
-        let bytes = segment.chunk(from, bytes_max)?;
-        Ok(Chunk {
-            segment,
-            bytes,
-            at: 0,
-            watch,
-        })
-    }
-
-    /// Returns the offset at which to continue after a damaged record. If all records up to the next segment are
-    /// missing, this is the base of that segment. Returns `None` for any other error.
-    pub(super) fn after_damage(&self, e: &Error) -> Option<Offset> {
-        match e {
-            Error::Corrupt {
-                reason: Damaged::Missing,
-                segment,
-                offset,
-                ..
-            } => {
-                let list = self.segments.load();
-                let after = list.entries().iter().find(|later| later.base > *segment);
-                Some(after.map_or(offset.next(), |later| later.base))
-            }
-            Error::Corrupt { offset, .. } => Some(offset.next()),
-            _ => None,
-        }
-    }
-}
-
-impl<B: Backend> Log<B> {
-    /// Returns the offset after the last record of the segment with this base offset.
-    fn end_of_segment(&self, base: Offset) -> Option<Offset> {
-        let list = self.shared.segments.load();
-        let entry = list.entries().iter().find(|entry| entry.base == base)?;
-        let segment = self.shared.open_segment(entry, false).ok()?;
-        Some(segment.next_offset())
     }
 }

@@ -1,18 +1,14 @@
 //! Ships a log's records, which makes the log an outbox. `FORMAT.md`, "Shipping", describes what is stored for it.
 
 mod destination;
-mod outbox;
-mod space;
 
-use std::{sync::PoisonError, time::Duration};
+use std::time::Duration;
 
-pub use self::destination::{Delivery, Destination, Receipt, Shipment, SourceId};
-pub(super) use self::outbox::{OUTBOX_COPY, OUTBOX_FILE, Outbox};
-use super::{Log, Shared};
+pub use self::destination::{Delivery, Destination, Shipment};
+use super::shared::outbox::{Receipt, SourceId};
 use crate::{
-    Backend, Error, Offset, Record, Result,
-    error::BoxedError,
-    sync::{MutexGuard, atomic::Ordering::Acquire, thread},
+    Backend, Error, Log, Offset, Record, Result,
+    sync::{MutexGuard, thread},
 };
 
 /// A shipment ends with the batch that reaches one of these limits. The cursor is stored after each shipment.
@@ -21,6 +17,7 @@ const SHIPMENT_RECORDS: usize = 1024;
 /// Within a shipment, [`Log::ship_with`] stores the cursor after this time.
 const UNSTORED_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// # Shipping
 impl<B: Backend> Log<B> {
     /// Delivers the records that were not delivered yet to another log, once and in order, with their keys, headers,
     /// timestamps and batches. Returns how many. The destination is a [`Log`], or `proglog_engine::RemoteLog` for a
@@ -150,11 +147,8 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn undelivered(&self) -> Result<u64> {
-        let (shared, lowest) = (&self.shared, self.lowest_offset());
-        let cursor = match &*shared.outbox() {
-            Some(outbox) => outbox.cursor(),
-            None => Outbox::cursor_in(&shared.backend)?.unwrap_or(lowest),
-        };
+        let lowest = self.lowest_offset();
+        let cursor = self.shared.outbox.cursor()?.unwrap_or(lowest);
         Ok(self.next_offset().0.saturating_sub(cursor.max(lowest).0))
     }
 }
@@ -172,50 +166,40 @@ struct Shipping<'a, B: Backend> {
 struct Pending {
     source: SourceId,
     batches: Vec<Vec<Record>>,
-    /// [`Outbox::removals`] before the batches were read.
+    /// `OutboxState::removals` before the batches were read.
     removals: u64,
 }
 
 impl<'a, B: Backend> Shipping<'a, B> {
     fn begin(log: &'a Log<B>) -> Result<Self> {
         let shared = &log.shared;
-        let shipper = Some(thread::current().id());
-        if shared
-            .outbox()
-            .as_ref()
-            .is_some_and(|it| it.shipper == shipper)
-        {
-            let advice =
-                "a log cannot be shipped from within its own delivery; ship it again afterwards";
-            return Err(Error::InvalidArgument(advice.to_owned()));
-        }
-        let turn = shared.shipping.lock();
-        let turn = turn.unwrap_or_else(PoisonError::into_inner);
-        let is_mapped = shared.writer()?.active().is_mapped();
+        let turn = shared.outbox.begin_shipping()?;
+        let is_mapped = shared.writer.lock()?.active().is_mapped();
         // A sync frees prepared space by itself, unless that space is mapped.
-        if is_mapped && shared.is_disk_full() {
-            shared.free_prepared()?;
+        if is_mapped && shared.space.is_disk_full() {
+            shared.space.release_preallocated()?;
         }
         // Ship only durable records. Otherwise a crash could give their offsets to others.
         log.sync()?;
-        let is_first = shared.outbox().is_none();
-        match shared.change_outbox(|_| ()) {
+        let is_first = shared.outbox.lock().is_none();
+        match shared.outbox.update(|_| ()) {
             Err(e) if e.is_disk_full() => {
                 // Report the cursor's error if this frees nothing.
-                let _ = shared.free_prepared().and(shared.remove_delivered(true));
+                let _ = shared
+                    .space
+                    .release_preallocated()
+                    .and(shared.space.remove_delivered(true));
                 // Keep appends from probing the disk, which takes the margin for a moment.
-                let _writer = shared.writer()?;
-                shared.change_outbox(|_| ())?;
+                let _writer = shared.writer.lock()?;
+                shared.outbox.update(|_| ())?;
             }
             stored => stored?,
         }
         if is_first {
             // Have the next append check the free space by the rules for an outbox.
-            shared.writer()?.space_to = 0;
+            shared.writer.lock()?.recheck_space();
         }
-        if let Some(outbox) = &mut *shared.outbox() {
-            outbox.shipper = shipper;
-        }
+        shared.outbox.set_shipper(Some(thread::current().id()));
         Ok(Self {
             log,
             _turn: turn,
@@ -225,14 +209,15 @@ impl<'a, B: Backend> Shipping<'a, B> {
     }
 
     fn receipt(&self) -> Option<Receipt> {
-        self.log.shared.outbox().as_ref()?.receipt
+        self.log.shared.outbox.lock().as_ref()?.receipt()
     }
 
     fn next(&self) -> Result<Option<Pending>> {
         let (log, shared) = (self.log, &self.log.shared);
         loop {
-            let ((source, offsets), removals) =
-                shared.change_outbox(|it| (it.undelivered(), it.removals))?;
+            let ((source, offsets), removals) = shared
+                .outbox
+                .update(|it| (it.undelivered(), it.removals()))?;
             let lowest = log.lowest_offset();
             let readable = log.durable_offset().min(log.next_offset());
             let end = offsets.end.min(self.end).min(readable);
@@ -241,13 +226,13 @@ impl<'a, B: Backend> Shipping<'a, B> {
             }
             let read = whole_batches(log, offsets.start, end);
             // Wait for a running truncation. If there was one, the records may belong to another source.
-            drop(shared.writer()?);
+            drop(shared.writer.lock()?);
             if !self.still_has(offsets.start.max(lowest), removals)? {
                 continue;
             }
             match read {
                 Ok(batches) if batches.is_empty() => {
-                    shared.change_outbox(|it| it.advance(source, end))?;
+                    shared.outbox.update(|it| it.advance(source, end))?;
                 }
                 Ok(batches) => {
                     return Ok(Some(Pending {
@@ -257,7 +242,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
                     }));
                 }
                 Err(e @ Error::OffsetOutOfRange { lowest, .. }) => {
-                    shared.change_outbox(|it| it.skip_to(lowest))?;
+                    shared.outbox.update(|it| it.skip_to(lowest))?;
                     return Err(e);
                 }
                 Err(e) => return Err(e),
@@ -265,11 +250,11 @@ impl<'a, B: Backend> Shipping<'a, B> {
         }
     }
 
-    /// Returns whether the records from `from` on are as they were at this count of [`Outbox::removals`]. Fails if the
+    /// Returns whether the records from `from` on are as they were at this count of `OutboxState::removals`. Fails if the
     /// log is closed.
     fn still_has(&self, from: Offset, removals: u64) -> Result<bool> {
-        let outbox = self.log.shared.outbox_if_open()?;
-        Ok(outbox.as_ref().is_some_and(|it| it.removals == removals)
+        let outbox = self.log.shared.outbox.lock_if_open()?;
+        Ok(outbox.as_ref().is_some_and(|it| it.removals() == removals)
             && from >= self.log.lowest_offset())
     }
 
@@ -280,7 +265,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
         deliver: &mut impl FnMut(&str, &Record) -> Result<(), E>,
     ) -> Result<(), E> {
         let (shared, source) = (&self.log.shared, pending.source);
-        let mut stored_at = shared.now();
+        let mut stored_at = shared.directory.options().clock.monotonic();
         for record in pending.batches.into_iter().flatten() {
             let key = format!("{source}-{}", record.offset());
             if !self.still_has(record.offset(), pending.removals)? {
@@ -289,12 +274,15 @@ impl<'a, B: Backend> Shipping<'a, B> {
             deliver(&key, &record)?;
             self.delivered(source, [record], None);
             let unstored = shared
-                .now()
+                .directory
+                .options()
+                .clock
+                .monotonic()
                 .zip(stored_at)
                 .map(|(now, at)| now.abs_diff(at));
             if unstored.is_none_or(|it| it >= UNSTORED_TIME_MAX) {
                 self.store()?;
-                stored_at = shared.now();
+                stored_at = shared.directory.options().clock.monotonic();
             }
         }
         Ok(())
@@ -307,40 +295,38 @@ impl<'a, B: Backend> Shipping<'a, B> {
         records: impl IntoIterator<Item = Record>,
         receipt: Option<Receipt>,
     ) {
-        if let Some(outbox) = &mut *self.log.shared.outbox() {
+        if let Some(outbox) = &mut *self.log.shared.outbox.lock() {
             for record in records {
                 outbox.advance(source, record.offset().next());
                 self.records += 1;
             }
-            outbox.receipt = receipt;
+            outbox.set_receipt(receipt);
         }
     }
 
     /// Makes the cursor durable, and removes delivered records.
     fn store(&self) -> Result<()> {
-        self.log.shared.change_outbox(|_| ())?;
-        Ok(self.log.shared.trim_delivered()?)
+        self.log.shared.outbox.update(|_| ())?;
+        Ok(self.log.shared.space.trim_delivered()?)
     }
 
     /// Moves the cursor back as far as possible. Returns the error that reports it.
     fn rewind(&self) -> Result<Error> {
         let lowest = self.log.lowest_offset();
-        let from = self.log.shared.change_outbox(|it| it.rewind(lowest))?;
+        let from = self.log.shared.outbox.update(|it| it.rewind(lowest))?;
         Ok(Error::DestinationLost { from })
     }
 
     /// Returns the number of delivered records.
     fn end(self) -> Result<u64> {
-        self.log.shared.trim_delivered()?;
+        self.log.shared.space.trim_delivered()?;
         Ok(self.records)
     }
 }
 
 impl<B: Backend> Drop for Shipping<'_, B> {
     fn drop(&mut self) {
-        if let Some(outbox) = &mut *self.log.shared.outbox() {
-            outbox.shipper = None;
-        }
+        self.log.shared.outbox.set_shipper(None);
     }
 }
 
@@ -384,81 +370,4 @@ fn continues(batch: &[Record], record: &Record) -> bool {
     batch
         .last()
         .is_some_and(|it| record.is_in_batch_to(it.batch_last()))
-}
-
-impl<B: Backend> Shared<B> {
-    pub(super) fn outbox(&self) -> MutexGuard<'_, Option<Outbox>> {
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Locks the outbox. Fails if the log is closed or poisoned.
-    fn outbox_if_open(&self) -> Result<MutexGuard<'_, Option<Outbox>>, BoxedError> {
-        let outbox = self.outbox();
-        if self.closed.load(Acquire) {
-            return Err(Error::Closed.into());
-        }
-        self.check_poisoned()?;
-        Ok(outbox)
-    }
-
-    /// Changes the outbox, which is created at first, and makes the change durable.
-    fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> Result<T, BoxedError> {
-        let mut outbox = self.outbox_if_open()?;
-        let outbox = match &mut *outbox {
-            Some(outbox) => outbox,
-            none => {
-                let lowest = self.segments.load().lowest();
-                none.insert(Outbox::create(&self.backend, lowest, self.options.clock)?)
-            }
-        };
-        let changed = change(outbox);
-        outbox.store(self)?;
-        Ok(changed)
-    }
-
-    /// Gives the records from `next` on a new source, if the log has ever been shipped. The caller holds the writer.
-    pub(super) fn renew_source(&self, next: Offset) -> Result<(), BoxedError> {
-        let lowest = self.segments.load().lowest();
-        let mut outbox = self.outbox();
-        let renew = |it: &mut Outbox| it.renew(self, lowest..next);
-        outbox.as_mut().map_or(Ok(()), renew)
-    }
-
-    /// Moves the cursor up to the first offset after a reset, so that shipping does not report the lower ones as removed.
-    /// [`Shared::renew_source`] then stores it.
-    pub(super) fn reset_cursor(&self, first: Offset) {
-        if let Some(outbox) = &mut *self.outbox() {
-            outbox.skip_to(first);
-        }
-    }
-
-    /// Reads the outbox of a log that is being opened for writing, and begins a new source: the directory may be a
-    /// restored copy, whose original has gone on to use the next offsets.
-    pub(super) fn open_outbox(&self) -> Result<(), BoxedError> {
-        *self.outbox() = Outbox::load(&self.backend)?;
-        match self.renew_source(self.segments.load().next_offset()) {
-            // The log must open on a full disk. The new source is then stored before anything is appended or shipped.
-            Err(e) if e.is_disk_full() => Ok(()),
-            renewed => renewed,
-        }
-    }
-
-    /// Makes a running shipment read its records again.
-    pub(super) fn count_rewrite(&self) {
-        if let Some(outbox) = &mut *self.outbox() {
-            outbox.removals += 1;
-        }
-    }
-
-    /// Stores the progress of an interrupted shipment when the log is closed, even if it is poisoned.
-    pub(super) fn store_cursor(&self, outbox: &mut Outbox) -> Result<(), BoxedError> {
-        if outbox.stored_cursor() == outbox.cursor() {
-            return Ok(());
-        }
-        // The cursor says nothing about other files that have taken the log's place.
-        if let Some(active) = &*self.segments.load().active().reading() {
-            active.check_in_place()?;
-        }
-        outbox.store(self)
-    }
 }

@@ -4,14 +4,14 @@
 use std::time::Duration;
 use std::{fmt, sync::Arc};
 
+use super::shared::{Shared, chunk::Chunk, subscribers::Truncation};
 #[cfg(not(target_family = "wasm"))]
-use super::subscribers::{Postponed, Sleeper, Waiting};
-use super::{Log, Shared, scan::Chunk, subscribers::Truncation};
+use super::{
+    shared::subscribers::Postponed, shared::subscribers::Sleeper, shared::subscribers::Waiting,
+};
 #[cfg(not(target_family = "wasm"))]
 use crate::sync::Instant;
-use crate::{
-    Backend, DefaultBackend, Error, Offset, Record, Result, sync::atomic::Ordering::Acquire,
-};
+use crate::{Backend, DefaultBackend, Error, Log, Offset, Record, Result};
 
 /// The number of bytes that a subscription reads at a time if the segment is not mapped into memory.
 const READ_BYTES: usize = 256 << 10;
@@ -112,6 +112,7 @@ pub enum Next {
     Ended,
 }
 
+/// # Subscribing
 impl<B: Backend> Log<B> {
     /// Returns a subscription to the records from `from` on, including those that are appended later. If `from` is past
     /// the end of the log, the subscription waits until a record has this offset. See [`Subscription`].
@@ -176,7 +177,7 @@ impl<B: Backend> Subscription<B> {
         // Polls have ignored rewrites of the segments behind the subscription.
         #[cfg(not(target_family = "wasm"))]
         if to < self.next && self.pace.found.take().is_some() {
-            self.shared.opened.expire();
+            self.shared.segments.expire();
         }
         self.next = to;
         self.ended = false;
@@ -184,7 +185,7 @@ impl<B: Backend> Subscription<B> {
 
     #[inline]
     fn next_in_chunk(&mut self) -> Option<Record> {
-        if self.truncation.is_untold() {
+        if self.truncation.is_pending() {
             return None;
         }
         let (bytes, frame, layout) = self.chunk.as_mut()?.next(self.next)?;
@@ -200,7 +201,7 @@ impl<B: Backend> Subscription<B> {
         }
         if let Some(chunk) = &mut self.chunk {
             let after = chunk.after_gaps(self.next);
-            if after > self.next && !self.truncation.is_untold() {
+            if after > self.next && !self.truncation.is_pending() {
                 self.next = after;
                 return self.try_next();
             }
@@ -229,8 +230,8 @@ impl<B: Backend> Subscription<B> {
         loop {
             let shared = &self.shared;
             // Load both flags before the next offset. If the log was closed by then, that offset is final.
-            let (closed, poisoned) = (shared.has_ended.load(Acquire), shared.check_poisoned());
-            if self.next >= shared.segments.load().next_offset() {
+            let (closed, poisoned) = (shared.status.has_ended(), shared.status.check_poisoned());
+            if self.next >= shared.segments.list().next_offset() {
                 self.ended = closed;
                 return match poisoned {
                     _ if closed => Ok(Next::Ended),
@@ -238,13 +239,15 @@ impl<B: Backend> Subscription<B> {
                     Err(e) => self.end_with(e.into()),
                 };
             }
-            let found = shared.in_segment(self.next, |segment| segment.read(self.next));
+            let found = shared
+                .reader
+                .in_segment(self.next, |segment| segment.read(self.next));
             return match found.map_err(Error::from) {
                 Ok(record) => {
                     self.next = self.next.next();
-                    if self.next < shared.segments.load().next_offset() {
+                    if self.next < shared.segments.list().next_offset() {
                         // If this fails, the next call reads from the log again.
-                        self.chunk = shared.chunk(self.next, READ_BYTES).ok();
+                        self.chunk = Chunk::read(&shared.segments, self.next, READ_BYTES).ok();
                     }
                     Ok(Next::Record(record))
                 }
@@ -256,13 +259,13 @@ impl<B: Backend> Subscription<B> {
                 Err(Error::OffsetOutOfRange { next, .. }) if self.next >= next => Ok(Next::NotYet),
                 Err(e @ Error::OffsetOutOfRange { lowest, .. }) => {
                     // Wait for a running reset, which announces its first offset before the log has it.
-                    drop(shared.opened.hold());
-                    if shared.segments.load().lowest() < lowest {
+                    drop(shared.segments.block_opening());
+                    if shared.segments.list().lowest() < lowest {
                         continue;
                     }
                     self.end_with(e)
                 }
-                Err(e) => match shared.after_damage(&e) {
+                Err(e) => match shared.segments.after_damage(&e) {
                     Some(after) => {
                         self.next = after;
                         Err(e)
@@ -299,12 +302,12 @@ impl<B: Backend> Subscription<B> {
     fn wait_until(&mut self, deadline: Option<Instant>) -> Result<Next> {
         let is_past = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
         loop {
-            let due = self.look_again()?;
+            let due = self.poll_if_due()?;
             if is_past() {
                 return self.try_next();
             }
             let sleeper = Sleeper::new();
-            let waiting = Waiting::begin(&self.shared, Arc::clone(&sleeper).into());
+            let waiting = Waiting::begin(&self.shared.subscribers, Arc::clone(&sleeper).into());
             let mut found = self.try_next();
             if matches!(found, Ok(Next::NotYet)) {
                 sleeper.sleep(deadline.into_iter().chain(due).min());
@@ -320,27 +323,27 @@ impl<B: Backend> Subscription<B> {
 
     /// Polls a read-only log for new records if a poll is due, and returns the time of the next poll. Returns `None` if
     /// the log is writable or closed, and so needs no polling.
-    fn look_again(&mut self) -> Result<Option<Instant>> {
-        if !self.shared.read_only || self.shared.closed.load(Acquire) {
+    fn poll_if_due(&mut self) -> Result<Option<Instant>> {
+        if !self.shared.status.is_read_only() || self.shared.status.is_closed() {
             return Ok(None);
         }
         let _wakes = Postponed::begin();
         // One subscription polls on behalf of all. If it finds a change, it wakes the others.
-        let mut looked = self.shared.subscribers.looked();
+        let mut last_poll = self.shared.reader.last_poll();
         let now = Instant::now();
         let wait = self.pace.wait(now);
         // Poll now if the poll is almost due. Otherwise a caller whose timeout ends at about the same time would wake up
         // twice.
         let early = Pace::SHORTEST.min(wait / 2);
-        if let Some(due) = looked.map(|looked| looked + wait)
+        if let Some(due) = last_poll.map(|last_poll| last_poll + wait)
             && now + early < due
         {
             return Ok(Some(due));
         }
-        let refreshed = self.shared.poll();
+        let refreshed = self.shared.reader.poll();
         let now = Instant::now();
-        *looked = Some(now);
-        drop(looked);
+        *last_poll = Some(now);
+        drop(last_poll);
         if let Err(e) = refreshed {
             self.end_with(e.into())?;
         }
@@ -410,7 +413,7 @@ mod stream {
     use futures_core::Stream;
 
     use super::{Next, Subscription};
-    use crate::{Backend, DefaultBackend, Record, Result, log::subscribers::Waiting};
+    use crate::{Backend, DefaultBackend, Record, Result, log::shared::subscribers::Waiting};
 
     /// A [`Subscription`] as a [`Stream`], for any async executor. Appends wake it, so it needs neither a thread nor a
     /// timer.
@@ -438,7 +441,7 @@ mod stream {
     /// ```
     pub struct SubscriptionStream<B: Backend = DefaultBackend> {
         subscription: Subscription<B>,
-        waiting: Option<Waiting<B>>,
+        waiting: Option<Waiting>,
     }
 
     impl<B: Backend> std::fmt::Debug for SubscriptionStream<B> {
@@ -492,8 +495,10 @@ mod stream {
                             Some(waiting) if !waiting.is_woken_or(waker) => return Poll::Pending,
                             // Check again after registering the waker, because a record may have come in the meantime.
                             _ => {
-                                this.waiting =
-                                    Some(Waiting::begin(&this.subscription.shared, waker.clone()))
+                                this.waiting = Some(Waiting::begin(
+                                    &this.subscription.shared.subscribers,
+                                    waker.clone(),
+                                ))
                             }
                         }
                         continue;
@@ -509,7 +514,7 @@ mod stream {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::atomic::Ordering::SeqCst, thread, time::Duration};
+    use std::{thread, time::Duration};
 
     use super::*;
     use crate::{MemoryBackend, Options};
@@ -519,7 +524,7 @@ mod tests {
     }
 
     fn waiting(log: &Log<MemoryBackend>) -> usize {
-        log.shared.subscribers.waiting.load(SeqCst)
+        log.shared.subscribers.waiting()
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::{panic, sync::Arc};
 use super::*;
 use crate::{
     Next, Subscription,
-    log::subscribers::{Sleeper, Waiting},
+    log::shared::subscribers::{Sleeper, Waiting},
 };
 
 type Receive = fn(&Log<FaultBackend>, &mut Subscription<FaultBackend>) -> Result<Record>;
@@ -40,7 +40,7 @@ fn a_planted_lost_wake_up_is_found() {
             return Ok(record);
         }
         let sleeper = Sleeper::new();
-        let _waiting = Waiting::begin(&log.shared, Arc::clone(&sleeper).into());
+        let _waiting = Waiting::begin(&log.shared.subscribers, Arc::clone(&sleeper).into());
         sleeper.sleep(None);
     };
     let failure = |seed| {

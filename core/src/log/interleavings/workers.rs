@@ -6,7 +6,7 @@ use shuttle::future::block_on;
 use tempfile::TempDir;
 
 use super::*;
-use crate::log::subscribers::Waiting;
+use crate::log::shared::subscribers::Waiting;
 
 /// Long enough for the threads of an idle log to end.
 const PAUSE: Duration = Duration::from_secs(6);
@@ -129,7 +129,10 @@ fn the_waker_of_a_subscription_can_close_the_log() {
     explore(|| {
         let (directory, options) = (directory(), options(any(&[1, 100])));
         let log = Log::open(&directory, options.clone()).unwrap();
-        let _waiting = Waiting::begin(&log.shared, Arc::new(Closer(log.clone())).into());
+        let _waiting = Waiting::begin(
+            &log.shared.subscribers,
+            Arc::new(Closer(log.clone())).into(),
+        );
         let writers = [
             spawn(&log, |log| ("a", block_on(log.append_async("a")))),
             spawn(&log, |log| ("b", log.append_with("b", any_durability()))),

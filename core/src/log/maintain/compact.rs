@@ -1,10 +1,7 @@
 //! Compaction: keeps only the latest record of each key.
 
 use std::{
-    collections::{HashMap, hash_map::RandomState},
-    hash::BuildHasher,
-    ops::Range,
-    sync::Arc,
+    collections::HashMap, hash::BuildHasher, hash::RandomState, ops::Range, sync::Arc,
     time::Duration,
 };
 
@@ -12,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::NewRecord;
-use crate::log::{Log, segment_list::SegmentEntry, subscribers::Truncation};
 use crate::{
-    Backend, Error, GapCause, Offset, Options, Record, Result, Sequencer,
+    Backend, Error, GapCause, Log, Offset, Options, Record, Result, Sequencer,
     error::BoxedError,
+    log::shared::{segments::SegmentEntry, subscribers::Truncation},
     steps::{Step, finish, pause},
 };
 
@@ -205,6 +202,7 @@ pub enum LeftAloneReason {
     Failed(String),
 }
 
+/// # Compacting
 impl<B: Backend> Log<B> {
     /// Removes each record whose key has a later record. A *tombstone*, which is a record with a key and no value,
     /// deletes its key. The tombstone itself is removed later: see [`Compaction::tombstones_kept`].
@@ -252,27 +250,27 @@ impl<B: Backend> Log<B> {
     pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
         self.shared.finish_awaited();
         let shared = &self.shared;
-        shared.check_writable()?;
-        let (_compacting, cuts) = shared.begin_rewrites();
+        shared.status.check_writable()?;
+        let (_rewriting, truncations) = shared.rewriter.lock_and_watch();
         // Ignore cuts during the wait for the lock, because no record has been chosen yet.
-        cuts.take();
+        truncations.take();
         // Read the end first, because the search for producers can miss the batches that are appended during it.
         let end = self.next_offset();
         // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
         // producer's earlier records be removed.
-        let kept = Kept(shared.last_batches().await?);
+        let kept = Kept(shared.producers.last_batches().await?);
         // A later record must be durable before the records that it makes obsolete are removed.
-        shared.sync()?;
-        shared.lead().seal_all()?;
-        let list = shared.segments.load_full();
+        shared.appender.sync()?;
+        shared.commit.lead().seal_all()?;
+        let list = shared.segments.list_owned();
         let sealed = list.entries().iter().take_while(|entry| {
             // A segment that has just become full may not be sealed yet.
-            entry.next.is_some() && !shared.commit.is_unsealed(entry.base)
+            entry.next.is_some() && !shared.segments.unsealed().contains(entry.base)
         });
         let mut marks = Marks::of(sealed);
         self.mark_obsolete(compaction, end, &kept, &mut marks)
             .await?;
-        Ok(self.rewrite_marked(marks, &cuts).await?)
+        Ok(self.rewrite_marked(marks, &truncations).await?)
     }
 
     /// Marks the records to remove. Reads the log once per partition of the keys; each partition fits into memory.
@@ -285,7 +283,7 @@ impl<B: Backend> Log<B> {
     ) -> Result<(), BoxedError> {
         let now_ms = compaction
             .now_ms
-            .or_else(|| self.shared.options.clock.now_ms());
+            .or_else(|| self.shared.directory.options().clock.now_ms());
         let hasher = RandomState::new();
         let (mut parts, mut step) = (vec![Part::default()], Step::default());
         while let Some(part) = parts.pop() {
@@ -312,8 +310,8 @@ impl<B: Backend> Log<B> {
                 }
             }
             for latest in keys.latest.into_values() {
-                let goes = latest.is_tombstone_to_go(compaction.tombstones_kept, now_ms);
-                if goes && !kept.has(latest.offset) {
+                let should_remove = latest.is_tombstone_to_go(compaction.tombstones_kept, now_ms);
+                if should_remove && !kept.has(latest.offset) {
                     marks.tombstone(latest.offset);
                 }
                 if step.is_full_after(0) {
@@ -327,7 +325,7 @@ impl<B: Backend> Log<B> {
     async fn rewrite_marked(
         &self,
         marks: Marks<B>,
-        cuts: &Truncation,
+        truncations: &Truncation,
     ) -> Result<Compacted, BoxedError> {
         let mut compacted = Compacted::default();
         let segments = marks.segments.iter();
@@ -336,7 +334,7 @@ impl<B: Backend> Log<B> {
             let base = segment.entry.base;
             // A tombstone may be removed only if no lower segment can still have an older record of its key.
             let with_tombstones = compacted.left_alone.is_empty();
-            let mut goes = |offset: Offset| {
+            let mut should_remove = |offset: Offset| {
                 let n = offset.since(base);
                 let is_to_go =
                     segment.obsolete.has(n) || with_tombstones && segment.tombstones.has(n);
@@ -348,11 +346,16 @@ impl<B: Backend> Log<B> {
                 LeftAloneReason::Damaged
             } else if !has_any {
                 continue;
-            } else if self.shared.cut_from(cuts)?.is_some() {
+            } else if self.shared.truncator.truncated_to(truncations)?.is_some() {
                 // The cut may have changed which records are durable, and which are a producer's last.
                 LeftAloneReason::Truncated
             } else {
-                match self.shared.rewrite(&segment.entry, &[], &mut goes).await {
+                match self
+                    .shared
+                    .rewriter
+                    .rewrite(&segment.entry, &[], &mut should_remove)
+                    .await
+                {
                     Ok(Some(removed)) => {
                         compacted.records_removed += removed.records;
                         compacted.bytes_removed += removed.record_bytes;
@@ -373,7 +376,7 @@ impl<B: Backend> Log<B> {
                     }
                     Err(e) if e.is_would_block() => return Err(e),
                     Err(e) => {
-                        self.shared.check_poisoned()?;
+                        self.shared.status.check_poisoned()?;
                         LeftAloneReason::Failed(e.to_string())
                     }
                 }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::room::REMOVE_RECORDS;
 use crate::{
-    Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result,
+    Access, Backend, BackendFile, Error, Gap, GapCause, Log, Offset, Result,
     error::BoxedError,
     file_names::store_name,
-    log::{Log, segment_list::SegmentEntry, subscribers::Truncation},
+    log::shared::{directory::REMOVE_RECORDS, segments::SegmentEntry, subscribers::Truncation},
     steps::finish,
 };
 
+/// # Redacting
 impl<B: Backend> Log<B> {
     /// Permanently erases one record, for example because it holds personal data. Afterwards no file of the log
     /// contains its bytes, and a [gap](crate::Gap) with the cause [`GapCause::Redacted`] takes its place. The removal
@@ -45,8 +45,8 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn redact(&self, offset: Offset) -> Result<bool> {
-        let cuts = self.shared.subscribers.subscribe();
-        finish(self.redact_unless_truncated(offset, &cuts))
+        let truncations = self.shared.subscribers.subscribe();
+        finish(self.redact_unless_truncated(offset, &truncations))
     }
 
     /// Incremental [`Log::redact`] for wasm: each poll runs one step. Do not compact or redact between steps.
@@ -54,51 +54,61 @@ impl<B: Backend> Log<B> {
     /// The redaction applies to the record that has `offset` now, even if the log is truncated before the first step.
     #[doc(hidden)]
     pub fn redact_in_steps(&self, offset: Offset) -> impl Future<Output = Result<bool>> + use<B> {
-        let (log, cuts) = (self.clone(), self.shared.subscribers.subscribe());
-        async move { log.redact_unless_truncated(offset, &cuts).await }
+        let (log, truncations) = (self.clone(), self.shared.subscribers.subscribe());
+        async move { log.redact_unless_truncated(offset, &truncations).await }
     }
 
     #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
-    async fn redact_unless_truncated(&self, offset: Offset, cuts: &Truncation) -> Result<bool> {
+    async fn redact_unless_truncated(
+        &self,
+        offset: Offset,
+        truncations: &Truncation,
+    ) -> Result<bool> {
         self.shared.finish_awaited();
         let shared = &self.shared;
-        shared.check_writable()?;
-        let _compacting = shared.compacting();
+        shared.status.check_writable()?;
+        let _rewriting = shared.rewriter.lock();
         let record_bytes = self.read(offset)?.frame().len() as u64;
-        let copy_bytes = shared.in_segment(offset, |segment| {
+        let copy_bytes = shared.reader.in_segment(offset, |segment| {
             // Sealing the segment frees its prepared space.
             let prepared_bytes = segment.prepared_to().saturating_sub(segment.store_bytes());
             Ok((segment.file_bytes()).saturating_sub(record_bytes + prepared_bytes))
         });
-        shared.require_room(REMOVE_RECORDS, copy_bytes.unwrap_or_default())?;
+        shared
+            .directory
+            .require_space(REMOVE_RECORDS, copy_bytes.unwrap_or_default())?;
         loop {
             let entry = self.sealed_entry_of(offset)?;
             let name = store_name(entry.base);
-            let store = shared.backend.open(&name, Access::Read);
+            let store = shared.directory.backend().open(&name, Access::Read);
             let is_shared = match store.and_then(|store| store.is_shared()) {
-                Err(_) if self.was_truncated(offset, cuts)? => return Ok(false),
+                Err(_) if self.was_truncated(offset, truncations)? => return Ok(false),
                 found => found.map_err(|e| Error::io("open", name, e))?,
             };
-            let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
-            if !self.was_truncated(offset, cuts)?
-                && let Some(removed) = shared.rewrite(&entry, &[], &mut goes).await?
+            let mut should_remove = |other| (other == offset).then_some(GapCause::Redacted);
+            if !self.was_truncated(offset, truncations)?
+                && let Some(removed) = shared
+                    .rewriter
+                    .rewrite(&entry, &[], &mut should_remove)
+                    .await?
             {
                 return Ok(is_shared || removed.was_shared);
             }
             // A concurrent truncation cancels the rewrite. Retry if the record survived the truncation.
-            if self.was_truncated(offset, cuts)? {
+            if self.was_truncated(offset, truncations)? {
                 return Ok(is_shared);
             }
         }
     }
 
     /// Returns whether a truncation at either end has removed the record at `offset` since the redaction began.
-    fn was_truncated(&self, offset: Offset, cuts: &Truncation) -> Result<bool, BoxedError> {
+    fn was_truncated(&self, offset: Offset, truncations: &Truncation) -> Result<bool, BoxedError> {
         // Check this first: `cut_from` then waits until the truncation has removed the files.
         let is_below = offset < self.lowest_offset();
         Ok(self
             .shared
-            .cut_from(cuts)?
+            .truncator
+            .truncated_to(truncations)?
             .is_some_and(|from| from <= offset)
             || is_below)
     }
@@ -128,12 +138,12 @@ impl<B: Backend> Log<B> {
     pub fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
         self.shared.finish_awaited();
         let shared = &self.shared;
-        shared.check_writable()?;
+        shared.status.check_writable()?;
         if gaps.windows(2).any(|pair| pair[0].last >= pair[1].first) {
             let message = "the gaps overlap or are out of order; give them lowest first";
             return Err(Error::InvalidArgument(message.to_owned()));
         }
-        let (_compacting, cuts) = shared.begin_rewrites();
+        let (_rewriting, truncations) = shared.rewriter.lock_and_watch();
         let gap_from = |offset| gaps.get(gaps.partition_point(|gap| gap.last < offset));
         let (mut from, end, mut removed) = (self.lowest_offset(), self.next_offset(), 0);
         while let Some(gap) = gap_from(from) {
@@ -148,13 +158,13 @@ impl<B: Backend> Log<B> {
                 },
                 Err(e) => return Err(e),
                 Ok(_) => {
-                    let (entry, mut goes) = (self.sealed_entry_of(offset)?, |other| {
+                    let (entry, mut should_remove) = (self.sealed_entry_of(offset)?, |other| {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    let rewritten = match shared.cut_from(&cuts)? {
+                    let rewritten = match shared.truncator.truncated_to(&truncations)? {
                         Some(_) => None,
-                        None => finish(shared.rewrite(&entry, &[], &mut goes))?,
+                        None => finish(shared.rewriter.rewrite(&entry, &[], &mut should_remove))?,
                     };
                     // Stop after a cut: the gaps' offsets may now belong to new records.
                     if rewritten.is_none() && offset >= self.lowest_offset() {
@@ -168,15 +178,15 @@ impl<B: Backend> Log<B> {
             };
         }
         // Wait for a running truncation, which hides records before it removes their files.
-        shared.cut_from(&cuts)?;
+        shared.truncator.truncated_to(&truncations)?;
         Ok(removed)
     }
 
     /// Seals and returns the segment that holds `offset`. Only sealed segments can be rewritten.
     fn sealed_entry_of(&self, offset: Offset) -> Result<Arc<SegmentEntry<B>>, BoxedError> {
         loop {
-            self.seal_with(offset)?;
-            let list = self.shared.segments.load_full();
+            self.shared.commit.seal_segment_of(offset)?;
+            let list = self.shared.segments.list_owned();
             match list.entry_of(offset) {
                 Some(entry) if entry.next.is_some() => return Ok(Arc::clone(entry)),
                 // A truncation has made the segment active again.
@@ -184,11 +194,6 @@ impl<B: Backend> Log<B> {
                 _ => return Err(list.out_of_range(offset)),
             }
         }
-    }
-
-    /// Seals the segment that holds `offset`. If it is the active segment, begins a new one first.
-    pub(super) fn seal_with(&self, offset: Offset) -> Result<(), BoxedError> {
-        (self.shared).seal_for_removal(&|active| active.contains(&offset))
     }
 }
 
@@ -205,7 +210,7 @@ mod tests {
         log.append_batch(["kept", "old"])?;
         let gaps = Vec::from_iter(Gap::of(Offset(1)..=Offset(1), GapCause::Redacted));
         thread::scope(|scope| {
-            let other = log.shared.begin_rewrites();
+            let other = log.shared.rewriter.lock_and_watch();
             let redaction = scope.spawn(|| log.redact(Offset(1)));
             let applied = scope.spawn(|| log.apply_gaps(&gaps));
             let began = Instant::now();

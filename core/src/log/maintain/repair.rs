@@ -7,14 +7,11 @@ use std::{collections::BTreeMap, io};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Access, Backend, Damage, Damaged, Error, Gap, GapCause, IndexState, Offset, Options, Report,
-    Result, SegmentReport,
+    Access, Backend, Damage, Damaged, Error, Gap, GapCause, IndexState, Log, Offset, Options,
+    Report, Result, SegmentReport,
     error::BoxedError,
     file_names::damaged_name,
-    log::{
-        Log,
-        open::{OpenedLog, open_to_look, open_to_write},
-    },
+    log::shared::recover::{OpenedLog, open_to_inspect, open_to_write},
     segment::{
         GAP_ENTRIES_MAX, Place, Rewritten, Segment, create_gap_segment, set_aside, sync_directory,
     },
@@ -123,6 +120,7 @@ impl Repair {
     }
 }
 
+/// # Repairing
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 impl Log<FsBackend> {
     /// Repairs the log in a directory. Damaged and missing records are permanently replaced by gaps, and the result
@@ -277,7 +275,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
 
     /// Opens the log without changing it.
     fn look(&self) -> Result<OpenedLog<B>, BoxedError> {
-        open_to_look(self.backend, self.options)?.ok_or_else(|| {
+        open_to_inspect(self.backend, self.options)?.ok_or_else(|| {
             let name = self.backend.name();
             Error::invalid(format!("there is no log in {name}; check the path"))
         })

@@ -6,8 +6,10 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Read, Seek, SeekFrom, Write},
+    fs,
+    fs::File,
+    io,
+    io::{Read, Seek, SeekFrom, Write},
     ops::Range,
     path::Path,
     sync::Arc,
@@ -16,20 +18,19 @@ use std::{
 
 use super::unfinished::{Unfinished, failed, parent_of};
 use crate::{
-    Access, Backend, Error, FileAccess, FsBackend, FsFile, GapCause, Gaps, LogEnd, Offset, Options,
-    Result,
+    Access, Backend, Error, FileAccess, FsBackend, FsFile, GapCause, Gaps, Log, LogEnd, Offset,
+    Options, Result,
     error::BoxedError,
     file_names::{index_base, index_name, store_base, store_name},
     format::{ENTRY_BYTES, encode_entry},
     index::{Index, LONE_ENTRY_BYTES_MAX},
-    log::{
-        Log, SegmentFiles,
-        follow::{Patience, may_pass},
-        open::Listed,
-        segment_list::SegmentEntry,
-        ship::OUTBOX_FILE,
+    log::shared::{
+        outbox::OUTBOX_FILE,
+        recover::Listing,
+        retries::{Retries, is_transient},
+        segments::SegmentEntry,
     },
-    segment::{Place, Segment},
+    segment::{Place, Segment, SegmentFiles},
     storage::{fs::server_directory::is_in_unfinished_copy, zeros},
     system::{MOVES_OPEN_FILES, current_path, identity_of_target},
 };
@@ -44,6 +45,7 @@ type Version = ((u64, u64), u64, Option<SystemTime>);
 /// Versions of stores, by base offset.
 type Versions = BTreeMap<Offset, Version>;
 
+/// # Snapshots
 impl Log<FsBackend> {
     /// Copies the log into another directory, where it can be opened as a log of its own. The copy holds the log as it
     /// was at one moment during the call. Returns the offsets in the copy. The whole copy is on stable storage when
@@ -78,11 +80,11 @@ impl Log<FsBackend> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn snapshot(&self, directory: impl AsRef<Path>) -> Result<Range<Offset>> {
-        if !self.shared.read_only {
+        if !self.shared.status.is_read_only() {
             // The copy is made from the files, so write the records that are still buffered in this process.
             self.sync()?;
         }
-        let source = self.shared.backend.directory();
+        let source = self.shared.directory.backend().directory();
         let copy = Unfinished::begin(source, directory)?;
         let offsets = Unfinished::copy_log(source, copy.path())?;
         Unfinished::complete_log(source, copy.path(), true)?;
@@ -120,14 +122,14 @@ impl Unfinished {
             let message = format!("{} is not in an unfinished copy", directory.display());
             return Err(Error::InvalidArgument(message));
         }
-        let (mut patience, mut copied) = (Patience::default(), Versions::new());
+        let (mut retries, mut copied) = (Retries::default(), Versions::new());
         let offsets = loop {
             match copy_files(source, directory, copy_store, &mut copied) {
                 Ok(Some(offsets)) => break offsets,
-                Err(e) if !may_pass(&e) || !source.is_dir() || !patience.wait() => {
+                Err(e) if !is_transient(&e) || !source.is_dir() || !retries.wait() => {
                     return Err(e.into());
                 }
-                Ok(None) if !patience.wait() => {
+                Ok(None) if !retries.wait() => {
                     let changed = "records were removed during every attempt to copy it; try again";
                     let changed = io::Error::new(io::ErrorKind::NotFound, changed);
                     return Err(failed("copy", source, changed).into());
@@ -147,7 +149,7 @@ impl Unfinished {
         // The copy may lack the log's last records. Skip their offsets, so that the copy never gives them to other
         // records.
         if log.next_offset() < offsets.end {
-            log.shared.skip_to(offsets.end, GapCause::Lost)?;
+            log.shared.appender.skip_to(offsets.end, GapCause::Lost)?;
         }
         let offsets = log.lowest_offset()..log.next_offset();
         log.close()?;
@@ -169,14 +171,14 @@ fn copy_files(
 ) -> Result<Option<Range<Offset>>, BoxedError> {
     let files = FsBackend::open_read_only(source)?.file_access(FileAccess::Calls);
     // Read the versions before opening the log, which determines the copy's end.
-    let listed = Listed::now(&files)?;
+    let listed = Listing::now(&files)?;
     let sealed = listed.bases().iter().rev().skip(1);
     let before: Versions = sealed
         .filter_map(|&base| Some((base, version(source, base).ok()?)))
         .collect();
     let log = Log::open_read_only_on(files, Options::new())?;
-    let list = log.shared.segments.load_full();
-    let Some(active) = list.active().reading().clone() else {
+    let list = log.shared.segments.list_owned();
+    let Some(active) = list.active().files().clone() else {
         return Ok(None);
     };
     let next = active.next_offset();
@@ -199,9 +201,9 @@ fn copy_files(
             None => copy_active(source, &active, next, directory),
         };
         match outcome {
-            Err(e) if may_pass(&e) && entry.next.is_some() => {
+            Err(e) if is_transient(&e) && entry.next.is_some() => {
                 // The store's name is also missing for a moment while Windows replaces it.
-                if Listed::now(&log.shared.backend)?
+                if Listing::now(log.shared.directory.backend())?
                     .bases()
                     .contains(&entry.base)
                 {
@@ -249,7 +251,10 @@ fn may_be_rewritten(
     next: Offset,
     before: &Versions,
 ) -> Result<bool, BoxedError> {
-    let (backend, options) = (&log.shared.backend, &log.shared.options);
+    let (backend, options) = (
+        log.shared.directory.backend(),
+        log.shared.directory.options(),
+    );
     if before.get(&base) == Some(&version(backend.directory(), base)?) {
         return Ok(false);
     }
@@ -262,7 +267,7 @@ fn may_be_rewritten(
 /// are missing between them and `last` has an empty index, so this extends `base`'s index up to `last`.
 fn keep_sealed(directory: &Path, base: Offset, last: Offset) -> Result<(), BoxedError> {
     let backend = FsBackend::inspect(directory)?;
-    let bases: Vec<Offset> = Listed::now(&backend)?.bases().to_vec();
+    let bases: Vec<Offset> = Listing::now(&backend)?.bases().to_vec();
     let options = Options::new();
     if bases.contains(&base)
         && !Segment::<FsBackend>::has_index_bytes(&backend, last, &options)?
@@ -282,10 +287,11 @@ fn copy_sealed(
     directory: &Path,
     copy_store: CopyStore<'_>,
 ) -> Result<Option<Version>, BoxedError> {
-    let backend = &log.shared.backend;
+    let backend = log.shared.directory.backend();
     let source = backend.directory();
     let version = version(source, entry.base)?;
-    let is_closed = Segment::is_sealed_at(backend, entry.base, next, &log.shared.options)?;
+    let is_closed =
+        Segment::is_sealed_at(backend, entry.base, next, log.shared.directory.options())?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
     match copy_with_holes(&current_path(&source.join(&index)), &directory.join(&index)) {

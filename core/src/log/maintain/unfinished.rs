@@ -325,7 +325,7 @@ fn is_copied(entry: &DirEntry) -> bool {
         (name.strip_prefix(stem)).is_some_and(|it| it.is_empty() || it.starts_with('.'))
     };
     after_base.len() < name.len() && (has(after_base, ".store") || has(after_base, ".index"))
-        || name == crate::log::ship::OUTBOX_FILE
+        || name == crate::log::shared::outbox::OUTBOX_FILE
         || COPIED.into_iter().any(|stem| has(&name, stem))
 }
 
@@ -379,7 +379,7 @@ fn make_private(directory: &Path) -> io::Result<()> {
     options.create(directory)
 }
 
-pub(in crate::log) fn parent_of(path: &Path) -> &Path {
+pub(crate) fn parent_of(path: &Path) -> &Path {
     path.parent()
         .filter(|parent| !parent.as_os_str().is_empty())
         .unwrap_or(Path::new("."))
@@ -389,6 +389,6 @@ fn sync_directory(directory: &Path) -> Result<(), BoxedError> {
     system::sync_directory(directory).map_err(|e| failed("sync directory", directory, e))
 }
 
-pub(in crate::log) fn failed(action: &'static str, path: &Path, e: io::Error) -> BoxedError {
+pub(crate) fn failed(action: &'static str, path: &Path, e: io::Error) -> BoxedError {
     Error::io(action, path.display().to_string(), e)
 }

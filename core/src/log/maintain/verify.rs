@@ -1,22 +1,19 @@
 //! Verification: checks every byte of a log, on one thread or on several.
 
-use std::{
-    ops::RangeInclusive,
-    sync::{Arc, atomic::Ordering::Acquire},
-};
+use std::{ops::RangeInclusive, sync::Arc};
 
-use crate::log::{
-    Log, Shared,
-    follow::Patience,
-    segment_list::{SegmentEntry, SegmentList},
-};
 use crate::{
-    Backend, Offset, Report, Result, SegmentReport,
+    Backend, Log, Offset, Report, Result, SegmentReport,
     error::BoxedError,
+    log::shared::{
+        retries::Retries,
+        segments::{SegmentEntry, SegmentList},
+    },
     segment::{Place, Segment},
     steps::{finish, pause},
 };
 
+/// # Verifying
 impl<B: Backend> Log<B> {
     /// Checks every byte of every segment, and changes nothing. Appends wait only while the last segments,
     /// which are not sealed yet, are checked. Skips segments that are removed from the front in the meantime.
@@ -35,7 +32,161 @@ impl<B: Backend> Log<B> {
     /// Incremental [`Log::verify`] for wasm: each poll checks one segment, or all segments if the log is read-only.
     #[doc(hidden)]
     pub async fn verify_in_steps(&self) -> Result<Report> {
-        Ok(self.shared.verify(&mut OneByOne, &mut |_| {}).await?)
+        Ok(self.verify_all(&mut Sequential, &mut |_| {}).await?)
+    }
+
+    async fn verify_all(
+        &self,
+        checker: &mut dyn SegmentChecker<B>,
+        seen: &mut dyn FnMut(&SegmentReport),
+    ) -> Result<Report, BoxedError> {
+        if self.shared.status.is_read_only() {
+            self.verify_beside_writer(checker, seen)
+        } else {
+            self.verify_writable(checker, seen).await
+        }
+    }
+
+    fn verify_segment(&self, &(base, place): &SegmentLocator) -> Result<SegmentReport, BoxedError> {
+        Segment::verify(
+            self.shared.directory.backend(),
+            base,
+            place,
+            self.shared.status.is_read_only(),
+            self.shared.directory.options(),
+        )
+    }
+
+    /// Checks every segment of a log that was opened for writing.
+    async fn verify_writable(
+        &self,
+        checker: &mut dyn SegmentChecker<B>,
+        seen: &mut dyn FnMut(&SegmentReport),
+    ) -> Result<Report, BoxedError> {
+        let mut report = Report::default();
+        let last = self.shared.segments.list().active().base;
+        let mut unchecked = Some(Offset(0));
+        while let Some(from) = unchecked {
+            let mut found = Vec::new();
+            let checked = self.verify_some(checker, from..=last, &mut found);
+            // No lock is held here, so `seen` may use the log.
+            for found in found {
+                // A truncation can make a checked segment the last one again.
+                let kept = report.segments.partition_point(|it| it.base < found.base);
+                report.segments.truncate(kept);
+                seen(&found);
+                report.segments.push(found);
+            }
+            unchecked = checked?;
+            if unchecked.is_some() {
+                pause().await;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Checks the first segments that now hold `offsets`, and adds their reports to `found`. Returns the offset at which
+    /// to continue, if any.
+    fn verify_some(
+        &self,
+        checker: &mut dyn SegmentChecker<B>,
+        offsets: RangeInclusive<Offset>,
+        found: &mut Vec<SegmentReport>,
+    ) -> Result<Option<Offset>, BoxedError> {
+        let _removing = self.shared.truncator.lock();
+        // Under the writer's lock, each full segment of the list is either sealed or queued for sealing.
+        let list = {
+            let _writer = self.shared.writer.lock_unchecked();
+            self.shared.segments.list_owned()
+        };
+        let first = list.bases()[1..].partition_point(|next| next <= offsets.start());
+        let sealed = list.entries()[first..]
+            .iter()
+            .take_while(|entry| entry.next.is_some() && entry.base <= *offsets.end());
+        let some: Vec<SegmentLocator> = sealed
+            .take(checker.concurrency())
+            .map(|it| locator_of(it))
+            .collect();
+        if !some.is_empty() {
+            // Become the leader to block sealing, which would shorten files while they are being checked.
+            let has_unsealed = some
+                .iter()
+                .any(|&(base, _)| self.shared.segments.unsealed().contains(base));
+            let _leader = has_unsealed.then(|| self.shared.commit.lead());
+            checker.check(self, &some, &mut |_, report| {
+                found.push(report?);
+                Ok(Then::Continue)
+            })?;
+            return Ok(Some(list.bases()[first + some.len()]));
+        }
+        if list.active().base <= *offsets.end() {
+            let _leader = self.shared.commit.lead();
+            // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record
+            // or a batch, and would seem torn.
+            let mut writer = self.shared.writer.lock_unchecked();
+            if !self.shared.status.is_poisoned() && !self.shared.status.is_closed() {
+                self.shared
+                    .status
+                    .poison_unless_unchanged(writer.active().flush_buffer())?;
+            }
+            found.push(self.verify_segment(&locator_of(list.active()))?);
+        }
+        Ok(None)
+    }
+
+    /// Checks every segment of a log opened read-only, which another process may be writing.
+    fn verify_beside_writer(
+        &self,
+        checker: &mut dyn SegmentChecker<B>,
+        seen: &mut dyn FnMut(&SegmentReport),
+    ) -> Result<Report, BoxedError> {
+        let mut report = Report::default();
+        let mut retries = Retries::default();
+        // All records below this offset are checked.
+        let mut from = Offset(0);
+        loop {
+            let list = self.shared.segments.list_owned();
+            let is_done =
+                |entry: &&Arc<SegmentEntry<B>>| entry.next.is_some_and(|next| next <= from);
+            let done = list.entries().iter().take_while(is_done).count();
+            let entries = &list.entries()[done..];
+            let segments: Vec<SegmentLocator> =
+                entries.iter().map(|entry| locator_of(entry)).collect();
+            let then = checker.check(self, &segments, &mut |at, found| {
+                if self.should_verify_again(&list, &found, &mut retries)? {
+                    return Ok(Then::Again);
+                }
+                let entry = &entries[at];
+                if at == 0 {
+                    // After a truncation, this pass rechecks the segments from `entry` on. Drop their old reports.
+                    report.segments.retain(|other| other.base < entry.base);
+                }
+                let found = found?;
+                seen(&found);
+                report.segments.push(found);
+                from = entry.next.unwrap_or(from);
+                retries = Retries::default();
+                Ok(Then::Continue)
+            })?;
+            if then == Then::Continue {
+                return Ok(report);
+            }
+        }
+    }
+
+    /// Returns whether to check again, because a writer may have replaced the files while they were checked.
+    fn should_verify_again(
+        &self,
+        list: &Arc<SegmentList<B>>,
+        found: &Result<SegmentReport, BoxedError>,
+        retries: &mut Retries,
+    ) -> Result<bool, BoxedError> {
+        let failure = match found {
+            Ok(found) if found.damage.is_empty() => return Ok(false),
+            Ok(_) => None,
+            Err(e) => Some(&**e),
+        };
+        self.shared.reader.should_retry(list, failure, retries)
     }
 }
 
@@ -75,11 +226,10 @@ where
         mut seen: impl FnMut(&SegmentReport),
     ) -> Result<Report> {
         match threads_max.get() {
-            1 => Ok(finish(self.shared.verify(&mut OneByOne, &mut seen))?),
+            1 => Ok(finish(self.verify_all(&mut Sequential, &mut seen))?),
             threads_max => {
-                let log = self;
-                let mut eyes = AtOnce { log, threads_max };
-                Ok(finish(self.shared.verify(&mut eyes, &mut seen))?)
+                let mut checker = Parallel { threads_max };
+                Ok(finish(self.verify_all(&mut checker, &mut seen))?)
             }
         }
     }
@@ -88,69 +238,68 @@ where
 /// Checks segments, one after the other or several at the same time.
 trait SegmentChecker<B: Backend> {
     /// Returns the maximum number of segments checked concurrently.
-    fn at_once(&self) -> usize;
+    fn concurrency(&self) -> usize;
 
     /// Checks `segments` and passes each result to `take`, in order, until `take` fails or returns `Then::Again`.
-    fn look(
+    fn check(
         &mut self,
-        shared: &Shared<B>,
-        segments: &[Looked],
+        log: &Log<B>,
+        segments: &[SegmentLocator],
         take: &mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>,
     ) -> Result<Then, BoxedError>;
 }
 
 /// The base offset of a segment to check, and its place in the log.
-type Looked = (Offset, Place);
+type SegmentLocator = (Offset, Place);
 
 /// How to continue after a segment was checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Then {
-    GoOn,
+    Continue,
     /// Stop, and resume with the log's current segment list.
     Again,
 }
 
-struct OneByOne;
+struct Sequential;
 
-impl<B: Backend> SegmentChecker<B> for OneByOne {
-    fn at_once(&self) -> usize {
+impl<B: Backend> SegmentChecker<B> for Sequential {
+    fn concurrency(&self) -> usize {
         1
     }
 
-    fn look(
+    fn check(
         &mut self,
-        shared: &Shared<B>,
-        segments: &[Looked],
+        log: &Log<B>,
+        segments: &[SegmentLocator],
         take: &mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>,
     ) -> Result<Then, BoxedError> {
         for (at, segment) in segments.iter().enumerate() {
-            if take(at, shared.look_at(segment))? == Then::Again {
+            if take(at, log.verify_segment(segment))? == Then::Again {
                 return Ok(Then::Again);
             }
         }
-        Ok(Then::GoOn)
+        Ok(Then::Continue)
     }
 }
 
 #[cfg(not(target_family = "wasm"))]
-struct AtOnce<'a, B: Backend> {
-    log: &'a Log<B>,
+struct Parallel {
     threads_max: usize,
 }
 
 #[cfg(not(target_family = "wasm"))]
-impl<B: Backend> SegmentChecker<B> for AtOnce<'_, B>
+impl<B: Backend> SegmentChecker<B> for Parallel
 where
     Log<B>: Sync,
 {
-    fn at_once(&self) -> usize {
+    fn concurrency(&self) -> usize {
         self.threads_max
     }
 
-    fn look(
+    fn check(
         &mut self,
-        _shared: &Shared<B>,
-        segments: &[Looked],
+        log: &Log<B>,
+        segments: &[SegmentLocator],
         take: &mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>,
     ) -> Result<Then, BoxedError> {
         use std::{
@@ -162,19 +311,18 @@ where
             thread,
         };
 
-        let log = self.log;
         let next = AtomicUsize::new(0);
-        let (found, looked) = channel();
+        let (found, results) = channel();
         thread::scope(|scope| {
             for _ in 0..self.threads_max.min(segments.len()) {
                 let (found, next) = (found.clone(), &next);
-                let look_at_some = move || {
+                let verify_next = move || {
                     loop {
                         let at = next.fetch_add(1, Relaxed);
                         let Some(segment) = segments.get(at) else {
                             return;
                         };
-                        if found.send((at, log.look_at(segment))).is_err() {
+                        if found.send((at, log.verify_segment(segment))).is_err() {
                             return;
                         }
                     }
@@ -183,7 +331,7 @@ where
                 // thread does.
                 let started = thread::Builder::new()
                     .name("proglog-verify".to_owned())
-                    .spawn_scoped(scope, look_at_some);
+                    .spawn_scoped(scope, verify_next);
                 if started.is_err() {
                     break;
                 }
@@ -195,175 +343,23 @@ where
                     if let Some(result) = waiting.remove(&at) {
                         break result;
                     }
-                    match looked.recv() {
+                    match results.recv() {
                         Ok((other, result)) => drop(waiting.insert(other, result)),
-                        Err(_) => break log.look_at(&segments[at]),
+                        Err(_) => break log.verify_segment(&segments[at]),
                     }
                 };
                 let then = take(at, result);
-                if !matches!(then, Ok(Then::GoOn)) {
+                if !matches!(then, Ok(Then::Continue)) {
                     next.store(segments.len(), Relaxed);
                     return then;
                 }
             }
-            Ok(Then::GoOn)
+            Ok(Then::Continue)
         })
     }
 }
 
-impl<B: Backend> Log<B> {
-    #[cfg(not(target_family = "wasm"))]
-    fn look_at(&self, segment: &Looked) -> Result<SegmentReport, BoxedError> {
-        self.shared.look_at(segment)
-    }
-}
-
-impl<B: Backend> Shared<B> {
-    async fn verify(
-        &self,
-        eyes: &mut dyn SegmentChecker<B>,
-        seen: &mut dyn FnMut(&SegmentReport),
-    ) -> Result<Report, BoxedError> {
-        if self.read_only {
-            self.verify_beside_writer(eyes, seen)
-        } else {
-            self.verify_ours(eyes, seen).await
-        }
-    }
-
-    fn look_at(&self, &(base, place): &Looked) -> Result<SegmentReport, BoxedError> {
-        Segment::verify(&self.backend, base, place, self.read_only, &self.options)
-    }
-
-    /// Checks every segment of a log that was opened for writing.
-    async fn verify_ours(
-        &self,
-        eyes: &mut dyn SegmentChecker<B>,
-        seen: &mut dyn FnMut(&SegmentReport),
-    ) -> Result<Report, BoxedError> {
-        let mut report = Report::default();
-        let last = self.segments.load().active().base;
-        let mut unchecked = Some(Offset(0));
-        while let Some(from) = unchecked {
-            let mut found = Vec::new();
-            let checked = self.verify_some(eyes, from..=last, &mut found);
-            // No lock is held here, so `seen` may use the log.
-            for found in found {
-                // A truncation can make a checked segment the last one again.
-                let kept = report.segments.partition_point(|it| it.base < found.base);
-                report.segments.truncate(kept);
-                seen(&found);
-                report.segments.push(found);
-            }
-            unchecked = checked?;
-            if unchecked.is_some() {
-                pause().await;
-            }
-        }
-        Ok(report)
-    }
-
-    /// Checks the first segments that now hold `offsets`, and adds their reports to `found`. Returns the offset at which
-    /// to continue, if any.
-    fn verify_some(
-        &self,
-        eyes: &mut dyn SegmentChecker<B>,
-        offsets: RangeInclusive<Offset>,
-        found: &mut Vec<SegmentReport>,
-    ) -> Result<Option<Offset>, BoxedError> {
-        let _removing = self.removing();
-        // Under the writer's lock, each full segment of the list is either sealed or queued for sealing.
-        let list = {
-            let _writer = self.writer_anyway();
-            self.segments.load_full()
-        };
-        let first = list.bases()[1..].partition_point(|next| next <= offsets.start());
-        let sealed = list.entries()[first..]
-            .iter()
-            .take_while(|entry| entry.next.is_some() && entry.base <= *offsets.end());
-        let some: Vec<Looked> = sealed
-            .take(eyes.at_once())
-            .map(|it| to_look_at(it))
-            .collect();
-        if !some.is_empty() {
-            // Become the leader to block sealing, which would shorten files while they are being checked.
-            let has_unsealed = some.iter().any(|&(base, _)| self.commit.is_unsealed(base));
-            let _leading = has_unsealed.then(|| self.lead());
-            eyes.look(self, &some, &mut |_, report| {
-                found.push(report?);
-                Ok(Then::GoOn)
-            })?;
-            return Ok(Some(list.bases()[first + some.len()]));
-        }
-        if list.active().base <= *offsets.end() {
-            let _leading = self.lead();
-            // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record
-            // or a batch, and would seem torn.
-            let mut writer = self.writer_anyway();
-            if self.poison.get().is_none() && !self.closed.load(Acquire) {
-                self.poison_unless_unchanged(writer.active().flush_buffer())?;
-            }
-            found.push(self.look_at(&to_look_at(list.active()))?);
-        }
-        Ok(None)
-    }
-
-    /// Checks every segment of a log opened read-only, which another process may be writing.
-    fn verify_beside_writer(
-        &self,
-        eyes: &mut dyn SegmentChecker<B>,
-        seen: &mut dyn FnMut(&SegmentReport),
-    ) -> Result<Report, BoxedError> {
-        let mut report = Report::default();
-        let mut patience = Patience::default();
-        // All records below this offset are checked.
-        let mut from = Offset(0);
-        loop {
-            let list = self.segments.load_full();
-            let is_done =
-                |entry: &&Arc<SegmentEntry<B>>| entry.next.is_some_and(|next| next <= from);
-            let done = list.entries().iter().take_while(is_done).count();
-            let entries = &list.entries()[done..];
-            let segments: Vec<Looked> = entries.iter().map(|entry| to_look_at(entry)).collect();
-            let then = eyes.look(self, &segments, &mut |at, found| {
-                if self.is_to_look_again(&list, &found, &mut patience)? {
-                    return Ok(Then::Again);
-                }
-                let entry = &entries[at];
-                if at == 0 {
-                    // After a truncation, this pass rechecks the segments from `entry` on. Drop their old reports.
-                    report.segments.retain(|other| other.base < entry.base);
-                }
-                let found = found?;
-                seen(&found);
-                report.segments.push(found);
-                from = entry.next.unwrap_or(from);
-                patience = Patience::default();
-                Ok(Then::GoOn)
-            })?;
-            if then == Then::GoOn {
-                return Ok(report);
-            }
-        }
-    }
-
-    /// Returns whether to check again, because a writer may have replaced the files while they were checked.
-    fn is_to_look_again(
-        &self,
-        list: &Arc<SegmentList<B>>,
-        found: &Result<SegmentReport, BoxedError>,
-        patience: &mut Patience,
-    ) -> Result<bool, BoxedError> {
-        let failure = match found {
-            Ok(found) if found.damage.is_empty() => return Ok(false),
-            Ok(_) => None,
-            Err(e) => Some(&**e),
-        };
-        self.is_to_try_again(list, failure, patience)
-    }
-}
-
-fn to_look_at<B: Backend>(entry: &SegmentEntry<B>) -> Looked {
+fn locator_of<B: Backend>(entry: &SegmentEntry<B>) -> SegmentLocator {
     let place = match entry.next {
         Some(next) => Place::Sealed { next },
         None => Place::Last,

@@ -5,6 +5,10 @@ use std::fmt;
 use crate::{
     Backend, Durability, Error, GapCause, Header, Log, NewRecord, Offset, ProducerLast, Record,
     Result,
+    log::shared::{
+        outbox::{Receipt, SourceId},
+        producer_table::BATCHES_MAX,
+    },
 };
 
 /// A log to which [`Log::ship_to`] can deliver records. For any other service, use [`Log::ship_with`].
@@ -58,35 +62,6 @@ impl<'a> Shipment<'a> {
     }
 }
 
-/// A random id for a stretch of a log's records. A shipped log begins a new source when it is opened for writing, and
-/// when it is cut. So a source and an offset never name two different records. It is displayed as 32 hex digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct SourceId(pub [u8; 16]);
-
-impl fmt::Display for SourceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", u128::from_be_bytes(self.0))
-    }
-}
-
-/// A destination's acknowledgement of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Receipt {
-    /// The record's source.
-    pub source: SourceId,
-    /// The record's offset in the shipped log, as `sequence`, and its offset in the destination.
-    pub last: ProducerLast,
-}
-
-impl Receipt {
-    /// Creates a receipt from its fields.
-    #[must_use]
-    pub fn new(source: SourceId, last: ProducerLast) -> Self {
-        Self { source, last }
-    }
-}
-
 /// The result of [`Destination::deliver`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
@@ -101,7 +76,7 @@ impl<B: Backend> Destination for Log<B> {
     type Error = Error;
 
     fn deliver(&self, shipment: &Shipment<'_>) -> Result<Delivery> {
-        if (self.shared.outbox().as_ref()).is_some_and(|it| it.has(shipment.source)) {
+        if (self.shared.outbox.lock().as_ref()).is_some_and(|it| it.has(shipment.source)) {
             let advice =
                 "a log cannot be shipped to itself, or to a copy of itself; give another log";
             return Err(Error::InvalidArgument(advice.to_owned()));
@@ -128,7 +103,12 @@ impl<B: Backend> Destination for Log<B> {
                     .producer(&shipment.source.0, record.offset().0)
             });
             let records = Vec::from_iter(records);
-            let appended = match (self.shared).append_unsynced(&records, Durability::Synced.into())
+            self.shared.append_awaited();
+            let synced = Durability::Synced.into();
+            let appended = match self
+                .shared
+                .appender
+                .begin_append(&records, synced, BATCHES_MAX)
             {
                 Ok(appended) => appended,
                 Err(e) => {
@@ -136,14 +116,14 @@ impl<B: Backend> Destination for Log<B> {
                     break;
                 }
             };
-            let offset = Offset(appended.offsets.end.0 - 1);
+            let offset = Offset(appended.end().0 - 1);
             last = Some(ProducerLast::new(newest.offset().0, offset));
             unsynced.push(appended);
         }
         // Sync even if nothing was appended: an earlier delivery may have failed before its sync.
         self.sync()?;
         for appended in unsynced {
-            self.shared.finish_append(appended)?;
+            self.shared.appender.finish_append(appended)?;
         }
         failure.map_or(Ok(last.map_or(Delivery::Lost, Delivery::Stored)), Err)
     }

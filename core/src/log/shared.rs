@@ -1,0 +1,256 @@
+//! The components of an open log. Each owns its state and its lock, and calls only components that come later in the
+//! fields of [`Shared`]. If a component needs work from an earlier one, it returns that to its caller.
+//!
+//! Locks follow the same order, so a component can call downwards while it holds its own. `docs/architecture.md` has
+//! the exceptions.
+
+pub(super) mod age_clock;
+pub(super) mod appender;
+mod arrivals;
+#[cfg(not(target_family = "wasm"))]
+pub(super) mod awaited;
+#[cfg(not(target_family = "wasm"))]
+pub(super) mod background;
+pub(super) mod chunk;
+mod commit;
+pub(super) mod directory;
+#[cfg_attr(
+    target_os = "unknown",
+    allow(
+        dead_code,
+        unreachable_pub,
+        reason = "the npm package ships a browser's log"
+    )
+)]
+pub(super) mod outbox;
+pub(super) mod producer_table;
+mod producers;
+mod reader;
+pub(super) mod recover;
+mod retainer;
+pub(super) mod retries;
+mod rewriter;
+mod scheduler;
+pub(super) mod segments;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+mod space;
+mod status;
+pub(super) mod subscribers;
+pub(super) mod truncator;
+mod worker;
+mod writer;
+
+use std::sync::Arc;
+
+#[cfg(not(target_family = "wasm"))]
+use self::awaited::AwaitedAppends;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+use self::space::DiskSpace;
+use self::{
+    appender::Appender,
+    commit::{GroupCommit, Leader},
+    directory::Directory,
+    outbox::Outbox,
+    producers::Producers,
+    reader::Reader,
+    recover::{open_existing, open_to_write},
+    retainer::Retainer,
+    rewriter::Rewriter,
+    scheduler::Scheduler,
+    segments::{SegmentList, Segments},
+    status::Status,
+    subscribers::{Postponed, Subscribers},
+    truncator::Truncator,
+    writer::{Writer, WriterState},
+};
+use crate::{
+    Backend, Error, Options, Report, Result, error::BoxedError, segment::remove_files,
+    sync::atomic::AtomicUsize,
+};
+
+/// The components of a log, from the highest to the lowest. All clones of a log, its subscriptions and its background
+/// threads share them. This type itself only opens and closes the log.
+pub(super) struct Shared<B: Backend> {
+    /// The number of clones of the log.
+    pub(super) handles: AtomicUsize,
+    /// The result of the recovery when the log was opened.
+    pub(super) report: Report,
+    #[cfg(not(target_family = "wasm"))]
+    pub(super) awaited: AwaitedAppends<B>,
+    pub(super) appender: Appender<B>,
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(super) space: Arc<DiskSpace<B>>,
+    pub(super) scheduler: Arc<Scheduler<B>>,
+    pub(super) retainer: Arc<Retainer<B>>,
+    pub(super) rewriter: Rewriter<B>,
+    pub(super) producers: Arc<Producers<B>>,
+    pub(super) truncator: Arc<Truncator<B>>,
+    pub(super) reader: Arc<Reader<B>>,
+    pub(super) commit: Arc<GroupCommit<B>>,
+    pub(super) writer: Arc<Writer<B>>,
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(super) outbox: Arc<Outbox<B>>,
+    pub(super) segments: Arc<Segments<B>>,
+    /// Dropped after all files, because Windows can remove the directory only then.
+    pub(super) directory: Arc<Directory<B>>,
+    pub(super) status: Arc<Status>,
+    pub(super) subscribers: Arc<Subscribers>,
+}
+
+impl<B: Backend> Shared<B> {
+    /// Recovers the log's files, and connects its components.
+    pub(super) fn open(
+        backend: B,
+        options: Options,
+        read_only: bool,
+    ) -> Result<Arc<Self>, BoxedError> {
+        options.check()?;
+        let read_only = read_only || backend.is_read_only();
+        let opened = if read_only {
+            open_existing(&backend, &options)?
+        } else {
+            open_to_write(&backend, &options)?
+        };
+        let list = SegmentList::new(&opened.sealed, opened.active.files())?;
+        let status = Arc::new(Status::new(read_only));
+        let directory = Arc::new(Directory::new(backend, options, &status));
+        let segments = Arc::new(Segments::new(list, &directory));
+        let outbox = Arc::new(Outbox::new(&segments));
+        let writer = Arc::new(Writer::new(opened.active, &segments));
+        let commit = Arc::new(GroupCommit::new(opened.durable, &writer));
+        let reader = Arc::new(Reader::new(&commit));
+        let truncator = Arc::new(Truncator::new(&commit, &outbox));
+        let producers = Arc::new(Producers::new(&reader, &writer));
+        let retainer = Arc::new(Retainer::new(&truncator, &reader));
+        let scheduler = Arc::new(Scheduler::new(&retainer, &commit));
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let space = Arc::new(DiskSpace::new(&scheduler, &truncator, &outbox));
+        if read_only {
+            reader.load_durable_offset()?;
+        } else {
+            writer.restore_timestamp(&mut writer.lock_unchecked())?;
+            retainer.start_age_clock();
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            if opened.is_shipped {
+                outbox.load()?;
+            }
+        }
+        Ok(Arc::new(Self {
+            handles: 1.into(),
+            report: opened.report,
+            #[cfg(not(target_family = "wasm"))]
+            awaited: AwaitedAppends::new(&scheduler, &directory),
+            appender: Appender::new(
+                #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+                &space,
+                &scheduler,
+                &producers,
+                &commit,
+            ),
+            rewriter: Rewriter::new(&truncator, &outbox),
+            subscribers: Arc::clone(status.subscribers()),
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            space,
+            scheduler,
+            retainer,
+            producers,
+            truncator,
+            reader,
+            commit,
+            writer,
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            outbox,
+            segments,
+            directory,
+            status,
+        }))
+    }
+
+    /// Appends the queued [awaited appends](crate::Log::append_async), so that the caller's append does not overtake
+    /// them. Does not wait for their sync. Call it without any lock of the log.
+    #[inline(always)]
+    pub(super) fn append_awaited(&self) {
+        #[cfg(not(target_family = "wasm"))]
+        if self.awaited.bytes() != 0 {
+            self.awaited.append_queued(&self.appender);
+        }
+    }
+
+    /// Like [`Shared::append_awaited`], but also syncs these appends and completes their futures.
+    pub(super) fn finish_awaited(&self) {
+        #[cfg(not(target_family = "wasm"))]
+        self.awaited.finish(&self.appender);
+    }
+
+    /// Seals the last segment and releases the directory for another writer. Reads may continue.
+    pub(super) fn close(&self) -> Result<(), BoxedError> {
+        if self.status.is_read_only() {
+            self.status.begin_close();
+            self.status.finish_close();
+            return Ok(());
+        }
+        // Keep a failure as poison, so that closing another clone reports it too.
+        let seal = |leader: &Leader<'_, B>, writer: &mut WriterState<B>| {
+            self.status.poison_if_failed(leader.seal_for_close(writer))
+        };
+        (self.close_with(seal)).unwrap_or_else(|| self.status.check_poisoned())
+    }
+
+    /// Closes the log, and removes its files.
+    pub(super) fn remove(&self) -> Result<(), BoxedError> {
+        self.status.check_writable()?;
+        let removed = self.close_with(|_, _| self.remove_all());
+        removed.ok_or(Error::Closed)?
+    }
+
+    /// Ends all changes of a writable log, makes the `last` one, and releases the directory. Returns `None` if the log
+    /// was closed already.
+    fn close_with(
+        &self,
+        last: impl FnOnce(&Leader<'_, B>, &mut WriterState<B>) -> Result<(), BoxedError>,
+    ) -> Option<Result<(), BoxedError>> {
+        // Let the threads work until a running rewrite ends. Stop them without a lock, because they may need any.
+        drop(self.rewriter.lock());
+        self.scheduler.stop();
+        // Appends are left if this is the sealer's own thread, or if another thread is stopping it.
+        self.finish_awaited();
+        let _wakes = Postponed::begin();
+        // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.
+        let _rewriting = self.rewriter.lock();
+        let _removing = self.truncator.lock();
+        let leader = self.commit.lead();
+        let mut writer = self.writer.lock_unchecked();
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let mut outbox = self.outbox.lock();
+        // Set `closed` while holding `leader`, `writer` and `opened`. A read that rebuilds an index file holds one of
+        // these locks and checks `closed` first, so no read changes a file after the log is closed.
+        let opened = self.segments.block_opening();
+        let was_closed = self.status.begin_close();
+        drop(opened);
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let stored = (outbox.as_mut().filter(|_| !was_closed))
+            .map_or(Ok(()), |it| self.outbox.store_cursor(it));
+        let done = (!was_closed).then(|| last(&leader, &mut writer));
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let done = done.map(|done| done.and(stored));
+        self.directory.backend().release();
+        self.status.finish_close();
+        done
+    }
+
+    fn remove_all(&self) -> Result<(), BoxedError> {
+        let _closed = self.segments.close_sealed();
+        let list = self.segments.list_owned();
+        crate::segment::require_unheld(self.directory.backend(), list.bases())?;
+        remove_files(
+            self.directory.backend(),
+            list.entries().iter().rev().map(|entry| entry.base),
+        )?;
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        for name in [outbox::OUTBOX_COPY, outbox::OUTBOX_FILE] {
+            crate::segment::remove_file(self.directory.backend(), name)?;
+        }
+        let directory = self.directory.backend().remove_directory();
+        directory.map_err(|e| Error::io("remove directory", self.directory.backend().name(), e))
+    }
+}

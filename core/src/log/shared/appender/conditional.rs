@@ -1,0 +1,210 @@
+//! Appends that are checked first, because they may have a producer or an expected offset.
+
+use std::{ops::Range, sync::Arc};
+
+use super::Appender;
+use crate::{
+    AppendOptions, Backend, Durability, Error, NewRecord, Offset, ProducerLast, Result,
+    error::BoxedError,
+    log::shared::{
+        producer_table::{BATCHES_MAX, Id, ProducerBatch, SequenceCheck},
+        subscribers::Postponed,
+        writer::WriterGuard,
+    },
+    segment::SegmentFiles,
+    steps::finish,
+};
+
+/// Appended records that may still need their sync: see [`Appender::finish_append`].
+pub(crate) struct PendingAppend<B: Backend> {
+    offsets: Range<Offset>,
+    /// The segment of the records, or `None` if they are already as durable as requested.
+    segment: Option<Arc<SegmentFiles<B::File>>>,
+}
+
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+impl<B: Backend> PendingAppend<B> {
+    /// Returns the offset after the last record.
+    pub(crate) fn end(&self) -> Offset {
+        self.offsets.end
+    }
+}
+
+/// The result of checking whether records may be appended.
+enum Admitted<'a, B: Backend> {
+    /// The records may be appended. Contains the locked writer.
+    Now(WriterGuard<'a, B>),
+    /// The records were already appended, at these offsets.
+    Before(Range<Offset>),
+}
+
+impl<B: Backend> Appender<B> {
+    /// Appends records that have a producer or an expected offset.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn append_conditional(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>, BoxedError> {
+        self.finish_append(self.begin_append(records, options, BATCHES_MAX)?)
+    }
+
+    /// Checks whether records may be appended, and appends them. Leaves their sync to [`Appender::finish_append`], so
+    /// that one thread can have several appends share a sync. Remembers up to `batches_max` batches of the producer.
+    pub(crate) fn begin_append(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+        batches_max: usize,
+    ) -> Result<PendingAppend<B>, BoxedError> {
+        let batch = ProducerBatch::of(records.iter().map(|record| record.producer))?;
+        let durability = self.durability(options);
+        let (offsets, segment) = loop {
+            let writer = match self.admit(batch.as_ref(), options, durability)? {
+                Admitted::Now(writer) => writer,
+                Admitted::Before(offsets) => break (offsets, None),
+            };
+            let appended = self.try_append(writer, records, durability)?;
+            if let Some((mut writer, offsets, bytes)) = appended {
+                if let (Some(batch), Some(producers)) = (&batch, writer.producers()) {
+                    producers.note_with_limit(batches_max, batch, offsets.start);
+                }
+                if durability != Durability::Synced {
+                    break (
+                        self.wait_for_durability(writer, offsets, bytes, durability)?,
+                        None,
+                    );
+                }
+                self.count_appended(&mut writer, offsets.end, bytes);
+                break (offsets, Some(Arc::clone(writer.active().files())));
+            }
+        };
+        Ok(PendingAppend { offsets, segment })
+    }
+
+    /// Waits until the records are as durable as requested, and publishes them to readers.
+    pub(crate) fn finish_append(
+        &self,
+        PendingAppend { offsets, segment }: PendingAppend<B>,
+    ) -> Result<Range<Offset>, BoxedError> {
+        if let Some(segment) = segment {
+            // Make no request for a sync that has happened, or the next leader would wait for as many requests.
+            if self.commit.durable() < offsets.end {
+                self.sync_to(offsets.end)?;
+            }
+            self.segments.publish(&segment, offsets.end);
+        }
+        Ok(offsets)
+    }
+
+    /// Checks the producer's sequences (unless `options.copied` is set) and the expected offset before an append.
+    ///
+    /// Before reporting a duplicate or a conflict, waits until the existing records that cause it are as durable as
+    /// `durability` requires.
+    fn admit(
+        &self,
+        batch: Option<&ProducerBatch>,
+        options: AppendOptions,
+        durability: Durability,
+    ) -> Result<Admitted<'_, B>, BoxedError> {
+        let mut writer = match batch {
+            Some(_) => self.producers.lock_writer()?,
+            None => self.writer.lock()?,
+        };
+        // Check for a retry first, because a retry of a successful append would fail the expected-offset check.
+        if let (Some(batch), Some(producers)) = (batch, writer.producers())
+            && !options.copied
+        {
+            match producers.check(batch) {
+                SequenceCheck::New => {}
+                SequenceCheck::Retry(first) => {
+                    let end = first.plus(batch.records());
+                    self.wait_for_earlier_records(writer, end, durability)?;
+                    return Ok(Admitted::Before(first..end));
+                }
+                SequenceCheck::Conflict(last) => {
+                    self.wait_for_earlier_records(writer, last.offset.next(), durability)?;
+                    return Err(batch.conflict(last).into());
+                }
+            }
+        }
+        let next_offset = writer.active().next_offset();
+        match options.expected_next_offset {
+            Some(expected) if expected != next_offset => {
+                self.wait_for_earlier_records(writer, next_offset, durability)?;
+                Err(Error::Conflict {
+                    expected,
+                    next_offset,
+                }
+                .into())
+            }
+            _ => Ok(Admitted::Now(writer)),
+        }
+    }
+
+    /// Returns a producer's last record, once that record is as durable as `Options::durability` requires.
+    pub(crate) fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>, BoxedError> {
+        let id = Id::checked(id)?;
+        if self.status.is_read_only() {
+            return Ok(finish(self.producers.search())?.last(id));
+        }
+        let mut writer = self.producers.lock_writer()?;
+        let last = writer.producers().and_then(|producers| producers.last(id));
+        if let Some(last) = last {
+            self.wait_for_earlier_records(
+                writer,
+                last.offset.next(),
+                self.directory.options().durability,
+            )?;
+        }
+        Ok(last)
+    }
+
+    /// Waits until the records below `end`, which were appended earlier, are as durable as requested. Then publishes
+    /// them to readers. Fails if the log's files were replaced: the new files may not have these records.
+    fn wait_for_earlier_records(
+        &self,
+        writer: WriterGuard<'_, B>,
+        end: Offset,
+        durability: Durability,
+    ) -> Result<(), BoxedError> {
+        let (_wakes, mut writer) = (Postponed::begin(), writer);
+        let segment = Arc::clone(writer.active().files());
+        // Check under the lock. Afterwards the log itself may replace or remove the segment.
+        self.status.poison_if_failed(segment.check_in_place())?;
+        if durability == Durability::Written {
+            self.status
+                .poison_unless_unchanged(writer.active().flush_buffer())?;
+        }
+        drop(writer);
+        // Unpublished records are waiting for their sync, and readers must not see them before it.
+        if durability == Durability::Synced || segment.next_offset() < end {
+            self.sync_to(end)?;
+        }
+        self.segments.publish(&segment, end);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Durability, Error, Log, MemoryBackend, Options};
+
+    #[test]
+    fn an_append_that_a_cut_and_a_close_overtake_does_not_poison_the_log() {
+        let log = Log::open_on(MemoryBackend::new(), Options::new()).unwrap();
+        let unsynced = log.shared.appender.begin_append(
+            &["cut".into()],
+            Durability::Synced.into(),
+            super::BATCHES_MAX,
+        );
+        log.reset().unwrap();
+        log.clone().close().unwrap();
+        log.shared
+            .appender
+            .finish_append(unsynced.unwrap())
+            .unwrap_err();
+        assert!(matches!(log.append("late"), Err(Error::Closed)));
+    }
+}

@@ -1,0 +1,169 @@
+//! Appends frames that are already encoded: drafts, another log's frames, and the gaps of skipped offsets.
+
+use std::ops::Range;
+
+use super::Appender;
+use crate::{
+    AppendOptions, Backend, Durability, Error, Frame, Gap, GapCause, Offset, Result,
+    error::BoxedError,
+    format::GAP_FRAME_BYTES_MAX,
+    log::shared::{
+        commit::Leader,
+        subscribers::Postponed,
+        truncator::is_wide,
+        writer::{WriterGuard, WriterState},
+    },
+    segment::{Segment, create_gap_segment},
+};
+
+impl<B: Backend> Appender<B> {
+    /// See [`Log::append_verbatim`](crate::Log::append_verbatim).
+    pub(crate) fn append_verbatim(
+        &self,
+        drafts: &[u8],
+        options: AppendOptions,
+    ) -> Result<Option<Range<Offset>>, BoxedError> {
+        let durability = self.durability(options);
+        let bytes = drafts.len() as u64;
+        loop {
+            let mut writer = self.writer.lock()?;
+            let next = writer.active().next_offset();
+            let is_expected = options.expected_next_offset.is_none_or(|it| it == next);
+            let Some(drafts) = writer.active().verbatim(drafts).filter(|_| is_expected) else {
+                return Ok(None);
+            };
+            if writer.lacks_timestamp() && drafts.latest_ms > 0 {
+                self.writer.require_timestamp(&mut writer)?;
+                continue;
+            }
+            if let Some(mut writer) = self.with_room(writer, drafts.records, bytes)? {
+                let before = writer.active().store_bytes();
+                let appended = writer.active().append_verbatim(&drafts, durability);
+                let offsets = match appended {
+                    Ok(offsets) => offsets,
+                    Err(e) => return Err(self.writer.fail_append(e, writer, before)),
+                };
+                return self
+                    .wait_for_durability(writer, offsets, bytes, durability)
+                    .map(Some);
+            }
+        }
+    }
+
+    /// Appends frames, which cover the offsets `start..end`, to one segment. Does not sync them.
+    pub(crate) fn append_frames(&self, frames: &[Frame], start: Offset, end: Offset) -> Result<()> {
+        let bytes = frames.iter().map(|frame| frame.bytes().len() as u64).sum();
+        let _wakes = Postponed::begin();
+        let mut writer = loop {
+            if let Some(writer) = self.with_room(self.writer.lock()?, end.since(start), bytes)? {
+                break writer;
+            }
+        };
+        let next_offset = writer.active().next_offset();
+        if next_offset != start {
+            return Err(Error::Conflict {
+                expected: start,
+                next_offset,
+            });
+        }
+        writer.forget_producers();
+        let active = writer.active();
+        for frame in frames {
+            let next = frame.offsets().end;
+            let appended = active.append_encoded(&frame.bytes(), next, Durability::Buffered, false);
+            self.status.poison_if_failed(appended)?;
+            if let Frame::Record(record) = frame {
+                active.advance_timestamp(record.latest_ms().unwrap_or(0));
+            }
+        }
+        self.wait_for_durability(writer, start..end, bytes, Durability::Buffered)?;
+        Ok(())
+    }
+
+    pub(crate) fn skip_to(&self, next: Offset, cause: GapCause) -> Result<(), BoxedError> {
+        self.status.check_writable()?;
+        let _wakes = Postponed::begin();
+        loop {
+            let mut writer = self.writer.lock()?;
+            let Some(gap) = gap_to(next, cause, writer.active())? else {
+                return Ok(());
+            };
+            if is_wide(gap, self.directory.options()) {
+                drop(writer);
+                if self.skip_far(next, cause)? {
+                    return Ok(());
+                }
+                continue;
+            }
+            let bytes_max = GAP_FRAME_BYTES_MAX as u64;
+            if let Some(writer) = self.with_room(writer, gap.offsets(), bytes_max)? {
+                return self.append_gap(writer, gap);
+            }
+        }
+    }
+
+    /// Appends a gap frame to the active segment, in the same way as a record.
+    fn append_gap(&self, mut writer: WriterGuard<'_, B>, gap: Gap) -> Result<(), BoxedError> {
+        let durability = self.directory.options().durability;
+        let mapped = writer.may_map();
+        let before = writer.active().store_bytes();
+        let appended =
+            writer
+                .active()
+                .append_encoded(&gap.to_frame(), gap.next(), durability, mapped);
+        let offsets = self.status.poison_if_failed(appended)?;
+        let bytes = writer.active().store_bytes() - before;
+        self.wait_for_durability(writer, offsets, bytes, durability)
+            .map(drop)
+    }
+
+    /// Skips offsets by writing a segment that holds only the gap. Returns `false` if others have appended in the
+    /// meantime, so that the gap no longer needs a segment of its own.
+    fn skip_far(&self, next: Offset, cause: GapCause) -> Result<bool, BoxedError> {
+        let leader = self.commit.lead();
+        let mut writer = self.writer.lock()?;
+        let gap = gap_to(next, cause, writer.active())?;
+        let Some(gap) = gap.filter(|&gap| is_wide(gap, self.directory.options())) else {
+            return Ok(false);
+        };
+        let skipped = self.write_gap_segment(&leader, &mut writer, gap);
+        self.status.poison_if_failed(skipped).map(|()| true)
+    }
+
+    /// Writes a segment that holds only `gap`, and begins the next segment. Seals all earlier segments first: the gap's
+    /// segment is created with a non-empty index, which recovery takes as proof that they were sealed.
+    fn write_gap_segment(
+        &self,
+        leader: &Leader<'_, B>,
+        writer: &mut WriterState<B>,
+        gap: Gap,
+    ) -> Result<(), BoxedError> {
+        writer.active().flush_buffer()?;
+        leader.seal_all()?;
+        writer.active().seal()?;
+        create_gap_segment(self.directory.backend(), gap)?;
+        self.writer.roll_past(writer, Some(gap))?;
+        self.commit.set_durable(gap.next());
+        Ok(())
+    }
+}
+
+/// Returns the gap from the end of the active segment to `next`, or `None` if no offset lies between them.
+fn gap_to<B: Backend>(
+    next: Offset,
+    cause: GapCause,
+    active: &Segment<B>,
+) -> Result<Option<Gap>, BoxedError> {
+    let given = active.next_offset();
+    if next < given {
+        return Err(Error::invalid(format!(
+            "cannot skip to offset {next}: the log's next offset is already {given}"
+        )));
+    }
+    if next.0 == u64::MAX {
+        return Err(Error::invalid(format!(
+            "offset {next} leaves no offset for a record; give a lower one"
+        )));
+    }
+    Ok((given < next).then(|| Gap::new(given, next, cause)))
+}

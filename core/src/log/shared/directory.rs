@@ -1,0 +1,143 @@
+//! The directory of an open log: the durability of its file names, and its free space.
+
+use std::{io, sync::Arc};
+
+use super::{status::Status, subscribers::Postponed};
+use crate::{
+    Backend, Error, Options, Result,
+    error::BoxedError,
+    segment::{SegmentFiles, sync_directory},
+    sync::{Mutex, lock},
+};
+
+/// Automatic preallocation requires free disk space of at least this multiple of the preallocated size.
+const AVAILABLE_MIN: u64 = 4;
+/// The action in the error of a removal that has no space.
+pub(crate) const REMOVE_RECORDS: &str = "remove records from";
+
+/// A log's storage, and the options that it was opened with.
+pub(crate) struct Directory<B: Backend> {
+    /// Whether files were created since the directory was last synced.
+    has_unsynced_files: Mutex<bool>,
+    backend: B,
+    options: Options,
+    status: Arc<Status>,
+}
+
+impl<B: Backend> Directory<B> {
+    pub(crate) fn new(backend: B, options: Options, status: &Arc<Status>) -> Self {
+        Self {
+            has_unsynced_files: Mutex::default(),
+            backend,
+            options,
+            status: Arc::clone(status),
+        }
+    }
+
+    pub(crate) fn backend(&self) -> &B {
+        &self.backend
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    pub(crate) fn status(&self) -> &Arc<Status> {
+        &self.status
+    }
+
+    /// Syncs the directory. A failure poisons the log, because the sync also covers the names of new segments.
+    pub(crate) fn sync(&self) -> Result<(), BoxedError> {
+        self.status.poison_if_failed(sync_directory(&self.backend))
+    }
+
+    /// Syncs the directory if files were created since it was last synced.
+    pub(crate) fn sync_new_files(&self) -> Result<(), BoxedError> {
+        self.sync_then_create(|| Ok(()), false)
+    }
+
+    /// Syncs the directory entries of earlier files, and then creates new files with `make`. So a power cut can lose
+    /// only the newest segment's files, never those of an earlier segment.
+    pub(crate) fn create_files<T>(
+        &self,
+        make: impl FnOnce() -> Result<T, BoxedError>,
+    ) -> Result<T, BoxedError> {
+        self.sync_then_create(make, true)
+    }
+
+    fn sync_then_create<T>(
+        &self,
+        make: impl FnOnce() -> Result<T, BoxedError>,
+        unsynced_after: bool,
+    ) -> Result<T, BoxedError> {
+        let _wakes = Postponed::begin();
+        // Hold the lock during the sync: another thread that reads `false` relies on the directory being synced.
+        let mut unsynced = lock(&self.has_unsynced_files);
+        if *unsynced {
+            // Poison the log before unlocking, so that no other thread repeats a failed sync.
+            self.status.check_poisoned()?;
+            self.sync()?;
+            *unsynced = false;
+        }
+        // Set the flag before calling `make`, which may create some files and then fail.
+        *unsynced = unsynced_after;
+        make()
+    }
+
+    /// Preallocates the store of `segment` up to position `to`, stopping early if `should_continue` returns `false`. Unlike
+    /// `Log::reserve`, silently does nothing if the disk is nearly full.
+    pub(crate) fn preallocate(
+        &self,
+        segment: &SegmentFiles<B::File>,
+        to: u64,
+        should_continue: impl FnMut() -> bool,
+    ) -> Result<(), BoxedError> {
+        let to = to.min(self.preallocation_limit(segment));
+        let wanted = to.saturating_sub(segment.prepared_to());
+        if wanted == 0 || self.available_bytes() / AVAILABLE_MIN < wanted {
+            return Ok(());
+        }
+        // Ignore a full disk: the log works without prepared space.
+        self.status
+            .poison_if_failed(segment.prepare(to, should_continue))
+            .map(drop)
+    }
+
+    /// Returns the position up to which `segment` may be preallocated: `segment_bytes_max`, or the end of its store if
+    /// a large batch made it longer.
+    pub(crate) fn preallocation_limit(&self, segment: &SegmentFiles<B::File>) -> u64 {
+        self.options.segment_bytes_max.max(segment.store_bytes())
+    }
+
+    /// Returns the free disk space, or `u64::MAX` if it is unknown.
+    pub(crate) fn available_bytes(&self) -> u64 {
+        let known = self.backend.available_bytes().ok().flatten();
+        known.unwrap_or(u64::MAX)
+    }
+
+    /// Fails if the disk is known to have fewer than `bytes` bytes free.
+    pub(crate) fn require_space(&self, action: &'static str, bytes: u64) -> Result<(), BoxedError> {
+        if self.available_bytes() < bytes {
+            return Err(self.no_space(action, io::ErrorKind::StorageFull, bytes));
+        }
+        Ok(())
+    }
+
+    /// Replaces a removal's error for a lack of space by one that says how much it needs.
+    pub(crate) fn with_bytes_needed(&self, e: BoxedError, bytes: u64) -> BoxedError {
+        match &*e {
+            Error::Io { source, .. } if e.is_disk_full() => {
+                self.no_space(REMOVE_RECORDS, source.kind(), bytes)
+            }
+            _ => e,
+        }
+    }
+
+    fn no_space(&self, action: &'static str, kind: io::ErrorKind, bytes: u64) -> BoxedError {
+        let mut short = format!("not enough disk space: {bytes} more bytes needed");
+        if let Ok(Some(available)) = self.backend.available_bytes() {
+            short += &format!(", {available} available");
+        }
+        Error::io(action, self.backend.name(), io::Error::new(kind, short))
+    }
+}

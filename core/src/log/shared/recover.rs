@@ -1,0 +1,440 @@
+//! Finds the segments in a directory, and recovers those that were not sealed when the log was stopped.
+
+use std::{collections::BinaryHeap, io, ops::RangeInclusive};
+
+use super::{
+    retries::{Retries, is_transient},
+    segments::UNSEALED_MAX,
+};
+use crate::{
+    Access, Backend, BackendFile, Error, Offset, Options, Report, Result,
+    error::BoxedError,
+    file_names::{cut_name, index_base, is_garbage, replacement_target, rewritten_to, store_base},
+    segment::{Opened, Place, Segment, remove_files, settle_replacement, sync_directory},
+};
+
+/// The opened segments of a log.
+pub(crate) struct OpenedLog<B: Backend> {
+    /// The base offsets of all segments except the last.
+    pub(crate) sealed: Vec<Offset>,
+    pub(crate) active: Segment<B>,
+    pub(crate) durable: Offset,
+    pub(crate) report: Report,
+    /// Whether the directory has the file of an outbox.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(crate) is_shipped: bool,
+}
+
+/// The names of the files in a directory.
+pub(crate) struct Listing {
+    names: Vec<String>,
+    /// The base offsets of the segments, in order. Files with other names are ignored.
+    bases: Vec<Offset>,
+}
+
+impl Listing {
+    pub(crate) fn now<B: Backend>(backend: &B) -> Result<Self, BoxedError> {
+        let names = backend.list();
+        let mut names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+        // A writer replaces one file at a time.
+        if let Some(replaced) = names.iter().find_map(|name| replacement_target(name))
+            && !names.iter().any(|name| name == replaced)
+        {
+            names.push(replaced.to_owned());
+        }
+        // Use heapsort: it compiles to a tenth of the code of `sort`, which keeps the browser's download small.
+        let bases: BinaryHeap<_> = names.iter().filter_map(|name| store_base(name)).collect();
+        let mut bases = bases.into_sorted_vec();
+        // A listing may repeat names, as that of some WASI hosts does.
+        bases.dedup();
+        Ok(Self { names, bases })
+    }
+
+    pub(crate) fn bases(&self) -> &[Offset] {
+        &self.bases
+    }
+
+    /// Returns the base offsets up to and including `last`.
+    pub(crate) fn bases_to(&self, last: Offset) -> &[Offset] {
+        let count = self.bases.partition_point(|&base| base <= last);
+        &self.bases[..count]
+    }
+
+    /// Returns whether the directory holds a log, or one that is being reset. During a reset there can be a moment when
+    /// a single index is left, without a store.
+    pub(crate) fn is_log<B: Backend>(&self, backend: &B) -> bool {
+        if !self.bases.is_empty() {
+            return true;
+        }
+        let mut indexes = self.names.iter().filter(|name| index_base(name).is_some());
+        let Some(index) = indexes
+            .next()
+            .filter(|&first| indexes.all(|it| it == first))
+        else {
+            return false;
+        };
+        // Rule out an unrelated file: a real index is empty or begins with relative offset 0. If the file has vanished
+        // since the listing, assume that the reset removed it.
+        let mut offset = [0; size_of::<u32>()];
+        match backend.open(index, Access::Read) {
+            Ok(file) => file.read_at(&mut offset, 0).is_ok() && offset == [0; 4],
+            Err(e) => e.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
+    pub(crate) fn has_index(&self, base: Offset) -> bool {
+        self.names.iter().any(|name| index_base(name) == Some(base))
+    }
+}
+
+/// Opens the segments in a directory for reading, while another process may be writing. Returns `None` if there are no
+/// segments at the moment.
+///
+/// The writer may remove, replace or truncate files while they are being opened. If that happens, tries again until all
+/// opened files existed at the same time.
+pub(crate) fn open_beside_writer<B: Backend>(
+    backend: &B,
+    options: &Options,
+) -> Result<Option<OpenedLog<B>>, BoxedError> {
+    let mut retries = Retries::default();
+    loop {
+        let listed = Listing::now(backend)?;
+        if listed.bases.is_empty() {
+            return Ok(None);
+        }
+        let opened = open_listed(backend, &listed, options, false)
+            .and_then(|opened| check_unchanged(backend, &listed, opened));
+        match opened {
+            Err(e) if is_transient(&e) && retries.wait() => {}
+            opened => return opened.map(Some),
+        }
+    }
+}
+
+/// Lists the directory again, and fails if the segments in `listed` changed while they were being opened. Segments
+/// removed from the front of the log are not an error: they are dropped from `opened`.
+fn check_unchanged<B: Backend>(
+    backend: &B,
+    listed: &Listing,
+    mut opened: OpenedLog<B>,
+) -> Result<OpenedLog<B>, BoxedError> {
+    let active = opened.active.base();
+    let now = Listing::now(backend)?;
+    let lowest = now.bases.first().copied().unwrap_or(active.next());
+    // Compare both listings, because a single one can miss files that are created or removed while it runs.
+    let then = listed.bases.iter().filter(|&&base| base >= lowest);
+    let last = listed.bases.last().copied().unwrap_or(active);
+    if lowest > active || !then.eq(now.bases_to(last)) || opened.active.files().is_removed()? {
+        let changed = io::Error::new(
+            io::ErrorKind::NotFound,
+            "its files changed during every attempt to open them; try again",
+        );
+        return Err(Error::io("open", backend.name(), changed));
+    }
+    opened.sealed.retain(|&base| base >= lowest);
+    Ok(opened)
+}
+
+/// Opens the segments in a directory for writing.
+pub(crate) fn open_to_write<B: Backend>(
+    backend: &B,
+    options: &Options,
+) -> Result<OpenedLog<B>, BoxedError> {
+    // A killed process may have created or removed files without syncing the directory.
+    sync_directory(backend)?;
+    let mut listed = Listing::now(backend)?;
+    while let Some(replaced) = listed
+        .names
+        .iter()
+        .find_map(|name| replacement_target(name))
+    {
+        settle_replacement(backend, replaced)?;
+        listed = Listing::now(backend)?;
+    }
+    open_listed(backend, &listed, options, true)
+}
+
+/// Opens the segments in a directory that no process is writing. Works like [`open_to_write`], but changes nothing.
+/// Returns `None` if there is no log.
+pub(crate) fn open_to_inspect<B: Backend>(
+    backend: &B,
+    options: &Options,
+) -> Result<Option<OpenedLog<B>>, BoxedError> {
+    let listed = Listing::now(backend)?;
+    if listed.bases.is_empty() {
+        return Ok(None);
+    }
+    open_listed(backend, &listed, options, false).map(Some)
+}
+
+fn open_listed<B: Backend>(
+    backend: &B,
+    listed: &Listing,
+    options: &Options,
+    writable: bool,
+) -> Result<OpenedLog<B>, BoxedError> {
+    let names = &listed.names;
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    let is_shipped = names.iter().any(|name| name == super::outbox::OUTBOX_FILE);
+    let mut sealed = listed.bases.clone();
+    let Some(last) = sealed.pop() else {
+        let first = options.initial_offset;
+        let active = Segment::create(backend, first, options)?;
+        sync_directory(backend)?;
+        // Remove leftovers only now that the store exists. Until then, the index left by an interrupted reset signals
+        // to readers that a store will follow.
+        remove_leftovers(backend, names, first..=first)?;
+        return Ok(OpenedLog {
+            sealed,
+            active,
+            durable: first,
+            report: Report::default(),
+            #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+            is_shipped,
+        });
+    };
+    let mut report = Report::default();
+    let mut opened = open_unsealed(
+        backend,
+        names,
+        &mut sealed,
+        last,
+        writable,
+        options,
+        &mut report,
+    )?;
+    if writable {
+        let active = opened.segment.base();
+        rebuild_rewritten_indexes(backend, names, &sealed, active, options)?;
+        let lowest = sealed.first().copied().unwrap_or(active);
+        remove_leftovers(backend, names, lowest..=active)?;
+        let may_be_replaced = || match Segment::unshare(backend, active) {
+            // The files need no change, so on a full disk they can stay shared.
+            Err(e) if e.needs_space() => Ok(true),
+            unshared => unshared,
+        };
+        // If the segment holds only damaged bytes, a new segment would have the same base. Run recovery again: the
+        // damage is now at the end of the store, so it is cut off as a torn tail.
+        if !opened.takes_appends && (opened.segment.next_offset() == active || may_be_replaced()?) {
+            drop(opened);
+            opened = Segment::recover(backend, active, Place::Last, true, options)?;
+            report.segments.extend(opened.report.take());
+        }
+        if !opened.takes_appends {
+            opened.segment.seal_best_effort()?;
+            let next = opened.segment.next_offset();
+            match Segment::create(backend, next, options) {
+                // The log must open on a full disk too. The first append then begins the segment.
+                Err(e) if e.needs_space() => {
+                    opened.segment.mark_full();
+                }
+                created => {
+                    sealed.push(active);
+                    opened.segment = created?;
+                    sync_directory(backend)?;
+                }
+            }
+        }
+    }
+    Ok(OpenedLog {
+        sealed,
+        active: opened.segment,
+        durable: opened.durable,
+        report,
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        is_shipped,
+    })
+}
+
+/// Rebuilds the indexes of segments whose rewriting was interrupted. Such an index may belong to a new store that never
+/// replaced the old one.
+fn rebuild_rewritten_indexes<B: Backend>(
+    backend: &B,
+    names: &[String],
+    sealed: &[Offset],
+    active: Offset,
+    options: &Options,
+) -> Result<(), BoxedError> {
+    let left = names
+        .iter()
+        .filter_map(|name| store_base(rewritten_to(name)?));
+    for base in left {
+        if let Ok(at) = sealed.binary_search(&base) {
+            let next = sealed.get(at + 1).copied().unwrap_or(active);
+            let place = Place::Sealed { next };
+            Segment::scan_files(backend, base, place, true, options)?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens the last segment. First recovers the segments before it that may not have been sealed when the log was
+/// stopped.
+///
+/// Before a record is reported as synced, all earlier segments are sealed and its own segment's index has a durable
+/// entry. So a segment other than the last can have a torn tail only if all later indexes are empty. In that case no
+/// later record was ever reported as synced, and the later segments are removed.
+fn open_unsealed<B: Backend>(
+    backend: &B,
+    names: &[String],
+    sealed: &mut Vec<Offset>,
+    last: Offset,
+    writable: bool,
+    options: &Options,
+    report: &mut Report,
+) -> Result<Opened<B>, BoxedError> {
+    let has_index = |base| names.iter().any(|name| index_base(name) == Some(base));
+    let first_unsealed = first_unsealed(backend, sealed, last, has_index, options)?;
+    let unsealed = sealed.split_off(first_unsealed);
+    for (at, &base) in unsealed.iter().enumerate() {
+        let next = unsealed.get(at + 1).copied().unwrap_or(last);
+        let pad_index_to = Segment::gap_before(backend, next)?.unwrap_or(next);
+        let mut opened = Segment::recover_to(backend, base, Some(pad_index_to), writable, options)?;
+        let torn = opened
+            .report
+            .as_ref()
+            .is_some_and(|report| report.torn_tail.as_ref().is_some_and(|tail| !tail.zeros));
+        report.segments.extend(opened.report.take());
+        if opened.segment.next_offset() == pad_index_to && !torn {
+            if writable {
+                opened.segment.seal_best_effort()?;
+            }
+            sealed.push(base);
+            continue;
+        }
+        let dropped = unsealed[at + 1..].iter().copied().chain([last]);
+        let dropped: Vec<Offset> = dropped.rev().collect();
+        for &base in dropped.iter().rev() {
+            let found = Segment::<B>::verify(backend, base, Place::Last, false, options)?;
+            report.segments.push(found.dropped());
+        }
+        if writable {
+            remove_files(backend, dropped)?;
+        }
+        return Ok(opened);
+    }
+    let closed = Segment::recover_closed(backend, last, Place::Last, writable, options)?;
+    let mut opened = match closed {
+        Some(opened) if opened.segment.next_offset() > last => opened,
+        // The segment is empty, or has to be scanned. The scan may cut off a torn tail and leave the segment empty.
+        closed => {
+            drop(closed);
+            if writable && unsealed.is_empty() {
+                keep_sealed(backend, sealed, last, options)?;
+            }
+            Segment::recover(backend, last, Place::Last, writable, options)?
+        }
+    };
+    report.segments.extend(opened.report.take());
+    if !unsealed.is_empty() && !writable {
+        // The unsealed segments were opened without syncing them, so their records may not be durable.
+        opened.durable = opened.durable.min(unsealed[0]);
+    }
+    Ok(opened)
+}
+
+/// Extends the previous segment's index up to `last`, if records are missing before `last` and recovery will leave that
+/// segment empty. Otherwise the next open would mistake the previous segment for unsealed, remove segment `last`, and
+/// reuse the offsets of the missing records.
+pub(crate) fn keep_sealed<B: Backend>(
+    backend: &B,
+    sealed: &[Offset],
+    last: Offset,
+    options: &Options,
+) -> Result<(), BoxedError> {
+    let Some(&before) = sealed.last() else {
+        return Ok(());
+    };
+    if !Segment::<B>::may_be_unsealed(backend, before, last, options)? {
+        return Ok(());
+    }
+    let opened = Segment::recover(backend, last, Place::Last, false, options)?;
+    if opened.segment.next_offset() > last {
+        return Ok(());
+    }
+    match Segment::<B>::extend_index_to(backend, before, last, options) {
+        // A full disk must not keep the log from opening. The next open may then remove the last segment.
+        Err(e) if e.is_disk_full() && !e.is_directory_unsynced() => Ok(()),
+        reached => reached,
+    }
+}
+
+/// Returns the position in `sealed` of the first segment that may not have been sealed when the log was stopped.
+/// Returns the length of `sealed` if all were sealed.
+fn first_unsealed<B: Backend>(
+    backend: &B,
+    sealed: &[Offset],
+    last: Offset,
+    has_index: impl Fn(Offset) -> bool,
+    options: &Options,
+) -> Result<usize, BoxedError> {
+    let mut first = sealed.len();
+    let mut later = last;
+    while first > 0
+        && sealed.len() - first < UNSEALED_MAX
+        && !Segment::<B>::has_index_bytes(backend, later, options)?
+        && Segment::<B>::may_be_unsealed(backend, sealed[first - 1], later, options)?
+    {
+        first -= 1;
+        later = sealed[first];
+    }
+    // Check that a crash could have produced this state. Every unsealed segment must have an index file, because a
+    // power cut can lose only the newest segment's files. And the preceding segment must be provably sealed, by its own
+    // index or the next one. Otherwise the indexes are unreliable, so treat all segments as sealed.
+    let unsealed = &sealed[first..];
+    let plausible = unsealed.iter().all(|&base| has_index(base))
+        && (first == 0
+            || unsealed.is_empty()
+            || Segment::<B>::has_index_bytes(backend, later, options)?
+            || !Segment::<B>::may_be_unsealed(backend, sealed[first - 1], later, options)?);
+    Ok(if plausible { first } else { sealed.len() })
+}
+
+/// Removes files that an interrupted operation left behind: indexes of removed segments, unfinished copies from a
+/// truncation, unfinished files from rewriting a segment, and waste. `held` is the range of the log's base
+/// offsets.
+fn remove_leftovers<B: Backend>(
+    backend: &B,
+    names: &[String],
+    held: RangeInclusive<Offset>,
+) -> Result<(), BoxedError> {
+    let mut removed = false;
+    for name in names {
+        let is_copy = cut_name(name).is_some();
+        #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+        let is_copy = is_copy || name == super::outbox::OUTBOX_COPY;
+        if index_base(name).is_some_and(|base| !held.contains(&base))
+            || is_copy
+            || rewritten_to(name).is_some()
+            || is_garbage(name)
+        {
+            // Ignore errors: the file does no harm if it stays.
+            removed |= backend.remove(name).is_ok();
+        }
+    }
+    if removed {
+        // Sync the removal. After a power cut, an old index must not reappear beside a new store with the same base
+        // offset.
+        sync_directory(backend)?;
+    }
+    Ok(())
+}
+
+/// Opens an existing log for reading. If a writer is resetting the log, waits until the log has a segment again.
+pub(crate) fn open_existing<B: Backend>(
+    backend: &B,
+    options: &Options,
+) -> Result<OpenedLog<B>, BoxedError> {
+    let mut retries = Retries::for_reset();
+    loop {
+        if let Some(opened) = open_beside_writer(backend, options)? {
+            return Ok(opened);
+        }
+        if !Listing::now(backend)?.is_log(backend) || !retries.wait() {
+            return Err(Error::invalid(format!(
+                "there is no log in {}; open it for writing to create one",
+                backend.name()
+            )));
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Retention: removes the oldest segments when the log is too large or the segments are too old.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    age_clock::AgeClock,
+    arrivals::{Cutoff, RetentionCache, first_appended_ms, is_older, last_appended_ms},
+    commit::GroupCommit,
+    directory::Directory,
+    reader::Reader,
+    segments::{SegmentEntry, SegmentList, Segments, UNSEALED_MAX},
+    truncator::{RemovalGuard, Truncator},
+};
+use crate::{
+    Backend, Offset, Result, Retention,
+    error::BoxedError,
+    segment::SegmentFiles,
+    sync::{Mutex, lock},
+};
+
+/// A new segment begins when the first record of the active one is older than [`Retention::age_max`] divided by this
+/// number.
+const ACTIVE_AGE_PART: u32 = 4;
+/// The maximum number of segments that one append removes, in a log without threads.
+const REMOVED_BY_APPEND_MAX: usize = 16;
+
+/// Decides which segments have expired, and has the [`Truncator`] remove them.
+pub(crate) struct Retainer<B: Backend> {
+    /// The clock by which the age of records is computed.
+    age_clock: Mutex<AgeClock>,
+    truncator: Arc<Truncator<B>>,
+    reader: Arc<Reader<B>>,
+    commit: Arc<GroupCommit<B>>,
+    segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
+}
+
+impl<B: Backend> Retainer<B> {
+    pub(crate) fn new(truncator: &Arc<Truncator<B>>, reader: &Arc<Reader<B>>) -> Self {
+        let (commit, writer) = (truncator.commit(), truncator.commit().writer());
+        Self {
+            age_clock: Mutex::default(),
+            truncator: Arc::clone(truncator),
+            reader: Arc::clone(reader),
+            commit: Arc::clone(commit),
+            segments: Arc::clone(writer.segments()),
+            directory: Arc::clone(writer.directory()),
+        }
+    }
+
+    /// Creates the log's [`AgeClock`] from its records. Must be called before anything is appended.
+    pub(crate) fn start_age_clock(&self) {
+        if self.directory.options().retention.age_max.is_none() {
+            return;
+        }
+        let list = self.segments.list();
+        // An offset in a gap gets the time of the record before the gap.
+        let appended_ms = |mut offset| loop {
+            match self.segments.read_without_rebuild(&list, offset) {
+                Ok(record) => return record.appended_ms(),
+                Err(e) => offset = Offset(e.gap()?.first.0.checked_sub(1)?),
+            }
+        };
+        let running = self
+            .directory
+            .options()
+            .clock
+            .monotonic()
+            .unwrap_or_default();
+        let mut clock = AgeClock::of_log(list.lowest()..list.next_offset(), appended_ms, running);
+        // Without an expected time, the first reading is trusted. So take it now, before there are records to lose.
+        if !clock.has_expected_time()
+            && let Some(wall_ms) = self.directory.options().clock.now_ms()
+        {
+            clock.now_ms(wall_ms, running);
+        }
+        *lock(&self.age_clock) = clock;
+    }
+
+    pub(crate) fn clock_ahead(&self) -> Option<Duration> {
+        lock(&self.age_clock).ahead()
+    }
+
+    /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
+    pub(crate) fn enforce(&self) -> Result<(), BoxedError> {
+        let (retention, now_ms) = self.guarded_retention();
+        self.enforce_at(&self.truncator.lock(), &retention, now_ms, usize::MAX)
+    }
+
+    /// Like [`Retainer::enforce`], for an append in a log without threads: removes only a few segments, and does not
+    /// wait for another removal.
+    pub(crate) fn enforce_briefly(&self) -> Result<(), BoxedError> {
+        let (retention, now_ms) = self.guarded_retention();
+        let remove =
+            |removing| self.enforce_at(&removing, &retention, now_ms, REMOVED_BY_APPEND_MAX);
+        match self.truncator.try_lock().map_or(Ok(()), remove) {
+            // A file that another program holds must not fail the append. The next segment tries again.
+            Err(e) if e.is_held() && e.is_unchanged() => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Returns the retention that is safe to enforce now, and the time. Calls the user's clock, so hold no lock.
+    fn guarded_retention(&self) -> (Retention, Option<u64>) {
+        let retention = &self.directory.options().retention;
+        let Some(wall_ms) = retention
+            .age_max
+            .and_then(|_| self.directory.options().clock.now_ms())
+        else {
+            return (retention.clone(), None);
+        };
+        let running = self
+            .directory
+            .options()
+            .clock
+            .monotonic()
+            .unwrap_or_default();
+        let guarded = lock(&self.age_clock).guard(retention, wall_ms, running);
+        (guarded, Some(wall_ms))
+    }
+
+    /// Removes up to `count_max` segments that `retention` does not keep at the time `now_ms`.
+    pub(crate) fn enforce_at(
+        &self,
+        removing: &RemovalGuard<'_>,
+        retention: &Retention,
+        now_ms: Option<u64>,
+        count_max: usize,
+    ) -> Result<(), BoxedError> {
+        self.directory.status().check_writable()?;
+        if retention.is_unlimited() {
+            return Ok(());
+        }
+        let list = self.segments.list_owned();
+        let from = self.retained_from(&list, retention, now_ms, count_max)?;
+        if from > list.lowest() {
+            // The list keeps the active segment's files open, and they may be removed too.
+            drop(list);
+            self.truncator.remove_segments_before(removing, from)?;
+        }
+        match (retention.age_max, now_ms) {
+            (Some(age_max), Some(now_ms)) => self.roll_if_old(age_max / ACTIVE_AGE_PART, now_ms),
+            _ => Ok(()),
+        }
+    }
+
+    /// Begins a new segment if the first record of the active one is older than `age_max`. Otherwise a log with few
+    /// appends would keep that record until the segment is full.
+    fn roll_if_old(&self, age_max: Duration, now_ms: u64) -> Result<(), BoxedError> {
+        let is_old = |active: &SegmentFiles<B::File>| -> Result<bool, BoxedError> {
+            let first_ms = first_appended_ms(active)?;
+            Ok(first_ms.is_some_and(|first_ms| is_older(first_ms, age_max, now_ms)))
+        };
+        let list = self.segments.list_owned();
+        if !list.active().files().as_deref().map_or(Ok(false), is_old)? {
+            return Ok(());
+        }
+        let leader = self.commit.lead();
+        leader.seal_all()?;
+        let mut writer = self.commit.writer().lock()?;
+        if self.segments.unsealed().count() < UNSEALED_MAX && is_old(writer.active().files())? {
+            self.commit.writer().roll(&mut writer)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the first offset to keep: the base of a segment, or the log's next offset. At most `count_max` segments
+    /// lie below it.
+    pub(crate) fn retained_from(
+        &self,
+        list: &SegmentList<B>,
+        retention: &Retention,
+        now_ms: Option<u64>,
+        count_max: usize,
+    ) -> Result<Offset, BoxedError> {
+        // Read the end first: records that are appended during the search have not expired.
+        let (entries, end) = (list.entries(), list.next_offset());
+        let (active, sealed) = (entries.len() - 1, &entries[..entries.len() - 1]);
+        let mut first = 0;
+        if let Some(bytes_max) = retention.bytes_max {
+            let active_bytes = entries[active]
+                .files()
+                .as_ref()
+                .map_or(0, |r| r.store_bytes());
+            let mut bytes = active_bytes;
+            for (n, entry) in sealed.iter().enumerate().rev() {
+                bytes = bytes.saturating_add(self.store_bytes(entry)?);
+                if bytes > bytes_max {
+                    first = n + 1;
+                    break;
+                }
+            }
+        }
+        if let Some(age_max) = retention.age_max
+            && let Some(now_ms) = now_ms
+        {
+            let cutoff = Cutoff::new(age_max, now_ms);
+            'segments: for (n, entry) in entries.iter().enumerate().skip(first) {
+                if first >= count_max {
+                    break;
+                }
+                match self.last_appended_ms(entry)? {
+                    Some(last_ms) if cutoff.is_young(last_ms) => break,
+                    Some(last_ms) if last_ms <= now_ms => {}
+                    // The segment's last arrival time is unknown, or far in the future because of a wrong clock. Remove
+                    // the segment only when a later one expires.
+                    _ => continue,
+                }
+                // Check every record: imported records keep their times, so the last record may not be the youngest.
+                for entry in &entries[first..=n] {
+                    if self.has_young(entry, cutoff)? {
+                        break 'segments;
+                    }
+                }
+                first = n + 1;
+            }
+        }
+        Ok(entries
+            .get(first.min(count_max))
+            .map_or(end, |entry| entry.base))
+    }
+
+    fn store_bytes(&self, entry: &Arc<SegmentEntry<B>>) -> Result<u64, BoxedError> {
+        if let Some(known) = entry.retention_cache().store_bytes {
+            return Ok(known);
+        }
+        let ask = |segment: &SegmentFiles<B::File>| Ok(segment.store_bytes());
+        let found = self.inspect(entry, ask, |known, bytes| known.store_bytes = Some(*bytes))?;
+        Ok(found.unwrap_or(0))
+    }
+
+    /// Returns when the last record of a segment arrived, in milliseconds since 1970, if that is known.
+    fn last_appended_ms(&self, entry: &Arc<SegmentEntry<B>>) -> Result<Option<u64>, BoxedError> {
+        if let Some(known) = entry.retention_cache().last_ms {
+            return Ok(known);
+        }
+        let is_sealed = entry.next.is_some();
+        let found = self.inspect(entry, last_appended_ms, |known, last_ms| {
+            // Cache the time only for a sealed segment, because the active one will get more records.
+            known.last_ms = is_sealed.then_some(*last_ms);
+        })?;
+        Ok(found.flatten())
+    }
+
+    /// Returns whether a segment has an unexpired record. Caches its progress, so that later calls need not reread.
+    fn has_young(&self, entry: &Arc<SegmentEntry<B>>, cutoff: Cutoff) -> Result<bool, BoxedError> {
+        let known = entry.retention_cache().arrivals;
+        let search = |segment: &SegmentFiles<B::File>| {
+            let is_index_final = segment.is_index_verified() || entry.next.is_none();
+            match known.read_on(segment, cutoff, is_index_final) {
+                // A wrong index entry also looks like a damaged record, so rebuild the index and read again.
+                Err(e) if e.is_corrupt() => {
+                    known.read_on(&*self.reader.open_verified(entry)?, cutoff, true)
+                }
+                read => read,
+            }
+        };
+        let found = self.inspect(entry, search, |known, found| known.arrivals = *found)?;
+        Ok(found.is_some_and(|found| found.has_young(cutoff)))
+    }
+
+    /// Runs `ask` on the segment's files, then `keep` to cache the result. Returns `None` if the files are lost,
+    /// and fails if they may be missing only because the caller's segment list is outdated.
+    fn inspect<T>(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+        ask: impl FnOnce(&SegmentFiles<B::File>) -> Result<T, BoxedError>,
+        keep: impl FnOnce(&mut RetentionCache, &T),
+    ) -> Result<Option<T>, BoxedError> {
+        let asked = self.segments.open(entry).and_then(|segment| {
+            let found = ask(&segment)?;
+            Ok((segment, found))
+        });
+        let (segment, found) = match asked {
+            Err(e)
+                if e.is_not_found()
+                    && !self.directory.status().is_read_only()
+                    && self.segments.list().has(entry) =>
+            {
+                return Ok(None);
+            }
+            asked => asked?,
+        };
+        let mut known = entry.retention_cache();
+        // Remember the result only if the segment was not rewritten in the meantime.
+        if entry
+            .files()
+            .as_ref()
+            .is_some_and(|now| Arc::ptr_eq(now, &segment))
+        {
+            keep(&mut known, &found);
+        }
+        Ok(Some(found))
+    }
+}

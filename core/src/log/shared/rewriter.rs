@@ -1,0 +1,133 @@
+//! Rewrites sealed segments without some of their records.
+
+use std::sync::Arc;
+
+use super::{
+    directory::Directory,
+    outbox::Outbox,
+    segments::{SegmentEntry, Segments},
+    status::Status,
+    subscribers::Truncation,
+    truncator::Truncator,
+};
+use crate::{
+    Backend, Damage, Damaged, Result,
+    error::BoxedError,
+    segment::{RecordFilter, Removed, Rewritten, Segment, SegmentFiles, require_unheld},
+    steps::pause,
+    sync::{Mutex, MutexGuard, lock},
+};
+
+/// Replaces the files of sealed segments, for compaction and redaction.
+pub(crate) struct Rewriter<B: Backend> {
+    /// Held for a whole compaction or redaction, and while the log is closed.
+    rewriting: Mutex<()>,
+    truncator: Arc<Truncator<B>>,
+    outbox: Arc<Outbox<B>>,
+    segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
+    status: Arc<Status>,
+}
+
+impl<B: Backend> Rewriter<B> {
+    pub(crate) fn new(truncator: &Arc<Truncator<B>>, outbox: &Arc<Outbox<B>>) -> Self {
+        let writer = truncator.commit().writer();
+        Self {
+            rewriting: Mutex::default(),
+            truncator: Arc::clone(truncator),
+            outbox: Arc::clone(outbox),
+            segments: Arc::clone(writer.segments()),
+            directory: Arc::clone(writer.directory()),
+            status: Arc::clone(writer.directory().status()),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ()> {
+        lock(&self.rewriting)
+    }
+
+    /// Takes the rewriter's lock, so that no other thread rewrites segments. Also returns a slot that records all cuts
+    /// from now on, including those during the wait for the lock.
+    pub(crate) fn lock_and_watch(&self) -> (MutexGuard<'_, ()>, Arc<Truncation>) {
+        let truncations = self.status.subscribers().subscribe();
+        (self.lock(), truncations)
+    }
+
+    /// Rewrites a sealed segment, omitting `damage` and the records that `should_remove` selects, and durably replaces its
+    /// files. Returns `None` and changes nothing if a concurrent truncation removed `entry` from the segment list.
+    ///
+    /// Appends, syncs and reads continue.
+    /// The caller holds the rewriter's lock, so that no other thread rewrites segments.
+    pub(crate) async fn rewrite(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+        damage: &[Damage],
+        should_remove: &mut RecordFilter<'_>,
+    ) -> Result<Option<Removed>, BoxedError> {
+        let written = match self.open_to_rewrite(entry) {
+            Ok(segment) => {
+                let written =
+                    Rewritten::write(self.directory.backend(), &segment, damage, should_remove)
+                        .await;
+                written.map_err(|e| self.directory.with_bytes_needed(e, segment.file_bytes()))
+            }
+            Err(e) => Err(e),
+        };
+        if written.is_err() {
+            // Wait for a running truncation, which removes files before it replaces the segment list.
+            drop(self.truncator.lock());
+        }
+        let mut written = match written {
+            // A truncation may have removed the segment's files.
+            Err(_) if !self.segments.list().has(entry) => return Ok(None),
+            written => written?,
+        };
+        let synced = self.directory.sync();
+        synced.inspect_err(|_| written.discard(self.directory.backend()))?;
+        pause().await;
+        let _removing = self.truncator.lock();
+        if let Err(e) = self
+            .status
+            .check_poisoned()
+            .and_then(|()| require_unheld(self.directory.backend(), &[entry.base]))
+        {
+            written.discard(self.directory.backend());
+            return Err(e);
+        }
+        let mut index_in_place = Ok(());
+        let replaced = self.segments.replace_files(entry, || {
+            let put = match written.install_index(self.directory.backend()) {
+                Err(e) if e.is_unchanged() => {
+                    index_in_place = Err(e);
+                    return Ok(false);
+                }
+                put => put.and_then(|()| written.install_store(self.directory.backend())),
+            };
+            // After a failure here it is unknown which files the log has, so the log is poisoned.
+            self.status.poison_if_failed(put).map(|()| true)
+        })?;
+        self.outbox.count_rewrite();
+        if !replaced {
+            written.discard(self.directory.backend());
+            index_in_place?;
+        }
+        Ok(replaced.then_some(written.removed))
+    }
+
+    /// Opens a sealed segment. Fails if its store has lost its last records and its index still lists them. With the
+    /// shorter index of a rewrite, recovery could take the segment for unsealed, and reuse the offsets of those records.
+    fn open_to_rewrite(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        let (backend, segment) = (self.directory.backend(), self.segments.open(entry)?);
+        let end = segment.next_offset();
+        if let Some(next) = entry.next.filter(|&next| end < next)
+            && end < Segment::gap_before(backend, next)?.unwrap_or(next)
+            && !Segment::may_be_unsealed(backend, entry.base, next, self.directory.options())?
+        {
+            return Err(segment.corrupt(end, segment.store_bytes(), Damaged::Missing));
+        }
+        Ok(segment)
+    }
+}

@@ -1,0 +1,224 @@
+//! Schedules the work that appends should not wait for. Only logs in a directory have background threads for it. In
+//! other logs, the appending thread does the work or leaves it out.
+//!
+//! | thread | |
+//! |---|---|
+//! | worker | preallocates and maps space, and syncs when the sync interval is over |
+//! | sealer | seals full segments, and carries out awaited appends. Its syncs would make appends run out of mapped memory if the worker did them |
+//! | remover | removes expired segments |
+
+use std::{sync::Arc, time::Duration};
+
+#[cfg(not(target_family = "wasm"))]
+use super::worker::alarm::Alarm;
+use super::{
+    commit::{CompletedSync, GroupCommit},
+    directory::Directory,
+    retainer::Retainer,
+    segments::Segments,
+    worker::Worker,
+    writer::WriterState,
+};
+use crate::{
+    Backend, Result,
+    error::BoxedError,
+    segment::SegmentFiles,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+/// Full segments are sealed once this many have accumulated, even during continuous appends without a sync. Deferring
+/// until then keeps the disk writes of sealing from slowing a short burst of appends.
+pub(crate) const UNSEALED_KEPT: usize = 4;
+/// Preallocation starts after this many syncs, because it pays off only for a log that syncs often.
+const SYNCS_BEFORE_PREALLOCATION: u64 = 8;
+/// The minimum number of bytes to preallocate after the last record while appends are running.
+const PREALLOCATED_BYTES_MIN: u64 = 64 << 10;
+/// Limits preallocation to this multiple of all synced bytes, so that a log with few records takes little space.
+const PREALLOCATED_PER_SYNCED: u64 = 8;
+/// Limits preallocation to this multiple of the bytes in the last sync. Writing the zeros delays syncs, so the limit
+/// keeps that delay proportional to their size.
+const SYNCS_PREALLOCATED: u64 = 2048;
+/// After a sync of more than this many bytes, the worker preallocates only when appends pause. Writing zeros between
+/// such large syncs would cost more time than it saves.
+const SYNCED_BYTES_MAX: u64 = 128 << 10;
+/// Without a worker, as in a browser, nothing is preallocated after a sync of more than this many bytes. Lower than
+/// [`SYNCED_BYTES_MAX`] because the appending thread has to write the zeros itself.
+const SYNCED_BYTES_MAX_ALONE: u64 = 32 << 10;
+
+/// Decides when to seal, preallocate, sync and enforce retention, and passes that work to the log's threads.
+pub(crate) struct Scheduler<B: Backend> {
+    worker: Arc<Worker<Tasks<B>>>,
+    /// Its task is set if awaited appends were queued. It finds full segments by itself.
+    sealer: Worker<bool>,
+    /// Its task is set if it should search for expired segments.
+    remover: Worker<bool>,
+    /// Whether the worker is waiting for a pause in the appends.
+    awaits_pause: AtomicBool,
+    retainer: Arc<Retainer<B>>,
+    commit: Arc<GroupCommit<B>>,
+    segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
+}
+
+impl<B: Backend> Scheduler<B> {
+    pub(crate) fn new(retainer: &Arc<Retainer<B>>, commit: &Arc<GroupCommit<B>>) -> Self {
+        let writer = commit.writer();
+        Self {
+            worker: Arc::default(),
+            sealer: Worker::default(),
+            remover: Worker::default(),
+            awaits_pause: false.into(),
+            retainer: Arc::clone(retainer),
+            commit: Arc::clone(commit),
+            segments: Arc::clone(writer.segments()),
+            directory: Arc::clone(writer.directory()),
+        }
+    }
+
+    pub(crate) fn worker(&self) -> &Arc<Worker<Tasks<B>>> {
+        &self.worker
+    }
+
+    /// Has the names of a new segment synced. Without a worker, the next sync or the next roll does it.
+    pub(crate) fn sync_new_files_soon(&self) {
+        self.worker.submit(|tasks| tasks.sync_new_files = true);
+    }
+
+    /// Wakes the sealer thread or, if there is none, seals one full segment once [`UNSEALED_KEPT`] have accumulated.
+    pub(crate) fn seal_soon(&self) -> Result<(), BoxedError> {
+        if self.sealer.submit(|_| ()) || self.segments.unsealed().count() < UNSEALED_KEPT {
+            return Ok(());
+        }
+        self.commit.seal_to_fewer_than(UNSEALED_KEPT)
+    }
+
+    /// Removes expired segments: in the background if the log has threads, otherwise on the calling thread.
+    pub(crate) fn retain_soon(&self) -> Result<(), BoxedError> {
+        let is_unlimited = self.directory.options().retention.is_unlimited();
+        if is_unlimited || self.worker.submit(|tasks| tasks.retain = true) {
+            return Ok(());
+        }
+        self.retainer.enforce_briefly()
+    }
+
+    /// Returns whether the appender has to sync now, because records have been unsynced for `interval`. If the log has
+    /// a worker, tells it when to sync and returns `false`.
+    pub(crate) fn is_sync_due(&self, writer: &mut WriterState<B>, interval: Duration) -> bool {
+        let Some(now) = self.directory.options().clock.monotonic() else {
+            return false;
+        };
+        let sync_later = |tasks: &mut Tasks<B>| tasks.sync_at = now.checked_add(interval);
+        match writer.track_unsynced_time(now) {
+            None => !self.worker.submit(sync_later) && interval.is_zero(),
+            Some(waited) => !self.worker.is_running() && waited >= interval,
+        }
+    }
+
+    /// Preallocates store space after a sync, if that will speed up the next ones. Delegates to the worker, if any.
+    pub(crate) fn preallocate_after(&self, sync: &CompletedSync<B>) -> Result<(), BoxedError> {
+        let (files, end, synced) = (&sync.segment, sync.end, sync.counts);
+        let bytes_max = self.directory.backend().prepare_bytes();
+        let has_worker = self.worker.is_enabled();
+        // In a file system, prepare space only after several syncs, because many logs are opened for a single append.
+        let waits = has_worker || cfg!(target_os = "wasi");
+        if bytes_max == 0 || waits && synced.syncs < SYNCS_BEFORE_PREALLOCATION {
+            return Ok(());
+        }
+        if has_worker && synced.bytes > SYNCED_BYTES_MAX {
+            if !self.awaits_pause.load(Relaxed) {
+                self.worker
+                    .submit(|tasks| tasks.preallocate_in_pause = true);
+            }
+            return Ok(());
+        }
+        if !has_worker && synced.bytes > SYNCED_BYTES_MAX_ALONE {
+            return Ok(());
+        }
+        let ahead = (PREALLOCATED_PER_SYNCED * synced.bytes_total)
+            .min(SYNCS_PREALLOCATED * synced.bytes)
+            .max(PREALLOCATED_BYTES_MIN)
+            .min(self.directory.options().prepare_bytes_max)
+            .min(bytes_max);
+        let segment_end = self.directory.options().segment_bytes_max;
+        // Each preparation stalls a sync, so wait until the space is nearly used up.
+        let left_min = (ahead / 8).max(2 * synced.bytes).min(ahead / 2);
+        if files.prepared_to() >= (end + left_min).min(segment_end) {
+            return Ok(());
+        }
+        let to = end + ahead;
+        let task = Some((Arc::clone(files), to));
+        if self.worker.submit(|tasks| tasks.preallocate = task) {
+            return Ok(());
+        }
+        self.directory.preallocate(files, to, || true)
+    }
+
+    /// Stops the threads, and waits until they have finished their current tasks.
+    pub(crate) fn stop(&self) {
+        self.worker.stop();
+        self.remover.stop();
+        self.sealer.stop();
+    }
+}
+
+#[cfg(not(target_family = "wasm"))]
+impl<B: Backend> Scheduler<B> {
+    pub(crate) fn sealer(&self) -> &Worker<bool> {
+        &self.sealer
+    }
+
+    pub(crate) fn remover(&self) -> &Worker<bool> {
+        &self.remover
+    }
+
+    pub(crate) fn set_awaits_pause(&self, awaits: bool) {
+        self.awaits_pause.store(awaits, Relaxed);
+    }
+}
+
+/// The pending tasks of the worker thread.
+pub(crate) struct Tasks<B: Backend> {
+    pub(crate) sync_new_files: bool,
+    /// Whether to have the remover search for expired segments.
+    pub(crate) retain: bool,
+    /// The segment whose store to fill with zeros, and up to which position.
+    pub(crate) preallocate: Option<(Arc<SegmentFiles<B::File>>, u64)>,
+    /// Whether to preallocate space once the appends pause.
+    pub(crate) preallocate_in_pause: bool,
+    /// The part of a store to map into memory.
+    pub(crate) map: Option<MapAhead<B>>,
+    pub(crate) sync_at: Option<Duration>,
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) times: Times,
+}
+
+impl<B: Backend> Default for Tasks<B> {
+    fn default() -> Self {
+        Self {
+            sync_new_files: false,
+            retain: false,
+            preallocate: None,
+            preallocate_in_pause: false,
+            map: None,
+            sync_at: None,
+            #[cfg(not(target_family = "wasm"))]
+            times: Times::default(),
+        }
+    }
+}
+
+/// A segment, the position in its store at which to start mapping, and the number of bytes to map.
+type MapAhead<B> = (Arc<SegmentFiles<<B as Backend>::File>>, u64, usize);
+
+/// The worker's schedule, which outlasts its thread. The times are those of `Clock::monotonic`.
+#[cfg(not(target_family = "wasm"))]
+#[derive(Default)]
+pub(crate) struct Times {
+    /// The time of the next search for expired segments.
+    pub(crate) retain_at: Duration,
+    /// The log is idle if it still ends at `appended` at the time `idle_at`.
+    pub(crate) appended: u64,
+    pub(crate) idle_at: Duration,
+    /// Starts the thread again for its next timed task.
+    pub(crate) alarm: Option<Alarm>,
+}

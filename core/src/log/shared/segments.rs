@@ -1,0 +1,370 @@
+//! The segments of a log as readers see them: their list, and the cache of open files.
+
+mod list;
+mod unsealed;
+
+use std::{collections::VecDeque, io, sync::Arc};
+
+use self::unsealed::UnsealedSegments;
+pub(crate) use self::{
+    list::{SegmentEntry, SegmentList},
+    unsealed::UNSEALED_MAX,
+};
+use super::{directory::Directory, status::Status};
+use crate::{
+    Backend, Damaged, Error, Offset, Record, Result,
+    error::BoxedError,
+    segment::{Place, Segment, SegmentFiles},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{
+            AtomicU64,
+            Ordering::{AcqRel, Acquire},
+        },
+        atomic_arc::{ArcSwap, Guard},
+        lock,
+    },
+};
+
+/// How many sealed segments are kept open if their files are mapped. Each takes two memory mappings. The backend has a
+/// separate, process-wide limit on mappings.
+const MAPPED_OPEN_MAX: usize = 16 << 10;
+
+/// The segments of a log. Every removal of records closes some or all of them through this type, which also invalidates
+/// all read-ahead.
+pub(crate) struct Segments<B: Backend> {
+    list: ArcSwap<SegmentList<B>>,
+    /// The sealed segments whose files are open, in the order in which they were opened. Locked while a thread opens,
+    /// replaces or truncates such files.
+    opened: Mutex<VecDeque<Arc<SegmentEntry<B>>>>,
+    unsealed: UnsealedSegments<B>,
+    removals: Arc<Removals>,
+    directory: Arc<Directory<B>>,
+    status: Arc<Status>,
+}
+
+impl<B: Backend> Segments<B> {
+    pub(crate) fn new(list: SegmentList<B>, directory: &Arc<Directory<B>>) -> Self {
+        Self {
+            list: ArcSwap::from_pointee(list),
+            opened: Mutex::default(),
+            unsealed: UnsealedSegments::new(),
+            removals: Arc::default(),
+            directory: Arc::clone(directory),
+            status: Arc::clone(directory.status()),
+        }
+    }
+
+    pub(crate) fn directory(&self) -> &Arc<Directory<B>> {
+        &self.directory
+    }
+
+    pub(crate) fn unsealed(&self) -> &UnsealedSegments<B> {
+        &self.unsealed
+    }
+
+    /// Returns the current list, for brief use. Takes no lock.
+    #[inline]
+    pub(crate) fn list(&self) -> Guard<Arc<SegmentList<B>>> {
+        self.list.load()
+    }
+
+    /// Returns the current list, for a caller that keeps it for a while.
+    pub(crate) fn list_owned(&self) -> Arc<SegmentList<B>> {
+        self.list.load_full()
+    }
+
+    /// Replaces the list. The caller has locked the writer.
+    pub(crate) fn set_list(&self, list: impl Into<Arc<SegmentList<B>>>) {
+        self.list.store(list.into());
+    }
+
+    /// Makes a segment's records below `next` visible to readers, and wakes the subscriptions that wait for them.
+    #[inline]
+    pub(crate) fn publish(&self, segment: &SegmentFiles<B::File>, next: Offset) {
+        if segment.publish(next) {
+            self.status.subscribers().wake();
+        } else {
+            self.status.subscribers().wake_if_owed();
+        }
+    }
+
+    /// Reads a record without ever rebuilding the index. For callers that hold locks on which a rebuild would deadlock.
+    pub(crate) fn read_without_rebuild(
+        &self,
+        list: &SegmentList<B>,
+        offset: Offset,
+    ) -> Result<Record, BoxedError> {
+        let entry = list.entry_of(offset);
+        let entry = entry.ok_or_else(|| list.out_of_range(offset))?;
+        let segment = self.open(entry)?;
+        if entry.next.is_some() && offset >= segment.next_offset() {
+            return Err(self.error_after_end(list, &segment, offset)?);
+        }
+        segment.read(offset)
+    }
+
+    /// Returns the error for reading an offset that is after the end of `segment` but before the next segment:
+    /// [`Error::Gap`] if the next segment begins with a gap frame for this offset, otherwise [`Error::Corrupt`].
+    pub(crate) fn error_after_end(
+        &self,
+        list: &SegmentList<B>,
+        segment: &SegmentFiles<B::File>,
+        offset: Offset,
+    ) -> Result<BoxedError, BoxedError> {
+        if let Some(after) = list.entry_after(offset) {
+            let after = self.open(after)?;
+            if let Some(gap) = after.leading_gap()?.filter(|gap| gap.contains(offset)) {
+                return Ok(gap.error(offset));
+            }
+        }
+        Ok(segment.corrupt(offset, segment.store_bytes(), Damaged::Missing))
+    }
+
+    /// Returns the offset at which to continue after a damaged record. If all records up to the next segment are
+    /// missing, this is the base of that segment. Returns `None` for any other error.
+    pub(crate) fn after_damage(&self, e: &Error) -> Option<Offset> {
+        match e {
+            Error::Corrupt {
+                reason: Damaged::Missing,
+                segment,
+                offset,
+                ..
+            } => {
+                let list = self.list();
+                let after = list.entries().iter().find(|later| later.base > *segment);
+                Some(after.map_or(offset.next(), |later| later.base))
+            }
+            Error::Corrupt { offset, .. } => Some(offset.next()),
+            _ => None,
+        }
+    }
+
+    /// Returns the files of a segment, and opens them if necessary. Those of the active segment are always open.
+    pub(crate) fn open(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        match &*entry.files() {
+            Some(segment) => Ok(Arc::clone(segment)),
+            None => self.open_sealed(entry, false),
+        }
+    }
+
+    /// Opens a sealed segment, unless another thread has already opened it. If `index_verified` is set, also rebuilds
+    /// its index, unless that is already verified.
+    pub(crate) fn open_sealed(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+        index_verified: bool,
+    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        // Opening a sealed segment changes at most its index, which can be rebuilt.
+        let opened = self.open_and_cache(entry, index_verified);
+        self.status
+            .poison_unless_unchanged(opened.map_err(BoxedError::unchanged))
+    }
+
+    fn open_and_cache(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+        index_verified: bool,
+    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        let mut opened = self.lock();
+        let (backend, options) = (self.directory.backend(), self.directory.options());
+        // Check the status under the lock, which keeps the log from being closed afterwards.
+        let others_may_write = self.status.is_read_only() || self.status.is_closed();
+        // A poisoned log corrects no index, because a failed truncation leaves its list outdated.
+        let may_write = !others_may_write && !self.status.is_poisoned();
+        let last = self.list().active().files();
+        let listed_with = last.as_deref().filter(|_| others_may_write);
+        // A cut holds this lock until the new list is published. If the entry is not in the list, its segment was
+        // removed or has become the active one, whose files only the writer may open.
+        if !self.list().has(entry) {
+            let kind = io::ErrorKind::NotFound;
+            return Err(Error::io("open", backend.name(), kind.into()));
+        }
+        if let Some(files) = entry.expired().take() {
+            match files.is_removed() {
+                Ok(false) => entry.set_files(&files),
+                _ => opened.retain(|other| !Arc::ptr_eq(other, entry)),
+            }
+        }
+        if let Some(files) = entry.files().clone()
+            && (files.is_index_verified() || !index_verified)
+        {
+            return Ok(files);
+        }
+        let next = entry.next.unwrap_or(Offset(u64::MAX));
+        let place = Place::Sealed { next };
+        let open_as = |writable| {
+            if index_verified {
+                Segment::scan_files(backend, entry.base, place, writable, options)
+            } else {
+                Segment::recover(backend, entry.base, place, writable, options)
+            }
+        };
+        let is_final = |e: &BoxedError| e.is_would_block() || e.is_directory_unsynced();
+        // Opening also corrects a wrong index: in its file if possible, otherwise only in memory.
+        let open_files = || {
+            if !may_write {
+                open_as(false)
+            } else {
+                open_as(true).or_else(|e| {
+                    if is_final(&e) {
+                        return Err(e);
+                    }
+                    open_as(false)
+                })
+            }
+        };
+        let found = match open_files() {
+            Err(e) if matches!(*e, Error::Io { .. }) && !opened.is_empty() && !is_final(&e) => {
+                // The process may have too many open files. Close the other segments and try again.
+                opened.drain(..).for_each(|entry| entry.close_files());
+                open_files()?
+            }
+            found => found?,
+        };
+        if let Some(last) = listed_with
+            && last.is_removed()?
+        {
+            // The log was truncated in the meantime, so the opened files may belong to a new segment of the same name.
+            return Err(Error::io(
+                "open",
+                backend.name(),
+                io::ErrorKind::NotFound.into(),
+            ));
+        }
+        let files = Arc::clone(found.segment.files());
+        files.hide_from(self.list().hidden_from());
+        entry.set_files(&files);
+        let open_max = if files.is_mapped() {
+            MAPPED_OPEN_MAX
+        } else {
+            options.open_segments_max.get().into()
+        };
+        if index_verified {
+            opened.retain(|other| !Arc::ptr_eq(other, entry));
+        }
+        while opened.len() >= open_max {
+            if let Some(oldest) = opened.pop_front() {
+                oldest.close_files();
+            }
+        }
+        opened.push_back(Arc::clone(entry));
+        Ok(files)
+    }
+
+    /// Takes the oldest unsealed segment off the queue after it was sealed, and closes its files. The next read opens
+    /// them as a sealed segment, and the memory used for appends is freed.
+    pub(crate) fn mark_sealed(&self, base: Offset) {
+        if let Some(entry) = self.list().entry_of(base).filter(|it| it.base == base) {
+            entry.close_files();
+        }
+        self.unsealed.pop_oldest();
+    }
+
+    /// Keeps sealed segments from being opened until the returned lock is dropped. Opening one may write to its index
+    /// file, which must not happen while the log is being closed.
+    pub(crate) fn block_opening(&self) -> impl Sized + '_ {
+        self.lock()
+    }
+
+    /// Calls `put_in_place`, which replaces a segment's files, and returns its result. Until it returns, no sealed
+    /// segment can be opened. Returns `false` without calling it if the entry is no longer in the list.
+    pub(crate) fn replace_files(
+        &self,
+        entry: &Arc<SegmentEntry<B>>,
+        put_in_place: impl FnOnce() -> Result<bool, BoxedError>,
+    ) -> Result<bool, BoxedError> {
+        let mut removal = self.begin_removal();
+        if !self.list().has(entry) {
+            return Ok(false);
+        }
+        removal.opened.retain(|other| !Arc::ptr_eq(other, entry));
+        let put = put_in_place();
+        entry.close_files();
+        entry.retention_cache().clear();
+        put
+    }
+
+    /// Closes the first `count` segments of `old`, which the current list no longer has. Waits for a thread that is
+    /// opening one, because it may write the index.
+    pub(crate) fn close_first(&self, old: &SegmentList<B>, count: usize) {
+        (self.begin_removal().opened).retain(|entry| entry.base >= old.bases()[count]);
+        old.entries()[..count]
+            .iter()
+            .for_each(|entry| entry.close_files());
+    }
+
+    /// Closes all sealed segments. None can be opened again until the returned lock is dropped. The caller holds it
+    /// while it removes or truncates files.
+    pub(crate) fn close_sealed(&self) -> impl Sized + '_ {
+        let mut removal = self.begin_removal();
+        removal
+            .opened
+            .drain(..)
+            .for_each(|entry| entry.close_files());
+        removal
+    }
+
+    /// Makes the next read of each sealed segment notice if another process has rewritten it. A store that is only
+    /// mapped cannot be asked whether it was replaced, so it is opened again.
+    pub(crate) fn expire(&self) {
+        self.begin_removal().opened.retain(|entry| {
+            if let Some(files) = entry.files().clone() {
+                entry.close_files();
+                *entry.expired() = files.has_store_file().then_some(files);
+            }
+            entry.expired().is_some()
+        });
+    }
+
+    /// Returns a watch for bytes that are about to be read ahead. Call this before loading the segment list.
+    pub(crate) fn watch(&self) -> RemovalWatch {
+        RemovalWatch {
+            removals: Arc::clone(&self.removals),
+            seen: self.removals.0.load(Acquire),
+        }
+    }
+
+    fn begin_removal(&self) -> Removal<'_, B> {
+        let (opened, removals) = (self.lock(), &*self.removals);
+        removals.0.fetch_add(1, AcqRel);
+        Removal { opened, removals }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<SegmentEntry<B>>>> {
+        lock(&self.opened)
+    }
+}
+
+/// A count that rises before and after each removal. It has its own cache line, because scans load it for each record.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Removals(AtomicU64);
+
+/// Tells whether records may have been removed since it was made.
+pub(crate) struct RemovalWatch {
+    removals: Arc<Removals>,
+    seen: u64,
+}
+
+impl RemovalWatch {
+    #[inline]
+    pub(crate) fn is_stale(&self) -> bool {
+        self.removals.0.load(Acquire) != self.seen
+    }
+}
+
+/// Locks the open segments during a removal.
+struct Removal<'a, B: Backend> {
+    opened: MutexGuard<'a, VecDeque<Arc<SegmentEntry<B>>>>,
+    removals: &'a Removals,
+}
+
+impl<B: Backend> Drop for Removal<'_, B> {
+    fn drop(&mut self) {
+        self.removals.0.fetch_add(1, AcqRel);
+    }
+}

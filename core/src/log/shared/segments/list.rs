@@ -1,0 +1,237 @@
+//! The list of a log's segments. Readers use it without a lock, and it is replaced as a whole.
+
+use std::{io, sync::Arc};
+
+use crate::{
+    Backend, Error, Offset, Result,
+    error::BoxedError,
+    file_names::store_name,
+    log::shared::arrivals::RetentionCache,
+    segment::SegmentFiles,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{
+            AtomicU64,
+            Ordering::{AcqRel, Acquire},
+        },
+        atomic_arc::{ArcSwapOption, Guard},
+        lock,
+    },
+};
+
+/// The segments of a log at one moment, lowest offset first. When a segment is added or removed, a new list replaces
+/// this one.
+#[derive(Debug)]
+pub(crate) struct SegmentList<B: Backend> {
+    /// The base offset of each entry, for binary search.
+    bases: Vec<Offset>,
+    entries: Vec<Arc<SegmentEntry<B>>>,
+    /// The offset at which a running or failed truncation ends the log, or `u64::MAX`.
+    hidden_from: AtomicU64,
+}
+
+impl<B: Backend> SegmentList<B> {
+    /// Creates a list of sealed segments with these base offsets, followed by an active segment.
+    pub(crate) fn new(
+        sealed: &[Offset],
+        active: &Arc<SegmentFiles<B::File>>,
+    ) -> Result<Self, BoxedError> {
+        let ends = sealed.iter().copied().skip(1).chain([active.base()]);
+        let entries =
+            (sealed.iter().zip(ends)).map(|(&base, next)| SegmentEntry::sealed(base, next));
+        Self::of(entries.chain([SegmentEntry::active(active)]).collect())
+    }
+
+    /// Fails unless the bases ascend. Two segments with one base would have the same files, so removing the first would
+    /// delete the records of the second.
+    fn of(entries: Vec<Arc<SegmentEntry<B>>>) -> Result<Self, BoxedError> {
+        let bases: Vec<Offset> = entries.iter().map(|entry| entry.base).collect();
+        if let Some(pair) = bases.windows(2).find(|pair| pair[0] >= pair[1]) {
+            let exists = io::ErrorKind::AlreadyExists.into();
+            return Err(Error::io("create", store_name(pair[1]), exists));
+        }
+        Ok(Self {
+            bases,
+            entries,
+            hidden_from: u64::MAX.into(),
+        })
+    }
+
+    /// Returns a copy of the list with a new active segment at the end. If `between` is given, a sealed segment with
+    /// that base offset comes before the new one.
+    pub(crate) fn rolled(
+        &self,
+        between: Option<Offset>,
+        active: &Arc<SegmentFiles<B::File>>,
+    ) -> Result<Self, BoxedError> {
+        let mut entries = self.entries.clone();
+        if let Some(last) = entries.last_mut() {
+            *last = Arc::new(SegmentEntry {
+                base: last.base,
+                next: Some(between.unwrap_or(active.base())),
+                retention: Mutex::default(),
+                files: ArcSwapOption::new(last.files.load_full()),
+                expired: Mutex::default(),
+            });
+        }
+        entries.extend(between.map(|base| SegmentEntry::sealed(base, active.base())));
+        entries.push(SegmentEntry::active(active));
+        Self::of(entries)
+    }
+
+    /// Returns a copy of the list without the first `count` segments.
+    pub(crate) fn without_first(&self, count: usize) -> Self {
+        Self {
+            bases: self.bases[count..].to_vec(),
+            entries: self.entries[count..].to_vec(),
+            hidden_from: self.hidden_from().0.into(),
+        }
+    }
+
+    pub(crate) fn bases(&self) -> &[Offset] {
+        &self.bases
+    }
+
+    /// Returns the base offsets of all segments except the active one.
+    pub(crate) fn sealed_bases(&self) -> &[Offset] {
+        &self.bases[..self.bases.len() - 1]
+    }
+
+    pub(crate) fn entries(&self) -> &[Arc<SegmentEntry<B>>] {
+        &self.entries
+    }
+
+    pub(crate) fn active(&self) -> &Arc<SegmentEntry<B>> {
+        &self.entries[self.entries.len() - 1]
+    }
+
+    pub(crate) fn lowest(&self) -> Offset {
+        self.bases[0]
+    }
+
+    /// Returns the offset after the last record that readers can see.
+    #[inline]
+    pub(crate) fn next_offset(&self) -> Offset {
+        let active = self.active();
+        let next = match &*active.files.load() {
+            Some(files) => files.next_offset(),
+            None => active.base,
+        };
+        next.min(self.hidden_from())
+    }
+
+    #[inline]
+    pub(crate) fn hidden_from(&self) -> Offset {
+        Offset(self.hidden_from.load(Acquire))
+    }
+
+    /// Returns the segment that an offset belongs to, or `None` if the offset is below the lowest one.
+    #[inline]
+    pub(crate) fn entry_of(&self, offset: Offset) -> Option<&Arc<SegmentEntry<B>>> {
+        let active = self.active();
+        if offset >= active.base {
+            return Some(active);
+        }
+        let after = self.bases.partition_point(|&base| base <= offset);
+        self.entries.get(after.checked_sub(1)?)
+    }
+
+    /// Returns the first segment whose base offset is above `offset`.
+    pub(crate) fn entry_after(&self, offset: Offset) -> Option<&Arc<SegmentEntry<B>>> {
+        self.entries
+            .get(self.bases.partition_point(|&base| base <= offset))
+    }
+
+    /// Returns whether the list contains `entry`, compared by pointer and not just by base offset.
+    pub(crate) fn has(&self, entry: &Arc<SegmentEntry<B>>) -> bool {
+        self.entry_of(entry.base)
+            .is_some_and(|found| Arc::ptr_eq(found, entry))
+    }
+
+    /// Ends the log at `next` until a truncation has published its new list.
+    pub(crate) fn hide_from(&self, next: Offset) {
+        self.hidden_from
+            .fetch_min(next.max(self.lowest()).0, AcqRel);
+        for entry in self
+            .entries
+            .iter()
+            .rev()
+            .take_while(|entry| entry.next.is_none_or(|end| end > next))
+        {
+            if let Some(files) = &*entry.files() {
+                files.hide_from(next);
+            }
+        }
+    }
+
+    pub(crate) fn out_of_range(&self, offset: Offset) -> BoxedError {
+        let (lowest, next) = (self.lowest(), self.next_offset());
+        BoxedError::from(Error::OffsetOutOfRange {
+            offset,
+            lowest,
+            next,
+        })
+    }
+}
+
+/// A segment in the list. Its files may be open or not.
+#[derive(Debug)]
+pub(crate) struct SegmentEntry<B: Backend> {
+    pub(crate) base: Offset,
+    /// The base of the next segment; `None` for the active segment.
+    pub(crate) next: Option<Offset>,
+    retention: Mutex<RetentionCache>,
+    files: ArcSwapOption<SegmentFiles<B::File>>,
+    /// Open files that may be used again unless another process has replaced them: see `Segments::expire`.
+    expired: Mutex<Option<Arc<SegmentFiles<B::File>>>>,
+}
+
+/// The files of a segment if they are open. They stay open as long as this value exists.
+pub(crate) type FilesGuard<B> = Guard<Option<Arc<SegmentFiles<<B as Backend>::File>>>>;
+
+impl<B: Backend> SegmentEntry<B> {
+    fn sealed(base: Offset, next: Offset) -> Arc<Self> {
+        Arc::new(Self {
+            base,
+            next: Some(next),
+            retention: Mutex::default(),
+            files: ArcSwapOption::empty(),
+            expired: Mutex::default(),
+        })
+    }
+
+    fn active(files: &Arc<SegmentFiles<B::File>>) -> Arc<Self> {
+        Arc::new(Self {
+            base: files.base(),
+            next: None,
+            retention: Mutex::default(),
+            files: ArcSwapOption::new(Some(Arc::clone(files))),
+            expired: Mutex::default(),
+        })
+    }
+
+    /// Returns the segment's files if they are open. Takes no lock.
+    #[inline]
+    pub(crate) fn files(&self) -> FilesGuard<B> {
+        self.files.load()
+    }
+
+    /// Sets the segment's files after they were opened, or after its index was rebuilt.
+    pub(crate) fn set_files(&self, files: &Arc<SegmentFiles<B::File>>) {
+        self.files.store(Some(Arc::clone(files)));
+    }
+
+    /// Closes the segment's files, once no reader uses them. The next read opens them again.
+    pub(crate) fn close_files(&self) {
+        self.files.store(None);
+        *self.expired() = None;
+    }
+
+    pub(crate) fn retention_cache(&self) -> MutexGuard<'_, RetentionCache> {
+        lock(&self.retention)
+    }
+
+    pub(crate) fn expired(&self) -> MutexGuard<'_, Option<Arc<SegmentFiles<B::File>>>> {
+        lock(&self.expired)
+    }
+}

@@ -1,0 +1,125 @@
+//! Whether a log may still be changed.
+
+use std::sync::Arc;
+
+use super::subscribers::Subscribers;
+use crate::{
+    Error, Result,
+    error::BoxedError,
+    sync::{
+        OnceLock,
+        atomic::{
+            AtomicBool,
+            Ordering::{Acquire, Release},
+        },
+    },
+};
+
+/// Whether a log is read-only, poisoned or closed. Each change wakes the subscriptions, which may have to end.
+pub(crate) struct Status {
+    read_only: bool,
+    /// The error that poisoned the log, if any. After it, the contents of the files are unknown, so the log refuses
+    /// every change until it is opened again. Published records can still be read.
+    poison: OnceLock<String>,
+    closed: AtomicBool,
+    /// Whether closing the log has published its last records.
+    has_ended: AtomicBool,
+    subscribers: Arc<Subscribers>,
+}
+
+impl Status {
+    pub(crate) fn new(read_only: bool) -> Self {
+        Self {
+            read_only,
+            poison: OnceLock::new(),
+            closed: false.into(),
+            has_ended: false.into(),
+            subscribers: Arc::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn subscribers(&self) -> &Arc<Subscribers> {
+        &self.subscribers
+    }
+
+    #[inline]
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only
+    }
+
+    #[inline]
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.poison.get().is_some()
+    }
+
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Acquire)
+    }
+
+    /// Returns whether the log is closed and will publish no more records.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Acquire)
+    }
+
+    /// Makes all later changes fail. Returns whether the log was closed already.
+    pub(crate) fn begin_close(&self) -> bool {
+        self.closed.swap(true, Release)
+    }
+
+    /// Tells the subscriptions that the last records are published.
+    pub(crate) fn finish_close(&self) {
+        self.has_ended.store(true, Release);
+        self.subscribers.wake_with_fence();
+    }
+
+    /// Returns an error if the log was opened read-only.
+    #[inline]
+    pub(crate) fn check_writable(&self) -> Result<(), BoxedError> {
+        if self.read_only {
+            return Err(Error::ReadOnly.into());
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub(crate) fn check_poisoned(&self) -> Result<(), BoxedError> {
+        match self.poison.get() {
+            Some(cause) => Err(Error::Poisoned {
+                cause: cause.clone(),
+            }
+            .into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Poisons the log if `done` is an error. After a failed write or sync the contents of the files are unknown, so
+    /// nothing more may be appended.
+    #[inline]
+    pub(crate) fn poison_if_failed<T>(&self, done: Result<T, BoxedError>) -> Result<T, BoxedError> {
+        done.map_err(|e| self.poisoned_by(e))
+    }
+
+    /// Poisons the log if `done` is an error, unless the failed step is known to have changed nothing.
+    pub(crate) fn poison_unless_unchanged<T>(
+        &self,
+        done: Result<T, BoxedError>,
+    ) -> Result<T, BoxedError> {
+        done.map_err(|e| match e.is_unchanged() {
+            true => e,
+            false => self.poisoned_by(e),
+        })
+    }
+
+    #[cold]
+    pub(crate) fn poisoned_by(&self, e: BoxedError) -> BoxedError {
+        self.poison_with(e.to_string());
+        e
+    }
+
+    pub(crate) fn poison_with(&self, cause: String) {
+        let _ = self.poison.set(cause);
+        self.subscribers.wake_with_fence();
+    }
+}

@@ -1,0 +1,338 @@
+//! Truncation: removes whole segments from the front, any number of records from the end, or all records.
+
+mod copy;
+
+use std::sync::{Arc, TryLockError};
+
+use super::{
+    commit::{GroupCommit, Leader},
+    directory::Directory,
+    outbox::Outbox,
+    recover::keep_sealed,
+    segments::{SegmentList, Segments},
+    status::Status,
+    subscribers::{Postponed, Truncation},
+    writer::{Writer, WriterState},
+};
+use crate::{
+    Backend, Durability, Error, Gap, Offset, Options, Result,
+    error::BoxedError,
+    format::GAP_FRAME_BYTES_MAX,
+    segment::{
+        CutCopy, Segment, create_gap_segment, remove_files, remove_index, remove_store,
+        require_unheld, sync_directory,
+    },
+    sync::{Mutex, MutexGuard},
+};
+
+/// The maximum number of offsets in a gap that shares a segment with records. Each offset takes an index entry, so a
+/// larger gap gets a segment of its own.
+const OFFSETS_AMONG_RECORDS_MAX: u64 = 4096;
+
+/// Proof that the calling thread holds the lock of the [`Truncator`].
+pub(crate) type RemovalGuard<'a> = (MutexGuard<'a, ()>, Postponed);
+
+/// Removes records from either end of the log.
+pub(crate) struct Truncator<B: Backend> {
+    /// Held while a thread removes, replaces or verifies the files of segments. Taken before the lead and the writer's
+    /// lock, so that waiting for it stops no append.
+    removing: Mutex<()>,
+    commit: Arc<GroupCommit<B>>,
+    writer: Arc<Writer<B>>,
+    outbox: Arc<Outbox<B>>,
+    segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
+    status: Arc<Status>,
+}
+
+impl<B: Backend> Truncator<B> {
+    pub(crate) fn new(commit: &Arc<GroupCommit<B>>, outbox: &Arc<Outbox<B>>) -> Self {
+        let writer = commit.writer();
+        Self {
+            removing: Mutex::default(),
+            commit: Arc::clone(commit),
+            writer: Arc::clone(writer),
+            outbox: Arc::clone(outbox),
+            segments: Arc::clone(writer.segments()),
+            directory: Arc::clone(writer.directory()),
+            status: Arc::clone(writer.directory().status()),
+        }
+    }
+
+    pub(crate) fn commit(&self) -> &Arc<GroupCommit<B>> {
+        &self.commit
+    }
+
+    /// Waits for a running removal, and keeps others from beginning.
+    pub(crate) fn lock(&self) -> RemovalGuard<'_> {
+        let wakes = Postponed::begin();
+        let removing = self.removing.lock().unwrap_or_else(|poisoned| {
+            // Unlisted segments may still have their files, so another removal could leave a hole.
+            self.status
+                .poison_with("a thread panicked while removing or verifying segments".to_owned());
+            poisoned.into_inner()
+        });
+        (removing, wakes)
+    }
+
+    /// Like [`Truncator::lock`], but returns `None` instead of waiting.
+    pub(crate) fn try_lock(&self) -> Option<RemovalGuard<'_>> {
+        match self.removing.try_lock() {
+            Ok(removing) => return Some((removing, Postponed::begin())),
+            Err(TryLockError::WouldBlock) => return None,
+            Err(TryLockError::Poisoned(_)) => {}
+        }
+        Some(self.lock())
+    }
+
+    /// Returns the lowest offset to which the log was truncated since `truncations` was registered. Waits for a running
+    /// truncation. Call this after choosing the entry for `Rewriter::rewrite`, which detects only later truncations.
+    pub(crate) fn truncated_to(
+        &self,
+        truncations: &Truncation,
+    ) -> Result<Option<Offset>, BoxedError> {
+        let _removing = self.lock();
+        let _writer = self.writer.lock()?;
+        Ok(truncations.peek())
+    }
+
+    pub(crate) fn truncate_before(&self, offset: Offset) -> Result<(), BoxedError> {
+        self.status.check_writable()?;
+        self.remove_segments_before(&self.lock(), offset)
+    }
+
+    /// Takes the segments below `offset` off the list, and then removes their files while appends continue. Choose
+    /// `offset` under `removing`, because a cut gives offsets to other records.
+    pub(crate) fn remove_segments_before(
+        &self,
+        _removing: &RemovalGuard<'_>,
+        offset: Offset,
+    ) -> Result<(), BoxedError> {
+        if offset > self.writer.lock()?.active().next_offset() {
+            return Err(self.segments.list().out_of_range(offset));
+        }
+        self.commit
+            .seal_for_removal(&|active| active.end == offset)?;
+        let count_in =
+            |list: &SegmentList<B>| list.bases()[1..].partition_point(|&next| next <= offset);
+        let list = self.segments.list_owned();
+        require_unheld(self.directory.backend(), &list.bases()[..count_in(&list)])?;
+        drop(list);
+        // The segment that stays must have a durable name before the others lose theirs.
+        self.directory.sync()?;
+        let writer = self.writer.lock()?;
+        let list = self.segments.list_owned();
+        let count = count_in(&list);
+        self.segments.set_list(list.without_first(count));
+        drop(writer);
+        self.segments.close_first(&list, count);
+        // A failure must poison the log: the next removal would skip the remaining files, and leave a hole.
+        let bases = list.bases()[..count].iter().copied();
+        self.status
+            .poison_if_failed(remove_files(self.directory.backend(), bases))
+    }
+
+    pub(crate) fn truncate_after(&self, offset: Offset) -> Result<(), BoxedError> {
+        self.status.check_writable()?;
+        let _removing = self.lock();
+        let leader = self.commit.lead();
+        let mut writer = self.writer.lock()?;
+        let next = offset.next();
+        let list = self.segments.list_owned();
+        if next < list.lowest() {
+            return Err(list.out_of_range(offset));
+        }
+        if next >= writer.active().next_offset() {
+            return Ok(());
+        }
+        self.writer.flush_for_removal(&mut writer)?;
+        leader.seal_all()?;
+        // If `next` falls inside a gap, remove the whole gap frame, because a frame cannot be split. A shorter gap
+        // frame takes its place.
+        let gap = self.gap_around(&mut writer, &list, next)?;
+        let kept = gap.map_or(next, |gap| gap.first);
+        let untouched = list.bases()[1..].partition_point(|&base| base < kept);
+        // Open the new last segment while it is still sealed. This rebuilds a lost index, without which recovery would
+        // take an incomplete batch at its end for a torn tail.
+        let last = &list.entries()[untouched];
+        let ends_at = match last.next {
+            Some(_) => Some(self.segments.open(last)?.next_offset()),
+            None => None,
+        };
+        let copy = self.copy_for_cut(&mut writer, &list, kept)?;
+        require_unheld(self.directory.backend(), &list.bases()[untouched..])?;
+        let truncated = self.truncate_to(&mut writer, &list, next, gap, ends_at, copy);
+        self.status
+            .poison_if_failed(truncated.and_then(|()| self.outbox.renew_source(next)))
+    }
+
+    fn truncate_to(
+        &self,
+        writer: &mut WriterState<B>,
+        list: &SegmentList<B>,
+        next: Offset,
+        gap: Option<Gap>,
+        ends_at: Option<Offset>,
+        copy: Option<CutCopy<'_, B>>,
+    ) -> Result<(), BoxedError> {
+        copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
+        writer.active().files().seal_best_effort_checked()?;
+        let kept = gap.map_or(next, |gap| gap.first);
+        self.commit.set_durable(self.commit.durable().min(next));
+        self.status.subscribers().truncated_to(next);
+        list.hide_from(next);
+        let closed = self.segments.close_sealed();
+        // Remove the highest segment first, so that a crash leaves no segment missing between others.
+        let mut bases = list.sealed_bases().to_vec();
+        let mut last = writer.active().base();
+        let mut removed = Vec::new();
+        while last >= kept
+            && let Some(below) = bases.pop()
+        {
+            removed.push(last);
+            last = below;
+        }
+        remove_files(self.directory.backend(), removed)?;
+        let mut opened = Segment::cut(
+            self.directory.backend(),
+            last,
+            kept.max(last),
+            ends_at,
+            copy,
+            self.directory.options(),
+        )?;
+        let first = opened.segment.next_offset();
+        let left = gap.map(|gap| Gap::new(gap.first.max(first), next, gap.cause));
+        let (wide, among_records) = match left {
+            Some(gap) if is_wide(gap, self.directory.options()) => (Some(gap), None),
+            left => (None, left),
+        };
+        let begin = among_records.map_or(next, |gap| gap.first);
+        let takes_it = among_records.is_none_or(|gap| {
+            let bytes_max = GAP_FRAME_BYTES_MAX as u64;
+            // An empty segment (`first == last`) must take the frame, because a new segment would have the same base.
+            first == last || opened.segment.has_room_for(gap.offsets(), bytes_max)
+        });
+        if begin > first || !opened.takes_appends || !takes_it {
+            opened.segment.seal()?;
+            bases.push(last);
+            if let Some(gap) = wide {
+                create_gap_segment(self.directory.backend(), gap)?;
+                bases.push(gap.last);
+            }
+            opened.segment =
+                Segment::create(self.directory.backend(), begin, self.directory.options())?;
+            sync_directory(self.directory.backend())?;
+            if begin > first && left.is_none() {
+                keep_sealed(
+                    self.directory.backend(),
+                    &bases,
+                    begin,
+                    self.directory.options(),
+                )?;
+            }
+        }
+        let mut active = opened.segment;
+        if let Some(gap) = among_records {
+            active.append_encoded(&gap.to_frame(), gap.next(), Durability::Synced, false)?;
+            active.sync()?;
+            active.files().publish(next);
+        }
+        self.segments
+            .set_list(SegmentList::new(&bases, active.files())?);
+        self.status.subscribers().truncated_to(next);
+        writer.replace_after_removal(active);
+        drop(closed);
+        self.writer.restore_timestamp(writer)
+    }
+
+    /// Returns the gap that contains both `next` and the offset before it, if there is one.
+    fn gap_around(
+        &self,
+        writer: &mut WriterState<B>,
+        list: &SegmentList<B>,
+        next: Offset,
+    ) -> Result<Option<Gap>, BoxedError> {
+        if next == list.lowest() {
+            return Ok(None);
+        }
+        let active = writer.active();
+        let (segment, end) = (active.files(), active.next_offset());
+        if segment.next_offset() < next {
+            // The gap may still be waiting for its sync, and cannot be read until then.
+            self.directory.sync_new_files()?;
+            self.status
+                .poison_unless_unchanged(segment.sync(end, true))?;
+            self.commit.set_durable(end);
+            self.segments.publish(segment, end);
+        }
+        let last = Offset(next.0 - 1);
+        let mut found = self.segments.read_without_rebuild(list, last);
+        if let Err(e) = &found
+            && let Error::Corrupt { segment, .. } = **e
+        {
+            // A wrong index entry also looks like a damaged record, so rebuild the index and read again.
+            match list.entry_of(segment).filter(|entry| entry.next.is_some()) {
+                Some(entry) => drop(self.segments.open_sealed(entry, true)?),
+                None => drop(self.writer.rebuild_index(writer)?),
+            }
+            found = self.segments.read_without_rebuild(list, last);
+        }
+        Ok(match found {
+            Err(e) if matches!(*e, Error::Io { .. }) => return Err(e),
+            Err(e) => e.gap().filter(|gap| gap.next() > next),
+            Ok(_) => None,
+        })
+    }
+
+    pub(crate) fn reset(&self) -> Result<(), BoxedError> {
+        self.status.check_writable()?;
+        let _removing = self.lock();
+        let leader = self.commit.lead();
+        let mut writer = self.writer.lock()?;
+        self.writer.flush_for_removal(&mut writer)?;
+        require_unheld(self.directory.backend(), self.segments.list().bases())?;
+        let reset = self.replace_all_segments(&leader, &mut writer);
+        self.status.poison_if_failed(reset.and_then(|()| {
+            self.outbox
+                .renew_source(self.directory.options().initial_offset)
+        }))
+    }
+
+    fn replace_all_segments(
+        &self,
+        leader: &Leader<'_, B>,
+        writer: &mut WriterState<B>,
+    ) -> Result<(), BoxedError> {
+        // Seal the segments that are not sealed yet. Otherwise a crash could leave a torn segment with others after it.
+        leader.seal_all()?;
+        let first = self.directory.options().initial_offset;
+        let closed = self.segments.close_sealed();
+        let list = self.segments.list_owned();
+        self.status.subscribers().truncated_to(first);
+        list.hide_from(Offset(0));
+        let lowest = list.lowest();
+        let others = list.entries()[1..].iter().rev();
+        remove_files(self.directory.backend(), others.map(|entry| entry.base))?;
+        // Remove only the store for now. An index without a store signals to readers that a reset is in progress.
+        remove_store(self.directory.backend(), lowest)?;
+        self.commit.set_durable(first);
+        let active = Segment::create(self.directory.backend(), first, self.directory.options())?;
+        sync_directory(self.directory.backend())?;
+        if lowest != first {
+            remove_index(self.directory.backend(), lowest)?;
+        }
+        self.segments
+            .set_list(SegmentList::new(&[], active.files())?);
+        self.status.subscribers().truncated_to(first);
+        writer.replace_after_removal(active);
+        drop(closed);
+        self.outbox.reset_cursor(first);
+        Ok(())
+    }
+}
+
+/// Returns whether a gap is so large that it gets a segment of its own.
+pub(crate) fn is_wide(gap: Gap, options: &Options) -> bool {
+    gap.offsets() > OFFSETS_AMONG_RECORDS_MAX.min(options.index_entries_max())
+}

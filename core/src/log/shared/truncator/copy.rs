@@ -1,0 +1,82 @@
+//! Makes sure that a truncation has the disk space that it needs, before it changes anything.
+
+use std::sync::Arc;
+
+use super::Truncator;
+use crate::{
+    Access, Backend, BackendFile, Offset, Result,
+    error::BoxedError,
+    file_names::store_name,
+    format::ENTRY_BYTES,
+    log::shared::{
+        segments::{SegmentEntry, SegmentList},
+        writer::WriterState,
+    },
+    segment::CutCopy,
+};
+
+/// The space for the small files of a cut, and for rounding each file up to whole blocks.
+const CUT_SPARE_BYTES: u64 = 16 << 10;
+
+impl<B: Backend> Truncator<B> {
+    /// Copies the part of a store that stays if the log is cut at `kept`, and reserves the space for the rest of the
+    /// cut. Returns `None` if the cut copies nothing, or only after it has freed enough space itself.
+    pub(super) fn copy_for_cut(
+        &self,
+        writer: &mut WriterState<B>,
+        list: &SegmentList<B>,
+        kept: Offset,
+    ) -> Result<Option<CutCopy<'_, B>>, BoxedError> {
+        let entries = list.entries();
+        let at = entries[1..].partition_point(|it| it.base < kept);
+        let (entry, removed) = (&entries[at], &entries[at + 1..]);
+        if entry.next.is_some_and(|next| next <= kept) {
+            return Ok(None);
+        }
+        let (base, kept) = (entry.base, kept.max(entry.base));
+        let segment = self.segments.open(entry)?;
+        // The cut itself does not trust the index, and makes its own copy if this one does not fit.
+        let position = segment.position(kept).unwrap_or(u64::MAX);
+        let store_bytes = position.min(segment.store_bytes());
+        // Sealing the active segment writes the index entries of its unsynced records.
+        let unsynced = writer
+            .active()
+            .next_offset()
+            .0
+            .saturating_sub(self.commit.durable().0);
+        let entries = kept
+            .since(base)
+            .saturating_add(unsynced)
+            .min(2 * self.directory.options().index_entries_max());
+        let spare_bytes = entries * ENTRY_BYTES + CUT_SPARE_BYTES;
+        let needed = store_bytes + spare_bytes;
+        loop {
+            match CutCopy::make(self.directory.backend(), base, store_bytes, spare_bytes) {
+                Err(e) if e.is_disk_full() && self.release_preallocated(writer)? => {}
+                Err(e) if e.is_disk_full() && self.frees(removed, needed) => {
+                    return Ok(None);
+                }
+                made => return made.map_err(|e| self.directory.with_bytes_needed(e, needed)),
+            }
+        }
+    }
+
+    /// Returns whether removing these segments frees this many bytes. The active segment's files stay open for a while,
+    /// and a snapshot keeps those that it shares.
+    fn frees(&self, removed: &[Arc<SegmentEntry<B>>], bytes: u64) -> bool {
+        let freed_by = |entry: &SegmentEntry<B>| {
+            let store = self
+                .directory
+                .backend()
+                .open(&store_name(entry.base), Access::Read);
+            store.and_then(|it| if it.is_shared()? { Ok(0) } else { it.len() })
+        };
+        let sealed = removed.iter().filter(|it| it.next.is_some());
+        sealed.map(|it| freed_by(it).unwrap_or(0)).sum::<u64>() >= bytes
+    }
+
+    fn release_preallocated(&self, writer: &mut WriterState<B>) -> Result<bool, BoxedError> {
+        self.status
+            .poison_if_failed(writer.active().release_preallocated())
+    }
+}

@@ -1,0 +1,92 @@
+//! Wakes the workers of idle logs for their timed tasks: retention by age, and the sync interval. All logs of the
+//! process share one thread for that, which runs only while an alarm is set.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use super::Worker;
+use crate::sync::{Condvar, Instant, Mutex, MutexGuard, lock, thread};
+
+/// The pause after a worker's thread could not be started.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+crate::sync::statics! {
+    static ALARMS: Mutex<Alarms> = Mutex::new(Alarms {
+        workers: BTreeMap::new(),
+        count: 0,
+        has_thread: false,
+    });
+    static CHANGED: Condvar = Condvar::new();
+}
+
+struct Alarms {
+    workers: BTreeMap<Key, Wake>,
+    count: u64,
+    has_thread: bool,
+}
+
+/// Wakes a worker. Returns `false` if that must be tried again.
+type Wake = Box<dyn Fn() -> bool + Send>;
+
+/// The time and the number of an alarm.
+type Key = (Instant, u64);
+
+/// An alarm that is set. Dropping it cancels it.
+pub(crate) struct Alarm(Key);
+
+impl Alarm {
+    /// Wakes a worker after `wait`. Returns `None` if no thread can be started for that.
+    pub(crate) fn set<T: Send + 'static>(worker: &Arc<Worker<T>>, wait: Duration) -> Option<Self> {
+        let worker = Arc::downgrade(worker);
+        let wake = |worker: Arc<Worker<T>>| worker.submit(|_| ()) || worker.lock().is_stopped;
+        let wake = Box::new(move || worker.upgrade().is_none_or(wake));
+        let mut alarms = alarms();
+        let key = (Instant::now().checked_add(wait)?, alarms.count);
+        if !alarms.has_thread {
+            thread::Builder::new()
+                .name("proglog-alarm".to_owned())
+                .spawn(ring)
+                .ok()?;
+            alarms.has_thread = true;
+        }
+        alarms.count += 1;
+        alarms.workers.insert(key, wake);
+        CHANGED.notify_one();
+        Some(Self(key))
+    }
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        if alarms().workers.remove(&self.0).is_some() {
+            CHANGED.notify_one();
+        }
+    }
+}
+
+fn ring() {
+    let mut locked = alarms();
+    while let Some(first) = locked.workers.first_entry() {
+        let wait = first.key().0.saturating_duration_since(Instant::now());
+        if !wait.is_zero() {
+            let woken = CHANGED.wait_timeout(locked, wait);
+            locked = woken.unwrap_or_else(PoisonError::into_inner).0;
+            continue;
+        }
+        let wake = first.remove();
+        // A worker holds its own lock while it sets an alarm.
+        drop(locked);
+        while !wake() {
+            thread::sleep(RETRY_AFTER);
+        }
+        locked = alarms();
+    }
+    locked.has_thread = false;
+}
+
+fn alarms() -> MutexGuard<'static, Alarms> {
+    lock(&ALARMS)
+}

@@ -1,0 +1,378 @@
+//! The active segment, and the lock that lets one thread at a time change it.
+
+mod timestamps;
+
+use std::{io, sync::Arc, time::Duration};
+
+use super::{
+    directory::Directory, producer_table::ProducerTable, segments::Segments, status::Status,
+    subscribers::Postponed,
+};
+use crate::{
+    Backend, Error, Gap, Offset, Result,
+    error::BoxedError,
+    segment::{Place, Segment, SegmentFiles},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::Relaxed},
+        lock,
+    },
+};
+
+/// Once this many bytes are unsynced, records are copied into the mapped file and no longer into a buffer. Logs that
+/// sync more often keep using the buffer, because mapping fills the file with zeros, and each sync would write those
+/// too.
+const UNSYNCED_BYTES_MAPPED: u64 = 16 << 20;
+
+/// The active segment, and where its records end: an offset or a position.
+pub(crate) type ActiveTo<B, End> = (Arc<SegmentFiles<<B as Backend>::File>>, End);
+
+/// The locked state of the [`Writer`].
+pub(crate) type WriterGuard<'a, B> = MutexGuard<'a, WriterState<B>>;
+
+/// Owns the active segment, and rolls to the next one. It syncs no records: that is the job of `GroupCommit`.
+pub(crate) struct Writer<B: Backend> {
+    /// Locked by the thread that appends, truncates, or replaces the list of segments.
+    state: Mutex<WriterState<B>>,
+    /// The offset after the last appended record, for threads that watch for a pause in the appends.
+    appended: AtomicU64,
+    segments: Arc<Segments<B>>,
+    directory: Arc<Directory<B>>,
+    status: Arc<Status>,
+}
+
+impl<B: Backend> Writer<B> {
+    pub(crate) fn new(active: Segment<B>, segments: &Arc<Segments<B>>) -> Self {
+        Self {
+            state: Mutex::new(WriterState::new(active)),
+            appended: 0.into(),
+            segments: Arc::clone(segments),
+            directory: Arc::clone(segments.directory()),
+            status: Arc::clone(segments.directory().status()),
+        }
+    }
+
+    pub(crate) fn segments(&self) -> &Arc<Segments<B>> {
+        &self.segments
+    }
+
+    pub(crate) fn directory(&self) -> &Arc<Directory<B>> {
+        &self.directory
+    }
+
+    /// Locks the writer. Fails if the log is read-only, poisoned or closed.
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    pub(crate) fn lock(&self) -> Result<WriterGuard<'_, B>, BoxedError> {
+        self.status.check_writable()?;
+        let writer = self.lock_unchecked();
+        self.status.check_poisoned()?;
+        if self.status.is_closed() {
+            return Err(Error::Closed.into());
+        }
+        Ok(writer)
+    }
+
+    /// Locks the writer, even if the log is read-only, poisoned or closed. Poisons the log if a thread has panicked
+    /// with this lock, because it may have left half a batch.
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    pub(crate) fn lock_unchecked(&self) -> WriterGuard<'_, B> {
+        (self.state.lock()).unwrap_or_else(|poisoned| self.lock_after_panic(poisoned.into_inner()))
+    }
+
+    #[cold]
+    fn lock_after_panic<'a>(&'a self, writer: WriterGuard<'a, B>) -> WriterGuard<'a, B> {
+        // Unlock while subscriptions are woken. Every other thread that gets the lock comes here too.
+        drop(writer);
+        self.poison_after_panic();
+        lock(&self.state)
+    }
+
+    #[cold]
+    fn poison_after_panic(&self) {
+        if !self.status.is_read_only() && !self.status.is_poisoned() {
+            self.status
+                .poison_with("a thread panicked while appending".to_owned());
+        }
+    }
+
+    /// Poisons the log if a thread has panicked with the lock. Does not wait for the lock.
+    #[cfg(not(all(test, shuttle)))]
+    pub(crate) fn detect_panic(&self) {
+        if self.state.is_poisoned() {
+            self.poison_after_panic();
+        }
+    }
+
+    /// Counts an append of `bytes` bytes, whose records end at the offset `end`.
+    #[inline]
+    pub(crate) fn count_append(&self, writer: &mut WriterState<B>, end: Offset, bytes: u64) {
+        self.appended.store(end.0, Relaxed);
+        if let Some(unsynced) = &mut writer.unsynced_bytes {
+            *unsynced += bytes;
+        }
+    }
+
+    /// Returns the offset after the last appended record.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn appended(&self) -> Offset {
+        Offset(self.appended.load(Relaxed))
+    }
+
+    /// Poisons the log after a failed append, unless the failure left the segment unchanged. In that case earlier
+    /// buffered records stay in memory, and are written once the disk has space.
+    #[cold]
+    pub(crate) fn fail_append(
+        &self,
+        e: BoxedError,
+        mut writer: WriterGuard<'_, B>,
+        store_bytes_before: u64,
+    ) -> BoxedError {
+        let _wakes = Postponed::begin();
+        if e.is_unchanged() && writer.active.is_unchanged_since(store_bytes_before) {
+            writer.distrust_free_space();
+        } else {
+            self.status.poison_with(e.to_string());
+        }
+        drop(writer);
+        e
+    }
+
+    /// Begins the next segment. A failure poisons the log, unless the next append can simply try again.
+    pub(crate) fn roll(&self, writer: &mut WriterState<B>) -> Result<(), BoxedError> {
+        match self.roll_past(writer, None) {
+            Err(e) if e.is_unchanged() => {
+                // Poison the log after all if its directory was moved or replaced, because a retry cannot succeed.
+                self.status
+                    .poison_if_failed(writer.active.files().check_in_place())?;
+                writer.distrust_free_space();
+                Err(e)
+            }
+            rolled => self.status.poison_if_failed(rolled),
+        }
+    }
+
+    /// Begins the next segment. The old one is sealed later. If `gap` is given, the next segment begins after it: the
+    /// caller has already created a segment that holds only this gap.
+    pub(crate) fn roll_past(
+        &self,
+        writer: &mut WriterState<B>,
+        gap: Option<Gap>,
+    ) -> Result<(), BoxedError> {
+        let base = gap.map_or(writer.active.next_offset(), |gap| gap.next());
+        writer.active.flush_buffer()?;
+        let mut next = self.directory.create_files(|| {
+            Segment::create(self.directory.backend(), base, self.directory.options())
+        })?;
+        next.advance_timestamp(writer.active.timestamp_ms_min());
+        let list = self.segments.list();
+        let rolled = list.rolled(gap.map(|gap| gap.last), next.files())?;
+        // Publish all records of the old segment first. Once a later segment is in the list, unpublished records before
+        // it would look like missing ones.
+        writer.active.files().publish(writer.active.next_offset());
+        let old = writer.replace(next);
+        // A late worker must not give the old segment the space that the next append finds free.
+        old.files().stop_preallocation();
+        // Replace the list before the old segment can be sealed. Sealing closes the segment's files in the current
+        // list, which must never happen to the active segment.
+        self.segments.set_list(rolled);
+        self.status.subscribers().wake();
+        self.segments.unsealed().push(&old);
+        Ok(())
+    }
+
+    /// Returns the log's next offset, as the target for a sync.
+    pub(crate) fn next_to_sync(&self) -> Result<Offset, BoxedError> {
+        let mut writer = self.lock()?;
+        // Reset the timer of the sync interval, even if all records turn out to be durable already.
+        writer.unsynced_since = None;
+        Ok(writer.active.next_offset())
+    }
+
+    /// Writes buffered records to the store. Returns the active segment and the next offset: syncing the segment makes
+    /// all its records below that offset durable.
+    pub(crate) fn flush_for_sync(&self) -> Result<ActiveTo<B, Offset>, BoxedError> {
+        let mut writer = self.lock()?;
+        writer.active.flush_buffer()?;
+        writer.unsynced_since = None;
+        writer.unsynced_bytes = Some(0);
+        let next = writer.active.next_offset();
+        Ok((Arc::clone(writer.active.files()), next))
+    }
+
+    /// Writes the buffered records. A lack of space leaves them in the buffer, and does not poison the log.
+    pub(crate) fn flush_for_removal(&self, writer: &mut WriterState<B>) -> Result<(), BoxedError> {
+        let written = writer.active().flush_buffer();
+        written.map_err(|e| match e.is_unchanged() {
+            true => self
+                .directory
+                .with_bytes_needed(e, writer.active().buffered_bytes()),
+            false => self.status.poisoned_by(e),
+        })
+    }
+
+    /// Rebuilds the index of the active segment, unless it is already verified. The caller has locked the writer.
+    pub(crate) fn rebuild_index(
+        &self,
+        writer: &mut WriterState<B>,
+    ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
+        let active = writer.active();
+        if active.files().is_index_verified() {
+            return Ok(Arc::clone(active.files()));
+        }
+        let can_write = !self.status.is_read_only() && !self.status.is_closed();
+        if can_write && self.status.is_poisoned() {
+            // Do not scan a poisoned log. The scan would find records whose sync failed, which readers must not see.
+            return Ok(Arc::clone(active.files()));
+        }
+        let verified = if can_write {
+            let verified = active.verify_index(self.directory.backend());
+            self.status.poison_unless_unchanged(verified)?
+        } else {
+            let next = active.files().next_offset();
+            let (backend, options) = (self.directory.backend(), self.directory.options());
+            let base = active.base();
+            let opened = Segment::scan_files(backend, base, Place::Last, false, options)?;
+            if active.files().is_removed()? {
+                // The store was replaced, so the scan may have read a different file of the same name.
+                let replaced = io::ErrorKind::NotFound.into();
+                return Err(Error::io("open", backend.name(), replaced));
+            }
+            let mut verified = opened.segment;
+            verified.pad_index_to(next)?;
+            verified
+        };
+        let files = Arc::clone(verified.files());
+        // Use the current list. The caller's entry may be out of date after a truncation.
+        self.segments.list().active().set_files(&files);
+        // The scan may have found records that readers have not seen before.
+        self.status.subscribers().wake_with_fence();
+        writer.replace(verified);
+        Ok(files)
+    }
+}
+
+/// The active segment and the state that appends need. Locked by the thread that is appending.
+#[derive(Debug)]
+pub(crate) struct WriterState<B: Backend> {
+    active: Segment<B>,
+    /// How many bytes were appended since the last sync; `None` before the first sync.
+    unsynced_bytes: Option<u64>,
+    /// The append time of the oldest record for which no sync has been requested yet.
+    unsynced_since: Option<Duration>,
+    /// The last records of each producer; `None` until they are needed.
+    producers: Option<Box<ProducerTable>>,
+    /// How many times records were removed from the end of the log.
+    removals: u64,
+    /// Whether the log's latest timestamp has yet to be found: see `timestamps.rs`.
+    lacks_timestamp: bool,
+    /// Where that search begins: the log's end when it was opened or last cut.
+    unsearched_to: Offset,
+    /// The position up to which the active store may grow before the disk's free space is checked again.
+    space_to: u64,
+    /// Whether the last check found space; `false` before the first.
+    had_space: bool,
+}
+
+impl<B: Backend> WriterState<B> {
+    pub(crate) fn new(active: Segment<B>) -> Self {
+        Self {
+            active,
+            unsynced_bytes: None,
+            unsynced_since: None,
+            producers: None,
+            removals: 0,
+            lacks_timestamp: false,
+            unsearched_to: Offset(0),
+            space_to: 0,
+            had_space: false,
+        }
+    }
+
+    pub(crate) fn active(&mut self) -> &mut Segment<B> {
+        &mut self.active
+    }
+
+    /// Returns whether `bytes` bytes may be appended without checking the free space. A browser never checks it.
+    #[inline]
+    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
+        cfg!(target_os = "unknown")
+            || self.active.store_bytes().saturating_add(bytes) <= self.space_to
+    }
+
+    /// Makes the next append check the free space again.
+    pub(crate) fn recheck_space(&mut self) {
+        self.space_to = 0;
+    }
+
+    /// Begins a check of the free space. Returns whether the last check found space.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(crate) fn begin_space_check(&mut self) -> bool {
+        std::mem::take(&mut self.had_space)
+    }
+
+    /// Ends a successful check: the active store may grow up to `position` without another one.
+    #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+    pub(crate) fn allow_growth_to(&mut self, position: u64) {
+        (self.space_to, self.had_space) = (position, true);
+    }
+
+    /// Like [`WriterState::recheck_space`], but an outbox also probes the disk. A quota shows only when a write fails.
+    fn distrust_free_space(&mut self) {
+        (self.space_to, self.had_space) = (0, false);
+    }
+
+    /// Returns for how long records have waited for a sync. If none did, starts counting and returns `None`.
+    pub(crate) fn track_unsynced_time(&mut self, now: Duration) -> Option<Duration> {
+        let waited = self.unsynced_since.map(|since| now.saturating_sub(since));
+        self.unsynced_since.get_or_insert(now);
+        waited
+    }
+
+    /// Returns whether [`Writer::require_timestamp`] must be called before a record with a timestamp is appended.
+    pub(crate) fn lacks_timestamp(&self) -> bool {
+        self.lacks_timestamp
+    }
+
+    /// Returns whether frames may be copied into the mapped file.
+    #[inline]
+    pub(crate) fn may_map(&self) -> bool {
+        self.unsynced_bytes
+            .is_none_or(|bytes| bytes > UNSYNCED_BYTES_MAPPED)
+    }
+
+    /// Returns the last records of each producer, if they are known.
+    pub(crate) fn producers(&mut self) -> Option<&mut ProducerTable> {
+        self.producers.as_deref_mut()
+    }
+
+    pub(crate) fn removals(&self) -> u64 {
+        self.removals
+    }
+
+    /// Stores the result of a search for the producers' last records, unless records were removed during the search.
+    /// `removals` is the value of `self.removals` when the search began.
+    pub(crate) fn set_producers(&mut self, found: ProducerTable, removals: u64) {
+        if self.removals == removals {
+            self.producers = Some(Box::new(found));
+        }
+    }
+
+    /// Replaces the active segment after records were removed from the end. Forgets the producers' last records,
+    /// which may be among the removed ones.
+    pub(crate) fn replace_after_removal(&mut self, active: Segment<B>) {
+        self.replace(active);
+        self.forget_producers();
+    }
+
+    /// Forgets the producers' last records, and invalidates the result of any search for them that is in progress.
+    pub(crate) fn forget_producers(&mut self) {
+        self.producers = None;
+        self.removals += 1;
+    }
+
+    /// Replaces the active segment and returns the old one.
+    pub(crate) fn replace(&mut self, active: Segment<B>) -> Segment<B> {
+        self.recheck_space();
+        std::mem::replace(&mut self.active, active)
+    }
+}
