@@ -370,10 +370,14 @@ impl<F: BackendFile> Index<F> {
             let (mut next, mut filled) = (writing.written, 0);
             // `recent` stores positions in several chunks, so copy one chunk at a time.
             while next < end && filled < entries.len() {
-                let numbered = (next..end).zip(self.recent.some_from(next - self.opened));
-                for (entry, (n, position)) in entries[filled..].iter_mut().zip(numbered) {
-                    // The conversion never fails, because an index has at most 2^32 entries.
-                    *entry = encode_entry(u32::try_from(n).unwrap_or(u32::MAX), position);
+                // The conversions never fail, because an index has at most 2^32 entries.
+                let mut relative = u32::try_from(next).unwrap_or(u32::MAX);
+                let left = usize::try_from(end - next).unwrap_or(usize::MAX);
+                let room = left.min(entries.len() - filled);
+                let positions = self.recent.some_from(next - self.opened);
+                for (entry, position) in entries[filled..][..room].iter_mut().zip(positions) {
+                    *entry = encode_entry(relative, position);
+                    relative = relative.wrapping_add(1);
                     filled += 1;
                 }
                 next = writing.written + filled as u64;

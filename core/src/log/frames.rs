@@ -139,7 +139,7 @@ impl<B: Backend> Log<B> {
     /// ```
     /// # use proglog::{Log, MemoryBackend, Offset, Options};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-    /// use proglog::{AppendOptions, Drafts, NewRecord};
+    /// use proglog::{AppendOptions, NewRecord, embed::Drafts};
     /// let records = [NewRecord::new("a"), NewRecord::new("b").key("k")];
     /// let drafts = Drafts::new(&records, log.next_offset(), &Options::new())?;
     /// let mut bytes = vec![0; drafts.bytes() as usize];
@@ -174,7 +174,7 @@ impl<B: Backend> Log<B> {
     /// ```
     /// # use proglog::{Log, MemoryBackend, Offset, Options};
     /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-    /// use proglog::{Drafts, Durability, NewRecord};
+    /// use proglog::{Durability, NewRecord, embed::Drafts};
     /// let records = [NewRecord::new("a"), NewRecord::new("b")];
     /// let drafts = Drafts::new(&records, Offset(0), &Options::new())?;
     /// let mut bytes = vec![0; drafts.bytes() as usize];

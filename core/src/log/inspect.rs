@@ -76,7 +76,7 @@ impl<B: Backend> Log<B> {
     /// when they are read, or by [`Log::verify`].
     ///
     /// ```
-    /// use proglog::{Log, MemoryBackend, Offset, Options};
+    /// use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// let files = MemoryBackend::new();
     /// let log = Log::open_on(files.clone(), Options::new())?;
     /// log.append("whole")?;

@@ -97,7 +97,7 @@ impl Log<FsBackend> {
     /// ```
     /// # let directory = tempfile::tempdir()?;
     /// # let directory = directory.path();
-    /// use proglog::{FileAccess, FsBackend, Log, Options};
+    /// use proglog::{Log, Options, storage::{FileAccess, FsBackend}};
     /// let files = FsBackend::open(directory)?.file_access(FileAccess::Calls);
     /// let log = Log::open_files(files, Options::new())?;
     /// log.append("hello")?;
@@ -125,7 +125,7 @@ impl<B: Backend> Log<B> {
     /// # Example
     ///
     /// ```
-    /// use proglog::{Log, MemoryBackend, Offset, Options};
+    /// use proglog::{Log, Offset, Options, storage::MemoryBackend};
     /// let files = MemoryBackend::new();
     /// let log = Log::open_on(files.clone(), Options::new())?;
     /// log.append("hello")?;

@@ -20,7 +20,7 @@ use crate::{
 ///
 /// ```
 /// use std::time::Duration;
-/// let compaction = proglog::Compaction::new().tombstones_kept(Duration::from_secs(3600));
+/// let compaction = proglog::maintain::Compaction::new().tombstones_kept(Duration::from_secs(3600));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

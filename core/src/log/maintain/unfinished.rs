@@ -31,7 +31,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// ```
 /// # let root = tempfile::tempdir()?;
 /// # let (directory, copy) = (root.path().join("log"), root.path().join("copy"));
-/// use proglog::{Log, Options, Unfinished};
+/// use proglog::{Log, Options, embed::Unfinished};
 /// let log = Log::open(&directory, Options::new())?;
 /// log.append("a")?;
 /// let unfinished = Unfinished::begin(&directory, &copy)?;

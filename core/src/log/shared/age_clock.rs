@@ -24,7 +24,7 @@ const SINGLE_STEPS: u64 = 64;
 ///
 /// ```
 /// use std::time::Duration;
-/// use proglog::{AgeClock, Offset};
+/// use proglog::{Offset, embed::AgeClock};
 /// const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
 /// // The log's only record is from day 100, and the machine's clock says day 130.
@@ -146,7 +146,7 @@ impl AgeClock {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use proglog::{AgeClock, Offset, Retention};
+    /// use proglog::{Offset, Retention, embed::AgeClock};
     /// let days = |days: u64| Duration::from_secs(days * 24 * 60 * 60);
     /// let mut clock = AgeClock::of_log(Offset(0)..Offset(1), |_| Some(1), days(0));
     /// let guarded = clock.guard(&Retention::new().age_max(days(7)), 1 + 30 * 86_400_000, days(0));

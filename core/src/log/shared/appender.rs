@@ -282,8 +282,8 @@ impl<B: Backend> Appender<B> {
     }
 
     fn durability(&self, options: AppendOptions) -> Durability {
-        let default = self.directory.options().durability;
-        options.durability.unwrap_or(default)
+        let default = || self.directory.options().durability;
+        options.durability.unwrap_or_else(default)
     }
 }
 

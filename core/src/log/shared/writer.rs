@@ -63,10 +63,11 @@ impl<B: Backend> Writer<B> {
     /// Locks the writer. Fails if the log is read-only, poisoned or closed.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn lock(&self) -> Result<WriterGuard<'_, B>, BoxedError> {
-        self.status.check_writable()?;
+        let status = &*self.status;
+        status.check_writable()?;
         let writer = self.lock_unchecked();
-        self.status.check_poisoned()?;
-        if self.status.is_closed() {
+        status.check_poisoned()?;
+        if status.is_closed() {
             return Err(Error::Closed.into());
         }
         Ok(writer)

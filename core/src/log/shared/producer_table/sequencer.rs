@@ -14,7 +14,7 @@ use crate::{
 /// log's frames in another system, such as a replicated one.
 ///
 /// ```
-/// use proglog::{AppendOptions, NewRecord, Offset, Options, Sequencer};
+/// use proglog::{AppendOptions, NewRecord, Offset, Options, embed::Sequencer};
 ///
 /// let mut sequencer = Sequencer::new(Options::new());
 /// let records = [NewRecord::new("paid").producer("outbox", 1)];
