@@ -94,7 +94,7 @@ struct Writing {
     /// Largest length that the file is expected to reach, in bytes.
     expected_bytes: u64,
     /// Whether the file is known to have entries on stable storage.
-    begun: bool,
+    has_durable_entries: bool,
     /// The file's mapped memory from the next entry on.
     tail: Option<Tail>,
 }
@@ -159,7 +159,7 @@ impl<F: BackendFile> Index<F> {
                 written: 0,
                 prepared_bytes: 0,
                 expected_bytes: bytes_max,
-                begun: false,
+                has_durable_entries: false,
                 tail: None,
             }),
         }
@@ -403,7 +403,7 @@ impl<F: BackendFile> Index<F> {
             return Ok(());
         };
         let mut writing = self.writing();
-        if !writing.begun && writing.written > 0 {
+        if !writing.has_durable_entries && writing.written > 0 {
             self.sync_file(file, &mut writing)?;
         }
         Ok(())
@@ -428,7 +428,7 @@ impl<F: BackendFile> Index<F> {
             });
             return Err(Error::io("sync", &self.name, e));
         }
-        writing.begun = writing.written > 0;
+        writing.has_durable_entries = writing.written > 0;
         Ok(())
     }
 

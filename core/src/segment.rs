@@ -201,7 +201,8 @@ impl<B: Backend> Segment<B> {
     /// [room](Self::has_room_for) for it. With [`Durability::Written`], the operating system has the records when this
     /// returns. With `mapped`, the records may be written through the file's mapped memory.
     ///
-    /// Readers do not see the records until they are published. After an error nothing more may be appended.
+    /// Readers do not see the records until they are published. After an error, append again only if the segment
+    /// [is unchanged](Self::is_unchanged_since).
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn append_frames(
         &mut self,

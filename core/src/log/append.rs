@@ -29,8 +29,10 @@ impl<B: Backend> Log<B> {
     /// # Errors
     ///
     /// [`Error::TooLarge`] if the record is larger than [`Options::record_bytes_max`]; nothing is appended then.
-    /// [`Error::Io`] if the files cannot be written or synced. Further appends then return [`Error::Poisoned`]; reopen
-    /// the log to find out whether the record was stored. [`Error::SequenceConflict`], [`Error::ReadOnly`].
+    /// [`Error::Io`] if the files cannot be written or synced. That poisons the log, unless the append was refused before
+    /// it changed anything. [`Error::Poisoned`] after an earlier failure, or if another thread's sync of this record
+    /// failed. After either error the record may be stored: reopen the log to find out.
+    /// [`Error::SequenceConflict`], [`Error::ReadOnly`], [`Error::Closed`].
     ///
     /// # Example
     ///
@@ -73,8 +75,8 @@ impl<B: Backend> Log<B> {
         record: impl Into<NewRecord<'a>>,
         options: impl Into<AppendOptions>,
     ) -> Result<Offset> {
-        // Do this first, or the compiler forgets which fields of the record are empty.
-        self.shared.append_awaited();
+        // Earlier async appends go first. Do this before `into`, or the compiler forgets which fields are empty.
+        self.shared.append_queued_async();
         let record = record.into();
         Ok(self.shared.appender.append(&record, options.into())?)
     }
@@ -134,7 +136,7 @@ impl<B: Backend> Log<B> {
         options: impl Into<AppendOptions>,
     ) -> Result<Range<Offset>> {
         let records: Vec<NewRecord<'a>> = records.into_iter().map(Into::into).collect();
-        self.shared.append_awaited();
+        self.shared.append_queued_async();
         Ok(self
             .shared
             .appender
@@ -162,7 +164,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn sync(&self) -> Result<()> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         Ok(self.shared.appender.sync()?)
     }
 
@@ -189,7 +191,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn producer_last(&self, id: impl AsRef<[u8]>) -> Result<Option<ProducerLast>> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         Ok(self.shared.appender.producer_last(id.as_ref())?)
     }
 
@@ -227,7 +229,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn reserve(&self, bytes: u64) -> Result<()> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         Ok(self.shared.appender.reserve(bytes)?)
     }
 }

@@ -36,7 +36,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn append_frames(&self, frames: Frames) -> Result<()> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         self.shared.status.check_writable()?;
         let frames = frames.checked_from(self.next_offset())?;
         let mut rest = frames.as_slice();
@@ -68,7 +68,7 @@ impl<B: Backend> Log<B> {
                     .map_err(|e| match *e {
                         // Closing the log has sealed the segment.
                         Error::Closed => e,
-                        _ => self.shared.status.poisoned_by(e),
+                        _ => self.shared.status.poison_with_error(e),
                     })?;
             }
         }
@@ -124,7 +124,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         Ok(self.shared.appender.skip_to(next, cause)?)
     }
 
@@ -188,7 +188,7 @@ impl<B: Backend> Log<B> {
         drafts: &[u8],
         options: impl Into<AppendOptions>,
     ) -> Result<Option<Range<Offset>>> {
-        self.shared.append_awaited();
+        self.shared.append_queued_async();
         Ok(self
             .shared
             .appender

@@ -169,15 +169,15 @@ impl<B: Backend> Shared<B> {
     /// Appends the queued [awaited appends](crate::Log::append_async), so that the caller's append does not overtake
     /// them. Does not wait for their sync. Call it without any lock of the log.
     #[inline(always)]
-    pub(super) fn append_awaited(&self) {
+    pub(super) fn append_queued_async(&self) {
         #[cfg(not(target_family = "wasm"))]
         if self.awaited.bytes() != 0 {
             self.awaited.append_queued(&self.appender);
         }
     }
 
-    /// Like [`Shared::append_awaited`], but also syncs these appends and completes their futures.
-    pub(super) fn finish_awaited(&self) {
+    /// Like [`Shared::append_queued_async`], but also syncs these appends and completes their futures.
+    pub(super) fn finish_queued_async(&self) {
         #[cfg(not(target_family = "wasm"))]
         self.awaited.finish(&self.appender);
     }
@@ -213,7 +213,7 @@ impl<B: Backend> Shared<B> {
         drop(self.rewriter.lock());
         self.scheduler.stop();
         // Appends are left if this is the sealer's own thread, or if another thread is stopping it.
-        self.finish_awaited();
+        self.finish_queued_async();
         let _wakes = Postponed::begin();
         // A rewrite creates files without any other lock, and must not go on beside the directory's next writer.
         let _rewriting = self.rewriter.lock();

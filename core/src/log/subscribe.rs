@@ -20,8 +20,8 @@ const READ_BYTES: usize = 256 << 10;
 ///
 /// A subscription returns each record once, in order, as soon as [`Log::read`] can read it. A record that is appended
 /// with [`Durability::Synced`](crate::Durability::Synced) can be read when it is synced. It can be read earlier if a
-/// later record can already be read: one with a weaker durability, or one in the next segment. A record below
-/// [`Log::durable_offset`] cannot be lost in a power cut.
+/// later append has a weaker durability, a new segment begins, or a wrong index is rebuilt. It then stays readable even
+/// if its sync fails. A record below [`Log::durable_offset`] cannot be lost in a power cut.
 ///
 /// If there is no new record, the subscription can wait for one without using the processor.
 /// [`Subscription::next_timeout`] waits for a limited time, and the `Iterator` waits without a limit.

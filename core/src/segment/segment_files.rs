@@ -458,7 +458,8 @@ impl<F: BackendFile> SegmentFiles<F> {
     }
 
     /// Returns once all flushed records are on stable storage, and the entries of all records before `next` are in the
-    /// index file.
+    /// index file. The index itself is synced only the first time, because it can be rebuilt. With `entries_may_wait`, a
+    /// full disk leaves entries in memory. Fails if the store was removed or replaced.
     pub(crate) fn sync(&self, next: Offset, entries_may_wait: bool) -> Result<(), BoxedError> {
         // Sync the store before writing the index: the index may only have entries of records that are on stable
         // storage.

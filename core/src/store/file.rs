@@ -565,7 +565,7 @@ impl<F: BackendFile> StoreFile<F> {
     }
 }
 
-/// Methods that only `StoreWriter` uses.
+/// Access to the file, and the changes that `StoreWriter` makes.
 impl<F: BackendFile> StoreFile<F> {
     pub(super) fn file(&self) -> io::Result<&F> {
         // Only a sealed store has no open file, and it is never written.

@@ -122,7 +122,7 @@ impl StoreWriter {
         mapped: bool,
     ) -> Result<(), BoxedError> {
         self.flush(store)?;
-        self.begin_sync(store);
+        self.start_write_back(store);
         if mapped && !self.refused {
             let is_first = self.mapped_bytes == LARGE_BYTES;
             match self.map(store) {
@@ -177,7 +177,7 @@ impl StoreWriter {
         next.spare()[..rest.len()].copy_from_slice(rest);
         next.fill(rest.len());
         self.flush_to(store, boundary)?;
-        self.begin_sync(store);
+        self.start_write_back(store);
         self.use_tail(store, next, false);
         Ok(())
     }
@@ -205,7 +205,7 @@ impl StoreWriter {
     }
 
     /// Starts write-back of the flushed frames, if the last sync was so recent that another one is expected.
-    fn begin_sync<F: BackendFile>(&mut self, store: &StoreFile<F>) {
+    fn start_write_back<F: BackendFile>(&mut self, store: &StoreFile<F>) {
         let synced = store.synced();
         let bytes = self.begun.max(synced)..self.written / BEGUN_BYTES * BEGUN_BYTES;
         let is_expected = synced > 0 && bytes.end <= synced + UNSYNCED_BYTES_MAX;

@@ -1,5 +1,5 @@
 //! Moves a guest's bytes to the disk before it asks for a sync. The native log does that for itself, with the same sizes
-//! (`StoreWriter::begin_sync`) and with its sealer thread, but WASI has neither threads nor a call for it.
+//! (`StoreWriter::start_write_back`) and with its sealer thread, but WASI has neither threads nor a call for it.
 //!
 //! This promises nothing: the guest's own sync still writes whatever is left, and reports every failure.
 

@@ -64,7 +64,7 @@ impl<B: Backend> Log<B> {
         offset: Offset,
         truncations: &Truncation,
     ) -> Result<bool> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         let shared = &self.shared;
         shared.status.check_writable()?;
         let _rewriting = shared.rewriter.lock();
@@ -136,7 +136,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         let shared = &self.shared;
         shared.status.check_writable()?;
         if gaps.windows(2).any(|pair| pair[0].last >= pair[1].first) {

@@ -35,7 +35,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn enforce_retention(&self) -> Result<()> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         Ok(self.shared.retainer.enforce()?)
     }
 
@@ -62,7 +62,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), proglog::Error>(())
     /// ```
     pub fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
-        self.shared.finish_awaited();
+        self.shared.finish_queued_async();
         let now_ms = now_ms.or_else(|| self.shared.directory.options().clock.now_ms());
         let shared = &self.shared;
         Ok(shared

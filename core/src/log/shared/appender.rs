@@ -1,9 +1,11 @@
 //! The steps of an append:
 //!
 //! 1. Lock the [`Writer`]. If the active segment is full, roll to a new one and start again.
-//! 2. Have the segment encode the records into its store, and note their positions in its index, in memory.
-//! 3. Unlock the writer. If the append is synced, wait for the [`GroupCommit`].
-//! 4. Publish the records, so that readers and subscriptions see them.
+//! 2. Have the segment encode the records into the store's buffer or mapped file. Their index entries stay in memory.
+//! 3. A buffered append publishes the records, so that readers and subscriptions see them, and unlocks the writer. A
+//!    written append first writes the buffer to the file.
+//! 4. A synced append instead unlocks the writer, and waits until the leader of the [`GroupCommit`] has written, synced
+//!    and published the records.
 
 mod conditional;
 mod encoded;
@@ -132,7 +134,7 @@ impl<B: Backend> Appender<B> {
         if !writer
             .active()
             .has_room_for(batch.records(), batch.bytes_max)
-            || !writer.has_space_for(batch.bytes_max)
+            || !writer.may_skip_space_check(batch.bytes_max)
         {
             let Some(with_room) = self.with_room(writer, batch.records(), batch.bytes())? else {
                 return Ok(None);
@@ -204,12 +206,13 @@ impl<B: Backend> Appender<B> {
         bytes: u64,
         durability: Durability,
     ) -> Result<Range<Offset>, BoxedError> {
-        self.count_appended(&mut writer, offsets.end, bytes);
+        self.after_append(&mut writer, offsets.end, bytes);
         let segment = writer.active().files();
         if durability == Durability::Synced {
             let segment = Arc::clone(segment);
             drop(writer);
             self.sync_to(offsets.end)?;
+            // The leader may not have published the records yet, and the caller must be able to read them.
             self.segments.publish(&segment, offsets.end);
             return Ok(offsets);
         }
@@ -231,8 +234,9 @@ impl<B: Backend> Appender<B> {
         Ok(offsets)
     }
 
+    /// Counts the appended bytes, and passes on the store's request for more mapped memory.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
-    fn count_appended(&self, writer: &mut WriterState<B>, end: Offset, bytes: u64) {
+    fn after_append(&self, writer: &mut WriterState<B>, end: Offset, bytes: u64) {
         self.writer.count_append(writer, end, bytes);
         if let Some((start, bytes)) = writer.active().take_map_request() {
             let segment = Arc::clone(writer.active().files());

@@ -182,7 +182,7 @@ fn run_sealer(log: &Shared<FsBackend>) {
         inbox.tasks = false;
         let stop = inbox.is_stopped;
         drop(inbox);
-        log.finish_awaited();
+        log.finish_queued_async();
         if stop {
             return;
         }

@@ -17,7 +17,7 @@ use super::{
     segments::{Segments, UNSEALED_MAX},
     status::Status,
     subscribers::Postponed,
-    writer::{ActiveTo, Writer, WriterState},
+    writer::{SegmentAndEnd, Writer, WriterState},
 };
 use crate::{
     Backend, Error, Offset, Result,
@@ -57,7 +57,7 @@ pub(crate) struct GroupCommit<B: Backend> {
 pub(crate) struct CompletedSync<B: Backend> {
     pub(crate) segment: Arc<SegmentFiles<B::File>>,
     /// The position in the segment's store where the synced records end.
-    pub(crate) end: u64,
+    pub(crate) store_end: u64,
     pub(crate) counts: SyncCounts,
 }
 
@@ -93,7 +93,7 @@ impl<B: Backend> GroupCommit<B> {
                 return Ok(None);
             }
             self.status.check_poisoned()?;
-            if !self.has_leader() && state.claims == 0 {
+            if !self.has_leader() && state.priority_waiters == 0 {
                 break;
             }
             if spins < SPINS_MAX {
@@ -111,30 +111,30 @@ impl<B: Backend> GroupCommit<B> {
         let batching = state.batching;
         let leader = Leader::new(self, state);
         let batching = batching.wait_for_more(&self.arrived);
-        let (segment, end) = leader.sync().map_err(|e| match *e {
+        let (segment, store_end) = leader.sync().map_err(|e| match *e {
             // A truncation has removed the records, so the close has not made `end` durable. Nothing has failed.
             Error::Closed => e,
-            _ => self.status.poisoned_by(e),
+            _ => self.status.poison_with_error(e),
         })?;
         let counts = leader.end(|state| {
             state.batching = batching.synced(&self.arrived);
-            state.count_sync(segment.base(), end)
+            state.count_sync(segment.base(), store_end)
         });
         Ok(Some(CompletedSync {
             segment,
-            end,
+            store_end,
             counts,
         }))
     }
 
     /// Blocks until the calling thread becomes the leader.
     pub(crate) fn lead(&self) -> Leader<'_, B> {
-        Leader::new(self, self.wait_for_leader(&|| true))
+        Leader::new(self, self.wait_until_leaderless(&|| true))
     }
 
     /// Waits until fewer than `count` full segments are unsealed, and no longer. Seals them unless the leader does.
     pub(crate) fn seal_to_fewer_than(&self, count: usize) -> Result<(), BoxedError> {
-        let state = self.wait_for_leader(&|| self.segments.unsealed().count() >= count);
+        let state = self.wait_until_leaderless(&|| self.segments.unsealed().count() >= count);
         if self.has_leader() {
             return Ok(());
         }
@@ -201,13 +201,13 @@ impl<B: Backend> GroupCommit<B> {
     }
 
     /// Waits while another thread leads and `is_needed` returns `true`. No new sync begins meanwhile.
-    fn wait_for_leader(&self, is_needed: &dyn Fn() -> bool) -> MutexGuard<'_, State> {
+    fn wait_until_leaderless(&self, is_needed: &dyn Fn() -> bool) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
-        state.claims += 1;
+        state.priority_waiters += 1;
         while self.has_leader() && is_needed() {
             state = self.sleep(state);
         }
-        state.claims -= 1;
+        state.priority_waiters -= 1;
         state
     }
 
@@ -235,6 +235,7 @@ impl<B: Backend> GroupCommit<B> {
 }
 
 /// A guard that grants the exclusive right to sync, seal and truncate. The thread that holds it is the leader.
+/// Preallocation syncs its zeros without this guard, but never advances the durable offset.
 pub(crate) struct Leader<'a, B: Backend> {
     commit: &'a GroupCommit<B>,
     /// Whether the lead was taken by a destructor during a panic. That panic interrupts none of the leader's work.
@@ -255,7 +256,7 @@ impl<'a, B: Backend> Leader<'a, B> {
     }
 
     /// Syncs all appended records, in order. Returns the active segment and the position where its records end.
-    fn sync(&self) -> Result<ActiveTo<B, u64>, BoxedError> {
+    fn sync(&self) -> Result<SegmentAndEnd<B, u64>, BoxedError> {
         loop {
             match self.sync_in_order(false) {
                 // The disk is full. Free the preallocated space, so that records and index entries can use it, and
@@ -281,7 +282,7 @@ impl<'a, B: Backend> Leader<'a, B> {
 
     /// Syncs all appended records, in order. If `entries_may_wait` is set and the disk is full, keeps index entries in
     /// memory instead of failing.
-    fn sync_in_order(&self, entries_may_wait: bool) -> Result<ActiveTo<B, u64>, BoxedError> {
+    fn sync_in_order(&self, entries_may_wait: bool) -> Result<SegmentAndEnd<B, u64>, BoxedError> {
         let commit = self.commit;
         let (files, next) = commit.writer.flush_for_sync()?;
         let end = files.store_bytes();
@@ -372,7 +373,7 @@ struct State {
     waiting: usize,
     /// The number of threads that want to lead for a reason other than a sync, such as sealing or truncating. They go
     /// before threads that want to sync.
-    claims: usize,
+    priority_waiters: usize,
     batching: CommitBatching,
     /// The base offset of the segment that was synced last, and the end of its store at that time.
     synced_to: (Offset, u64),

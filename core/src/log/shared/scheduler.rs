@@ -116,7 +116,7 @@ impl<B: Backend> Scheduler<B> {
 
     /// Preallocates store space after a sync, if that will speed up the next ones. Delegates to the worker, if any.
     pub(crate) fn preallocate_after(&self, sync: &CompletedSync<B>) -> Result<(), BoxedError> {
-        let (files, end, synced) = (&sync.segment, sync.end, sync.counts);
+        let (files, end, synced) = (&sync.segment, sync.store_end, sync.counts);
         let bytes_max = self.directory.backend().prepare_bytes();
         let has_worker = self.worker.is_enabled();
         // In a file system, prepare space only after several syncs, because many logs are opened for a single append.

@@ -72,7 +72,7 @@ impl<B: Backend> DiskSpace<B> {
         records: u64,
         bytes: u64,
     ) -> Result<Option<WriterGuard<'a, B>>, BoxedError> {
-        if writer.has_space_for(bytes) {
+        if writer.may_skip_space_check(bytes) {
             return Ok(Some(writer));
         }
         let unsealed = self.segments.unsealed().count();

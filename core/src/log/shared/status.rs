@@ -98,7 +98,7 @@ impl Status {
     /// nothing more may be appended.
     #[inline]
     pub(crate) fn poison_if_failed<T>(&self, done: Result<T, BoxedError>) -> Result<T, BoxedError> {
-        done.map_err(|e| self.poisoned_by(e))
+        done.map_err(|e| self.poison_with_error(e))
     }
 
     /// Poisons the log if `done` is an error, unless the failed step is known to have changed nothing.
@@ -108,12 +108,12 @@ impl Status {
     ) -> Result<T, BoxedError> {
         done.map_err(|e| match e.is_unchanged() {
             true => e,
-            false => self.poisoned_by(e),
+            false => self.poison_with_error(e),
         })
     }
 
     #[cold]
-    pub(crate) fn poisoned_by(&self, e: BoxedError) -> BoxedError {
+    pub(crate) fn poison_with_error(&self, e: BoxedError) -> BoxedError {
         self.poison_with(e.to_string());
         e
     }

@@ -83,7 +83,8 @@ pub(crate) struct Truncation(AtomicU64);
 const NONE: u64 = u64::MAX;
 
 impl Subscribers {
-    /// Wakes all waiting subscriptions. The caller must have published the change by a `SeqCst` operation.
+    /// Wakes all waiting subscriptions, as soon as this thread has no [`Postponed`] guard. The caller must have
+    /// published the change by a `SeqCst` operation.
     #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn wake(&self) {
         if self.waiting.load(SeqCst) > 0 {

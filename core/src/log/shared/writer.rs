@@ -25,7 +25,7 @@ use crate::{
 const UNSYNCED_BYTES_MAPPED: u64 = 16 << 20;
 
 /// The active segment, and where its records end: an offset or a position.
-pub(crate) type ActiveTo<B, End> = (Arc<SegmentFiles<<B as Backend>::File>>, End);
+pub(crate) type SegmentAndEnd<B, End> = (Arc<SegmentFiles<<B as Backend>::File>>, End);
 
 /// The locked state of the [`Writer`].
 pub(crate) type WriterGuard<'a, B> = MutexGuard<'a, WriterState<B>>;
@@ -191,7 +191,7 @@ impl<B: Backend> Writer<B> {
 
     /// Writes buffered records to the store. Returns the active segment and the next offset: syncing the segment makes
     /// all its records below that offset durable.
-    pub(crate) fn flush_for_sync(&self) -> Result<ActiveTo<B, Offset>, BoxedError> {
+    pub(crate) fn flush_for_sync(&self) -> Result<SegmentAndEnd<B, Offset>, BoxedError> {
         let mut writer = self.lock()?;
         writer.active.flush_buffer()?;
         writer.unsynced_since = None;
@@ -207,7 +207,7 @@ impl<B: Backend> Writer<B> {
             true => self
                 .directory
                 .with_bytes_needed(e, writer.active().buffered_bytes()),
-            false => self.status.poisoned_by(e),
+            false => self.status.poison_with_error(e),
         })
     }
 
@@ -295,7 +295,7 @@ impl<B: Backend> WriterState<B> {
 
     /// Returns whether `bytes` bytes may be appended without checking the free space. A browser never checks it.
     #[inline]
-    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
+    pub(crate) fn may_skip_space_check(&self, bytes: u64) -> bool {
         cfg!(target_os = "unknown")
             || self.active.store_bytes().saturating_add(bytes) <= self.space_to
     }

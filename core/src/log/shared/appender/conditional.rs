@@ -76,7 +76,7 @@ impl<B: Backend> Appender<B> {
                         None,
                     );
                 }
-                self.count_appended(&mut writer, offsets.end, bytes);
+                self.after_append(&mut writer, offsets.end, bytes);
                 break (offsets, Some(Arc::clone(writer.active().files())));
             }
         };

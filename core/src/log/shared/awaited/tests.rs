@@ -39,8 +39,8 @@ impl Model {
                 self.awaited.push((outcome, next, durability));
                 self.values.push(value);
             }
-            7 => log.shared.append_awaited(),
-            8 => log.shared.finish_awaited(),
+            7 => log.shared.append_queued_async(),
+            8 => log.shared.finish_queued_async(),
             9 => {
                 // A failed awaited append stops only the awaited ones after it.
                 let in_place = AppendOptions::from(durability).expected_next_offset(next as u64);

@@ -12,7 +12,7 @@ use crate::Limitation;
 
 /// Syncs a file's bytes and its length.
 pub(crate) fn data(file: &File) -> io::Result<()> {
-    or_plainly(file, file.sync_data())
+    fsync_if_unsupported(file, file.sync_data())
 }
 
 /// Starts write-back of a byte range. Must not wait for completion: waiting would consume a write error, and the next
@@ -31,7 +31,7 @@ pub(crate) fn begin(file: &File, bytes: std::ops::Range<u64>) {
 
 /// Syncs a file's bytes and all of its metadata.
 pub fn all(file: &File) -> io::Result<()> {
-    or_plainly(file, file.sync_all())
+    fsync_if_unsupported(file, file.sync_all())
 }
 
 /// Syncs the names in a directory, if the file system supports that.
@@ -94,7 +94,7 @@ pub(super) fn limitations(
 
 /// Falls back to `fsync` if `synced` failed as unsupported. On macOS the standard library syncs with `F_FULLFSYNC`,
 /// which some volumes refuse.
-fn or_plainly(file: &File, synced: io::Result<()>) -> io::Result<()> {
+fn fsync_if_unsupported(file: &File, synced: io::Result<()>) -> io::Result<()> {
     match synced {
         Err(e) if is_unsupported(&e) => Ok(fsync(file)?),
         synced => synced,
