@@ -87,8 +87,8 @@
 //!   can still be read.
 //! * **A failed write is not repeated.** After a failed write or sync it is unknown what the disk holds. The log is
 //!   then poisoned: appends return [`Error::Poisoned`] until the log is opened again. Opening rewrites any records that
-//!   may not have reached the disk. If the failure left the files unchanged, as when a full disk has no room for the
-//!   next segment, the log is not poisoned and the next append simply tries again.
+//!   may not have reached the disk. An append that is refused before it changes anything, as when a full disk has no
+//!   room for the next segment, does not poison the log. The next append simply tries again.
 //! * **Reads do not block.** The first read of a sealed segment maps its files into memory. After that, reading the
 //!   segment takes no lock and makes no system call. Each record is a slice of the mapped file, and stays valid even if
 //!   it is truncated from the log. Reads of the active segment do not wait for appends either.

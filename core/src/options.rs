@@ -415,21 +415,6 @@ impl Clock {
     pub fn now_ms(self) -> Option<u64> {
         self.0.map(|now_ms| now_ms())
     }
-
-    /// Returns the time since some fixed moment, for measuring durations. Native builds ignore `self`, and use a clock
-    /// that never goes backwards. In wasm the only clock is the host's, and there may be none.
-    pub(crate) fn monotonic(self) -> Option<Duration> {
-        #[cfg(not(target_family = "wasm"))]
-        {
-            use std::sync::LazyLock;
-
-            use crate::sync::{Instant, statics};
-            statics! { static START: LazyLock<Instant> = LazyLock::new(Instant::now); }
-            Some(START.elapsed())
-        }
-        #[cfg(target_family = "wasm")]
-        self.now_ms().map(Duration::from_millis)
-    }
 }
 
 impl Default for Clock {

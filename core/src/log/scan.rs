@@ -48,7 +48,14 @@ impl<B: Backend> Log<B> {
             Bound::Excluded(&end) => Some(end),
             Bound::Unbounded => None,
         };
-        Scan::new(self, from.max(self.lowest_offset()), end)
+        Scan {
+            log: self,
+            next: from.max(self.lowest_offset()),
+            end,
+            chunk: None,
+            alone: None,
+            ended: false,
+        }
     }
 
     /// Iterates over the records, starting with the first one whose timestamp is `timestamp_ms` or later, in
@@ -193,17 +200,6 @@ impl<B: Backend> DoubleEndedIterator for Scan<'_, B> {
 }
 
 impl<'a, B: Backend> Scan<'a, B> {
-    pub(super) fn new(log: &'a Log<B>, next: Offset, end: Option<Offset>) -> Self {
-        Self {
-            log,
-            next,
-            end,
-            chunk: None,
-            alone: None,
-            ended: false,
-        }
-    }
-
     /// Returns the next record like [`Iterator::next`], but borrows it: the record can be used only until the next
     /// call. This is the fastest way to read a log, because it does not update a reference count for each record.
     ///

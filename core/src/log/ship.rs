@@ -177,7 +177,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
         let is_mapped = shared.writer.lock()?.active().is_mapped();
         // A sync frees prepared space by itself, unless that space is mapped.
         if is_mapped && shared.space.is_disk_full() {
-            shared.space.release_preallocated()?;
+            shared.space.seal_to_free_space()?;
         }
         // Ship only durable records. Otherwise a crash could give their offsets to others.
         log.sync()?;
@@ -187,7 +187,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
                 // Report the cursor's error if this frees nothing.
                 let _ = shared
                     .space
-                    .release_preallocated()
+                    .seal_to_free_space()
                     .and(shared.space.remove_delivered(true));
                 // Keep appends from probing the disk, which takes the margin for a moment.
                 let _writer = shared.writer.lock()?;
@@ -265,7 +265,7 @@ impl<'a, B: Backend> Shipping<'a, B> {
         deliver: &mut impl FnMut(&str, &Record) -> Result<(), E>,
     ) -> Result<(), E> {
         let (shared, source) = (&self.log.shared, pending.source);
-        let mut stored_at = shared.directory.options().clock.monotonic();
+        let mut stored_at = shared.directory.now();
         for record in pending.batches.into_iter().flatten() {
             let key = format!("{source}-{}", record.offset());
             if !self.still_has(record.offset(), pending.removals)? {
@@ -275,14 +275,12 @@ impl<'a, B: Backend> Shipping<'a, B> {
             self.delivered(source, [record], None);
             let unstored = shared
                 .directory
-                .options()
-                .clock
-                .monotonic()
+                .now()
                 .zip(stored_at)
                 .map(|(now, at)| now.abs_diff(at));
             if unstored.is_none_or(|it| it >= UNSTORED_TIME_MAX) {
                 self.store()?;
-                stored_at = shared.directory.options().clock.monotonic();
+                stored_at = shared.directory.now();
             }
         }
         Ok(())

@@ -137,7 +137,7 @@ impl<B: Backend> Log<B> {
             shared: Arc::clone(&self.shared),
             next: from,
             chunk: None,
-            truncation: self.shared.subscribers.subscribe(),
+            truncation: self.shared.subscribers.watch_truncations(),
             ended: false,
             truncated_to: None,
             #[cfg(not(target_family = "wasm"))]

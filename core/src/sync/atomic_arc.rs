@@ -12,12 +12,9 @@ pub(crate) use single::{ArcSwap, ArcSwapOption, Guard};
 
 #[cfg(any(target_family = "wasm", all(test, shuttle)))]
 mod single {
-    use std::{
-        ops::Deref,
-        sync::{Arc, PoisonError},
-    };
+    use std::{ops::Deref, sync::Arc};
 
-    use crate::sync::{Mutex, MutexGuard};
+    use crate::sync::{Mutex, lock};
 
     /// Replaces `arc_swap::ArcSwapAny`, with only the methods that this crate uses.
     #[derive(Debug)]
@@ -48,16 +45,12 @@ mod single {
         }
 
         pub(crate) fn load_full(&self) -> T {
-            self.lock().clone()
+            lock(&self.0).clone()
         }
 
         pub(crate) fn store(&self, value: T) {
             // Release the lock before dropping the old value.
-            let _before = std::mem::replace(&mut *self.lock(), value);
-        }
-
-        fn lock(&self) -> MutexGuard<'_, T> {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner)
+            let _before = std::mem::replace(&mut *lock(&self.0), value);
         }
     }
 

@@ -346,14 +346,19 @@ impl<B: Backend> Log<B> {
                 LeftAloneReason::Damaged
             } else if !has_any {
                 continue;
-            } else if self.shared.truncator.truncated_to(truncations)?.is_some() {
+            } else if self
+                .shared
+                .truncator
+                .lowest_truncation(truncations)?
+                .is_some()
+            {
                 // The cut may have changed which records are durable, and which are a producer's last.
                 LeftAloneReason::Truncated
             } else {
                 match self
                     .shared
                     .rewriter
-                    .rewrite(&segment.entry, &[], &mut should_remove)
+                    .rewrite(&segment.entry, &mut should_remove)
                     .await
                 {
                     Ok(Some(removed)) => {

@@ -45,7 +45,7 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn redact(&self, offset: Offset) -> Result<bool> {
-        let truncations = self.shared.subscribers.subscribe();
+        let truncations = self.shared.subscribers.watch_truncations();
         finish(self.redact_unless_truncated(offset, &truncations))
     }
 
@@ -54,7 +54,7 @@ impl<B: Backend> Log<B> {
     /// The redaction applies to the record that has `offset` now, even if the log is truncated before the first step.
     #[doc(hidden)]
     pub fn redact_in_steps(&self, offset: Offset) -> impl Future<Output = Result<bool>> + use<B> {
-        let (log, truncations) = (self.clone(), self.shared.subscribers.subscribe());
+        let (log, truncations) = (self.clone(), self.shared.subscribers.watch_truncations());
         async move { log.redact_unless_truncated(offset, &truncations).await }
     }
 
@@ -69,6 +69,10 @@ impl<B: Backend> Log<B> {
         shared.status.check_writable()?;
         let _rewriting = shared.rewriter.lock();
         let record_bytes = self.read(offset)?.frame().len() as u64;
+        if shared.segments.unsealed().count() > 0 && !shared.status.is_closed() {
+            // Free the preallocated space of full segments before asking how much space is left.
+            shared.commit.lead().seal_all()?;
+        }
         let copy_bytes = shared.reader.in_segment(offset, |segment| {
             // Sealing the segment frees its prepared space.
             let prepared_bytes = segment.prepared_to().saturating_sub(segment.store_bytes());
@@ -87,10 +91,7 @@ impl<B: Backend> Log<B> {
             };
             let mut should_remove = |other| (other == offset).then_some(GapCause::Redacted);
             if !self.was_truncated(offset, truncations)?
-                && let Some(removed) = shared
-                    .rewriter
-                    .rewrite(&entry, &[], &mut should_remove)
-                    .await?
+                && let Some(removed) = shared.rewriter.rewrite(&entry, &mut should_remove).await?
             {
                 return Ok(is_shared || removed.was_shared);
             }
@@ -103,12 +104,12 @@ impl<B: Backend> Log<B> {
 
     /// Returns whether a truncation at either end has removed the record at `offset` since the redaction began.
     fn was_truncated(&self, offset: Offset, truncations: &Truncation) -> Result<bool, BoxedError> {
-        // Check this first: `cut_from` then waits until the truncation has removed the files.
+        // Check this first: `lowest_truncation` then waits until the truncation has removed the files.
         let is_below = offset < self.lowest_offset();
         Ok(self
             .shared
             .truncator
-            .truncated_to(truncations)?
+            .lowest_truncation(truncations)?
             .is_some_and(|from| from <= offset)
             || is_below)
     }
@@ -162,9 +163,9 @@ impl<B: Backend> Log<B> {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    let rewritten = match shared.truncator.truncated_to(&truncations)? {
+                    let rewritten = match shared.truncator.lowest_truncation(&truncations)? {
                         Some(_) => None,
-                        None => finish(shared.rewriter.rewrite(&entry, &[], &mut should_remove))?,
+                        None => finish(shared.rewriter.rewrite(&entry, &mut should_remove))?,
                     };
                     // Stop after a cut: the gaps' offsets may now belong to new records.
                     if rewritten.is_none() && offset >= self.lowest_offset() {
@@ -178,7 +179,7 @@ impl<B: Backend> Log<B> {
             };
         }
         // Wait for a running truncation, which hides records before it removes their files.
-        shared.truncator.truncated_to(&truncations)?;
+        shared.truncator.lowest_truncation(&truncations)?;
         Ok(removed)
     }
 

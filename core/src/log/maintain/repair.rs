@@ -198,7 +198,7 @@ impl<B: Backend> Log<B> {
     /// Those of `Log::repair`.
     pub fn repair_on(backend: B, options: Options) -> Result<Repair> {
         let mut repairing = Repairing::begin(&backend, &options)?;
-        let found = repairing.look()?;
+        let found = repairing.inspect()?;
         let is_torn = found.report.torn_tails().any(|tail| !tail.sealed)
             || found.active.files().has_prepared_space()?;
         // Opening has scanned the segments that were never sealed. Only recovery may index those, because it first makes
@@ -240,7 +240,7 @@ impl<B: Backend> Log<B> {
     /// Those of `Log::plan_repair`.
     pub fn plan_repair_on(backend: B, options: Options) -> Result<Repair> {
         let mut repairing = Repairing::begin(&backend, &options)?;
-        let found = repairing.look()?;
+        let found = repairing.inspect()?;
         repairing.plan(&found)?;
         backend.release();
         Ok(repairing.repair)
@@ -274,7 +274,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
     }
 
     /// Opens the log without changing it.
-    fn look(&self) -> Result<OpenedLog<B>, BoxedError> {
+    fn inspect(&self) -> Result<OpenedLog<B>, BoxedError> {
         open_to_inspect(self.backend, self.options)?.ok_or_else(|| {
             let name = self.backend.name();
             Error::invalid(format!("there is no log in {name}; check the path"))
@@ -365,7 +365,9 @@ impl<'a, B: Backend> Repairing<'a, B> {
         let lost = plan.lost.iter().map(|lost| as_found(&self.found, lost));
         self.repair.lost.extend(lost);
         self.repair.set_aside.extend_from_slice(&plan.set_aside);
-        self.repair.made.extend(plan.told_after.map(|gap| gap.last));
+        self.repair
+            .made
+            .extend(plan.gap_segment.map(|gap| gap.last));
         if plan.is_to_rewrite {
             self.repair.rewritten.push(base);
         }
@@ -391,7 +393,7 @@ impl<'a, B: Backend> Repairing<'a, B> {
         self.take(base, &plan);
         // Create the gap's segment first. If this segment's index were shortened first, a crash in between could make
         // this segment look unsealed, and recovery would drop all later segments.
-        if let Some(gap) = plan.told_after {
+        if let Some(gap) = plan.gap_segment {
             create_gap_segment(self.backend, gap)?;
             next = gap.last;
         }
@@ -445,7 +447,7 @@ struct Plan {
     set_aside: Vec<SetAside>,
     is_to_rewrite: bool,
     /// Lost offsets at the end of this segment, to be stored as a gap in a new, otherwise empty segment.
-    told_after: Option<Gap>,
+    gap_segment: Option<Gap>,
 }
 
 impl Plan {
@@ -495,7 +497,7 @@ impl Plan {
             plan.is_to_rewrite = true;
         } else {
             let gap = Gap::new(at_end.first, at_end.last.next(), GapCause::Lost);
-            plan.told_after = Some(gap);
+            plan.gap_segment = Some(gap);
         }
         plan
     }

@@ -32,12 +32,12 @@ impl<B: Backend> Log<B> {
     /// Incremental [`Log::verify`] for wasm: each poll checks one segment, or all segments if the log is read-only.
     #[doc(hidden)]
     pub async fn verify_in_steps(&self) -> Result<Report> {
-        Ok(self.verify_all(&mut Sequential, &mut |_| {}).await?)
+        Ok(self.verify_all(&Checker::SEQUENTIAL, &mut |_| {}).await?)
     }
 
     async fn verify_all(
         &self,
-        checker: &mut dyn SegmentChecker<B>,
+        checker: &Checker<B>,
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report, BoxedError> {
         if self.shared.status.is_read_only() {
@@ -60,7 +60,7 @@ impl<B: Backend> Log<B> {
     /// Checks every segment of a log that was opened for writing.
     async fn verify_writable(
         &self,
-        checker: &mut dyn SegmentChecker<B>,
+        checker: &Checker<B>,
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report, BoxedError> {
         let mut report = Report::default();
@@ -89,7 +89,7 @@ impl<B: Backend> Log<B> {
     /// to continue, if any.
     fn verify_some(
         &self,
-        checker: &mut dyn SegmentChecker<B>,
+        checker: &Checker<B>,
         offsets: RangeInclusive<Offset>,
         found: &mut Vec<SegmentReport>,
     ) -> Result<Option<Offset>, BoxedError> {
@@ -104,7 +104,7 @@ impl<B: Backend> Log<B> {
             .iter()
             .take_while(|entry| entry.next.is_some() && entry.base <= *offsets.end());
         let some: Vec<SegmentLocator> = sealed
-            .take(checker.concurrency())
+            .take(checker.threads_max)
             .map(|it| locator_of(it))
             .collect();
         if !some.is_empty() {
@@ -113,7 +113,7 @@ impl<B: Backend> Log<B> {
                 .iter()
                 .any(|&(base, _)| self.shared.segments.unsealed().contains(base));
             let _leader = has_unsealed.then(|| self.shared.commit.lead());
-            checker.check(self, &some, &mut |_, report| {
+            (checker.check)(self, checker.threads_max, &some, &mut |_, report| {
                 found.push(report?);
                 Ok(Then::Continue)
             })?;
@@ -137,7 +137,7 @@ impl<B: Backend> Log<B> {
     /// Checks every segment of a log opened read-only, which another process may be writing.
     fn verify_beside_writer(
         &self,
-        checker: &mut dyn SegmentChecker<B>,
+        checker: &Checker<B>,
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report, BoxedError> {
         let mut report = Report::default();
@@ -152,7 +152,7 @@ impl<B: Backend> Log<B> {
             let entries = &list.entries()[done..];
             let segments: Vec<SegmentLocator> =
                 entries.iter().map(|entry| locator_of(entry)).collect();
-            let then = checker.check(self, &segments, &mut |at, found| {
+            let then = (checker.check)(self, checker.threads_max, &segments, &mut |at, found| {
                 if self.should_verify_again(&list, &found, &mut retries)? {
                     return Ok(Then::Again);
                 }
@@ -225,29 +225,31 @@ where
         threads_max: std::num::NonZero<usize>,
         mut seen: impl FnMut(&SegmentReport),
     ) -> Result<Report> {
-        match threads_max.get() {
-            1 => Ok(finish(self.verify_all(&mut Sequential, &mut seen))?),
-            threads_max => {
-                let mut checker = Parallel { threads_max };
-                Ok(finish(self.verify_all(&mut checker, &mut seen))?)
-            }
-        }
+        let checker = match threads_max.get() {
+            1 => Checker::SEQUENTIAL,
+            threads_max => Checker {
+                threads_max,
+                check: check_in_parallel,
+            },
+        };
+        Ok(finish(self.verify_all(&checker, &mut seen))?)
     }
 }
 
 /// Checks segments, one after the other or several at the same time.
-trait SegmentChecker<B: Backend> {
-    /// Returns the maximum number of segments checked concurrently.
-    fn concurrency(&self) -> usize;
-
-    /// Checks `segments` and passes each result to `take`, in order, until `take` fails or returns `Then::Again`.
-    fn check(
-        &mut self,
-        log: &Log<B>,
-        segments: &[SegmentLocator],
-        take: &mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>,
-    ) -> Result<Then, BoxedError>;
+struct Checker<B: Backend> {
+    /// The maximum number of segments that are checked concurrently.
+    threads_max: usize,
+    check: Check<B>,
 }
+
+/// Checks segments on up to this many threads, and passes on each result, in order, until that fails or returns
+/// [`Then::Again`]. A function pointer, because only a log that is `Sync` can use threads.
+type Check<B> = fn(&Log<B>, usize, &[SegmentLocator], Take<'_>) -> Result<Then, BoxedError>;
+
+/// Takes the result of the segment with this number.
+type Take<'a> =
+    &'a mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>;
 
 /// The base offset of a segment to check, and its place in the log.
 type SegmentLocator = (Offset, Place);
@@ -260,103 +262,84 @@ enum Then {
     Again,
 }
 
-struct Sequential;
-
-impl<B: Backend> SegmentChecker<B> for Sequential {
-    fn concurrency(&self) -> usize {
-        1
-    }
-
-    fn check(
-        &mut self,
-        log: &Log<B>,
-        segments: &[SegmentLocator],
-        take: &mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>,
-    ) -> Result<Then, BoxedError> {
-        for (at, segment) in segments.iter().enumerate() {
-            if take(at, log.verify_segment(segment))? == Then::Again {
-                return Ok(Then::Again);
-            }
-        }
-        Ok(Then::Continue)
-    }
-}
-
-#[cfg(not(target_family = "wasm"))]
-struct Parallel {
-    threads_max: usize,
-}
-
-#[cfg(not(target_family = "wasm"))]
-impl<B: Backend> SegmentChecker<B> for Parallel
-where
-    Log<B>: Sync,
-{
-    fn concurrency(&self) -> usize {
-        self.threads_max
-    }
-
-    fn check(
-        &mut self,
-        log: &Log<B>,
-        segments: &[SegmentLocator],
-        take: &mut dyn FnMut(usize, Result<SegmentReport, BoxedError>) -> Result<Then, BoxedError>,
-    ) -> Result<Then, BoxedError> {
-        use std::{
-            collections::BTreeMap,
-            sync::{
-                atomic::{AtomicUsize, Ordering::Relaxed},
-                mpsc::channel,
-            },
-            thread,
-        };
-
-        let next = AtomicUsize::new(0);
-        let (found, results) = channel();
-        thread::scope(|scope| {
-            for _ in 0..self.threads_max.min(segments.len()) {
-                let (found, next) = (found.clone(), &next);
-                let verify_next = move || {
-                    loop {
-                        let at = next.fetch_add(1, Relaxed);
-                        let Some(segment) = segments.get(at) else {
-                            return;
-                        };
-                        if found.send((at, log.verify_segment(segment))).is_err() {
-                            return;
-                        }
-                    }
-                };
-                // If no more threads can be started, the running ones check all segments. If none is running, this
-                // thread does.
-                let started = thread::Builder::new()
-                    .name("proglog-verify".to_owned())
-                    .spawn_scoped(scope, verify_next);
-                if started.is_err() {
-                    break;
-                }
-            }
-            drop(found);
-            let mut waiting = BTreeMap::new();
-            for at in 0..segments.len() {
-                let result = loop {
-                    if let Some(result) = waiting.remove(&at) {
-                        break result;
-                    }
-                    match results.recv() {
-                        Ok((other, result)) => drop(waiting.insert(other, result)),
-                        Err(_) => break log.verify_segment(&segments[at]),
-                    }
-                };
-                let then = take(at, result);
-                if !matches!(then, Ok(Then::Continue)) {
-                    next.store(segments.len(), Relaxed);
-                    return then;
+impl<B: Backend> Checker<B> {
+    const SEQUENTIAL: Self = Self {
+        threads_max: 1,
+        check: |log, _, segments, take| {
+            for (at, segment) in segments.iter().enumerate() {
+                if take(at, log.verify_segment(segment))? == Then::Again {
+                    return Ok(Then::Again);
                 }
             }
             Ok(Then::Continue)
-        })
-    }
+        },
+    };
+}
+
+#[cfg(not(target_family = "wasm"))]
+fn check_in_parallel<B: Backend>(
+    log: &Log<B>,
+    threads_max: usize,
+    segments: &[SegmentLocator],
+    take: Take<'_>,
+) -> Result<Then, BoxedError>
+where
+    Log<B>: Sync,
+{
+    use std::{
+        collections::BTreeMap,
+        sync::{
+            atomic::{AtomicUsize, Ordering::Relaxed},
+            mpsc::channel,
+        },
+        thread,
+    };
+
+    let next = AtomicUsize::new(0);
+    let (found, results) = channel();
+    thread::scope(|scope| {
+        for _ in 0..threads_max.min(segments.len()) {
+            let (found, next) = (found.clone(), &next);
+            let verify_next = move || {
+                loop {
+                    let at = next.fetch_add(1, Relaxed);
+                    let Some(segment) = segments.get(at) else {
+                        return;
+                    };
+                    if found.send((at, log.verify_segment(segment))).is_err() {
+                        return;
+                    }
+                }
+            };
+            // If no more threads can be started, the running ones check all segments. If none is running, this
+            // thread does.
+            let started = thread::Builder::new()
+                .name("proglog-verify".to_owned())
+                .spawn_scoped(scope, verify_next);
+            if started.is_err() {
+                break;
+            }
+        }
+        drop(found);
+        let mut waiting = BTreeMap::new();
+        for at in 0..segments.len() {
+            let result = loop {
+                if let Some(result) = waiting.remove(&at) {
+                    break result;
+                }
+                match results.recv() {
+                    Ok((other, result)) => drop(waiting.insert(other, result)),
+                    Err(_) => break log.verify_segment(&segments[at]),
+                }
+            };
+            let then = take(at, result);
+            if !matches!(then, Ok(Then::Continue)) {
+                next.store(segments.len(), Relaxed);
+                return then;
+            }
+        }
+        Ok(Then::Continue)
+    })
 }
 
 fn locator_of<B: Backend>(entry: &SegmentEntry<B>) -> SegmentLocator {

@@ -65,12 +65,7 @@ fn run_worker(log: &Shared<FsBackend>) {
     let mut has_shrunk = false;
     let mut inbox = worker.lock();
     while !inbox.is_stopped {
-        let now = log
-            .directory
-            .options()
-            .clock
-            .monotonic()
-            .unwrap_or_default();
+        let now = log.directory.now().unwrap_or_default();
         let sync = inbox.tasks.sync_at.is_some_and(|at| at <= now);
         if sync {
             inbox.tasks.sync_at = None;

@@ -67,17 +67,11 @@ impl<B: Backend> Chunk<B> {
 
     /// Skips gap frames, starting with one for `offset`. Returns the offset after the gaps.
     pub(crate) fn after_gaps(&mut self, mut offset: Offset) -> Offset {
-        let Chunk {
-            segment,
-            bytes,
-            at,
-            watch,
-        } = self;
-        while offset < segment.next_offset()
-            && !watch.is_stale()
-            && let Some((gap, frame_bytes)) = segment.gap_in(&bytes[*at..], offset)
+        while offset < self.segment.next_offset()
+            && !self.watch.is_stale()
+            && let Some((gap, frame_bytes)) = self.segment.gap_in(&self.bytes[self.at..], offset)
         {
-            *at += frame_bytes;
+            self.at += frame_bytes;
             offset = gap.next();
         }
         offset

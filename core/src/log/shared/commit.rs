@@ -179,8 +179,7 @@ impl<B: Backend> GroupCommit<B> {
         self.durable.fetch_max(next.0, AcqRel);
     }
 
-    /// Sets the offset below which all records are durable, after the log was truncated or reset, or offsets were
-    /// skipped.
+    /// Sets the durable offset, which may lower it, as after a truncation.
     pub(crate) fn set_durable(&self, next: Offset) {
         self.durable.store(next.0, Release);
     }

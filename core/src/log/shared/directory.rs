@@ -1,6 +1,6 @@
 //! The directory of an open log: the durability of its file names, and its free space.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use super::{status::Status, subscribers::Postponed};
 use crate::{
@@ -44,6 +44,21 @@ impl<B: Backend> Directory<B> {
 
     pub(crate) fn status(&self) -> &Arc<Status> {
         &self.status
+    }
+
+    /// Returns the time since some fixed moment, for measuring durations. Native builds use a clock that never goes
+    /// backwards. In wasm the only clock is the one in the options, and there may be none.
+    pub(crate) fn now(&self) -> Option<Duration> {
+        #[cfg(not(target_family = "wasm"))]
+        {
+            use std::sync::LazyLock;
+
+            use crate::sync::{Instant, statics};
+            statics! { static START: LazyLock<Instant> = LazyLock::new(Instant::now); }
+            Some(START.elapsed())
+        }
+        #[cfg(target_family = "wasm")]
+        self.options.clock.now_ms().map(Duration::from_millis)
     }
 
     /// Syncs the directory. A failure poisons the log, because the sync also covers the names of new segments.

@@ -61,12 +61,7 @@ impl<B: Backend> Retainer<B> {
                 Err(e) => offset = Offset(e.gap()?.first.0.checked_sub(1)?),
             }
         };
-        let running = self
-            .directory
-            .options()
-            .clock
-            .monotonic()
-            .unwrap_or_default();
+        let running = self.directory.now().unwrap_or_default();
         let mut clock = AgeClock::of_log(list.lowest()..list.next_offset(), appended_ms, running);
         // Without an expected time, the first reading is trusted. So take it now, before there are records to lose.
         if !clock.has_expected_time()
@@ -109,12 +104,7 @@ impl<B: Backend> Retainer<B> {
         else {
             return (retention.clone(), None);
         };
-        let running = self
-            .directory
-            .options()
-            .clock
-            .monotonic()
-            .unwrap_or_default();
+        let running = self.directory.now().unwrap_or_default();
         let guarded = lock(&self.age_clock).guard(retention, wall_ms, running);
         (guarded, Some(wall_ms))
     }

@@ -11,7 +11,7 @@ use super::{
     truncator::Truncator,
 };
 use crate::{
-    Backend, Damage, Damaged, Result,
+    Backend, Damaged, Result,
     error::BoxedError,
     segment::{RecordFilter, Removed, Rewritten, Segment, SegmentFiles, require_unheld},
     steps::pause,
@@ -20,7 +20,7 @@ use crate::{
 
 /// Replaces the files of sealed segments, for compaction and redaction.
 pub(crate) struct Rewriter<B: Backend> {
-    /// Held for a whole compaction or redaction, and while the log is closed.
+    /// Held for a whole compaction or redaction, and while the log is being closed.
     rewriting: Mutex<()>,
     truncator: Arc<Truncator<B>>,
     outbox: Arc<Outbox<B>>,
@@ -49,11 +49,11 @@ impl<B: Backend> Rewriter<B> {
     /// Takes the rewriter's lock, so that no other thread rewrites segments. Also returns a slot that records all cuts
     /// from now on, including those during the wait for the lock.
     pub(crate) fn lock_and_watch(&self) -> (MutexGuard<'_, ()>, Arc<Truncation>) {
-        let truncations = self.status.subscribers().subscribe();
+        let truncations = self.status.subscribers().watch_truncations();
         (self.lock(), truncations)
     }
 
-    /// Rewrites a sealed segment, omitting `damage` and the records that `should_remove` selects, and durably replaces its
+    /// Rewrites a sealed segment, omitting the records that `should_remove` selects, and durably replaces its
     /// files. Returns `None` and changes nothing if a concurrent truncation removed `entry` from the segment list.
     ///
     /// Appends, syncs and reads continue.
@@ -61,14 +61,12 @@ impl<B: Backend> Rewriter<B> {
     pub(crate) async fn rewrite(
         &self,
         entry: &Arc<SegmentEntry<B>>,
-        damage: &[Damage],
         should_remove: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
         let written = match self.open_to_rewrite(entry) {
             Ok(segment) => {
                 let written =
-                    Rewritten::write(self.directory.backend(), &segment, damage, should_remove)
-                        .await;
+                    Rewritten::write(self.directory.backend(), &segment, &[], should_remove).await;
                 written.map_err(|e| self.directory.with_bytes_needed(e, segment.file_bytes()))
             }
             Err(e) => Err(e),

@@ -104,7 +104,7 @@ impl<B: Backend> Scheduler<B> {
     /// Returns whether the appender has to sync now, because records have been unsynced for `interval`. If the log has
     /// a worker, tells it when to sync and returns `false`.
     pub(crate) fn is_sync_due(&self, writer: &mut WriterState<B>, interval: Duration) -> bool {
-        let Some(now) = self.directory.options().clock.monotonic() else {
+        let Some(now) = self.directory.now() else {
             return false;
         };
         let sync_later = |tasks: &mut Tasks<B>| tasks.sync_at = now.checked_add(interval);
@@ -156,6 +156,8 @@ impl<B: Backend> Scheduler<B> {
     /// Stops the threads, and waits until they have finished their current tasks.
     pub(crate) fn stop(&self) {
         self.worker.stop();
+        // An alarm may keep the worker for a moment, and its tasks must not keep files open.
+        self.worker.lock().tasks = Tasks::default();
         self.remover.stop();
         self.sealer.stop();
     }
@@ -210,7 +212,7 @@ impl<B: Backend> Default for Tasks<B> {
 /// A segment, the position in its store at which to start mapping, and the number of bytes to map.
 type MapAhead<B> = (Arc<SegmentFiles<<B as Backend>::File>>, u64, usize);
 
-/// The worker's schedule, which outlasts its thread. The times are those of `Clock::monotonic`.
+/// The worker's schedule, which outlasts its thread. The times are those of [`Directory::now`].
 #[cfg(not(target_family = "wasm"))]
 #[derive(Default)]
 pub(crate) struct Times {

@@ -151,15 +151,15 @@ impl<B: Backend> Segments<B> {
         }
     }
 
-    /// Opens a sealed segment, unless another thread has already opened it. If `index_verified` is set, also rebuilds
+    /// Opens a sealed segment, unless another thread has already opened it. If `verify_index` is set, also rebuilds
     /// its index, unless that is already verified.
     pub(crate) fn open_sealed(
         &self,
         entry: &Arc<SegmentEntry<B>>,
-        index_verified: bool,
+        verify_index: bool,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
         // Opening a sealed segment changes at most its index, which can be rebuilt.
-        let opened = self.open_and_cache(entry, index_verified);
+        let opened = self.open_and_cache(entry, verify_index);
         self.status
             .poison_unless_unchanged(opened.map_err(BoxedError::unchanged))
     }
@@ -167,9 +167,9 @@ impl<B: Backend> Segments<B> {
     fn open_and_cache(
         &self,
         entry: &Arc<SegmentEntry<B>>,
-        index_verified: bool,
+        verify_index: bool,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
-        let mut opened = self.lock();
+        let mut opened = lock(&self.opened);
         let (backend, options) = (self.directory.backend(), self.directory.options());
         // Check the status under the lock, which keeps the log from being closed afterwards.
         let others_may_write = self.status.is_read_only() || self.status.is_closed();
@@ -190,14 +190,14 @@ impl<B: Backend> Segments<B> {
             }
         }
         if let Some(files) = entry.files().clone()
-            && (files.is_index_verified() || !index_verified)
+            && (files.is_index_verified() || !verify_index)
         {
             return Ok(files);
         }
         let next = entry.next.unwrap_or(Offset(u64::MAX));
         let place = Place::Sealed { next };
         let open_as = |writable| {
-            if index_verified {
+            if verify_index {
                 Segment::scan_files(backend, entry.base, place, writable, options)
             } else {
                 Segment::recover(backend, entry.base, place, writable, options)
@@ -205,17 +205,9 @@ impl<B: Backend> Segments<B> {
         };
         let is_final = |e: &BoxedError| e.is_would_block() || e.is_directory_unsynced();
         // Opening also corrects a wrong index: in its file if possible, otherwise only in memory.
-        let open_files = || {
-            if !may_write {
-                open_as(false)
-            } else {
-                open_as(true).or_else(|e| {
-                    if is_final(&e) {
-                        return Err(e);
-                    }
-                    open_as(false)
-                })
-            }
+        let open_files = || match open_as(may_write) {
+            Err(e) if may_write && !is_final(&e) => open_as(false),
+            opened => opened,
         };
         let found = match open_files() {
             Err(e) if matches!(*e, Error::Io { .. }) && !opened.is_empty() && !is_final(&e) => {
@@ -243,7 +235,7 @@ impl<B: Backend> Segments<B> {
         } else {
             options.open_segments_max.get().into()
         };
-        if index_verified {
+        if verify_index {
             opened.retain(|other| !Arc::ptr_eq(other, entry));
         }
         while opened.len() >= open_max {
@@ -267,7 +259,7 @@ impl<B: Backend> Segments<B> {
     /// Keeps sealed segments from being opened until the returned lock is dropped. Opening one may write to its index
     /// file, which must not happen while the log is being closed.
     pub(crate) fn block_opening(&self) -> impl Sized + '_ {
-        self.lock()
+        lock(&self.opened)
     }
 
     /// Calls `put_in_place`, which replaces a segment's files, and returns its result. Until it returns, no sealed
@@ -329,13 +321,9 @@ impl<B: Backend> Segments<B> {
     }
 
     fn begin_removal(&self) -> Removal<'_, B> {
-        let (opened, removals) = (self.lock(), &*self.removals);
+        let (opened, removals) = (lock(&self.opened), &*self.removals);
         removals.0.fetch_add(1, AcqRel);
         Removal { opened, removals }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<SegmentEntry<B>>>> {
-        lock(&self.opened)
     }
 }
 

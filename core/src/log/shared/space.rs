@@ -173,7 +173,7 @@ impl<B: Backend> DiskSpace<B> {
         for with_active in [false, with_active] {
             if let Some(below) = self.delivered_below(with_active) {
                 if below > self.segments.list().active().base {
-                    self.release_preallocated()?;
+                    self.seal_to_free_space()?;
                 }
                 let files = Some(Arc::clone(self.writer.lock()?.active().files()))
                     .filter(|_| cfg!(unix) && self.scheduler.worker().is_running());
@@ -202,7 +202,7 @@ impl<B: Backend> DiskSpace<B> {
     }
 
     /// Frees all prepared space by sealing the segments. Creates no file: the next append begins a new segment.
-    pub(crate) fn release_preallocated(&self) -> Result<(), BoxedError> {
+    pub(crate) fn seal_to_free_space(&self) -> Result<(), BoxedError> {
         let leader = self.commit.lead();
         let mut writer = self.writer.lock()?;
         leader.seal_all()?;

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Whether a log is read-only, poisoned or closed. Each change wakes the subscriptions, which may have to end.
+/// Whether a log is read-only, poisoned or closed. Poisoning and the end of a close wake the subscriptions.
 pub(crate) struct Status {
     read_only: bool,
     /// The error that poisoned the log, if any. After it, the contents of the files are unknown, so the log refuses

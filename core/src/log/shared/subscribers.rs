@@ -4,7 +4,7 @@
 //! new records. At least one of the two notices the other, so no wake-up is lost (Dekker's algorithm):
 //!
 //! ```text
-//!  shows records                          waits for them
+//!  publishes records                      waits for them
 //!  1  next.fetch_max(.., SeqCst)          3  waiting.fetch_add(1, SeqCst)
 //!                                            leaves its waker, under the lock
 //!                                            fence(SeqCst)
@@ -111,7 +111,7 @@ impl Subscribers {
     }
 
     /// Registers a subscription or a rewrite, and returns the slot through which it is notified of truncations.
-    pub(crate) fn subscribe(&self) -> Arc<Truncation> {
+    pub(crate) fn watch_truncations(&self) -> Arc<Truncation> {
         let truncation = Arc::new(Truncation(NONE.into()));
         let mut truncations = lock(&self.truncations);
         if truncations.len() == truncations.capacity() {
@@ -125,7 +125,7 @@ impl Subscribers {
     ///
     /// Each truncation calls this twice: before new records can appear at these offsets, and after the old ones have
     /// become unreadable. The second call is for a subscription that seeks back and rereads old records in between.
-    pub(crate) fn truncated_to(&self, next: Offset) {
+    pub(crate) fn notify_truncated(&self, next: Offset) {
         for truncation in lock(&self.truncations).iter().filter_map(Weak::upgrade) {
             truncation.0.fetch_min(next.0, Release);
         }

@@ -87,7 +87,7 @@ impl<B: Backend> Truncator<B> {
 
     /// Returns the lowest offset to which the log was truncated since `truncations` was registered. Waits for a running
     /// truncation. Call this after choosing the entry for `Rewriter::rewrite`, which detects only later truncations.
-    pub(crate) fn truncated_to(
+    pub(crate) fn lowest_truncation(
         &self,
         truncations: &Truncation,
     ) -> Result<Option<Offset>, BoxedError> {
@@ -175,11 +175,12 @@ impl<B: Backend> Truncator<B> {
         ends_at: Option<Offset>,
         copy: Option<CutCopy<'_, B>>,
     ) -> Result<(), BoxedError> {
+        let (backend, options) = (self.directory.backend(), self.directory.options());
         copy.as_ref().map_or(Ok(()), CutCopy::free_spare)?;
         writer.active().files().seal_best_effort_checked()?;
         let kept = gap.map_or(next, |gap| gap.first);
         self.commit.set_durable(self.commit.durable().min(next));
-        self.status.subscribers().truncated_to(next);
+        self.status.subscribers().notify_truncated(next);
         list.hide_from(next);
         let closed = self.segments.close_sealed();
         // Remove the highest segment first, so that a crash leaves no segment missing between others.
@@ -192,19 +193,12 @@ impl<B: Backend> Truncator<B> {
             removed.push(last);
             last = below;
         }
-        remove_files(self.directory.backend(), removed)?;
-        let mut opened = Segment::cut(
-            self.directory.backend(),
-            last,
-            kept.max(last),
-            ends_at,
-            copy,
-            self.directory.options(),
-        )?;
+        remove_files(backend, removed)?;
+        let mut opened = Segment::cut(backend, last, kept.max(last), ends_at, copy, options)?;
         let first = opened.segment.next_offset();
         let left = gap.map(|gap| Gap::new(gap.first.max(first), next, gap.cause));
         let (wide, among_records) = match left {
-            Some(gap) if is_wide(gap, self.directory.options()) => (Some(gap), None),
+            Some(gap) if is_wide(gap, options) => (Some(gap), None),
             left => (None, left),
         };
         let begin = among_records.map_or(next, |gap| gap.first);
@@ -217,19 +211,13 @@ impl<B: Backend> Truncator<B> {
             opened.segment.seal()?;
             bases.push(last);
             if let Some(gap) = wide {
-                create_gap_segment(self.directory.backend(), gap)?;
+                create_gap_segment(backend, gap)?;
                 bases.push(gap.last);
             }
-            opened.segment =
-                Segment::create(self.directory.backend(), begin, self.directory.options())?;
-            sync_directory(self.directory.backend())?;
+            opened.segment = Segment::create(backend, begin, options)?;
+            sync_directory(backend)?;
             if begin > first && left.is_none() {
-                keep_sealed(
-                    self.directory.backend(),
-                    &bases,
-                    begin,
-                    self.directory.options(),
-                )?;
+                keep_sealed(backend, &bases, begin, options)?;
             }
         }
         let mut active = opened.segment;
@@ -240,7 +228,7 @@ impl<B: Backend> Truncator<B> {
         }
         self.segments
             .set_list(SegmentList::new(&bases, active.files())?);
-        self.status.subscribers().truncated_to(next);
+        self.status.subscribers().notify_truncated(next);
         writer.replace_after_removal(active);
         drop(closed);
         self.writer.restore_timestamp(writer)
@@ -309,7 +297,7 @@ impl<B: Backend> Truncator<B> {
         let first = self.directory.options().initial_offset;
         let closed = self.segments.close_sealed();
         let list = self.segments.list_owned();
-        self.status.subscribers().truncated_to(first);
+        self.status.subscribers().notify_truncated(first);
         list.hide_from(Offset(0));
         let lowest = list.lowest();
         let others = list.entries()[1..].iter().rev();
@@ -324,7 +312,7 @@ impl<B: Backend> Truncator<B> {
         }
         self.segments
             .set_list(SegmentList::new(&[], active.files())?);
-        self.status.subscribers().truncated_to(first);
+        self.status.subscribers().notify_truncated(first);
         writer.replace_after_removal(active);
         drop(closed);
         self.outbox.reset_cursor(first);

@@ -33,9 +33,9 @@ impl<B: Backend> PendingAppend<B> {
 /// The result of checking whether records may be appended.
 enum Admitted<'a, B: Backend> {
     /// The records may be appended. Contains the locked writer.
-    Now(WriterGuard<'a, B>),
+    New(WriterGuard<'a, B>),
     /// The records were already appended, at these offsets.
-    Before(Range<Offset>),
+    Duplicate(Range<Offset>),
 }
 
 impl<B: Backend> Appender<B> {
@@ -62,8 +62,8 @@ impl<B: Backend> Appender<B> {
         let durability = self.durability(options);
         let (offsets, segment) = loop {
             let writer = match self.admit(batch.as_ref(), options, durability)? {
-                Admitted::Now(writer) => writer,
-                Admitted::Before(offsets) => break (offsets, None),
+                Admitted::New(writer) => writer,
+                Admitted::Duplicate(offsets) => break (offsets, None),
             };
             let appended = self.try_append(writer, records, durability)?;
             if let Some((mut writer, offsets, bytes)) = appended {
@@ -121,7 +121,7 @@ impl<B: Backend> Appender<B> {
                 SequenceCheck::Retry(first) => {
                     let end = first.plus(batch.records());
                     self.wait_for_earlier_records(writer, end, durability)?;
-                    return Ok(Admitted::Before(first..end));
+                    return Ok(Admitted::Duplicate(first..end));
                 }
                 SequenceCheck::Conflict(last) => {
                     self.wait_for_earlier_records(writer, last.offset.next(), durability)?;
@@ -139,7 +139,7 @@ impl<B: Backend> Appender<B> {
                 }
                 .into())
             }
-            _ => Ok(Admitted::Now(writer)),
+            _ => Ok(Admitted::New(writer)),
         }
     }
 

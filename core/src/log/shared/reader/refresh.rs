@@ -131,7 +131,7 @@ impl<B: Backend> Reader<B> {
     /// Notifies subscriptions of a truncation if the log's new end, `next`, is below its old `end`.
     fn notify_if_truncated(&self, end: Offset, next: Offset) {
         if next < end {
-            self.status.subscribers().truncated_to(next);
+            self.status.subscribers().notify_truncated(next);
         }
     }
 
@@ -165,13 +165,10 @@ impl<B: Backend> Reader<B> {
         }
         // The last segment's index confirms no record, so earlier segments may still be unsealed. Check their indexes
         // too.
+        let (backend, options) = (self.directory.backend(), self.directory.options());
         let mut sealed_to = active.base();
         for entry in list.entries().iter().rev().skip(1).take(UNSEALED_MAX) {
-            match Segment::confirmed_to(
-                self.directory.backend(),
-                entry.base,
-                self.directory.options(),
-            ) {
+            match Segment::confirmed_to(backend, entry.base, options) {
                 Ok(confirmed) if confirmed > entry.base => return Ok(confirmed.min(sealed_to)),
                 Ok(_) => sealed_to = entry.base,
                 // The segment was removed from the beginning of the log, which happens only after all segments were

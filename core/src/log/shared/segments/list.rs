@@ -66,13 +66,8 @@ impl<B: Backend> SegmentList<B> {
     ) -> Result<Self, BoxedError> {
         let mut entries = self.entries.clone();
         if let Some(last) = entries.last_mut() {
-            *last = Arc::new(SegmentEntry {
-                base: last.base,
-                next: Some(between.unwrap_or(active.base())),
-                retention: Mutex::default(),
-                files: ArcSwapOption::new(last.files.load_full()),
-                expired: Mutex::default(),
-            });
+            let next = between.unwrap_or(active.base());
+            *last = SegmentEntry::new(last.base, Some(next), last.files.load_full());
         }
         entries.extend(between.map(|base| SegmentEntry::sealed(base, active.base())));
         entries.push(SegmentEntry::active(active));
@@ -190,24 +185,26 @@ pub(crate) struct SegmentEntry<B: Backend> {
 pub(crate) type FilesGuard<B> = Guard<Option<Arc<SegmentFiles<<B as Backend>::File>>>>;
 
 impl<B: Backend> SegmentEntry<B> {
-    fn sealed(base: Offset, next: Offset) -> Arc<Self> {
+    fn new(
+        base: Offset,
+        next: Option<Offset>,
+        files: Option<Arc<SegmentFiles<B::File>>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             base,
-            next: Some(next),
+            next,
             retention: Mutex::default(),
-            files: ArcSwapOption::empty(),
+            files: ArcSwapOption::new(files),
             expired: Mutex::default(),
         })
     }
 
+    fn sealed(base: Offset, next: Offset) -> Arc<Self> {
+        Self::new(base, Some(next), None)
+    }
+
     fn active(files: &Arc<SegmentFiles<B::File>>) -> Arc<Self> {
-        Arc::new(Self {
-            base: files.base(),
-            next: None,
-            retention: Mutex::default(),
-            files: ArcSwapOption::new(Some(Arc::clone(files))),
-            expired: Mutex::default(),
-        })
+        Self::new(files.base(), None, Some(Arc::clone(files)))
     }
 
     /// Returns the segment's files if they are open. Takes no lock.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::Worker;
-use crate::sync::{Condvar, Instant, Mutex, MutexGuard, lock, thread};
+use crate::sync::{Condvar, Instant, Mutex, lock, thread};
 
 /// The pause after a worker's thread could not be started.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl Alarm {
         let worker = Arc::downgrade(worker);
         let wake = |worker: Arc<Worker<T>>| worker.submit(|_| ()) || worker.lock().is_stopped;
         let wake = Box::new(move || worker.upgrade().is_none_or(wake));
-        let mut alarms = alarms();
+        let mut alarms = lock(&ALARMS);
         let key = (Instant::now().checked_add(wait)?, alarms.count);
         if !alarms.has_thread {
             thread::Builder::new()
@@ -61,14 +61,14 @@ impl Alarm {
 
 impl Drop for Alarm {
     fn drop(&mut self) {
-        if alarms().workers.remove(&self.0).is_some() {
+        if lock(&ALARMS).workers.remove(&self.0).is_some() {
             CHANGED.notify_one();
         }
     }
 }
 
 fn ring() {
-    let mut locked = alarms();
+    let mut locked = lock(&ALARMS);
     while let Some(first) = locked.workers.first_entry() {
         let wait = first.key().0.saturating_duration_since(Instant::now());
         if !wait.is_zero() {
@@ -82,11 +82,7 @@ fn ring() {
         while !wake() {
             thread::sleep(RETRY_AFTER);
         }
-        locked = alarms();
+        locked = lock(&ALARMS);
     }
     locked.has_thread = false;
-}
-
-fn alarms() -> MutexGuard<'static, Alarms> {
-    lock(&ALARMS)
 }
