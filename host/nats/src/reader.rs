@@ -8,7 +8,7 @@ use std::{
 use proglog::Offset;
 
 use super::{
-    block::{Block, Head, SUBJECT},
+    block::{Block, Head},
     cluster::Fault,
     jet_stream::{JetStream, Status},
     lock,
@@ -335,10 +335,11 @@ impl Reader {
         })
     }
 
-    /// Asks the leader for the first block at or after `sequence`.
+    /// Asks the leader for the first block at or after `sequence`. That may be the block that ends a deleted log, which
+    /// has its own subject.
     fn of_leader(&self, mut sequence: u64) -> Result<Option<Probed>> {
         let stream = &self.stream;
-        while let Some(message) = stream.cluster.retry(|| stream.next(sequence, SUBJECT))? {
+        while let Some(message) = stream.cluster.retry(|| stream.next(sequence, ">"))? {
             if let Some(head) = Head::of(&message)? {
                 return Ok(Some((message, head)));
             }

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use proglog_harness::Server;
+use proglog_harness::{Server, eventually};
 use proglog_host::{Home, PostgresDatabase, PostgresOptions};
 use proglog_tests::program::proglog;
 
@@ -97,9 +97,9 @@ impl Store for Nodes {
     }
 
     fn log_count(&self) -> u64 {
-        let names = self.request("$JS.API.STREAM.NAMES", "", b"{}");
+        let total = || self.request("$JS.API.STREAM.NAMES", "", b"{}")["total"].as_u64();
         // Do not count the JetStream stream that holds the server's metadata files.
-        names["total"].as_u64().unwrap() - 1
+        eventually("NATS lists its streams", total) - 1
     }
 
     fn can_rewrite(&self) -> bool {

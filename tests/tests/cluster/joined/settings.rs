@@ -3,9 +3,11 @@
 use proglog::Options;
 use proglog_harness::{Server, wait_until};
 use proglog_host::Mode;
+use serde_json::json;
 
 use super::join;
 use crate::{
+    nodes::Nodes,
     postgres::Postgres,
     store::{Store, on_each_store, serve},
 };
@@ -23,25 +25,47 @@ fn is_empty(store: &dyn Store, stream: &str) -> bool {
     log.lowest_offset().unwrap() == log.next_offset().unwrap()
 }
 
+fn fork(server: &Server, source: &str, name: &str) {
+    let line = format!("PUT /v1/stream/{name}");
+    let (status, body) = server.ask(&line, &[("stream-forked-from", source)], "");
+    assert_eq!(status, 201, "{body}");
+}
+
+/// Gives a stream one second to live. On a slow machine, it may expire before the request has finished.
+fn expire_soon(server: &Server, name: &str) {
+    let line = format!("PATCH /v1/settings/{name}");
+    let (status, body) = server.ask(&line, &[], r#"{"ttl_seconds":1}"#);
+    assert!(matches!(status, 200 | 404 | 410), "{status} {body}");
+}
+
+/// A reader asks the leader if the log's first message is erased while it opens the log, or if no replica responds.
+#[test]
+fn the_leader_finds_the_only_block_of_an_erased_stream() {
+    let nodes = Nodes::plain();
+    let [server] = &join(&nodes, "");
+    server.ok("PUT /v1/stream/chat", "1");
+    fork(server, "chat", "branch");
+    server.ok("DELETE /v1/stream/chat", "");
+    wait_until("direct reads are disabled", || {
+        let log = "shop/streams/chat";
+        let mut config = nodes.api("INFO", log, &json!({}))["config"].take();
+        config["allow_direct"] = false.into();
+        nodes.api("UPDATE", log, &config)["config"]["allow_direct"] == false
+    });
+    assert!(is_empty(&nodes, "chat"));
+}
+
 fn a_removed_stream_with_forks_is_erased(store: &dyn Store) {
     let [a, b] = &join(store, "");
     a.ok("PUT /v1/stream/chat", r#""shared""#);
-    a.ask(
-        "PUT /v1/stream/branch",
-        &[("stream-forked-from", "chat")],
-        "",
-    );
-    b.ask(
-        "PUT /v1/stream/twig",
-        &[("stream-forked-from", "branch")],
-        "",
-    );
+    fork(a, "chat", "branch");
+    fork(b, "branch", "twig");
     for name in ["chat", "branch"] {
         a.ok(&format!("POST /v1/stream/{name}"), r#""private""#);
     }
     b.ok("DELETE /v1/stream/chat", "");
     assert!(is_empty(store, "chat"));
-    b.ok("PATCH /v1/settings/branch", r#"{"ttl_seconds":1}"#);
+    expire_soon(b, "branch");
     wait_until("the expired stream is erased", || is_empty(store, "branch"));
     for server in [a, b] {
         assert_eq!(server.ok("GET /v1/stream/twig", ""), r#"["shared"]"#);
@@ -59,11 +83,7 @@ fn a_removed_stream_with_forks_is_erased(store: &dyn Store) {
 fn a_single_server_erases_a_removed_stream_with_forks(store: &dyn Store) {
     let server = serve(store, "--dir shop");
     server.ok("PUT /v1/stream/chat", "1");
-    server.ask(
-        "PUT /v1/stream/branch",
-        &[("stream-forked-from", "chat")],
-        "",
-    );
+    fork(&server, "chat", "branch");
     server.ok("DELETE /v1/stream/chat", "");
     wait_until("the stream is erased", || is_empty(store, "chat"));
     assert_eq!(server.ok("GET /v1/stream/branch", ""), "[1]");
@@ -74,11 +94,7 @@ fn no_row_has_a_removed_streams_records_or_summary() {
     let postgres = Postgres::plain();
     let [server] = &join(&postgres, "");
     server.ok("PUT /v1/stream/chat", r#""shared""#);
-    server.ask(
-        "PUT /v1/stream/branch",
-        &[("stream-forked-from", "chat")],
-        "",
-    );
+    fork(server, "chat", "branch");
     server.ok("POST /v1/stream/chat", r#""private""#);
     server.ok(
         &format!("{}&history=keep", server.summary_request("chat")),
@@ -146,7 +162,7 @@ fn all_servers_follow_changed_settings(store: &dyn Store) {
     assert!(a.json("GET /v1/info/s", "")["lowest_offset"].as_u64() < Some(20));
     a.ok("PATCH /v1/settings/s", r#"{"ttl_seconds":null}"#);
     assert_eq!(b.ask("PUT /v1/stream/s", &ttl, "").0, 409);
-    b.ok("PATCH /v1/settings/s", r#"{"ttl_seconds":1}"#);
+    expire_soon(b, "s");
     wait_until("only the log at / is left", || store.log_count() == 1);
     assert_eq!(a.status("GET /v1/stream/s"), 404);
 }
