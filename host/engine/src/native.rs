@@ -134,22 +134,11 @@ where
     }
 
     fn truncate_after(&self, offset: Offset) -> Result<()> {
-        self.inner.truncate(offset.next(), |log| {
-            let end = Log::next_offset(log);
-            log.truncate_after(offset)?;
-            if offset.next() < end {
-                self.inner.note_truncation(offset.next());
-            }
-            Ok(())
-        })
+        following::truncate(&self.inner, offset.next(), |log| log.truncate_after(offset))
     }
 
     fn reset(&self) -> Result<()> {
-        self.inner.truncate(Offset(0), |log| {
-            log.reset()?;
-            self.inner.note_truncation(self.inner.initial_offset());
-            Ok(())
-        })
+        following::truncate(&self.inner, Offset(0), Log::reset)
     }
 
     fn visit_records(

@@ -7,6 +7,7 @@
 mod directory;
 
 use std::{
+    collections::BTreeMap,
     ops::Range,
     path::Path,
     sync::{
@@ -102,15 +103,16 @@ pub struct Reopening<O: Opener> {
     syncs_all: AtomicBool,
     /// If a truncation has failed halfway, the lowest offset at which the log may now end. Otherwise `u64::MAX`.
     truncated_from: AtomicU64,
+    /// Held from the start of a native log's truncation until it is recorded. Lock it before `state`.
+    pub(crate) truncating: Mutex<()>,
 }
 
 pub(crate) struct State<L> {
     /// Shared with running calls. `None` once the log is closed, and while it is reopened after a reset left no store.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
-    /// Set if the reopened log reuses offsets, because its files were replaced or it was truncated.
-    /// Holds that log's generation and its lowest next offset.
-    pub(crate) shortened: Option<(u64, Offset)>,
+    /// The lowest next offset of each generation that reuses offsets, because its files were replaced or it was truncated.
+    shortened: BTreeMap<u64, Offset>,
     /// The generation of the last log that was opened to take changes. Earlier logs are outdated.
     pub(crate) changed_in: u64,
 }
@@ -142,7 +144,7 @@ impl<O: Opener> Reopening<O> {
             state: RwLock::new(State {
                 log: Some(Arc::new(opener.open(mode, &options)?)),
                 poison: None,
-                shortened: None,
+                shortened: BTreeMap::new(),
                 changed_in: 0,
             }),
             outage: Outage::new(opener.directory()),
@@ -152,6 +154,7 @@ impl<O: Opener> Reopening<O> {
             retry_at: Mutex::default(),
             syncs_all: AtomicBool::default(),
             truncated_from: AtomicU64::new(u64::MAX),
+            truncating: Mutex::default(),
         })
     }
 
@@ -173,19 +176,14 @@ impl<O: Opener> Reopening<O> {
 
     /// Returns the offset from which offsets are reused, if a reopening after `generation` has shortened the log.
     pub fn shortened_since(&self, generation: u64) -> Option<Offset> {
-        let (shortened_in, next) = self.state().shortened?;
-        (shortened_in > generation).then_some(next)
+        self.state().shortened_since(generation)
     }
 
     /// Records a truncation for the subscriptions that have not moved to the reopened log yet.
     pub(crate) fn note_truncation(&self, next: Offset) {
         let (mut state, generation) = (self.state_mut(), self.generation());
-        let earlier = state.shortened.filter(|it| it.0 == generation);
-        state.shortened = Some((generation, earlier.map_or(next, |it| it.1.min(next))));
-    }
-
-    pub(crate) fn initial_offset(&self) -> Offset {
-        self.options.initial_offset
+        let lowest = state.shortened.entry(generation).or_insert(next);
+        *lowest = next.min(*lowest);
     }
 
     /// Returns the current log, for calls that change nothing.
@@ -380,7 +378,7 @@ impl<O: Opener> Reopening<O> {
         self.truncated_from.store(u64::MAX, SeqCst);
         let is_shorter = poison.acknowledged.is_some_and(|it| next < it.next);
         if is_shorter || matches!(recovered, Recovered::AnotherLog { .. }) {
-            state.shortened = Some((self.generation(), next));
+            state.shortened.insert(self.generation(), next);
         }
         drop(state);
         self.outage.reopened(&poison.cause, recovered.clone());
@@ -471,6 +469,10 @@ impl<L> State<L> {
             Some(poison) => poison.error(),
             None => proglog::Error::Closed.into(),
         })
+    }
+
+    pub(crate) fn shortened_since(&self, generation: u64) -> Option<Offset> {
+        self.shortened.range(generation + 1..).map(|it| *it.1).min()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

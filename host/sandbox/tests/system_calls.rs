@@ -298,6 +298,31 @@ fn a_reopening_hides_no_truncation_from_a_subscription() -> Outcome {
 }
 
 #[test]
+fn an_idle_subscription_learns_of_a_truncation_between_two_reopenings() -> Outcome {
+    let _alone = lock(&ALONE);
+    for (is_wasm, fails) in [(false, false), (false, true), (true, false)] {
+        let directory = tempdir()?;
+        let log = &*open(is_wasm, directory.path(), segments_of(1))?;
+        (0..3).try_for_each(|_| put(log, "old").map(drop))?;
+        let mut subscription = log.subscribe(Offset(3));
+        fail_an_append(log);
+        put(log, "old")?;
+        let truncate = || log.truncate_after(Offset(1));
+        match fails {
+            true => assert!(with_failing_sync(0, truncate).unwrap().is_err()),
+            false => truncate().map(|()| fail_an_append(log))?,
+        }
+        std::thread::sleep(proglog_engine::reopening::PAUSE);
+        (0..4).try_for_each(|_| put(log, "new").map(drop))?;
+        // This truncation does not affect the subscription, and must not hide the first one.
+        log.truncate_after(Offset(4))?;
+        let error = subscription.next_timeout(Duration::ZERO).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OffsetOutOfRange);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_scan_does_not_continue_in_a_failed_log_whose_successor_is_closed() -> Outcome {
     let _alone = lock(&ALONE);
     for is_wasm in [false, true] {

@@ -8,7 +8,7 @@ use std::{
 use proglog::{Backend, Log, Next, Offset, Record};
 
 use crate::{
-    ErrorKind, Result, Subscription,
+    ErrorKind, Result, Subscription, lock,
     reopening::{Opener, POLL_INTERVAL, Reopening},
 };
 
@@ -46,6 +46,8 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
             Some(Err(proglog::Error::Truncated { next, .. })) => Some(next),
             _ => None,
         };
+        // A running truncation may have notified the log's subscriptions already, without being recorded yet.
+        let _no_truncation = lock(&self.log.truncating);
         let state = self.log.state();
         let before = std::mem::replace(&mut self.generation, self.log.generation());
         let records = match (&state.log, &mut self.records) {
@@ -61,7 +63,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
             }
             (None, None) => return Ok(()),
         };
-        let shortened = state.shortened.filter(|it| it.0 > before).map(|it| it.1);
+        let shortened = state.shortened_since(before);
         match pending.into_iter().chain(shortened).min() {
             Some(next) if next < self.next => {
                 records.seek(next);
@@ -157,4 +159,22 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
             records.seek(to);
         }
     }
+}
+
+/// Like [`Reopening::truncate`]. Keeps the log's notice of the truncation for the subscriptions that are still on an
+/// earlier log, even if `call` fails halfway.
+pub(super) fn truncate<B: Backend, O: Opener<Log = Log<B>>>(
+    reopening: &Reopening<O>,
+    from: Offset,
+    call: impl FnOnce(&Log<B>) -> proglog::Result<()>,
+) -> Result<()> {
+    reopening.truncate(from, |log| {
+        let _truncating = lock(&reopening.truncating);
+        let mut notices = log.subscribe(Offset(u64::MAX));
+        let truncated = call(log);
+        if let Err(proglog::Error::Truncated { next, .. }) = notices.try_next() {
+            reopening.note_truncation(next);
+        }
+        Ok(truncated?)
+    })
 }
