@@ -113,12 +113,13 @@ impl<'a> Cursor<'a> {
                 return Ok(());
             }
         }
-        let log: &GuestLog = match (&open, &mut self.reader) {
-            (Ok(log), _) => log,
-            (_, Some(reader)) => reader,
-            (_, none) => none.insert(opener.open(Mode::Read, &Options::new())?),
+        let log: Result<&GuestLog> = match (&open, &mut self.reader) {
+            (Ok(log), _) => Ok(log),
+            (_, Some(reader)) => Ok(reader),
+            (_, none) => (opener.open(Mode::Read, &Options::new())).map(|it| &*none.insert(it)),
         };
-        let frames = log.call(|guest| read(guest, &mut self.next, self.read_bytes));
+        let frames =
+            log.and_then(|log| log.call(|guest| read(guest, &mut self.next, self.read_bytes)));
         if open.is_err() && !self.closed.get().is_some_and(Closed::is_in_place) {
             return Err(proglog::Error::Closed.into());
         }

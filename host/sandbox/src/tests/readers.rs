@@ -164,9 +164,10 @@ fn a_subscription_of_a_closed_log_delivers_no_replaced_record() {
         let directory = directory();
         let log = writer(&directory, Options::new());
         put(&log, &["own"; 2]);
-        let mut subscription = log.subscribe(Offset(1));
+        let [mut early, mut subscription] = [1, 1].map(|it| log.subscribe(Offset(it)));
         log.close_anyway().unwrap();
         remove(directory.path());
+        assert_yields(&mut *early, &["Closed", "Ended"]);
         put(&writer(&directory, Options::new()), &["foreign"; 2]);
         assert_yields(&mut *subscription, &["Closed", "Ended"]);
     }
