@@ -595,6 +595,22 @@ fn memory_is_limited() {
 }
 
 #[test]
+fn a_batch_of_too_many_tiny_records_is_refused_without_a_trap() {
+    let (directory, options) = (directory(), Options::new());
+    let limits = Limits {
+        memory_bytes_max: 12 << 20,
+        ..Limits::of(&options)
+    };
+    let log = WasmLog::open_with_limits(directory.path(), Mode::Write, options, limits).unwrap();
+    let append = |count| log.append_batch(&vec![NewRecord::new(""); count]);
+    for count in [100_000, 200_000] {
+        let error = append(count).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
+    }
+    assert_eq!(append(10_000), Ok(Offset(0)..Offset(10_000)));
+}
+
+#[test]
 fn memory_that_a_large_record_leaves_behind_is_reported() {
     let directory = directory();
     let log = WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();

@@ -7,6 +7,8 @@ use prost::{
 };
 
 const LENGTH_BYTES: usize = 8;
+/// Smaller batches need too little memory to be worth a check.
+const LARGE_BATCH_RECORDS: usize = 4096;
 const TAG_VALUE: u64 = 1 << 3 | 2;
 const TAG_TIMESTAMP_MS: u64 = 5 << 3;
 const TAG_KEY: u64 = 6 << 3 | 2;
@@ -165,8 +167,8 @@ impl Entry<'_> {
 ///
 /// # Errors
 ///
-/// Fails if an entry is not in the format of [`put_entry`]. The message gives the entry's index, and is meant for
-/// [`Status::InvalidArgument`](super::Status::InvalidArgument).
+/// Fails if an entry is not in the format of [`put_entry`], or if there is not enough memory for so many records. The
+/// message is meant for [`Status::InvalidArgument`](super::Status::InvalidArgument).
 pub fn entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
     let mut entries = Vec::new();
     while !request.is_empty() {
@@ -177,9 +179,26 @@ pub fn entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
                 entries.len()
             )
         })?;
+        if entries.len() == entries.capacity() && !grow(&mut entries) {
+            return Err(
+                "the batch has too many records for the module's memory; append fewer at a time"
+                    .into(),
+            );
+        }
         entries.push(entry);
     }
     Ok(entries)
+}
+
+/// Makes room for more entries. Returns `false` if they would not fit into memory together with the list of records
+/// that the log builds from them, because a failed allocation there would trap.
+fn grow(entries: &mut Vec<Entry<'_>>) -> bool {
+    let mut records = Vec::<NewRecord<'_>>::new();
+    let fits = entries.try_reserve(1).is_ok()
+        && (entries.len() < LARGE_BATCH_RECORDS || records.try_reserve(entries.capacity()).is_ok());
+    // The compiler may otherwise remove the unused allocation.
+    std::hint::black_box(records);
+    fits
 }
 
 fn take_entry<'a>(request: &mut &'a [u8]) -> Option<Entry<'a>> {
