@@ -45,7 +45,8 @@ impl HeldLog {
     /// Holds the segments of a log, which may be in use. Returns its next offset.
     pub(super) fn hold_segments(&mut self, log: &Path) -> Result<Offset> {
         for _ in 0..ATTEMPTS {
-            if let Some(held @ Self { end: Some(end), .. }) = Self::attempt(log)? {
+            if let Some(held @ Self { end: Some(end), .. }) = Self::attempt(log, &FsBackend::list)?
+            {
                 *self = held;
                 return Ok(end);
             }
@@ -74,7 +75,10 @@ impl HeldLog {
     }
 
     /// Opens the files, and then asks the log where its records end. Returns `None` if it may have seen other files.
-    fn attempt(log: &Path) -> Result<Option<Self>> {
+    fn attempt(
+        log: &Path,
+        list: &dyn Fn(&FsBackend) -> io::Result<Vec<String>>,
+    ) -> Result<Option<Self>> {
         let (mut held, unreadable) = (Self::default(), |error| failed("read", log, &error));
         let cursor = unless_missing(fs::read(log.join(OUTBOX_FILE))).map_err(unreadable)?;
         held.files
@@ -83,14 +87,30 @@ impl HeldLog {
             .segments()
             .last()
             .map(|it| it.base);
-        let mut opened = open_segments(&files_to_read(log)?, log).map_err(unreadable)?;
-        let mut segments = open_to_read(log, Options::new())?.segments();
+        let (files, mut opened) = (files_to_read(log)?, BTreeMap::new());
+        let mut open_listed = || open_segments(&files, log, list(&files)?, &mut opened);
+        open_listed().map_err(unreadable)?;
+        // List again: a compaction may have removed records from these files in favour of records in newer segments.
+        let late = open_listed().map_err(unreadable)?;
+        let reader = open_to_read(log, Options::new())?;
+        let mut segments = reader.segments();
         // Leave out the segments that were begun meanwhile. No batch spans two segments.
         let last = opened.keys().next_back().copied();
         // A listing can miss a store that is being replaced.
         if last < last_before {
             return Ok(None);
         }
+        // The same can happen to the newer segments. If any are left out, the late ones must have all their records.
+        if segments.last().map(|it| it.base) > last {
+            for segment in segments.iter().filter(|it| late.contains(&it.base)) {
+                let records = reader.scan(segment.base..segment.next);
+                if records.map_while(Result::ok).count() as u64 != segment.next.since(segment.base)
+                {
+                    return Ok(None);
+                }
+            }
+        }
+        drop(reader);
         segments.retain(|it| Some(it.base) <= last);
         let mut after = None;
         // Go backwards: if an index has entries, then the earlier ones are complete.
@@ -152,21 +172,27 @@ impl HeldFile {
     }
 }
 
-/// Opens each segment's index, and then its store.
+/// Opens the index, and then the store, of each segment in `names` that `opened` lacks. Returns their base offsets.
 fn open_segments(
     files: &FsBackend,
     log: &Path,
-) -> io::Result<BTreeMap<Offset, (Option<FsFile>, FsFile)>> {
-    let mut opened = BTreeMap::new();
-    for base in current_names(files.list()?)
+    names: Vec<String>,
+    opened: &mut BTreeMap<Offset, (Option<FsFile>, FsFile)>,
+) -> io::Result<Vec<Offset>> {
+    let mut added = Vec::new();
+    for base in current_names(names)
         .iter()
         .filter_map(|it| lenient_base_in_name(it, STORE_SUFFIX))
     {
+        if opened.contains_key(&Offset(base)) {
+            continue;
+        }
+        added.push(Offset(base));
         let open = |kind| unless_missing(open_current(files, log, &format!("{base}.{kind}")));
         let index = open("index")?;
         opened.extend(open("store")?.map(|store| (base, (index, store))));
     }
-    Ok(opened)
+    Ok(added)
 }
 
 fn open_current(files: &FsBackend, log: &Path, name: &str) -> io::Result<FsFile> {
@@ -199,5 +225,46 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use proglog::{Compaction, Log, NewRecord};
+
+    use super::*;
+
+    /// Attempts a copy. After each of the first `rounds` listings, updates a key in a new segment, and possibly compacts.
+    /// Returns whether the copy has that key, or `None` if the attempt must be repeated.
+    fn copy_has_key(rounds: u32, compacts: bool) -> Option<bool> {
+        let directory = tempfile::tempdir().unwrap();
+        let log = Log::open(&directory, Options::new().index_bytes_max(ENTRY_BYTES)).unwrap();
+        let update = || {
+            log.append(NewRecord::new("price").key("apples")).unwrap();
+            log.append("weather").unwrap();
+        };
+        update();
+        let round = Cell::new(0);
+        let list = |files: &FsBackend| {
+            let names = files.list();
+            if round.replace(round.get() + 1) < rounds {
+                update();
+                if compacts {
+                    assert_eq!(log.compact(&Compaction::new()).unwrap().records_removed, 1);
+                }
+            }
+            names
+        };
+        let held = HeldLog::attempt(directory.path(), &list).unwrap()?;
+        Some(log.scan(..held.end?).any(|it| it.unwrap().key().is_some()))
+    }
+
+    #[test]
+    fn a_copy_beside_a_roll_and_a_compaction_loses_no_key() {
+        assert_eq!(copy_has_key(1, true), Some(true));
+        assert_eq!(copy_has_key(2, true), None);
+        assert_eq!(copy_has_key(2, false), Some(true));
     }
 }
