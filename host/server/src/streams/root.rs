@@ -139,9 +139,7 @@ impl Policy for RootPolicy {
     fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
         let (home, clock) = (&self.settings.home, &self.settings.clock);
         if self.age_clock.is_none() && self.retention.age_max.is_some() {
-            let offsets = engine.lowest_offset()?..engine.next_offset()?;
-            let appended_ms = |offset| engine.read(offset).ok()?.appended_ms();
-            self.age_clock = Some(AgeClock::of_log(offsets, appended_ms, clock.uptime()));
+            self.age_clock = Some(age_clock_of(engine, clock.uptime())?);
         }
         (self.checkpoint, self.appended) = (None, None);
         // Keep an existing file current, so that later loads replay little. Skip an unreadable file: appends without a
@@ -275,6 +273,40 @@ impl Policy for RootPolicy {
     }
 }
 
+fn age_clock_of(engine: &dyn Engine, uptime: Duration) -> Outcome<AgeClock> {
+    // An offset in a gap gets the time of the record before the gap.
+    let appended_ms = |mut offset| loop {
+        match engine.read(offset) {
+            Ok(record) => return record.appended_ms(),
+            Err(_) => offset = Offset(engine.locate(offset).ok()?.gap?.first.0.checked_sub(1)?),
+        }
+    };
+    let offsets = engine.lowest_offset()?..engine.next_offset()?;
+    Ok(AgeClock::of_log(offsets, appended_ms, uptime))
+}
+
 fn seen_at(engine: &dyn Engine, end: Offset) -> Outcome<(Offset, Option<String>)> {
     Ok((end, fingerprint_before(engine, end)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use proglog::{Clock, GapCause, Log, Options};
+
+    use super::*;
+
+    #[test]
+    fn a_record_between_two_wide_gaps_reveals_a_jump_of_the_clock() {
+        const NOW_MS: u64 = 1_893_456_000_000;
+        let directory = tempfile::tempdir().unwrap();
+        let log = Log::open(&directory, Options::new().clock(Clock::custom(|| NOW_MS))).unwrap();
+        log.skip_to_because(Offset(1000), GapCause::Skipped)
+            .unwrap();
+        log.append("only").unwrap();
+        log.skip_to_because(Offset(1_000_000), GapCause::Skipped)
+            .unwrap();
+        let mut clock = age_clock_of(&log, Duration::ZERO).unwrap();
+        clock.now_ms(2 * NOW_MS, Duration::ZERO);
+        assert!(clock.ahead().is_some());
+    }
 }
