@@ -69,7 +69,7 @@ tokio::task_local! {
 pub(super) async fn serve(connection: Connection, app: App, stop: impl Future<Output = ()>) {
     let requests = Arc::<Requests>::default();
     let service = service_fn(|request: Request<Incoming>| {
-        Box::pin(requests.answer(&app, request.map(Body::new)))
+        Box::pin(requests.answer(&app, request.map(|it| Body::new(RequestBody(it)))))
     });
     let mut serving = pin!(
         Builder::new(Executor)
@@ -191,6 +191,34 @@ impl Requests {
                 return;
             }
         }
+    }
+}
+
+/// A request's body that fails unless the client has ended it.
+///
+/// hyper reports a reset with the code `NO_ERROR` as a normal end, so a part of a body would pass for all of it.
+struct RequestBody(Incoming);
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Poll::Ready(match ready!(Pin::new(&mut self.0).poll_frame(cx)) {
+            None if !self.is_end_stream() => Some(Err(axum::Error::new("the request was reset"))),
+            frame => frame.map(|it| it.map_err(axum::Error::new)),
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
     }
 }
 

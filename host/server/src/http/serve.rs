@@ -222,7 +222,12 @@ async fn accept(listener: &TcpListener) -> TcpStream {
 mod tests {
     use std::time::Duration;
 
-    use axum::{Router, body::Bytes, routing::get};
+    use axum::{
+        Router,
+        body::{Body, Bytes, to_bytes},
+        http::HeaderMap,
+        routing::get,
+    };
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::{TcpListener, TcpStream},
@@ -296,6 +301,32 @@ mod tests {
         }
         let closed = timeout(3 * super::HEAD_WAIT, server).await;
         closed.expect("the idle connection is closed").unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http2_body_is_complete_only_if_its_client_has_ended_it() {
+        let (sender, mut bodies) = tokio::sync::mpsc::unbounded_channel();
+        let app = Router::new().fallback(move |body: Body| {
+            sender.send(body).unwrap();
+            std::future::pending::<()>()
+        });
+        let (client, server) = tokio::io::duplex(1 << 20);
+        let (_stop, watcher) = tokio::sync::watch::channel(());
+        tokio::spawn(super::answer(Box::new(server), None, App::of(app), watcher));
+        let (mut client, connection) = h2::client::handshake(client).await.unwrap();
+        tokio::spawn(connection);
+        let mut is_complete = async |end: fn(&mut h2::SendStream<Bytes>)| {
+            let request = axum::http::Request::post("http://test/").body(());
+            let (_response, mut upload) = client.send_request(request.unwrap(), false).unwrap();
+            upload.send_data("pay 10".into(), false).unwrap();
+            let body = bodies.recv().await.unwrap();
+            end(&mut upload);
+            to_bytes(body, 100).await.is_ok()
+        };
+        assert!(!is_complete(|it| it.send_reset(h2::Reason::NO_ERROR)).await);
+        assert!(!is_complete(|it| it.send_reset(h2::Reason::CANCEL)).await);
+        assert!(is_complete(|it| it.send_data("00000".into(), true).unwrap()).await);
+        assert!(is_complete(|it| it.send_trailers(HeaderMap::new()).unwrap()).await);
     }
 
     #[tokio::test]
