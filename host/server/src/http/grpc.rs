@@ -2,6 +2,7 @@
 
 mod framing;
 mod messages;
+mod pipeline;
 #[cfg(test)]
 mod tests;
 
@@ -35,6 +36,7 @@ use self::messages::{
     ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ListedServer,
     ProduceRequest, ProduceResponse, Record,
 };
+use self::pipeline::Pipeline;
 use super::{
     Server,
     book::one_record,
@@ -64,6 +66,7 @@ const WAIT: Duration = Duration::from_secs(5);
 struct Client {
     server: Arc<Server>,
     caller: Option<Arc<Caller>>,
+    appends: Arc<Pipeline>,
 }
 
 impl Client {
@@ -79,7 +82,14 @@ impl Client {
         }
         let (server, caller) = (call.server, call.caller);
         let request = HttpRequest::from_parts(*call.head, call.body);
-        Ok((Self { server, caller }, request))
+        Ok((
+            Self {
+                server,
+                caller,
+                appends: Arc::default(),
+            },
+            request,
+        ))
     }
 
     /// Queues an append, and returns a future for its answer. Appends enter the log in the order of these calls.
@@ -89,11 +99,11 @@ impl Client {
     ) -> Result<impl Future<Output = Result<ProduceResponse, Status>> + use<>, Status> {
         let value = request.record.unwrap_or_default().value;
         let memory = append_memory(value.len(), 1).await?;
-        let append = Posted {
+        let append = self.appends.add(Posted {
             records: vec![value.into()],
             ..Posted::default()
-        };
-        let appended = self.server.root.enqueue(Box::new(append), memory, false);
+        });
+        let appended = self.server.root.enqueue(append, memory, false);
         Ok(async {
             let offset = appended.await?.first.0;
             Ok(ProduceResponse { offset })

@@ -111,7 +111,8 @@ impl Finished {
             let own = answers.next().unwrap_or_else(|| Err(lost_race().into()));
             match answer(own, &self.committed, self.stored_below) {
                 Err(error) if error.is_lost_race() => undecided.push(job),
-                answer => job.finish(answer.map_err(|it| log.unless_erased(it)), now),
+                Err(error) => job.fail(log.unless_erased(error), now),
+                answer => job.finish(answer, now),
             }
         }
         undecided
@@ -144,7 +145,7 @@ impl Worker for ServedLog {
             jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
         });
         if let Err(error) = raced {
-            (jobs.into_iter()).for_each(|job| job.finish(Err(error.clone()), Instant::now()));
+            (jobs.into_iter()).for_each(|job| job.fail(error.clone(), Instant::now()));
         }
         if needs_maintenance {
             self.maintain(false);

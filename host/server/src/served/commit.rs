@@ -28,6 +28,8 @@ pub(crate) trait Request: Send + Sync + 'static {
     fn journal_bytes(&self) -> Option<u64>;
     /// Performs the request's appends. Called again if the journal hands the request back, or after a lost race.
     fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended>;
+    /// Called before the log's next commit if the request has failed and will not be retried. The journal does not call it.
+    fn note_failure(&self) {}
 }
 
 pub(crate) struct Job {
@@ -54,6 +56,12 @@ impl Job {
         METRICS.append_answered(now - self.arrived);
         // Ignore errors: the client has left.
         let _ = self.answer.send(answer);
+    }
+
+    #[cold]
+    pub(super) fn fail(self, error: ServerError, now: Instant) {
+        self.request.note_failure();
+        self.finish(Err(error), now);
     }
 }
 

@@ -31,7 +31,7 @@ impl Client {
             EngineKind::Native,
             directory.path(),
             Mode::Write,
-            Options::new(),
+            Options::new().record_bytes_max(1000),
         );
         let log = Arc::new(log.unwrap());
         let app = app(Arc::clone(&log), HttpOptions::for_records(1000));
@@ -134,6 +134,20 @@ async fn streams_answer_in_order_and_go_on() {
     assert_eq!(next().await, record(b"second message", 1));
     client.produce(b"later").await.unwrap();
     assert_eq!(next().await, record(b"later", 2));
+}
+
+#[tokio::test]
+async fn a_stream_appends_nothing_after_a_refused_record() {
+    let mut client = Client::new();
+    let sent = tokio_stream::iter([&b"a"[..], &[b'b'; 2000], b"c", b"d"].map(request));
+    let codec = ProstCodec::<ProduceRequest, ProduceResponse>::default();
+    let produced = (client.grpc).streaming(Request::new(sent), path("ProduceStream"), codec);
+    let mut produced = produced.await.unwrap().into_inner();
+    assert_eq!(produced.next().await.unwrap().unwrap().offset, 0);
+    let refused = produced.next().await.unwrap().unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument);
+    // This append is queued behind those of the stream.
+    assert_eq!(client.produce(b"next").await.unwrap(), 1);
 }
 
 #[tokio::test]
