@@ -139,6 +139,8 @@ pub mod testing {
 
 /// Parts for building a server or a WebAssembly host around logs. Other programs do not need them.
 pub mod embed {
+    #[doc(hidden)]
+    pub use crate::log::{CommitBatching, ExternalSync};
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
     pub use crate::storage::fs::JournalOwner;
     #[cfg(not(target_family = "wasm"))]

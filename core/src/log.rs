@@ -26,6 +26,7 @@ mod maintain;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 mod ship;
 
+mod external_sync;
 mod frames;
 #[cfg(all(test, shuttle))]
 mod interleavings;
@@ -46,6 +47,7 @@ pub use self::{
     scan::Scan,
     shared::{
         age_clock::AgeClock,
+        commit::{CommitBatching, ExternalSync},
         producer_table::{LastBatches, Sequencer},
     },
     subscribe::{Next, Subscription},

@@ -232,6 +232,21 @@ extern "C" fn proglog_sync(handle: i32) -> i32 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_defer_syncs(handle: i32) -> i32 {
+    status(|session| session.defer_syncs(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_begin_sync(handle: i32) -> i64 {
+    number(|session| session.begin_sync(handle))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_end_sync(handle: i32, errno: i32) -> i32 {
+    status(|session| session.end_sync(handle, errno))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_refresh(handle: i32) -> i32 {
     status(|session| session.refresh(handle))
 }

@@ -1,5 +1,6 @@
 //! The layer between the module's exports and the log: handles, buffers, results and errors.
 
+mod host_sync;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -8,7 +9,7 @@ use std::{fmt::Display, time::Duration};
 
 use proglog::{
     AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
-    Limitation, Log, NewRecord, Offset, Options, Record, Retention,
+    Limitation, Log, NewRecord, Offset, Options, Record, Retention, embed::ExternalSync,
 };
 use serde::Serialize;
 
@@ -47,6 +48,10 @@ struct OpenLog<S: Storage> {
     durability: Durability,
     log: Log<S::Backend>,
     begun: Vec<Begun>,
+    /// Whether synced appends leave their sync to the host.
+    defers_syncs: bool,
+    /// The sync that the host is making.
+    host_sync: Option<ExternalSync<S::Backend>>,
 }
 
 /// The last result. Its bytes are valid until the next call.
@@ -186,6 +191,8 @@ impl<S: Storage> Session<S> {
             durability,
             log,
             begun: Vec::new(),
+            defers_syncs: false,
+            host_sync: None,
         });
         self.next_handle = next_handle;
         Ok(handle)
@@ -211,6 +218,9 @@ impl<S: Storage> Session<S> {
         let timestamp_ms = unsigned("timestamp_ms", timestamp_ms)?;
         let options = open.append_options(promise, expected)?;
         let record = NewRecord::new(value).timestamp_ms(timestamp_ms);
+        if open.is_deferred(options) {
+            return result(open.log.append_deferred(&[record], options)?.start);
+        }
         result(open.log.append_with(record, options)?)
     }
 
@@ -233,6 +243,10 @@ impl<S: Storage> Session<S> {
         require_room(&open.log, entries.len() as u64)?;
         let options = open.append_options(promise, expected)?;
         let records = entries.iter().map(abi::Entry::record);
+        if open.is_deferred(options) {
+            let records = Vec::from_iter(records);
+            return result(open.log.append_deferred(&records, options)?.start);
+        }
         result(open.log.append_batch_with(records, options)?.start)
     }
 
@@ -280,6 +294,9 @@ impl<S: Storage> Session<S> {
         // the highest offset, so that the caller falls back to an export that checks the exact record count.
         if cfg!(target_os = "unknown") || require_room(&open.log, drafts.len() as u64).is_err() {
             return Ok(0);
+        }
+        if open.is_deferred(options) {
+            return Ok(open.log.append_verbatim_deferred(drafts, options)?.into());
         }
         Ok(open.log.append_verbatim(drafts, options)?.is_some().into())
     }

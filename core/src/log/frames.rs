@@ -189,10 +189,9 @@ impl<B: Backend> Log<B> {
         options: impl Into<AppendOptions>,
     ) -> Result<Option<Range<Offset>>> {
         self.shared.append_queued_async();
-        Ok(self
-            .shared
-            .appender
-            .append_verbatim(drafts, options.into())?)
+        let appender = &self.shared.appender;
+        let pending = appender.begin_verbatim(drafts, options.into())?;
+        Ok(pending.map(|it| appender.finish_append(it)).transpose()?)
     }
 
     /// Copies up to `bytes_max` bytes of a store into `buffer`, starting at the indexed position of record `from`, and

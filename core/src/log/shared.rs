@@ -12,7 +12,7 @@ pub(super) mod awaited;
 #[cfg(not(target_family = "wasm"))]
 pub(super) mod background;
 pub(super) mod chunk;
-mod commit;
+pub(super) mod commit;
 pub(super) mod directory;
 #[cfg_attr(
     target_os = "unknown",

@@ -463,7 +463,30 @@ impl<F: BackendFile> SegmentFiles<F> {
     pub(crate) fn sync(&self, next: Offset, entries_may_wait: bool) -> Result<(), BoxedError> {
         // Sync the store before writing the index: the index may only have entries of records that are on stable
         // storage.
-        self.store.sync()?;
+        self.sync_store()?;
+        self.index_synced(next, entries_may_wait)
+    }
+
+    /// The first half of [`SegmentFiles::sync`].
+    pub(crate) fn sync_store(&self) -> Result<(), BoxedError> {
+        self.store.sync()
+    }
+
+    /// See [`StoreFile::note_sync`].
+    pub(crate) fn note_store_sync(
+        &self,
+        end: u64,
+        outcome: io::Result<()>,
+    ) -> Result<(), BoxedError> {
+        self.store.note_sync(end, outcome)
+    }
+
+    /// The second half of [`SegmentFiles::sync`].
+    pub(crate) fn index_synced(
+        &self,
+        next: Offset,
+        entries_may_wait: bool,
+    ) -> Result<(), BoxedError> {
         self.store.check_in_place()?;
         let end = next.since(self.base);
         if entries_may_wait {

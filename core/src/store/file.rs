@@ -363,6 +363,16 @@ impl<F: BackendFile> StoreFile<F> {
         Ok(())
     }
 
+    /// Takes the outcome of a sync that someone else has made, when the file was written up to position `end`. Nothing
+    /// may be written during this call.
+    pub(crate) fn note_sync(&self, end: u64, outcome: io::Result<()>) -> Result<(), BoxedError> {
+        outcome.map_err(|e| self.failed("sync", e))?;
+        if self.written.load(Acquire) == end {
+            self.unsynced.store(false, Release);
+        }
+        Ok(())
+    }
+
     /// Makes the next sync write the file to the disk even if this process wrote nothing to it. Bytes that were in the
     /// file when it was opened may be only in the operating system's memory.
     pub(crate) fn assume_unsynced(&self) {

@@ -15,7 +15,10 @@ use std::{
 };
 
 use cap_std::fs::OpenOptions;
-use proglog::{Access, Backend, BackendFile, FsBackend};
+use proglog::{
+    Access, Backend, BackendFile, FsBackend,
+    format::{STORE_SUFFIX, base_in_name},
+};
 use proglog_engine::lock;
 use wasi_common::{
     Error, ErrorExt, WasiDir,
@@ -44,7 +47,7 @@ struct Shared {
     mode: Mode,
     /// Performs the operations that the guest cannot do itself, such as syncing the directory. In [`Mode::Write`] it
     /// also holds the directory's lock.
-    host: FsBackend,
+    host: Arc<FsBackend>,
     entries: Dir,
     files: Files,
     /// The names in the directory when the guest began to list them.
@@ -74,11 +77,31 @@ impl GuestDir {
         };
         let failed = |e| proglog_engine::failed("open directory", directory, &e);
         let entries = Dir::open_ambient_dir(directory, ambient_authority()).map_err(failed)?;
+        Self::new(mode, Arc::new(host), entries, removals).map_err(failed)
+    }
+
+    /// Returns the same directory for another guest, which can only read it.
+    pub(super) fn read_only(&self) -> io::Result<Self> {
+        let Shared { host, entries, .. } = &*self.shared;
+        Self::new(
+            Mode::Read,
+            Arc::clone(host),
+            entries.try_clone()?,
+            Arc::default(),
+        )
+    }
+
+    fn new(
+        mode: Mode,
+        host: Arc<FsBackend>,
+        entries: Dir,
+        removals: Arc<Removals>,
+    ) -> io::Result<Self> {
         Ok(Self {
             shared: Arc::new(Shared {
                 mode,
                 host,
-                files: Files::from_cap_std(entries.try_clone().map_err(failed)?),
+                files: Files::from_cap_std(entries.try_clone()?),
                 entries,
                 listing: Mutex::default(),
                 opened: Mutex::default(),
@@ -271,6 +294,7 @@ impl WasiDir for GuestDir {
         let same = file.try_clone().map_err(for_guest)?;
         *lock(&shared.opened) = Some(OpenFile {
             file: Arc::new(shared.host.adopt(same.into_std(), path)),
+            store_base: base_in_name(path, STORE_SUFFIX),
             write_back: WriteBack::default(),
             reads: read,
             writes: write,

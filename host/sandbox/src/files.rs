@@ -9,13 +9,14 @@ use std::{
     io,
     ops::Range,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
-use proglog::{BackendFile, FsFile};
+use proglog::{BackendFile, FsFile, Offset};
 use proglog_abi::Span;
+use proglog_engine::lock;
 use wasi_common::{Error, snapshots::preview_1::types::Errno};
 
 use super::write_back::WriteBack;
@@ -23,6 +24,8 @@ use super::write_back::WriteBack;
 /// A file that the guest has open, and the operations that are allowed on it.
 pub(super) struct OpenFile {
     pub(super) file: Arc<FsFile>,
+    /// The base offset of its segment, if the file is a store.
+    pub(super) store_base: Option<Offset>,
     pub(super) write_back: WriteBack,
     pub(super) reads: bool,
     pub(super) writes: bool,
@@ -34,6 +37,28 @@ pub(super) struct OpenFile {
 #[derive(Default)]
 pub(super) struct OpenFiles {
     files: BTreeMap<i32, OpenFile>,
+    /// The descriptors of the writable stores, in the order in which they were opened.
+    stores: Vec<(Offset, i32)>,
+    /// The errno of a [`StoreSync`] that has failed, or 0. Locked during every sync: the operating system reports a failed
+    /// write to only one of two concurrent syncs, and the other must not succeed.
+    sync_errno: Arc<Mutex<i32>>,
+}
+
+/// A store that the host syncs for the guest, while the guest runs other calls.
+pub(super) struct StoreSync {
+    file: Arc<FsFile>,
+    errno: Arc<Mutex<i32>>,
+}
+
+impl StoreSync {
+    /// Syncs the store, and returns the errno. After a failure, all syncs of the guest fail.
+    pub(super) fn run(self) -> i32 {
+        let mut errno = lock(&self.errno);
+        if *errno == 0 {
+            *errno = errno_of(self.file.sync());
+        }
+        *errno
+    }
 }
 
 /// The arguments of `fd_pread` and `fd_pwrite`: the address and length of the iovec array, the position in the file,
@@ -48,10 +73,13 @@ pub(super) struct Transfer {
 
 impl OpenFiles {
     pub(super) fn opened(&mut self, fd: i32, file: OpenFile) {
+        let base = file.store_base.filter(|_| file.writes);
+        self.stores.extend(base.map(|base| (base, fd)));
         self.files.insert(fd, file);
     }
 
     pub(super) fn closed(&mut self, fd: i32) {
+        self.stores.retain(|store| store.1 != fd);
         self.files.remove(&fd);
     }
 
@@ -84,7 +112,21 @@ impl OpenFiles {
     pub(super) fn sync(&mut self, fd: i32) -> Option<i32> {
         let file = self.files.get_mut(&fd)?;
         file.write_back = WriteBack::after_sync();
-        Some(errno_of(file.file.sync()))
+        match *lock(&self.sync_errno) {
+            0 => Some(errno_of(file.file.sync())),
+            failed => Some(failed),
+        }
+    }
+
+    /// Returns the store of this segment. The guest may still have a file open that had its name before a truncation.
+    pub(super) fn store_sync(&mut self, base: Offset) -> Option<StoreSync> {
+        let (_, newest) = self.stores.iter().rfind(|store| store.0 == base)?;
+        let file = self.files.get_mut(newest)?;
+        file.write_back = WriteBack::after_sync();
+        Some(StoreSync {
+            file: Arc::clone(&file.file),
+            errno: Arc::clone(&self.sync_errno),
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 //! The module is not trusted: everything it returns is checked before use.
 
 mod calls;
+mod host_sync;
 mod steps;
 
 use std::{
@@ -18,7 +19,7 @@ use proglog::{
     Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary, system::AddressShare,
 };
 use proglog_abi::{self as abi, Expected, Flags, Promise, Span};
-use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
+use wasmtime::{Memory, Store, Trap, UpdateDeadline};
 
 use self::calls::Exports;
 pub(super) use self::steps::Begun;
@@ -26,8 +27,11 @@ pub(super) use self::steps::Begun;
 pub(super) use self::steps::compaction_scans;
 use super::{
     Limits,
+    changes::Changes,
     cursor::Closed,
     directory::GuestDir,
+    group_commit::{GroupCommit, Ticket},
+    memory::MemoryShare,
     module::{GuestModule, Runtime},
     removals::Removals,
     ticker,
@@ -43,6 +47,7 @@ pub(super) struct GuestOpener {
     pub(super) limits: Limits,
     pub(super) restarts: Arc<AtomicU64>,
     pub(super) removals: Arc<Removals>,
+    pub(super) changes: Arc<Changes>,
     /// Set when the log is closed. The cursors own it, so that a closed log without readers keeps no file open.
     pub(super) closed: Arc<Mutex<Weak<OnceLock<Closed>>>>,
     #[cfg(feature = "test-guests")]
@@ -128,6 +133,14 @@ pub(super) struct Guest {
     handle: i32,
     /// The offset after the last buffered record. `None` after a sync.
     pub(super) buffered_end: Option<Offset>,
+    /// The value of `buffered_end` when the latest sync began.
+    syncing_end: Option<Offset>,
+    /// The offset after the last record of a synced append, which the log shows only after its sync. 0 after a
+    /// truncation.
+    pub(super) appended_end: Offset,
+    commit: Arc<GroupCommit>,
+    /// The sync for which the latest synced append waits. Readers must not see its records before that.
+    hidden_until: Option<Ticket>,
     opened_at: Instant,
     /// Created when the log is opened. A replacement guest creates it on first use.
     age_clock: Option<AgeClock>,
@@ -146,19 +159,12 @@ impl Guest {
         opener: &GuestOpener,
         directory: &GuestDir,
         options: &Options,
+        memory: MemoryShare,
     ) -> Result<Self> {
         let GuestOpener { module, limits, .. } = opener;
         let broken = |e: anyhow::Error| Fault::Broken(format!("{e:#}"));
-        let memory_bytes_max = usize::try_from(limits.memory_bytes_max).unwrap_or(usize::MAX);
-        let store_limits = StoreLimitsBuilder::new()
-            .memory_size(memory_bytes_max)
-            .memories(1)
-            .tables(1)
-            .table_elements(1 << 16)
-            .instances(1)
-            .build();
-        let state = State::new(directory.clone(), store_limits)
-            .map_err(|e| Fault::Broken(e.to_string()))?;
+        let state =
+            State::new(directory.clone(), memory).map_err(|e| Fault::Broken(e.to_string()))?;
         let (module, _address_space) = module.choose();
         let mut store = Store::new(module.module().engine(), state);
         store.limiter(|state| &mut state.limits);
@@ -203,6 +209,10 @@ impl Guest {
             directory: opener.directory.clone(),
             handle: 0,
             buffered_end: None,
+            syncing_end: None,
+            appended_end: Offset(0),
+            commit: Arc::default(),
+            hidden_until: None,
             opened_at: Instant::now(),
             age_clock: None,
             identity: Arc::default(),
@@ -216,7 +226,15 @@ impl Guest {
             )));
         }
         guest.handle = guest.open_log(directory.mode())?;
+        guest.done(|exports| &exports.defer_syncs, guest.handle)?;
         Ok(guest)
+    }
+
+    /// Returns how many file descriptors a read-only guest may need. Each file, and the directory, takes two.
+    pub(super) fn descriptors_max(options: &Options) -> u64 {
+        let sealed = options.open_segments_max.min(OPEN_SEGMENTS_MAX).get();
+        // Add the active segment, and one that is being opened.
+        4 * (u64::from(sealed) + 2) + 2
     }
 
     fn open_log(&mut self, mode: Mode) -> Result<i32> {
@@ -244,7 +262,8 @@ impl Guest {
         }
     }
 
-    /// Appends all records or none, and returns the offset of the first. A `now_ms` of 0 means unknown.
+    /// Appends all records or none, and returns the offset of the first. A `now_ms` of 0 means unknown. A synced
+    /// append must then wait for a [sync](Guest::sync_ticket).
     pub(super) fn append_batch(
         &mut self,
         records: &[NewRecord<'_>],
@@ -278,7 +297,9 @@ impl Guest {
         };
         self.release_large_request()?;
         let first = self.offset(result)?;
-        self.appended(first.plus(records.len() as u64), how.durability);
+        if !records.is_empty() {
+            self.appended(first.plus(records.len() as u64), how.durability);
+        }
         Ok(first)
     }
 
@@ -301,7 +322,7 @@ impl Guest {
         if bytes.fold(0, usize::saturating_add) < bytes_min || records[0].producer.is_some() {
             return Ok(None);
         }
-        let first = self.next_offset()?;
+        let first = self.next_offset()?.max(self.appended_end);
         let is_expected = how.expected_next_offset.is_none_or(|it| it == first);
         let mut timed = records.to_vec();
         for record in &mut timed {
@@ -352,8 +373,10 @@ impl Guest {
     }
 
     fn appended(&mut self, end: Offset, durability: Option<Durability>) {
-        if durability.unwrap_or(self.options.durability) == Durability::Buffered {
-            self.buffered_end = self.buffered_end.max(Some(end));
+        match durability.unwrap_or(self.options.durability) {
+            Durability::Buffered => self.buffered_end = self.buffered_end.max(Some(end)),
+            Durability::Synced => self.appended_end = self.appended_end.max(end),
+            Durability::Written => {}
         }
     }
 
@@ -378,9 +401,9 @@ impl Guest {
         }
     }
 
-    /// Returns how many bytes the guest's memory has grown since instantiation. Wasm memory never shrinks.
-    pub(super) fn grown_bytes(&self) -> u64 {
-        (self.memory.data_size(&self.store) - self.initial_bytes) as u64
+    /// Returns the size of the guest's memory right after instantiation.
+    pub(super) fn initial_bytes(&self) -> u64 {
+        self.initial_bytes as u64
     }
 
     pub(super) fn read(&mut self, offset: Offset) -> Result<Record> {
@@ -548,12 +571,6 @@ impl Guest {
             bound(retention.age_max.map(|age| age.as_millis())),
             time_arg(now_ms),
         )
-    }
-
-    pub(super) fn sync(&mut self) -> Result<()> {
-        self.done(|exports| &exports.sync, self.handle)?;
-        self.buffered_end = None;
-        Ok(())
     }
 
     pub(super) fn refresh(&mut self) -> Result<()> {

@@ -4,13 +4,14 @@ use std::{
     ops::Range,
     path::Path,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
 use proglog::{
-    AppendOptions, Durability, GapCause, Location, NewRecord, Offset, Options, Record, Retention,
+    AppendOptions, Durability, Frames, GapCause, Location, NewRecord, Offset, Options, Record,
+    Retention,
 };
 use proglog_engine::{
     failed, forward, lock,
@@ -22,7 +23,10 @@ use super::{
     RESTARTS,
     cursor::Closed,
     directory::GuestDir,
+    group_commit::Ticket,
     guest::{Fault, Guest, GuestOpener},
+    memory::{MemoryShare, Reclaim},
+    read_pool::ReadPool,
     store_reader::StoreReader,
     timer::SyncTimer,
     turns::Turns,
@@ -37,8 +41,11 @@ pub(super) struct GuestLog {
 
 /// Runs calls in the guest. Shared by the log and its sync timer.
 pub(super) struct Runner {
-    /// `None` if the last guest broke and a replacement could not be started.
+    /// The main guest, or `None` if it broke and a replacement could not be started.
     pub(super) guest: Mutex<Option<Box<Guest>>>,
+    pub(super) read_pool: Arc<ReadPool>,
+    /// The memory of all guests.
+    total_memory_bytes: Arc<AtomicU64>,
     pub(super) turns: Turns,
     pub(super) directory: GuestDir,
     pub(super) opener: GuestOpener,
@@ -49,7 +56,7 @@ pub(super) struct Runner {
     lost: Mutex<Option<Range<Offset>>>,
     /// The time of the latest append, in milliseconds since 1970.
     appended_ms: AtomicU64,
-    /// How much the guest's memory has grown. Not updated during long work, such as a compaction.
+    /// How much the memory of all guests has grown. Not updated during long work, such as a compaction.
     pub(super) memory_bytes: AtomicU64,
     /// The error that poisoned the guest's log.
     pub(super) poison: OnceLock<Error>,
@@ -67,6 +74,8 @@ impl Opener for GuestOpener {
     fn open(&self, mode: Mode, options: &Options) -> Result<GuestLog> {
         let runner = Arc::new(Runner {
             guest: Mutex::default(),
+            read_pool: Arc::default(),
+            total_memory_bytes: Arc::default(),
             turns: Turns::default(),
             directory: GuestDir::open(&self.directory, mode, Arc::clone(&self.removals))?,
             opener: self.clone(),
@@ -88,7 +97,7 @@ impl Opener for GuestOpener {
         }
         let timer = options.sync_interval.map(|interval| {
             let runner = Arc::clone(&runner);
-            SyncTimer::new(interval, move || runner.in_background(Guest::sync))
+            SyncTimer::new(interval, move || runner.report_later(runner.sync()))
         });
         Ok(GuestLog {
             timer,
@@ -103,8 +112,12 @@ impl GuestLog {
         self.runner.call(call)
     }
 
-    /// Runs `call`, which appends. Enforces retention if the append started a new segment.
-    pub(super) fn extend<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
+    /// Runs `call`, which appends, and waits for the sync that it returns. Enforces retention if the append started a
+    /// new segment.
+    fn extend<T>(
+        &self,
+        call: impl FnOnce(&mut Guest) -> Result<(T, Option<Ticket>), Fault>,
+    ) -> Result<T> {
         let runner = &self.runner;
         let has_retention = runner.options.retention != Retention::new();
         if (self.timer.is_some() || has_retention)
@@ -113,12 +126,24 @@ impl GuestLog {
             return Err(error);
         }
         let names_made = runner.directory.names_made();
-        let appended = runner.change(call)?;
-        if has_retention && runner.directory.names_made() != names_made {
+        let (appended, ticket) = runner.change_quietly(call)?;
+        let has_rolled = runner.directory.names_made() != names_made;
+        match ticket {
+            Some(ticket) => runner.wait_for_sync(&ticket)?,
+            None => runner.opener.changes.note(),
+        }
+        if has_retention && has_rolled {
             let now_ms = runner.or_now(None);
             runner.in_background(|guest| runner.remove_some_expired(guest, now_ms));
         }
         Ok(appended)
+    }
+
+    pub(super) fn append_frames(&self, frames: &Frames) -> Result<()> {
+        self.extend(|guest| {
+            guest.sync_hidden()?;
+            Ok((guest.append_frames(frames)?, None))
+        })
     }
 
     /// Returns whether a guest is running and its log is not poisoned.
@@ -163,7 +188,7 @@ impl OpenLog for GuestLog {
                 now_ms = now_ms.max(latest_ms);
             }
             appended_ms.store(now_ms, Relaxed);
-            guest.append_batch(records, how, now_ms)
+            guest.append(records, how, now_ms)
         })?;
         if !records.is_empty() {
             self.sync_later(how.durability.unwrap_or(self.runner.options.durability));
@@ -178,7 +203,7 @@ impl OpenLog for GuestLog {
     }
 
     fn sync(&self) -> Result<()> {
-        self.runner.change(Guest::sync)?;
+        self.runner.sync()?;
         self.runner.report_loss()
     }
 
@@ -215,7 +240,14 @@ impl Runner {
 
     /// Calls the guest, and replaces it if it breaks.
     pub(super) fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        let mut slot = self.turns.lock(&self.guest);
+        self.call_locked(self.turns.lock(&self.guest), call)
+    }
+
+    pub(super) fn call_locked<T>(
+        &self,
+        mut slot: MutexGuard<'_, Option<Box<Guest>>>,
+        call: impl FnOnce(&mut Guest) -> Result<T, Fault>,
+    ) -> Result<T> {
         // Empty the slot during the call, so that a panic discards the guest.
         let mut guest = self.take_or_start(&mut slot)?;
         let result = call(&mut guest);
@@ -233,14 +265,24 @@ impl Runner {
         };
         // Do not report memory during a long operation, or the server would close other logs to offset the spike.
         if !guest.has_work() {
-            self.memory_bytes.store(guest.grown_bytes(), Relaxed);
+            let grown_bytes = self.total_memory_bytes.load(Relaxed) - guest.initial_bytes();
+            self.memory_bytes.store(grown_bytes, Relaxed);
         }
         *slot = Some(guest);
+        drop(slot);
+        self.read_pool.discard_outdated(&self.opener.removals);
         result
     }
 
-    /// Runs a call that may poison the log. If the log becomes poisoned, stores the error in `poison`.
+    /// Runs a call other than an append that may change the log, and then wakes the subscriptions.
     pub(super) fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
+        self.change_quietly(|guest| guest.sync_hidden().and_then(|()| call(guest)))
+            .inspect(|_| self.opener.changes.note())
+    }
+
+    /// Runs a call that may poison the log. If the log becomes poisoned, stores the error in `poison`. Wakes the
+    /// subscriptions only after a failure.
+    fn change_quietly<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         self.call(|guest| {
             let result = call(guest);
             if let Err(Fault::Refused(error)) = &result
@@ -248,15 +290,39 @@ impl Runner {
                 && guest.is_poisoned()?
             {
                 let _ = self.poison.set(error.clone());
+                // A failed removal may have hidden records without touching their files.
+                self.opener.removals.note();
             }
             result
+        })
+        .inspect_err(|_| self.opener.changes.note())
+    }
+
+    /// Waits until all records are on stable storage.
+    fn sync(&self) -> Result<()> {
+        self.wait_for_sync(&self.call(|guest| Ok(guest.sync_ticket()))?)
+    }
+
+    /// Waits for a sync, or makes it. The guest is not locked while the disk works.
+    fn wait_for_sync(&self, ticket: &Ticket) -> Result<()> {
+        ticket.wait(|| {
+            if let Some(store) = self.change_quietly(|guest| guest.begin_sync(ticket))? {
+                let errno = store.run();
+                self.change_quietly(|guest| guest.end_sync(ticket, errno))?;
+            }
+            self.opener.changes.note();
+            Ok(())
         })
     }
 
     /// Runs a background call without returning its error. If the guest breaks or the log is poisoned, a later call
     /// reports the failure.
     fn in_background(&self, call: impl FnOnce(&mut Guest) -> Result<(), Fault>) {
-        if let Err(error) = self.change(call)
+        self.report_later(self.change(call));
+    }
+
+    fn report_later(&self, outcome: Result<()>) {
+        if let Err(error) = outcome
             && error.kind() == ErrorKind::Trapped
         {
             *lock(&self.unreported) = Some(error);
@@ -278,7 +344,9 @@ impl Runner {
     /// Starts a guest, and returns it with the offsets of any records that were lost with the previous one. These
     /// offsets become a gap. Only buffered records can be lost, since all others are in the files.
     fn start(&self) -> Result<(Box<Guest>, Option<Range<Offset>>), Fault> {
-        let mut guest = Box::new(Guest::open(&self.opener, &self.directory, &self.options)?);
+        let pool = Arc::clone(&self.read_pool);
+        let reclaim: Reclaim = Box::new(move || pool.discard_all());
+        let mut guest = Box::new(self.open_guest(&self.directory, Some(reclaim))?);
         let mut gap = None;
         if let Some(end) = self.buffered_end()
             && let lost = (guest.next_offset()?..end)
@@ -295,7 +363,21 @@ impl Runner {
                 self.opener.removals.note_truncation(end);
             }
         }
+        // Recovery may have found records that had not been published.
+        self.opener.changes.note();
         Ok((guest, gap))
+    }
+
+    /// Opens a guest for the [`ReadPool`], if there are enough memory and file descriptors.
+    pub(super) fn open_reader(&self) -> Option<Guest> {
+        self.open_guest(&self.directory.read_only().ok()?, None)
+            .ok()
+    }
+
+    fn open_guest(&self, directory: &GuestDir, reclaim: Option<Reclaim>) -> Result<Guest, Fault> {
+        let bytes_max = self.opener.limits.memory_bytes_max;
+        let memory = MemoryShare::new(&self.total_memory_bytes, bytes_max, reclaim);
+        Guest::open(&self.opener, directory, &self.options, memory)
     }
 
     fn take_or_start(&self, slot: &mut Option<Box<Guest>>) -> Result<Box<Guest>> {
@@ -354,6 +436,13 @@ impl Runner {
             (Mode::Write, Some(_)) => "Buffered records appended since the last sync may be lost",
             (Mode::Write, None) => "No acknowledged record is lost",
         }
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        // The log was closed or reopened.
+        self.opener.changes.note();
     }
 }
 

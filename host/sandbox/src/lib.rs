@@ -2,18 +2,23 @@
 
 #[cfg(feature = "test-guests")]
 mod call_counts;
+mod changes;
 mod cursor;
+mod descriptors;
 mod directory;
 mod files;
+mod group_commit;
 mod guest;
 mod guest_log;
 mod guest_stderr;
 mod long_work;
+mod memory;
 #[allow(
     unsafe_code,
     reason = "wasmtime cannot know that machine code is its compiler's"
 )]
 mod module;
+mod read_pool;
 mod removals;
 mod scan;
 mod store_reader;
@@ -39,7 +44,9 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Backend, Frames, Limitation, Location, Offset, Options, Record, Retention};
+use proglog::{
+    Backend, Frames, Limitation, Location, NewRecord, Offset, Options, Record, Retention,
+};
 pub use proglog_engine::{Engine, Error, ErrorKind, Mode, Records, Result, Subscription};
 use proglog_engine::{
     forward,
@@ -65,8 +72,12 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// A log that runs in a sandbox: a wasm module that can access the log's directory and nothing else. It has no clock,
 /// no environment and no network, and its memory and time are limited.
 ///
-/// The log is `Send` and `Sync`. Calls run one at a time. On a writable log, long operations (compaction, redaction,
-/// removal of old segments, verification, producer search) run in steps, and other calls can run between the steps. A module that traps, returns
+/// The log is `Send` and `Sync`. Threads that append at the same time share a sync, and other calls run during it.
+/// Threads that often wait for each other in [`Engine::read`] get read-only instances of their own. Otherwise calls run
+/// one at a time. On a writable log, long operations (compaction, redaction, removal of old segments, verification,
+/// producer search) run in steps, and other calls can run between the steps.
+///
+/// A module that traps, returns
 /// invalid data or exceeds its time limit is discarded, and the log is reopened in a new instance. The interrupted call
 /// fails with [`ErrorKind::Trapped`]. If buffered records were lost, their offsets become a gap, and the next `sync` or
 /// `close` fails too. Opening or reopening a log takes milliseconds.
@@ -96,8 +107,8 @@ pub struct WasmLog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Maximum size of the module's memory in bytes, at most 4 GiB. An append needs a few times the size of its
-    /// records.
+    /// Maximum size of the memory of all instances of a log, in bytes, at most 4 GiB. An append needs a few times the
+    /// size of its records.
     pub memory_bytes_max: u64,
     /// Maximum duration of a call, which is checked ten times a second. Opening, verifying, compacting and enforcing
     /// retention may take longer, in proportion to the size of the directory.
@@ -153,6 +164,29 @@ impl WasmLog {
         Self::open_existing(directory.as_ref(), mode, options, limits)
     }
 
+    /// Appends one record, like [`proglog::Log::append`]. Returns its offset once the record is as durable as
+    /// [`Options::durability`] requires. [`Engine`] has the methods for batches and for other options.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Engine::append_batch`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// use proglog::Options;
+    /// use proglog_sandbox::{Engine, Mode, WasmLog};
+    ///
+    /// let log = WasmLog::open(&directory, Mode::Write, Options::new())?;
+    /// let offset = log.append("paid")?;
+    /// assert_eq!(log.read(offset)?.value(), b"paid");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn append<'a>(&self, record: impl Into<NewRecord<'a>>) -> Result<Offset> {
+        Ok(self.append_batch(&[record.into()])?.start)
+    }
+
     /// Fails if this engine cannot open a log with these options. Call it before creating a log's directory.
     #[doc(hidden)]
     pub fn check_options(options: &Options) -> Result<()> {
@@ -193,6 +227,7 @@ impl WasmLog {
             limits,
             restarts: Arc::default(),
             removals: Arc::default(),
+            changes: Arc::default(),
             closed: Arc::default(),
             #[cfg(feature = "test-guests")]
             call_counts: Arc::default(),
@@ -253,12 +288,12 @@ impl WasmLog {
 impl Engine for WasmLog {
     forward!(lifecycle);
     forward!(to Self::call {
-        fn read(offset: Offset) -> Record;
         fn read_batch(from: Offset, bytes_max: usize) -> Frames;
         fn first_since(timestamp_ms: u64) -> Offset;
         fn locate(offset: Offset) -> Location;
     });
     forward!(to Self::work {
+        fn read(offset: Offset) -> Record;
         fn retained_from(retention: &Retention, now_ms: Option<u64>) -> Offset;
     });
     forward!(summaries to Self::call);
@@ -292,8 +327,7 @@ impl Engine for WasmLog {
     }
 
     fn append_frames(&self, frames: Frames) -> Result<()> {
-        self.inner
-            .change(|log| log.extend(|guest| guest.append_frames(&frames)))
+        self.inner.change(|log| log.append_frames(&frames))
     }
 
     fn visit_records(

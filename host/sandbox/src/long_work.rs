@@ -131,8 +131,10 @@ impl Runner {
     pub(super) fn truncate_after(&self, offset: Offset) -> Result<()> {
         let _alone = lock(&self.turns.removing);
         let next = offset.next();
+        // On a full disk, a truncation needs the space of the files that it removes.
+        self.read_pool.discard_all();
         self.change(|guest| {
-            let end = guest.end()?;
+            let end = guest.end()?.max(guest.appended_end);
             let truncated = guest.truncate_after(offset);
             match next < end {
                 true => self.note_truncation(guest, truncated, next..end, next),
@@ -144,7 +146,7 @@ impl Runner {
     pub(super) fn reset(&self) -> Result<()> {
         let _alone = lock(&self.turns.removing);
         self.change(|guest| {
-            let end = guest.end()?;
+            let end = guest.end()?.max(guest.appended_end);
             let reset = guest.reset();
             self.note_truncation(guest, reset, Offset(0)..end, self.options.initial_offset)
         })
@@ -171,6 +173,7 @@ impl Runner {
             }
         }
         guest.buffered_end = guest.buffered_end.min(Some(removed.start));
+        guest.appended_end = Offset(0);
         guest.knows_producers = false;
         let removals = &self.opener.removals;
         match outcome {

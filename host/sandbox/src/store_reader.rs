@@ -1,6 +1,6 @@
 //! Reads intact records straight from a log's files, without the guest.
 //!
-//! The guest runs one call at a time, so a read through it would wait for a running sync and for all other readers.
+//! The guest runs one call at a time, so a read through it would wait for appends and for all other readers.
 //! This reader only follows an index entry to its frame, and continues while frames have valid checksums and
 //! consecutive offsets. The guest handles the rest: gaps, damage, records without a checksum or an index entry, errors.
 //!
@@ -8,10 +8,7 @@
 
 use std::{
     ops::Range,
-    sync::{
-        LazyLock, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{LazyLock, Mutex, atomic::Ordering::Relaxed},
 };
 
 use proglog::{
@@ -20,30 +17,10 @@ use proglog::{
 };
 use proglog_engine::{lock, visit::visit_pieces};
 
-use super::{WasmLog, directory::GuestDir};
+use super::{WasmLog, descriptors::DescriptorBudget, directory::GuestDir};
 
-/// The free permits for concurrent reads in this process. Each read opens up to two files, so all reads together use at
-/// most 1/32 of the file descriptors.
-static READS_FREE: LazyLock<AtomicU64> = LazyLock::new(|| {
-    let descriptors = proglog::system::descriptor_limit();
-    AtomicU64::new(descriptors.unwrap_or(u64::MAX) / 64)
-});
-
-/// A permit from [`READS_FREE`], released on drop.
-struct Slot(());
-
-impl Slot {
-    fn take() -> Option<Self> {
-        let taken = READS_FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(1));
-        taken.ok().map(|_| Self(()))
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        READS_FREE.fetch_add(1, Relaxed);
-    }
-}
+/// The file descriptors for all concurrent reads in this process. Each read opens up to two files.
+static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| DescriptorBudget::fraction(32));
 
 #[derive(Default)]
 pub(super) struct StoreReader {
@@ -59,7 +36,7 @@ impl StoreReader {
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) -> Option<()> {
-        let _slot = Slot::take()?;
+        let _descriptors = DESCRIPTORS.take(2)?;
         let version = log.version();
         // Skip a failed log, because its files may hold records that it has discarded.
         let open = log.inner.writable().ok()?;

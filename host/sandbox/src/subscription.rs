@@ -1,4 +1,4 @@
-//! Implements subscriptions for the wasm engine by polling the guest.
+//! Implements subscriptions for the wasm engine. A writable log wakes them, and a read-only log is polled.
 
 use std::{
     sync::Arc,
@@ -20,7 +20,7 @@ use crate::{Engine, ErrorKind, Mode, Result, Subscription};
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// A subscription that reads a [`WasmLog`] from a given offset and polls for new records.
+/// A subscription that reads a [`WasmLog`] from a given offset and waits for new records.
 pub(super) struct WasmSubscription<'a> {
     log: &'a WasmLog,
     cursor: Cursor<'a>,
@@ -92,27 +92,37 @@ impl<'a> WasmSubscription<'a> {
         let shortened = self.log.inner.shortened_since(before);
         self.truncations.take().into_iter().chain(shortened).min()
     }
-}
 
-impl Subscription for WasmSubscription<'_> {
-    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        let mut found = self.try_next();
-        if !matches!(found, Ok(Next::NotYet)) {
-            return found;
+    /// Waits until the log's own writer has appended a record.
+    fn wait_until(&mut self, deadline: Option<Instant>) -> Result<Next> {
+        loop {
+            let changes = self.log.inner.opener().changes.watch();
+            let found = self.try_next();
+            let left = deadline.map_or(Duration::MAX, |it| {
+                it.saturating_duration_since(Instant::now())
+            });
+            if !matches!(found, Ok(Next::NotYet)) || left.is_zero() {
+                return found;
+            }
+            // Nothing announces the end of an outage in which no log was open.
+            let is_open = self.log.inner.writable().is_ok();
+            changes.wait(if is_open { left } else { left.min(WAIT_MAX) });
         }
-        let deadline = Instant::now().checked_add(timeout);
+    }
+
+    /// Polls until another process has appended a record.
+    fn poll_until(&mut self, deadline: Option<Instant>) -> Result<Next> {
         loop {
             let mut now = Instant::now();
             // If the poll is almost due, do it now instead of sleeping again.
             if now + WAIT_MIN > self.due {
-                if self.log.mode == Mode::Read
-                    && let Err(e) = self.log.refresh()
+                if let Err(e) = self.log.refresh()
                     && e.kind() != ErrorKind::Closed
                 {
                     self.ended = true;
                     return Err(e);
                 }
-                found = self.try_next();
+                let found = self.try_next();
                 now = Instant::now();
                 if !matches!(found, Ok(Next::NotYet)) {
                     self.found = now;
@@ -121,10 +131,24 @@ impl Subscription for WasmSubscription<'_> {
                 self.due = now + ((now - self.found) / 8).clamp(WAIT_MIN, WAIT_MAX);
             }
             if deadline.is_some_and(|deadline| now >= deadline) {
-                return found;
+                return Ok(Next::NotYet);
             }
             let until = deadline.map_or(self.due, |deadline| deadline.min(self.due));
             thread::sleep(until.saturating_duration_since(now));
+        }
+    }
+}
+
+impl Subscription for WasmSubscription<'_> {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+        let found = self.try_next();
+        if !matches!(found, Ok(Next::NotYet)) {
+            return found;
+        }
+        let deadline = Instant::now().checked_add(timeout);
+        match self.log.mode {
+            Mode::Write => self.wait_until(deadline),
+            Mode::Read => self.poll_until(deadline),
         }
     }
 

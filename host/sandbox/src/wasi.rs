@@ -13,13 +13,14 @@ use wasi_common::{
     snapshots::preview_1::{types::Errno, wasi_snapshot_preview1 as functions},
     sync::{random_ctx, sched_ctx},
 };
-use wasmtime::{Caller, Linker, Memory, StoreLimits};
+use wasmtime::{Caller, Linker, Memory};
 use wiggle::{GuestMemory, run_in_dummy_executor};
 
 use super::{
     directory::GuestDir,
     files::{OpenFiles, Transfer, range_of},
     guest_stderr::GuestStderr,
+    memory::MemoryShare,
 };
 
 /// Maximum number of iovecs in a read or write, as in POSIX. The limit matters because the host allocates memory for
@@ -31,13 +32,13 @@ pub(super) const OPEN_FILES_MAX: u32 = 256;
 /// The host-side state of one guest.
 pub(super) struct State {
     wasi: WasiCtx,
-    files: OpenFiles,
+    pub(super) files: OpenFiles,
     /// The descriptors with which the guest has opened its directory, to list or sync it.
     directory_fds: BTreeSet<i32>,
     /// Number of files that the guest has open, including `directory_fds`.
     open_files: u32,
     pub(super) directory: GuestDir,
-    pub(super) limits: StoreLimits,
+    pub(super) limits: MemoryShare,
     pub(super) guest_stderr: GuestStderr,
     /// How many deadline extensions the running call has left. Each allows one pass over the log.
     pub(super) scans_left: u64,
@@ -54,7 +55,7 @@ impl State {
     /// clocks. Its standard error is captured for the host's messages.
     pub(super) fn new(
         directory: GuestDir,
-        limits: StoreLimits,
+        limits: MemoryShare,
     ) -> Result<Self, wasi_common::Error> {
         let wasi = WasiCtx::new(random_ctx(), WasiClocks::new(), sched_ctx(), Table::new());
         let guest_stderr = GuestStderr::default();

@@ -173,7 +173,14 @@ impl<B: Backend> Appender<B> {
         if active.has_room_for(records, bytes) || active.next_offset() == active.base() {
             return Ok(Some(writer));
         }
-        if self.segments.unsealed().count() < UNSEALED_MAX {
+        let next = active.next_offset();
+        if cfg!(target_os = "wasi") && active.files().next_offset() < next {
+            // A roll publishes all records. The module's deferred appends must not become visible before their sync.
+            drop(writer);
+            self.sync_to(next)?;
+            self.segments
+                .publish(self.writer.lock()?.active().files(), next);
+        } else if self.segments.unsealed().count() < UNSEALED_MAX {
             self.writer.roll(&mut writer)?;
             self.scheduler.sync_new_files_soon();
             drop(writer);

@@ -6,13 +6,14 @@
 
 #[cfg_attr(target_family = "wasm", path = "commit/single_threaded.rs")]
 mod batching;
+mod external;
 
 use std::{
     ops::Range,
     sync::{Arc, PoisonError},
 };
 
-use self::batching::CommitBatching;
+pub use self::{batching::CommitBatching, external::ExternalSync};
 use super::{
     segments::{Segments, UNSEALED_MAX},
     status::Status,
@@ -52,6 +53,9 @@ pub(crate) struct GroupCommit<B: Backend> {
     segments: Arc<Segments<B>>,
     status: Arc<Status>,
 }
+
+/// The active segment, and the offset and the position at which its written records end.
+type PreparedSync<B> = (Arc<SegmentFiles<<B as Backend>::File>>, Offset, u64);
 
 /// A sync that the calling thread has made. Its caller may want to preallocate space after it.
 pub(crate) struct CompletedSync<B: Backend> {
@@ -282,16 +286,34 @@ impl<'a, B: Backend> Leader<'a, B> {
     /// Syncs all appended records, in order. If `entries_may_wait` is set and the disk is full, keeps index entries in
     /// memory instead of failing.
     fn sync_in_order(&self, entries_may_wait: bool) -> Result<SegmentAndEnd<B, u64>, BoxedError> {
-        let commit = self.commit;
-        let (files, next) = commit.writer.flush_for_sync()?;
-        let end = files.store_bytes();
+        let (files, next, store_end) = self.prepare_sync()?;
+        files.sync_store()?;
+        self.confirm_sync(&files, next, entries_may_wait)?;
+        Ok((files, store_end))
+    }
+
+    /// Writes the buffered records to the active store, and makes all earlier segments and all file names durable.
+    fn prepare_sync(&self) -> Result<PreparedSync<B>, BoxedError> {
+        let writer = &self.commit.writer;
+        let (files, next) = writer.flush_for_sync()?;
+        let store_end = files.store_bytes();
         self.seal_unsealed(0, false)?;
-        commit.writer.directory().sync_new_files()?;
-        files.sync(next, entries_may_wait)?;
-        commit.advance_durable(next);
+        writer.directory().sync_new_files()?;
+        Ok((files, next, store_end))
+    }
+
+    /// Indexes and publishes the records below `next`, after their store was synced.
+    fn confirm_sync(
+        &self,
+        files: &SegmentFiles<B::File>,
+        next: Offset,
+        entries_may_wait: bool,
+    ) -> Result<(), BoxedError> {
+        files.index_synced(next, entries_may_wait)?;
+        self.commit.advance_durable(next);
         // Publish the records of all waiting threads at once, so that subscriptions are woken only once.
-        commit.segments.publish(&files, next);
-        Ok((files, end))
+        self.commit.segments.publish(files, next);
+        Ok(())
     }
 
     /// Seals all segments before the active one. Leaves an index incomplete if the disk is full, so that records can be

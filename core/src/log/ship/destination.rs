@@ -116,7 +116,7 @@ impl<B: Backend> Destination for Log<B> {
                     break;
                 }
             };
-            let offset = Offset(appended.end().0 - 1);
+            let offset = Offset(appended.offsets().end.0 - 1);
             last = Some(ProducerLast::new(newest.offset().0, offset));
             unsynced.push(appended);
         }

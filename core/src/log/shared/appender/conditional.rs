@@ -22,11 +22,9 @@ pub(crate) struct PendingAppend<B: Backend> {
     segment: Option<Arc<SegmentFiles<B::File>>>,
 }
 
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 impl<B: Backend> PendingAppend<B> {
-    /// Returns the offset after the last record.
-    pub(crate) fn end(&self) -> Offset {
-        self.offsets.end
+    pub(crate) fn offsets(&self) -> Range<Offset> {
+        self.offsets.clone()
     }
 }
 
@@ -60,25 +58,38 @@ impl<B: Backend> Appender<B> {
     ) -> Result<PendingAppend<B>, BoxedError> {
         let batch = ProducerBatch::of(records.iter().map(|record| record.producer))?;
         let durability = self.durability(options);
-        let (offsets, segment) = loop {
+        loop {
             let writer = match self.admit(batch.as_ref(), options, durability)? {
                 Admitted::New(writer) => writer,
-                Admitted::Duplicate(offsets) => break (offsets, None),
+                Admitted::Duplicate(offsets) => {
+                    let segment = None;
+                    return Ok(PendingAppend { offsets, segment });
+                }
             };
             let appended = self.try_append(writer, records, durability)?;
             if let Some((mut writer, offsets, bytes)) = appended {
                 if let (Some(batch), Some(producers)) = (&batch, writer.producers()) {
                     producers.note_with_limit(batches_max, batch, offsets.start);
                 }
-                if durability != Durability::Synced {
-                    break (
-                        self.wait_for_durability(writer, offsets, bytes, durability)?,
-                        None,
-                    );
-                }
-                self.after_append(&mut writer, offsets.end, bytes);
-                break (offsets, Some(Arc::clone(writer.active().files())));
+                return self.leave_pending(writer, offsets, bytes, durability);
             }
+        }
+    }
+
+    /// Like [`Appender::wait_for_durability`], but leaves a sync to [`Appender::finish_append`].
+    pub(super) fn leave_pending(
+        &self,
+        mut writer: WriterGuard<'_, B>,
+        offsets: Range<Offset>,
+        bytes: u64,
+        durability: Durability,
+    ) -> Result<PendingAppend<B>, BoxedError> {
+        let segment = if durability == Durability::Synced {
+            self.after_append(&mut writer, offsets.end, bytes);
+            Some(Arc::clone(writer.active().files()))
+        } else {
+            self.wait_for_durability(writer, offsets.clone(), bytes, durability)?;
+            None
         };
         Ok(PendingAppend { offsets, segment })
     }

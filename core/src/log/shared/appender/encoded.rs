@@ -1,8 +1,6 @@
 //! Appends frames that are already encoded: drafts, another log's frames, and the gaps of skipped offsets.
 
-use std::ops::Range;
-
-use super::Appender;
+use super::{Appender, conditional::PendingAppend};
 use crate::{
     AppendOptions, Backend, Durability, Error, Frame, Gap, GapCause, Offset, Result,
     error::BoxedError,
@@ -17,12 +15,12 @@ use crate::{
 };
 
 impl<B: Backend> Appender<B> {
-    /// See [`Log::append_verbatim`](crate::Log::append_verbatim).
-    pub(crate) fn append_verbatim(
+    /// See [`Log::append_verbatim`](crate::Log::append_verbatim). Leaves a sync to [`Appender::finish_append`].
+    pub(crate) fn begin_verbatim(
         &self,
         drafts: &[u8],
         options: AppendOptions,
-    ) -> Result<Option<Range<Offset>>, BoxedError> {
+    ) -> Result<Option<PendingAppend<B>>, BoxedError> {
         let durability = self.durability(options);
         let bytes = drafts.len() as u64;
         loop {
@@ -44,7 +42,7 @@ impl<B: Backend> Appender<B> {
                     Err(e) => return Err(self.writer.fail_append(e, writer, before)),
                 };
                 return self
-                    .wait_for_durability(writer, offsets, bytes, durability)
+                    .leave_pending(writer, offsets, bytes, durability)
                     .map(Some);
             }
         }

@@ -18,7 +18,8 @@ const YIELD_MAX: Duration = Duration::from_micros(30);
 
 /// Statistics on recent syncs, which each leader passes on to the next.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CommitBatching {
+#[doc(hidden)]
+pub struct CommitBatching {
     /// The number of sync requests that had arrived when the last sync began.
     taken: u64,
     /// The number of requests that the last sync served.
@@ -34,7 +35,7 @@ pub(super) struct CommitBatching {
 impl CommitBatching {
     /// Waits until the threads that the last sync woke have requested another sync, so that one sync serves them all.
     /// Gives up after `patience`, which is shortened if not all of them came. `arrived` counts the sync requests.
-    pub(super) fn wait_for_more(mut self, arrived: &AtomicU64) -> Self {
+    pub fn wait_for_more(mut self, arrived: &AtomicU64) -> Self {
         if self.expected > self.taken + 1 {
             let all_came = || arrived.load(Relaxed) >= self.expected;
             let start = Instant::now();
@@ -57,7 +58,7 @@ impl CommitBatching {
     }
 
     /// Updates the statistics for the next leader. Called after a sync.
-    pub(super) fn synced(mut self, arrived: &AtomicU64) -> Self {
+    pub fn synced(mut self, arrived: &AtomicU64) -> Self {
         self.expected = arrived.load(Relaxed) + self.served;
         if let Some(started) = self.sync_started.take() {
             self.sync_time = started.elapsed();
@@ -68,7 +69,7 @@ impl CommitBatching {
     /// Spins while another thread syncs, as RocksDB's writers do (`WriteThread::AwaitState`): waking from sleep can
     /// take as long as a short sync. Returns `true` once `came()` reports that the caller's records are durable.
     /// Returns `false` if the caller should sleep instead, or should become the leader because `has_leader()` is false.
-    pub(super) fn spin(self, came: impl Fn() -> bool, has_leader: impl Fn() -> bool) -> bool {
+    pub fn spin(self, came: impl Fn() -> bool, has_leader: impl Fn() -> bool) -> bool {
         if self.sync_time > PATIENCE_MAX {
             return false;
         }

@@ -4,18 +4,19 @@
 use crate::sync::atomic::AtomicU64;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CommitBatching;
+#[doc(hidden)]
+pub struct CommitBatching;
 
 impl CommitBatching {
-    pub(super) fn wait_for_more(self, _arrived: &AtomicU64) -> Self {
+    pub fn wait_for_more(self, _arrived: &AtomicU64) -> Self {
         self
     }
 
-    pub(super) fn synced(self, _arrived: &AtomicU64) -> Self {
+    pub fn synced(self, _arrived: &AtomicU64) -> Self {
         self
     }
 
-    pub(super) fn spin(self, came: impl Fn() -> bool, _has_leader: impl Fn() -> bool) -> bool {
+    pub fn spin(self, came: impl Fn() -> bool, _has_leader: impl Fn() -> bool) -> bool {
         came()
     }
 }

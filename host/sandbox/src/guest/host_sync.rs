@@ -1,0 +1,82 @@
+//! The calls before and after a sync that the host makes without the guest's lock.
+
+use proglog::{AppendOptions, Durability, NewRecord, Offset};
+
+use super::{Fault, Guest, Result, returned};
+use crate::{Error, ErrorKind, files::StoreSync, group_commit::Ticket};
+
+impl Guest {
+    /// Like [`Guest::append_batch`], but also returns the sync for which the append must wait, if any.
+    pub(crate) fn append(
+        &mut self,
+        records: &[NewRecord<'_>],
+        mut how: AppendOptions,
+        now_ms: u64,
+    ) -> Result<(Offset, Option<Ticket>)> {
+        let is_synced = how.durability.unwrap_or(self.options.durability) == Durability::Synced;
+        // Publishing these records would also reveal earlier ones that wait for their sync. So wait with those.
+        let waits = is_synced || self.hidden_until.as_ref().is_some_and(|it| !it.is_done());
+        if waits {
+            how.durability = Some(Durability::Synced);
+        }
+        let first = self.append_batch(records, how, now_ms)?;
+        if is_synced {
+            self.hidden_until = Some(self.sync_ticket());
+        }
+        Ok((first, waits.then(|| self.sync_ticket())))
+    }
+
+    /// Has the guest itself sync the records that wait for a sync, before a call that might reveal them.
+    pub(crate) fn sync_hidden(&mut self) -> Result<()> {
+        if self.hidden_until.take().is_none_or(|it| it.is_done()) {
+            return Ok(());
+        }
+        match self.done(|exports| &exports.sync, self.handle) {
+            // The log is poisoned. The waiting appends report that, and so does any call that would change the log.
+            Err(Fault::Refused(_)) => Ok(()),
+            synced => synced,
+        }
+    }
+
+    /// Returns a ticket for a sync of all records that the guest has now.
+    pub(crate) fn sync_ticket(&self) -> Ticket {
+        self.commit.ticket()
+    }
+
+    /// Writes all records to the active store, and returns that store. Returns `None` if they are durable.
+    pub(crate) fn begin_sync(&mut self, ticket: &Ticket) -> Result<Option<StoreSync>> {
+        self.check_ticket(ticket)?;
+        self.commit.count_begun();
+        let result = self.call(|exports| &exports.begin_sync, self.handle)?;
+        let base = self.offset(result)?.0.checked_sub(1).map(Offset);
+        self.syncing_end = self.buffered_end;
+        let Some(base) = base else {
+            self.buffered_end = None;
+            return Ok(None);
+        };
+        match self.store.data_mut().files.store_sync(base) {
+            None => Err(returned("a store that it has not opened")),
+            store => Ok(store),
+        }
+    }
+
+    /// Tells the guest the outcome of the store's sync.
+    pub(crate) fn end_sync(&mut self, ticket: &Ticket, errno: i32) -> Result<()> {
+        self.check_ticket(ticket)?;
+        self.done(|exports| &exports.end_sync, (self.handle, errno))?;
+        // Records that were buffered during the sync can still be lost.
+        if self.buffered_end == self.syncing_end {
+            self.buffered_end = None;
+        }
+        Ok(())
+    }
+
+    fn check_ticket(&self, ticket: &Ticket) -> Result<()> {
+        if ticket.is_of(&self.commit) {
+            return Ok(());
+        }
+        let message = "the wasm module was discarded while this call waited for a sync; its records may or may not be \
+                       in the log, so check before you repeat it";
+        Err(Fault::Refused(Error::new(ErrorKind::Trapped, message)))
+    }
+}

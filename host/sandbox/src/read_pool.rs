@@ -1,0 +1,228 @@
+//! Extra, read-only guests, so that several threads can read at once.
+//!
+//! A log starts such a *reader* only after reads have spent a noticeable time waiting for its main guest. A reader
+//! returns only records that the main guest had already published, and only until something is removed. Everything
+//! else, including every error, is left to the main guest.
+
+use std::{
+    cell::Cell,
+    num::NonZero,
+    ops::Range,
+    sync::{
+        LazyLock, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Offset, Record, system::MOVES_OPEN_FILES};
+use proglog_engine::lock;
+
+use super::{
+    descriptors::{DescriptorBudget, Descriptors},
+    guest::Guest,
+    guest_log::Runner,
+    removals::Removals,
+};
+use crate::{ErrorKind, Result};
+
+/// A log has at most this many readers, and at most one for each CPU.
+const READERS_MAX: usize = 8;
+/// A reader starts after this many reads have waited, and for this long in all.
+const WAITS_MIN: u32 = 100;
+const WAITED_MIN: Duration = Duration::from_millis(10);
+/// Waits are forgotten unless they take at least this fraction of the time.
+const WAITED_PART_MIN: u32 = 20;
+
+/// The file descriptors for the readers of all logs.
+static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| DescriptorBudget::fraction(6));
+
+thread_local! {
+    /// The reader that this thread used last, or `None` for the main guest. Keeping to it keeps the CPU's cache warm.
+    static PREFERRED: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// The readers of one log. A thread that has locked one of them never waits for the main guest.
+#[derive(Default)]
+pub(super) struct ReadPool {
+    slots: OnceLock<Box<[Slot]>>,
+    /// The value of [`Removals::count`] when outdated readers were last discarded.
+    discarded_at: AtomicU64,
+    contention: Mutex<Contention>,
+}
+
+/// Has its own cache lines, because each is used by another thread.
+#[derive(Default)]
+#[repr(align(128))]
+struct Slot(Mutex<Option<Box<Reader>>>);
+
+struct Reader {
+    guest: Guest,
+    /// The offsets that the main guest had published before this guest last read the directory.
+    offsets: Range<Offset>,
+    /// The value of [`Removals::count`] for which the guest's files are valid.
+    removals: u64,
+    _descriptors: Descriptors,
+}
+
+impl ReadPool {
+    /// Reads a record with any free reader that has it, trying the one in slot `first` first.
+    fn read(&self, first: usize, offset: Offset, removals: &Removals) -> Option<Record> {
+        let slots = self.slots.get()?;
+        for at in (first..slots.len()).chain(0..first.min(slots.len())) {
+            if let Ok(mut slot) = slots[at].0.try_lock()
+                && let Some(reader) = slot.as_mut().filter(|it| it.offsets.contains(&offset))
+            {
+                PREFERRED.set(Some(at));
+                match reader.guest.read(offset) {
+                    // Check after the read, because a new record may have taken the offset during it.
+                    Ok(record) if reader.removals == removals.count() => return Some(record),
+                    Err(e) if e.is(ErrorKind::Gap) || e.is(ErrorKind::Corrupt) => {}
+                    _ => *slot = None,
+                }
+                break;
+            }
+        }
+        None
+    }
+
+    /// Discards all readers if files were removed, so that their disk space becomes free.
+    #[inline]
+    pub(super) fn discard_outdated(&self, removals: &Removals) {
+        let count = removals.count();
+        if self.discarded_at.load(SeqCst) != count {
+            self.discard_all();
+            self.discarded_at.store(count, SeqCst);
+        }
+    }
+
+    pub(super) fn discard_all(&self) {
+        for slot in self.slots.get().into_iter().flatten() {
+            *lock(&slot.0) = None;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        let slots = self.slots.get().into_iter().flatten();
+        slots.filter(|slot| lock(&slot.0).is_some()).count()
+    }
+}
+
+impl Runner {
+    /// Reads a record with whichever guest is free.
+    pub(super) fn read(&self, offset: Offset) -> Result<Record> {
+        let (pool, removals) = (&*self.read_pool, &*self.opener.removals);
+        let preferred = PREFERRED.take();
+        if let Some(record) = preferred.and_then(|first| pool.read(first, offset, removals)) {
+            return Ok(record);
+        }
+        if let Ok(slot) = self.guest.try_lock() {
+            return self.call_locked(slot, |guest| guest.read(offset));
+        }
+        if let Some(record) = pool.read(0, offset, removals) {
+            return Ok(record);
+        }
+        let began = Instant::now();
+        let (record, end) = self.call(|guest| Ok((guest.read(offset)?, guest.end()?)))?;
+        // Do not wait for the lock: its holder may be starting a reader.
+        if let Ok(mut contention) = pool.contention.try_lock()
+            && contention.add(offset, end, began..Instant::now())
+        {
+            let began = Instant::now();
+            self.start_reader(offset);
+            *contention = Contention::after(began.elapsed());
+        }
+        Ok(record)
+    }
+
+    /// Refreshes a reader that lacks `offset`, or starts a new one. Returns `None` if neither is possible.
+    pub(super) fn start_reader(&self, offset: Offset) -> Option<()> {
+        // On Windows, a reader's open files would delay removals.
+        if !MOVES_OPEN_FILES || self.poison.get().is_some() {
+            return None;
+        }
+        let removals = self.opener.removals.count();
+        let offsets = self.call(|guest| Ok(guest.lowest_offset()?..guest.end()?));
+        let offsets = offsets.ok()?;
+        let slots = self.read_pool.slots.get_or_init(|| {
+            let cpus = thread::available_parallelism().map_or(1, NonZero::get);
+            (0..cpus.min(READERS_MAX))
+                .map(|_| Slot::default())
+                .collect()
+        });
+        let mut locked = slots.iter().map(|slot| lock(&slot.0));
+        let mut slot =
+            locked.find(|slot| slot.as_ref().is_none_or(|it| offset >= it.offsets.end))?;
+        let mut reader = match slot.take().filter(|it| it.removals == removals) {
+            Some(mut reader) => reader.guest.refresh().ok().map(|()| reader)?,
+            None => Box::new(Reader {
+                _descriptors: DESCRIPTORS.take(Guest::descriptors_max(&self.options))?,
+                guest: self.open_reader()?,
+                offsets: offsets.clone(),
+                removals,
+            }),
+        };
+        // Buffered records are published before they are in the files.
+        reader.offsets = offsets.start..offsets.end.min(reader.guest.end().ok()?);
+        (removals == self.opener.removals.count()).then(|| *slot = Some(reader))
+    }
+}
+
+/// The recent waits of reads for the main guest.
+#[derive(Default)]
+struct Contention {
+    /// When counting began, and the log's end at that time.
+    since: Option<(Instant, Offset)>,
+    waits: u32,
+    waited: Duration,
+    /// How long the last start of a reader took. The next one is worthwhile once reads have waited as long.
+    start_time: Duration,
+}
+
+impl Contention {
+    fn after(start_time: Duration) -> Self {
+        Self {
+            start_time,
+            ..Self::default()
+        }
+    }
+
+    /// Counts the wait of a read of `offset`, in a log that ends at `end`. Returns whether to start a reader.
+    fn add(&mut self, offset: Offset, end: Offset, wait: Range<Instant>) -> bool {
+        let needed = self.start_time.max(WAITED_MIN);
+        let (since, end_then) = *self.since.get_or_insert((wait.start, end));
+        // A reader would not help a thread that follows the log's end.
+        if offset < end_then {
+            self.waits += 1;
+            self.waited += wait.end - wait.start;
+        }
+        if wait.end - since > needed * WAITED_PART_MIN {
+            *self = Self::after(self.start_time);
+        }
+        self.waits >= WAITS_MIN && self.waited >= needed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_frequent_waits_for_older_records_start_a_reader() {
+        let first_start = |mut contention: Contention, period_us: u64, is_following: bool| {
+            let began = Instant::now();
+            (1..10_000).find(|&n| {
+                let at = began + Duration::from_micros(n * period_us);
+                let offset = Offset(if is_following { n - 1 } else { 0 });
+                contention.add(offset, Offset(n), at..at + Duration::from_micros(20))
+            })
+        };
+        assert_eq!(first_start(Contention::default(), 100, false), Some(500));
+        assert_eq!(first_start(Contention::default(), 1000, false), None);
+        assert_eq!(first_start(Contention::default(), 100, true), None);
+        let after_slow_start = Contention::after(Duration::from_millis(50));
+        assert_eq!(first_start(after_slow_start, 100, false), Some(2500));
+    }
+}
