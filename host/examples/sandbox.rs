@@ -5,7 +5,7 @@ use proglog_sandbox::{Engine, Mode, WasmLog};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let log = WasmLog::open("orders", Mode::Write, Options::new())?;
-    let offsets = log.append_batch(&[NewRecord::new("paid").key("order-7")])?;
-    println!("{:?}", log.read(offsets.start)?);
+    let offset = log.append(NewRecord::new("paid").key("order-7"))?;
+    println!("{:?}", log.read(offset)?);
     Ok(())
 }
