@@ -222,9 +222,12 @@ bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `c
 	@cargo build $(FASTEST)
 	@tests/bench-snapshot.py "$$(.ci/target)/release-lto/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
 
-# Build the peers and the wasm engine only if they are measured.
-bench: BUILD = --release --no-default-features $(if $(AGAINST),,--features awaited$(if $(filter-out awaited,$(or $(ROWS),all)), --features peers)) \
-	$(if $(findstring engine_,$(or $(ROWS),engine_)),--features wasm)
+# Build the peers and the wasm engine only if they are measured. The feature `wasm` includes the two peers of its rows.
+COMMA := ,
+bench: CHOSEN = $(or $(subst $(COMMA), ,$(ROWS)),all)
+bench: BUILD = --release --no-default-features $(if $(filter all engine_%,$(CHOSEN)),--features wasm) \
+	$(if $(AGAINST),,$(if $(filter-out engine_%,$(CHOSEN)),--features awaited) \
+		$(if $(filter-out awaited engine_%,$(CHOSEN)),--features peers))
 bench: export PROGLOG_THIS_PROCESSOR = 1
 bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, SUBJECTS=, PAIRED=, QUICK=1, AGAINST=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'

@@ -92,6 +92,8 @@ pub enum Work {
     AppendRecords,
     /// Reads random records of the server's own log.
     ReadRecords,
+    /// Like `ReadRecords`, while one more client appends to that log.
+    ReadBesideWriter,
     /// Creates `logs` extra logs on NATS, then appends records to the server's own log.
     AppendBesideLogs {
         logs: usize,
@@ -106,9 +108,10 @@ impl Work {
     /// Returns the length of a turn in the paired mode, or `None` if the workload cannot be cut short.
     pub fn slice(self) -> Option<Duration> {
         match self {
-            Self::Append { streams: 1 } | Self::AppendBatches | Self::CatchUp { .. } => {
-                Some(Duration::from_secs(1))
-            }
+            Self::Append { streams: 1 }
+            | Self::AppendBatches
+            | Self::CatchUp { .. }
+            | Self::ReadBesideWriter => Some(Duration::from_secs(1)),
             // A server makes a checkpoint when it is resumed, so shorter turns would have more than a steady load has.
             Self::Append { streams: 10_000.. } => Some(4 * TIME),
             Self::Append { .. }
@@ -147,6 +150,7 @@ impl Load<'_> {
             Work::Events => self.events().await,
             Work::AppendRecords => self.append_records().await,
             Work::ReadRecords => self.read_records().await,
+            Work::ReadBesideWriter => self.read_beside_writer().await,
             Work::AppendBesideLogs { logs } => self.append_beside_logs(logs).await,
             Work::Among { streams } => self.among(streams).await,
         }
@@ -491,6 +495,29 @@ impl Load<'_> {
         };
         self.measure(&mut self.connect().await?, request, self.wait(TIME))
             .await
+    }
+
+    async fn read_beside_writer(&self) -> Result<Figures> {
+        const RECORDS: usize = 2000;
+        let mut writer = Client::Http(Connection::open(self.server.port).await?);
+        if self.earlier_runs == 0 {
+            for _ in 0..RECORDS {
+                writer.append_record().await?;
+            }
+        }
+        self.settle().await?;
+        let read = async |client: &mut Client| {
+            client.read_record(random(RECORDS)).await?;
+            Ok(Some(1.0))
+        };
+        let write = async {
+            let began = Instant::now();
+            while began.elapsed() < self.time.unwrap_or(TIME) {
+                writer.append_record().await?;
+            }
+            Ok(())
+        };
+        self.measure(&mut self.connect().await?, read, write).await
     }
 
     async fn append_beside_logs(&self, logs: usize) -> Result<Figures> {

@@ -98,6 +98,10 @@ pub fn of_server() -> Vec<Row> {
         ]),
         row("batches-1", 1, Work::AppendBatches, http, &[("messages a second in batches of 100: 1 client", Rate, Goal::None)]),
         row("batches-64", 64, Work::AppendBatches, http, &[("messages a second in batches of 100: 64 clients", Rate, Ratio(1.1))]),
+        row("read-beside-writer", 1, Work::ReadBesideWriter, &[Wasm, Native], &[
+            ("random reads a second with `GET /`: 1 client, beside 1 writer", Rate, Goal::None),
+            ("p99 of such a read, ms", P99Ms, Goal::None),
+        ]),
     ]
 }
 

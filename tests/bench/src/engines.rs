@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use anyhow::{Result, anyhow};
 use proglog::{FileAccess, FsBackend, Log, NewRecord, Offset};
-use proglog_host::{Engine, EngineKind, Mode};
+use proglog_engine::{Engine, Mode, native::NativeLog};
+use proglog_sandbox::WasmLog;
 
 use crate::{
-    proglog::options,
-    subject::{Group, Kind, Promise, Setup, Subject},
+    proglog::{follow, options},
+    subject::{Group, Kind, Promise, Subject},
     values::{self, Seen, Values},
 };
 
@@ -39,31 +40,39 @@ pub const NATIVE: Kind = Kind {
 pub const NATIVE_THREADED: Kind = Kind {
     name: "native engine",
     group: Group::Floor,
-    open: |setup| open(setup, EngineKind::Native),
+    open: |setup| hosted(NativeLog::open(&setup.directory, options(setup))),
     kept,
 };
 
 pub const WASM: Kind = Kind {
     name: "wasm engine",
     group: Group::Proglog,
-    open: |setup| open(setup, EngineKind::Wasm),
+    open: |setup| hosted(WasmLog::open(&setup.directory, Mode::Write, options(setup))),
     kept,
 };
 
 struct Hosted(Box<dyn Engine>);
 
-fn open(setup: &Setup, kind: EngineKind) -> Result<Box<dyn Subject>> {
-    let engine = proglog_host::open(kind, &setup.directory, Mode::Write, options(setup));
-    Ok(Box::new(Hosted(engine.map_err(|e| anyhow!("{e}"))?)))
+fn hosted(opened: proglog_engine::Result<impl Engine + 'static>) -> Result<Box<dyn Subject>> {
+    let engine = opened.map_err(|e| anyhow!("{e}"))?;
+    Ok(Box::new(Hosted(Box::new(engine))))
 }
 
 impl Subject for Hosted {
     fn append(&mut self, value: &[u8]) -> Result<()> {
+        self.append_shared(value)
+    }
+
+    fn append_shared(&self, value: &[u8]) -> Result<()> {
         let appended = self.0.append_batch(&[NewRecord::new(value)]);
         appended.map(drop).map_err(|e| anyhow!("{e}"))
     }
 
     fn append_batch(&mut self, values: &Values, range: Range<u64>) -> Result<()> {
+        self.append_batch_shared(values, range)
+    }
+
+    fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
         let records: Vec<NewRecord<'_>> = values.range(range).map(NewRecord::new).collect();
         let appended = self.0.append_batch(&records);
         appended.map(drop).map_err(|e| anyhow!("{e}"))
@@ -84,6 +93,15 @@ impl Subject for Hosted {
     fn read(&self, n: u64) -> Result<u64> {
         let record = self.0.read(Offset(n)).map_err(|e| anyhow!("{e}"))?;
         Ok(values::fold(record.value()))
+    }
+
+    fn follow(&self, records: u64, receive: &mut dyn FnMut(&[u8])) -> Result<()> {
+        let mut subscription = self.0.subscribe(Offset(0));
+        follow(records, receive, |timeout| {
+            subscription
+                .next_timeout(timeout)
+                .map_err(|e| anyhow!("{e}"))
+        })
     }
 
     fn close(self: Box<Self>) -> Result<()> {

@@ -1,9 +1,9 @@
 //! Measures proglog itself, as it is in this repository.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
-use anyhow::Result;
-use proglog::{Clock, Durability, Log, Offset, Options};
+use anyhow::{Result, bail};
+use proglog::{Clock, Durability, Log, Next, Offset, Options};
 
 use crate::{
     frame::frame_bytes,
@@ -88,6 +88,21 @@ fn verify(setup: &Setup, options: Options) -> Options {
     })
 }
 
+/// Implements [`Subject::follow`] with a subscription's `next_timeout`.
+pub fn follow(
+    records: u64,
+    receive: &mut dyn FnMut(&[u8]),
+    mut next_timeout: impl FnMut(Duration) -> Result<Next>,
+) -> Result<()> {
+    for n in 0..records {
+        match next_timeout(Duration::from_secs(30))? {
+            Next::Record(record) => receive(record.value()),
+            Next::NotYet | Next::Ended => bail!("record {n} was not delivered"),
+        }
+    }
+    Ok(())
+}
+
 struct Native {
     log: Log,
     /// Whether a scan returns owned records instead of borrowed ones.
@@ -113,6 +128,10 @@ impl Subject for Native {
     }
 
     fn append_batch(&mut self, values: &Values, range: Range<u64>) -> Result<()> {
+        self.append_batch_shared(values, range)
+    }
+
+    fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
         self.log.append_batch(values.range(range))?;
         Ok(())
     }
@@ -150,6 +169,13 @@ impl Subject for Native {
     #[inline]
     fn read(&self, n: u64) -> Result<u64> {
         Ok(values::fold(self.log.read(Offset(n))?.value()))
+    }
+
+    fn follow(&self, records: u64, receive: &mut dyn FnMut(&[u8])) -> Result<()> {
+        let mut subscription = self.log.subscribe(Offset(0));
+        follow(records, receive, |timeout| {
+            Ok(subscription.next_timeout(timeout)?)
+        })
     }
 
     fn close(self: Box<Self>) -> Result<()> {

@@ -12,7 +12,7 @@ use anyhow::Result;
 use crate::{
     judge::judge,
     plot,
-    proglog::{PROGLOG, RESERVED},
+    proglog::RESERVED,
     rows::{Check, Goal, Unit},
     runner::{Length, Outcome},
     stats::Spread,
@@ -211,8 +211,10 @@ fn peers(outcomes: &[Outcome]) -> String {
         "-:|".repeat(PEERS.len()),
     );
     for outcome in outcomes {
+        let mut contenders = outcome.row.contenders.iter();
+        let own = contenders.find(|it| it.kind.group == Group::Proglog);
         let ratios = PEERS.map(|peer| {
-            let (ours, theirs) = (outcome.of(PROGLOG.name)?, outcome.of(peer)?);
+            let (ours, theirs) = (outcome.of(own?.name)?, outcome.of(peer)?);
             advantage(ours, theirs, outcome.row.unit)
         });
         if ratios.iter().any(Option::is_some) {
@@ -227,7 +229,7 @@ fn peers(outcomes: &[Outcome]) -> String {
 /// Returns a table of proglog's ratios to the floors that its goals name.
 fn floors(outcomes: &[Outcome]) -> String {
     let mut text = "## Floors\n\n\
-        The same ratio, to a floor. The wasm engine's floor is the native engine.\n\n\
+        The same ratio, to a floor. The wasm engine's floors include the native log, and its own rate with one reader.\n\n\
         | workload | floor | ratio |\n|-|-|-:|\n"
         .to_owned();
     for outcome in outcomes {

@@ -1,5 +1,8 @@
 //! Defines the rows: what each one measures, which contenders it compares, and its goals.
 
+#[cfg(feature = "wasm")]
+mod concurrent;
+
 use crate::{
     floors::{self, *},
     peers,
@@ -193,6 +196,8 @@ pub fn all() -> Vec<Row> {
     rows.extend(opens());
     rows.extend(sizes());
     rows.extend(engines());
+    #[cfg(feature = "wasm")]
+    rows.extend(concurrent::all());
     rows.extend(long());
     rows
 }

@@ -72,6 +72,11 @@ pub trait Subject: Send + Sync {
         self.append_all(values, range)
     }
 
+    /// Appends records with one sync, under [`Promise::Synced`]. Several threads can call this at the same time.
+    fn append_batch_shared(&self, _values: &Values, _range: Range<u64>) -> Result<()> {
+        bail!("cannot append batches from several threads")
+    }
+
     /// Writes buffered records to the files, without a sync.
     fn flush(&mut self) -> Result<()> {
         Ok(())
@@ -112,6 +117,11 @@ pub trait Subject: Send + Sync {
             sum = sum.wrapping_add(self.read(n)?);
         }
         Ok(sum)
+    }
+
+    /// Subscribes to the log, and calls `receive` with each of its first `records` values as it arrives.
+    fn follow(&self, _records: u64, _receive: &mut dyn FnMut(&[u8])) -> Result<()> {
+        bail!("has no subscriptions")
     }
 
     fn close(self: Box<Self>) -> Result<()>;

@@ -1,6 +1,8 @@
 //! The workloads. Each measures a subject and returns one number. Every measurement is a separate process, so that a
 //! subject does not get another one's memory, threads or global settings.
 
+mod concurrent;
+
 use std::{
     cell::Cell,
     fs,
@@ -78,6 +80,18 @@ pub enum Workload {
     },
     /// Opens an engine that the same process has opened before.
     OpenAgain,
+    /// Synced appends of several threads, with this many records in each append.
+    ConcurrentAppend {
+        threads: u64,
+        records: u64,
+    },
+    /// Random reads of a writable log, optionally beside a thread that makes synced appends.
+    ConcurrentRead {
+        readers: u64,
+        writer: bool,
+    },
+    /// The time from an append until a subscriber has the record.
+    Delivery,
 }
 
 /// The log that a workload needs.
@@ -93,6 +107,8 @@ pub enum Data {
     Segments { segments: u64 },
     /// A copy of a log whose process was killed.
     Killed(Kill),
+    /// A small closed log for [`Workload::ConcurrentRead`]. Several measurements share it, and some append to it.
+    Small,
 }
 
 /// When a process is killed after its last append.
@@ -117,6 +133,7 @@ impl Workload {
             Self::LongAppend { bytes } | Self::LongRandom { bytes } => Data::Grown { bytes },
             Self::OpenSegments { segments } => Data::Segments { segments },
             Self::OpenKilled(kill) => Data::Killed(kill),
+            Self::ConcurrentRead { .. } => Data::Small,
             _ => Data::Fresh,
         }
     }
@@ -124,9 +141,13 @@ impl Workload {
     pub fn promise(self) -> Promise {
         match self {
             Self::Append { promise, .. } => promise,
-            Self::Synced { .. } | Self::SyncedLater | Self::Awaited { .. } | Self::BatchSync => {
-                Promise::Synced
-            }
+            Self::Synced { .. }
+            | Self::SyncedLater
+            | Self::Awaited { .. }
+            | Self::BatchSync
+            | Self::ConcurrentAppend { .. }
+            | Self::ConcurrentRead { .. }
+            | Self::Delivery => Promise::Synced,
             Self::OpenKilled(_) | Self::LongestAppendInRemoval => Promise::Written,
             _ => Promise::Buffered,
         }
@@ -173,6 +194,13 @@ impl Given<'_> {
             Data::Killed(_) if self.quick => (60_000 << 10, None),
             Data::Killed(_) => ((7 * SEGMENT_RECORDS + 60_000) << 10, None),
             Data::Fresh => (0, None),
+            Data::Small => {
+                return Setup {
+                    exists: true,
+                    records: concurrent::READ_RECORDS,
+                    ..self.setup(Promise::Buffered, concurrent::VALUE_BYTES, 0)
+                };
+            }
         };
         let bytes = match self.data {
             Data::Closed { .. } | Data::Grown { .. } | Data::Segments { .. } => self.scaled(bytes),
@@ -260,6 +288,13 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::LongAppend { .. } => long_append(kind, given),
         Workload::LongRandom { .. } => random(kind, given, 1),
         Workload::OpenAgain => open_again(kind, given),
+        Workload::ConcurrentAppend { threads, records } => {
+            concurrent::append(kind, given, threads, records)
+        }
+        Workload::ConcurrentRead { readers, writer } => {
+            concurrent::read(kind, given, readers, writer)
+        }
+        Workload::Delivery => concurrent::delivery(kind, given),
     }
 }
 

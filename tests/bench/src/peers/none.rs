@@ -1,16 +1,25 @@
-//! Placeholders for a build without the feature `peers`. Goals that compare with a peer are not measured.
+//! Placeholders for a build without the feature `peers`. Goals that compare with an absent peer are not measured.
+
+#[cfg(feature = "wal-peers")]
+mod okaywal;
+#[cfg(feature = "wal-peers")]
+mod raft_engine;
 
 use anyhow::bail;
 
 use crate::subject::{Group, Kind};
 
-pub use self::{
-    ABSENT as COMMITLOG, ABSENT as LMDB, ABSENT as LMDB_HELD, ABSENT as OKAYWAL,
-    ABSENT as RAFT_ENGINE,
-};
+#[cfg(not(feature = "wal-peers"))]
+pub use self::{ABSENT as OKAYWAL, ABSENT as RAFT_ENGINE};
+pub use self::{ABSENT as COMMITLOG, ABSENT as LMDB, ABSENT as LMDB_HELD};
+#[cfg(feature = "wal-peers")]
+pub use self::{okaywal::KIND as OKAYWAL, raft_engine::KIND as RAFT_ENGINE};
 
+#[cfg(not(feature = "wal-peers"))]
 pub const ALL: [Kind; 0] = [];
-pub const READERS: &[Kind] = &[];
+#[cfg(feature = "wal-peers")]
+pub const ALL: [Kind; 2] = [OKAYWAL, RAFT_ENGINE];
+pub const READERS: &[Kind] = &ALL;
 
 pub const ABSENT: Kind = Kind {
     name: "a peer",

@@ -1,7 +1,10 @@
 //! okaywal 0.3, a write-ahead log. Appends without a sync become chunks of one open entry, and a crash loses all of
 //! them. A commit ends the entry and syncs it. Several commits can share a sync.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    ops::Range,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use okaywal::{
@@ -12,7 +15,7 @@ use std::io::{self, Read as _};
 
 use crate::{
     subject::{Group, Kind, Promise, Setup, Subject},
-    values::{self, Seen},
+    values::{self, Seen, Values},
 };
 
 pub const KIND: Kind = Kind {
@@ -111,6 +114,15 @@ impl Subject for Peer {
     fn append_shared(&self, value: &[u8]) -> Result<()> {
         let mut entry = self.log.begin_entry()?;
         entry.write_chunk(value)?;
+        entry.commit()?;
+        Ok(())
+    }
+
+    fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
+        let mut entry = self.log.begin_entry()?;
+        for value in values.range(range) {
+            entry.write_chunk(value)?;
+        }
         entry.commit()?;
         Ok(())
     }

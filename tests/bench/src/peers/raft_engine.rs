@@ -39,7 +39,7 @@ impl MessageExt for Message {
 
 struct Peer {
     engine: Engine,
-    /// The number of the next entry. `append_shared` reuses this field to count its Raft groups.
+    /// The number of the next entry. `append_to_own_group` reuses this field to count its Raft groups.
     next: std::sync::Mutex<u64>,
     sync: bool,
 }
@@ -67,6 +67,28 @@ fn entry(n: u64, value: &[u8]) -> UninterpretedOption {
     entry
 }
 
+impl Peer {
+    /// Numbers, writes and syncs the entries. Uses a separate group for each thread, because the entries of a group must
+    /// be written in the order of their numbers.
+    fn append_to_own_group(&self, entries: &mut [UninterpretedOption]) -> Result<()> {
+        thread_local!(static NEXT: std::cell::Cell<(u64, u64)> = const { std::cell::Cell::new((0, 0)) });
+        let (mut group, n) = NEXT.get();
+        if group == 0 {
+            let mut groups = self.next.lock().ok().context("poisoned")?;
+            *groups += 1;
+            group = GROUP + *groups;
+        }
+        for (entry, n) in entries.iter_mut().zip(n..) {
+            entry.set_positive_int_value(n);
+        }
+        let mut batch = LogBatch::with_capacity(1);
+        batch.add_entries::<Message>(group, entries)?;
+        self.engine.write(&mut batch, true)?;
+        NEXT.set((group, n + entries.len() as u64));
+        Ok(())
+    }
+}
+
 impl Subject for Peer {
     fn append(&mut self, value: &[u8]) -> Result<()> {
         let next = self.next.get_mut().ok().context("poisoned")?;
@@ -77,21 +99,13 @@ impl Subject for Peer {
         Ok(())
     }
 
-    /// Uses a separate group for each thread, because the entries of a group must be written in the order of their
-    /// numbers.
     fn append_shared(&self, value: &[u8]) -> Result<()> {
-        thread_local!(static NEXT: std::cell::Cell<(u64, u64)> = const { std::cell::Cell::new((0, 0)) });
-        let (mut group, n) = NEXT.get();
-        if group == 0 {
-            let mut groups = self.next.lock().ok().context("poisoned")?;
-            *groups += 1;
-            group = GROUP + *groups;
-        }
-        let mut batch = LogBatch::with_capacity(1);
-        batch.add_entries::<Message>(group, &[entry(n, value)])?;
-        self.engine.write(&mut batch, true)?;
-        NEXT.set((group, n + 1));
-        Ok(())
+        self.append_to_own_group(&mut [entry(0, value)])
+    }
+
+    fn append_batch_shared(&self, values: &Values, range: Range<u64>) -> Result<()> {
+        let entries = values.range(range).map(|value| entry(0, value));
+        self.append_to_own_group(&mut Vec::from_iter(entries))
     }
 
     fn append_batch(&mut self, values: &Values, range: Range<u64>) -> Result<()> {
