@@ -45,7 +45,7 @@ pub(super) struct Runner {
     pub(super) guest: Mutex<Option<Box<Guest>>>,
     pub(super) read_pool: Arc<ReadPool>,
     /// The memory of all guests.
-    total_memory_bytes: Arc<AtomicU64>,
+    pub(super) total_memory_bytes: Arc<AtomicU64>,
     pub(super) turns: Turns,
     pub(super) directory: GuestDir,
     pub(super) opener: GuestOpener,
@@ -263,14 +263,13 @@ impl Runner {
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
         };
+        self.read_pool.discard_outdated(&self.opener.removals);
         // Do not report memory during a long operation, or the server would close other logs to offset the spike.
         if !guest.has_work() {
             let grown_bytes = self.total_memory_bytes.load(Relaxed) - guest.initial_bytes();
             self.memory_bytes.store(grown_bytes, Relaxed);
         }
         *slot = Some(guest);
-        drop(slot);
-        self.read_pool.discard_outdated(&self.opener.removals);
         result
     }
 
@@ -414,6 +413,7 @@ impl Runner {
         RESTARTS.fetch_add(1, Relaxed);
         self.opener.restarts.fetch_add(1, Relaxed);
         self.opener.removals.note();
+        self.read_pool.discard_outdated(&self.opener.removals);
         self.memory_bytes.store(0, Relaxed);
     }
 
