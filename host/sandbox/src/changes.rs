@@ -16,6 +16,9 @@ pub(super) struct Changes {
     watchers: AtomicUsize,
     count: Mutex<u64>,
     changed: Condvar,
+    /// How often a subscription has found nothing and begun to wait.
+    #[cfg(test)]
+    pub(super) waits: AtomicUsize,
 }
 
 /// Notices all changes after its creation. So create it first, then check the log, and only then wait.
@@ -47,6 +50,8 @@ impl Changes {
 impl ChangeWatch<'_> {
     /// Sleeps until the log has changed, but no longer than `timeout`.
     pub(super) fn wait(self, timeout: Duration) {
+        #[cfg(test)]
+        self.changes.waits.fetch_add(1, SeqCst);
         let Changes { count, changed, .. } = self.changes;
         drop(changed.wait_timeout_while(lock(count), timeout, |count| *count == self.seen));
     }

@@ -14,11 +14,15 @@ pub(super) struct Descriptors {
 }
 
 impl DescriptorBudget {
+    pub(super) const fn new(count: u64) -> Self {
+        let free = AtomicU64::new(count);
+        Self { free }
+    }
+
     /// Returns a budget of the process's limit divided by `divisor`.
     pub(super) fn fraction(divisor: u64) -> Self {
         let limit = proglog::system::descriptor_limit().unwrap_or(u64::MAX);
-        let free = AtomicU64::new(limit / divisor);
-        Self { free }
+        Self::new(limit / divisor)
     }
 
     pub(super) fn take(&'static self, count: u64) -> Option<Descriptors> {
@@ -34,5 +38,21 @@ impl DescriptorBudget {
 impl Drop for Descriptors {
     fn drop(&mut self) {
         self.budget.free.fetch_add(self.count, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn descriptors_are_refused_until_others_return() {
+        static BUDGET: DescriptorBudget = DescriptorBudget::new(5);
+        let taken = BUDGET.take(3).unwrap();
+        assert!(BUDGET.take(3).is_none());
+        assert!(BUDGET.take(2).is_some());
+        drop(taken);
+        assert!(BUDGET.take(6).is_none());
+        assert!(BUDGET.take(5).is_some());
     }
 }

@@ -42,6 +42,9 @@ pub(super) struct OpenFiles {
     /// The errno of a [`StoreSync`] that has failed, or 0. Locked during every sync: the operating system reports a failed
     /// write to only one of two concurrent syncs, and the other must not succeed.
     sync_errno: Arc<Mutex<i32>>,
+    /// The number of syncs that the guest itself has asked for.
+    #[cfg(test)]
+    pub(super) guest_syncs: Arc<AtomicU64>,
 }
 
 /// A store that the host syncs for the guest, while the guest runs other calls.
@@ -112,6 +115,8 @@ impl OpenFiles {
     pub(super) fn sync(&mut self, fd: i32) -> Option<i32> {
         let file = self.files.get_mut(&fd)?;
         file.write_back = WriteBack::after_sync();
+        #[cfg(test)]
+        self.guest_syncs.fetch_add(1, Relaxed);
         match *lock(&self.sync_errno) {
             0 => Some(errno_of(file.file.sync())),
             failed => Some(failed),

@@ -67,6 +67,11 @@ impl Ticket {
         self.group.completed.load(SeqCst) >= self.number
     }
 
+    #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+    pub(super) fn arrived(&self) -> u64 {
+        self.group.arrived.load(SeqCst)
+    }
+
     /// Waits until the ticket's sync has succeeded. If no other thread is syncing, becomes the leader and calls `sync`.
     ///
     /// After a failure each waiting thread becomes the leader in turn, and finds the guest poisoned or replaced.

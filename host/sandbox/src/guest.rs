@@ -620,6 +620,11 @@ impl Guest {
         self.json(result)
     }
 
+    #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+    pub(super) fn sync_counter(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.store.data().files.guest_syncs)
+    }
+
     #[cfg(test)]
     pub(super) fn overwrite_memory(&mut self, byte: u8) {
         self.memory.data_mut(&mut self.store).fill(byte);

@@ -36,7 +36,11 @@ const WAITED_MIN: Duration = Duration::from_millis(10);
 const WAITED_PART_MIN: u32 = 20;
 
 /// The file descriptors for the readers of all logs.
-static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| DescriptorBudget::fraction(6));
+static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| match cfg!(test) {
+    // Unit tests share a process, and must not compete for readers.
+    true => DescriptorBudget::new(u64::MAX),
+    false => DescriptorBudget::fraction(6),
+});
 
 thread_local! {
     /// The reader that this thread used last, or `None` for the main guest. Keeping to it keeps the CPU's cache warm.
@@ -68,7 +72,7 @@ struct Reader {
 
 impl ReadPool {
     /// Reads a record with any free reader that has it, trying the one in slot `first` first.
-    fn read(&self, first: usize, offset: Offset, removals: &Removals) -> Option<Record> {
+    pub(super) fn read(&self, first: usize, offset: Offset, removals: &Removals) -> Option<Record> {
         let slots = self.slots.get()?;
         for at in (first..slots.len()).chain(0..first.min(slots.len())) {
             if let Ok(mut slot) = slots[at].0.try_lock()
@@ -103,7 +107,7 @@ impl ReadPool {
         }
     }
 
-    #[cfg(test)]
+    #[cfg(all(test, unix))]
     pub(super) fn len(&self) -> usize {
         let slots = self.slots.get().into_iter().flatten();
         slots.filter(|slot| lock(&slot.0).is_some()).count()

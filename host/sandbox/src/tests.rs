@@ -28,15 +28,25 @@ macro_rules! guest {
     }};
 }
 
+mod concurrent;
 mod damage;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod disk;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod group_commit;
 mod long_work;
 mod losses;
 mod maintenance;
 mod options;
 mod outages;
+// Windows has no read-only instances.
+#[cfg(unix)]
+mod read_pool;
 mod readers;
 mod skipping;
+mod threads;
 mod visits;
+mod waking;
 
 /// Opens a log with a guest that exports the right functions and misbehaves in them.
 fn unruly(directory: &Path) -> WasmLog {
@@ -67,6 +77,29 @@ fn overwrite_memory(log: &WasmLog) {
     let log = log.inner.log().unwrap();
     let mut guest = lock(&log.runner.guest);
     guest.as_mut().unwrap().overwrite_memory(0xa5);
+}
+
+fn runner(log: &WasmLog) -> Arc<Runner> {
+    Arc::clone(&log.inner.log().unwrap().runner)
+}
+
+/// Makes the main guest trap in a call of this thread.
+fn trap(log: &WasmLog) {
+    let trapped = log.call(|guest| {
+        guest.overwrite_memory(0xa5);
+        guest.next_offset()
+    });
+    assert_eq!(trapped.unwrap_err().kind(), ErrorKind::Trapped);
+}
+
+/// Writes a record to the store, and leaves it waiting for a sync that never ends.
+fn write_unpublished(log: &WasmLog, value: &str) -> Offset {
+    let written = log.call(|guest| {
+        let (offset, ticket) = guest.append(&[value.into()], Durability::Synced.into(), 0)?;
+        guest.begin_sync(&ticket.unwrap())?;
+        Ok(offset)
+    });
+    written.unwrap()
 }
 
 /// Asserts that a call broke the guest, that the error says so, and that a new guest replaced it.

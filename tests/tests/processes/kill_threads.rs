@@ -161,8 +161,7 @@ fn number<T: FromStr>(text: &[u8]) -> T {
     parsed.unwrap_or_else(|| panic!("not a number: {:?}", String::from_utf8_lossy(text)))
 }
 
-/// Returns the options for the log in one round. If the durability is not `Synced`, each append chooses its own, where
-/// the engine supports that.
+/// Returns the options for the log in one round. If the durability is not `Synced`, each append chooses its own.
 fn options_of(seed: u64) -> Options {
     let mut rng = Rng::with_seed(!seed);
     // Segments can be small, so that many kills happen while one is being created.
@@ -211,8 +210,7 @@ fn append_until_killed(child: &str) -> ! {
     unreachable!("the process is killed first")
 }
 
-/// The log of the child. The trait `Engine` has no method that appends with a durability, so a native log is used
-/// directly.
+/// The log of the child. A native log is used directly, because `Engine` lacks `append_with` and `reserve`.
 enum Appended {
     Native(Log),
     Wasm(Box<WasmLog>),
@@ -232,8 +230,8 @@ impl Appended {
             }
             Self::Wasm(log) => {
                 let records: Vec<_> = records().collect();
-                let first = log.append_batch(&records).unwrap().start;
-                (first.0, log.durable_offset().unwrap().0)
+                let offsets = log.append_batch_with(&records, durability.into()).unwrap();
+                (offsets.start.0, log.durable_offset().unwrap().0)
             }
         }
     }
@@ -255,10 +253,8 @@ fn append_for_ever(log: &Appended, seed: u64, thread: u64, weakest: Durability) 
         {
             log.reserve(rng.u64(0..400_000)).unwrap();
         }
-        let durability = match log {
-            Appended::Native(_) if weakest == Durability::Written && rng.u8(0..4) == 0 => {
-                Durability::Synced
-            }
+        let durability = match weakest {
+            Durability::Written if rng.u8(0..4) == 0 => Durability::Synced,
             _ => weakest,
         };
         let (first, durable) = log.append(&values, durability);

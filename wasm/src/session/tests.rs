@@ -660,3 +660,68 @@ fn a_begun_redaction_spares_a_record_that_reuses_its_offset() {
         }
     }
 }
+
+#[test]
+fn host_syncs_refuse_bad_handles() {
+    let (mut session, closed) = memory();
+    session.defer_syncs(closed).unwrap();
+    session
+        .append(closed, Input::Bytes(b"x"), 0, 0, -1)
+        .unwrap();
+    assert_eq!(session.begin_sync(closed), Ok(1));
+    session.close(closed).unwrap();
+    for handle in [closed, closed + 1, 0, -1, i32::MIN, i32::MAX] {
+        let refusal = session.sync(handle).unwrap_err();
+        assert_eq!(session.defer_syncs(handle).unwrap_err(), refusal);
+        assert_eq!(session.begin_sync(handle).unwrap_err(), refusal);
+        assert_eq!(session.end_sync(handle, 0).unwrap_err(), refusal);
+    }
+}
+
+#[test]
+fn host_syncs_in_the_wrong_order_change_nothing() {
+    let (mut session, log) = memory();
+    let x = Input::Bytes(b"x");
+    let assert_no_sync_has_begun = |session: &mut Session<Memory>, end| {
+        for errno in [0, 5] {
+            assert_eq!(
+                status(session.end_sync(log, errno)),
+                Status::InvalidArgument
+            );
+        }
+        assert_eq!(session.next_offset(log), Ok(end));
+        assert_eq!(session.durable_offset(log), Ok(end));
+    };
+    assert_eq!(session.begin_sync(log), Ok(0));
+    assert_no_sync_has_begun(&mut session, 0);
+    session.defer_syncs(log).unwrap();
+    assert_eq!(session.append(log, x, 0, 0, -1), Ok(0));
+    assert_no_sync_has_begun(&mut session, 0);
+
+    assert_eq!(session.begin_sync(log), Ok(1));
+    assert_eq!(session.append(log, x, 0, 0, -1), Ok(1));
+    // Neither call extends the running sync to the second record.
+    assert_eq!(status(session.begin_sync(log)), Status::InvalidArgument);
+    assert_eq!(session.defer_syncs(log), Ok(()));
+    assert_eq!(session.end_sync(log, 0), Ok(()));
+    assert_no_sync_has_begun(&mut session, 1);
+
+    assert_eq!(session.begin_sync(log), Ok(1));
+    assert_eq!(session.end_sync(log, 0), Ok(()));
+    assert_no_sync_has_begun(&mut session, 2);
+}
+
+#[test]
+fn any_error_number_of_a_host_sync_poisons_the_log() {
+    for errno in [5, 28, -1, i32::MIN, i32::MAX] {
+        let (mut session, log) = memory();
+        session.defer_syncs(log).unwrap();
+        session.append(log, Input::Bytes(b"x"), 0, 0, -1).unwrap();
+        assert_eq!(session.begin_sync(log), Ok(1));
+        session.end_sync(log, errno).unwrap_err();
+        assert_eq!(status(session.end_sync(log, 0)), Status::InvalidArgument);
+        assert_eq!(status(session.begin_sync(log)), Status::Poisoned);
+        assert_eq!(session.next_offset(log), Ok(0));
+        assert_eq!(session.durable_offset(log), Ok(0));
+    }
+}

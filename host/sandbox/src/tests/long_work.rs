@@ -63,9 +63,9 @@ fn appends_and_reads_go_on_during_long_work() {
             let directory = directory();
             let log = table(directory.path(), segment_bytes_max);
             let between = |guest: &mut Guest| {
-                let offset =
-                    guest.append_batch(&[NewRecord::new("between")], Durability::Synced.into(), 0);
-                assert_eq!(offset.unwrap(), Offset(RECORDS));
+                let appended = guest.append(&["between".into()], Durability::Synced.into(), 0);
+                assert_eq!(appended.unwrap().0, Offset(RECORDS));
+                guest.sync_hidden().unwrap();
                 assert_eq!(guest.read(Offset(RECORDS - 1)).unwrap().value(), [7; 100]);
                 Ok(())
             };
