@@ -2,15 +2,17 @@
 //!
 //! Every segment has an [`Index`], also in a log. An append adds a position in memory with [`Index::push`]. Once the
 //! store is synced, [`Index::flush_to`] writes the entries, so an entry in the file proves that its record is durable.
-//! A read calls [`Index::entry`], which finds new entries in memory and older ones in the file.
+//! A read calls [`Index::entry`], which finds new entries in memory and older ones in the file. If the file is not
+//! mapped, a read of a single record tries [`Index::cached_positions`] first. Nothing else uses that cache.
 
+mod cache;
 mod holes;
 mod positions;
 
 use std::sync::PoisonError;
 
 pub(crate) use self::holes::hole_in;
-use self::{holes::Holes, positions::Positions};
+use self::{cache::PositionCache, holes::Holes, positions::Positions};
 use crate::{
     Error, Result, Tail, Views,
     error::BoxedError,
@@ -65,7 +67,9 @@ pub struct Index<F> {
     /// Mapped memory of the entries that the file had when it was opened. The file is mapped when one of them is first
     /// read.
     views: OnceLock<Option<Views>>,
-    /// Whether the file may be mapped. Only a log knows that no one else truncates it.
+    /// Positions of some of the same entries, if the file is not mapped.
+    cache: PositionCache,
+    /// Whether the file may be mapped or cached. Only a log knows that no one else truncates it.
     maps: bool,
     /// Whether unreadable entries count as wrong ones, which a segment rebuilds, instead of failing the read.
     reads_around: bool,
@@ -151,6 +155,7 @@ impl<F: BackendFile> Index<F> {
             entries_max: (bytes_max / ENTRY_BYTES).min(ENTRIES_LIMIT),
             opened: 0,
             views: OnceLock::new(),
+            cache: PositionCache::default(),
             maps: true,
             reads_around: true,
             holes: OnceLock::new(),
@@ -202,11 +207,58 @@ impl<F: BackendFile> Index<F> {
             Some(entry) if entry != [0; ENTRY] => Ok(decode_entry(entry)),
             Some(_) => self.entry_of_zeros(n).map(decode_entry),
             None => {
+                self.cache.note_bypass();
                 let mut entry = [0; ENTRY];
                 self.read_file(&mut entry, n)?;
                 Ok(decode_entry(entry))
             }
         }
+    }
+
+    /// Returns the position of entry `n`, if it is in memory or mapped, and has the right offset.
+    #[inline]
+    pub(crate) fn position_in_memory(&self, n: u64) -> Option<u64> {
+        if let Some(recent) = n.checked_sub(self.opened) {
+            return self.recent.get(recent);
+        }
+        let mut entry = [0; ENTRY];
+        self.views()?.copy_to(&mut entry, bytes_in_memory(n))?;
+        let (relative, position) = decode_entry(entry);
+        (u64::from(relative) == n).then_some(position)
+    }
+
+    /// Returns the positions of entry `n` and, if known, of the next one from the cache, which this fills. A wrong
+    /// position may have been corrected in the file since it was cached.
+    #[inline]
+    pub(crate) fn cached_positions(
+        &self,
+        n: u64,
+    ) -> Result<Option<(u64, Option<u64>)>, BoxedError> {
+        if !self.maps || !self.is_only_in_file(n) {
+            return Ok(None);
+        }
+        let read = |buffer: &mut [u8], position| self.read_stored(buffer, position);
+        self.cache.get(n, self.opened, read)
+    }
+
+    /// Like [`Index::cached_positions`], but makes one read of the file. Returns `None` if entry `n` needs no read, or
+    /// is not stored with the right offset.
+    pub(crate) fn stored_positions(
+        &self,
+        n: u64,
+    ) -> Result<Option<(u64, Option<u64>)>, BoxedError> {
+        if !self.is_only_in_file(n) {
+            return Ok(None);
+        }
+        let mut two = [[0; ENTRY]; 2];
+        let count = if n + 1 < self.opened { 2 } else { 1 };
+        self.read_stored(two[..count].as_flattened_mut(), n * ENTRY_BYTES)?;
+        let [(relative, position), (_, next)] = two.map(decode_entry);
+        Ok((u64::from(relative) == n).then_some((position, (count == 2).then_some(next))))
+    }
+
+    fn is_only_in_file(&self, n: u64) -> bool {
+        n < self.opened && self.views().is_none()
     }
 
     /// Resolves entry `n`, which is all zeros in the file. If it lies in a hole, returns the entry that was left out.
@@ -542,6 +594,7 @@ impl<F: BackendFile> Index<F> {
         };
         self.opened = n + kept;
         self.recent = Positions::default();
+        self.cache = PositionCache::default();
         self.views = OnceLock::new();
         self.writing().written = n + kept;
         self.extend(&entries[bytes_in_memory(kept)..])

@@ -98,7 +98,9 @@
 //! * **One writer.** If a log is already open for writing, opening it again returns [`Error::Locked`].
 //!   [`Log::open_read_only`] works while a writer has the log open.
 //! * **No panic and no hang**, whatever bytes are in the directory. Memory use is limited to the largest record or
-//!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. The one exception is
+//!   batch, plus 8 bytes per record for each segment whose index is not yet in its file. Where files are not
+//!   mapped, reads of single records also cache positions: about 4 bytes per record, and at most 512 KiB for each
+//!   [open segment](Options::open_segments_max()), or 16.5 MiB per log by default. The one exception is
 //!   [the risk of mapped files](storage::FileAccess::Mapped).
 
 mod error;

@@ -117,8 +117,31 @@ impl<F: BackendFile> SegmentFiles<F> {
             }
             .into());
         }
-        let position = self.position(offset)?;
-        self.record_at(offset, position)
+        match self.index.position_in_memory(offset.since(self.base)) {
+            Some(position) => self.record_at(offset, position, None),
+            None => self.read_by_index_file(offset),
+        }
+    }
+
+    /// Reads a record whose position is not in memory.
+    #[inline(never)]
+    fn read_by_index_file(&self, offset: Offset) -> Result<Record, BoxedError> {
+        let n = offset.since(self.base);
+        let mut cached = self.index.cached_positions(n)?;
+        loop {
+            let (position, end) = match cached {
+                Some(positions) => positions,
+                None => match self.index.stored_positions(n)? {
+                    Some(positions) => positions,
+                    None => (self.position(offset)?, None),
+                },
+            };
+            match self.record_at(offset, position, end) {
+                // Never report damage from a cached position: another process may have corrected the entry.
+                Err(e) if e.is_corrupt() && cached.is_some() => cached = None,
+                found => return found,
+            }
+        }
     }
 
     /// Reads whole, valid frames, starting at the record `from`. Returns at least one record. Further records are added
@@ -347,13 +370,19 @@ impl<F: BackendFile> SegmentFiles<F> {
         Ok(parse_framed(&frame).is_ok_and(|framed| framed.first() == offset))
     }
 
-    #[inline]
-    fn record_at(&self, offset: Offset, position: u64) -> Result<Record, BoxedError> {
+    /// Returns the record at `position`. `end` is the position of the next entry, if the caller has it at hand.
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    fn record_at(
+        &self,
+        offset: Offset,
+        position: u64,
+        end: Option<u64>,
+    ) -> Result<Record, BoxedError> {
         let room = self.store.len().saturating_sub(position);
         if room == 0 {
             return Err(self.corrupt(offset, position, Damaged::Missing));
         }
-        let frame = self.frame_at(offset, position, room)?;
+        let frame = self.frame_at(offset, position, end, room)?;
         let bytes = frame.len() as u64;
         match self.checked(offset, &frame) {
             Ok(layout) if layout.offset == offset => {
@@ -373,8 +402,14 @@ impl<F: BackendFile> SegmentFiles<F> {
     }
 
     /// Returns the frame at `position`. The store has `room` bytes from there on.
-    #[inline]
-    fn frame_at(&self, offset: Offset, position: u64, room: u64) -> Result<Bytes, BoxedError> {
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    fn frame_at(
+        &self,
+        offset: Offset,
+        position: u64,
+        end: Option<u64>,
+        room: u64,
+    ) -> Result<Bytes, BoxedError> {
         let all = usize::try_from(room).unwrap_or(usize::MAX);
         if let Some(mut found) = self.store.in_memory(position, all) {
             match frame_bytes(&found, room) {
@@ -388,6 +423,8 @@ impl<F: BackendFile> SegmentFiles<F> {
                 }
                 _ => {}
             }
+        } else if let Some(frame) = self.frame_to_next_entry(offset, position, end, room)? {
+            return Ok(frame);
         }
         let mut length = [0; LENGTH_BYTES];
         let read = self.store.read_at(&mut length, position)?;
@@ -395,6 +432,21 @@ impl<F: BackendFile> SegmentFiles<F> {
             Some(bytes) => self.store.read_exact(position, bytes),
             None => Err(self.corrupt(offset, position, Damaged::Length)),
         }
+    }
+
+    /// Reads a frame from the file with one call, if it ends at the next entry's position or, failing that entry, with
+    /// the store. The index gives only a hint: the frame's own length must agree.
+    #[cfg_attr(not(target_family = "wasm"), inline(never))]
+    fn frame_to_next_entry(
+        &self,
+        offset: Offset,
+        position: u64,
+        end: Option<u64>,
+        room: u64,
+    ) -> Result<Option<Bytes>, BoxedError> {
+        let end = end.or_else(|| self.index.position_in_memory(offset.since(self.base) + 1));
+        let bytes = end.map_or(room, |end| end.saturating_sub(position).min(room));
+        self.store.read_guessed_frame(position, bytes)
     }
 
     /// Parses a frame. Verifies its checksum as often as the options require.

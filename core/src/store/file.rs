@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     Error, Tail, Views,
     error::BoxedError,
-    format::LENGTH_BYTES,
+    format::{LENGTH_BYTES, frame_bytes},
     storage::{
         BackendFile,
         unreadable::{BLOCK_BYTES, read_around},
@@ -27,6 +27,8 @@ use crate::{
 /// determines how large the kernel's cache pages are: larger pages slow down small writes, and smaller pages slow down
 /// large writes.
 const PREPARED_AT_A_TIME: usize = 64 << 10;
+/// The most that a wrong index entry can make a read allocate in vain. For a larger frame, one more call hardly matters.
+const GUESSED_BYTES_MAX: usize = 128 << 10;
 
 /// The frames of a store. Flushed frames are in the file; the newest ones may exist only in the buffer `tail`.
 #[derive(Debug)]
@@ -262,15 +264,30 @@ impl<F: BackendFile> StoreFile<F> {
             Some(found) if found.len() == bytes => return Ok(found),
             _ => {}
         }
-        let mut buffer = Vec::new();
-        buffer
-            .try_reserve_exact(bytes)
-            .map_err(|_| self.failed("allocate memory for", io::ErrorKind::OutOfMemory.into()))?;
-        buffer.resize(bytes, 0);
+        let mut buffer = zeroed(bytes)
+            .ok_or_else(|| self.failed("allocate memory for", io::ErrorKind::OutOfMemory.into()))?;
         if self.read_at(&mut buffer, position)? < bytes {
             return Err(self.failed("read", io::ErrorKind::UnexpectedEof.into()));
         }
         Ok(buffer.into())
+    }
+
+    /// Reads a frame that is not [in memory](Self::in_memory) with one call, if it has exactly `bytes` bytes. Returns
+    /// `None` if that guess is wrong, or too large to try. The store must have that many bytes.
+    #[inline]
+    pub(crate) fn read_guessed_frame(
+        &self,
+        position: u64,
+        bytes: u64,
+    ) -> Result<Option<Bytes>, BoxedError> {
+        let Ok(wanted @ LENGTH_BYTES..=GUESSED_BYTES_MAX) = usize::try_from(bytes) else {
+            return Ok(None);
+        };
+        let Some(mut frame) = zeroed(wanted) else {
+            return Ok(None);
+        };
+        let read = self.read_file(&mut frame, position)?;
+        Ok((frame_bytes(&frame, read as u64) == Some(wanted)).then(|| frame.into()))
     }
 
     /// Reads up to `bytes_max` bytes from `position` on into `buffer`, which grows if necessary. Returns how many bytes
@@ -636,6 +653,16 @@ impl<F: BackendFile> StoreFile<F> {
         self.tail.store(tail.map(Into::into));
         self.tail_start.store(start, Release);
     }
+}
+
+/// Returns a buffer of zeros, or `None` if memory is short. It has no spare capacity, so it becomes [`Bytes`] without
+/// another allocation.
+#[inline]
+fn zeroed(bytes: usize) -> Option<Vec<u8>> {
+    let mut buffer = Vec::new();
+    buffer.try_reserve_exact(bytes).ok()?;
+    buffer.resize(bytes, 0);
+    Some(buffer)
 }
 
 #[cfg(test)]

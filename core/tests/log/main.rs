@@ -34,6 +34,7 @@ mod not_yet;
 mod open_files;
 mod outbox_cursor;
 mod producers;
+mod read_costs;
 mod recovery;
 mod redacting;
 mod reentrancy;
