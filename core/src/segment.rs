@@ -15,6 +15,7 @@
 //! `append`, `sync` and `read` combine the same steps for a [`standalone`] segment.
 
 mod batch;
+mod compare_ahead;
 mod cut_copy;
 mod drafts;
 mod examine;
@@ -31,6 +32,7 @@ use std::{ops::Range, sync::Arc};
 
 pub(crate) use self::{
     batch::Batch,
+    compare_ahead::CompareAhead,
     cut_copy::CutCopy,
     files::{
         remove_files, remove_index, remove_store, require_unheld, settle_replacement,

@@ -260,6 +260,14 @@ pub trait BackendFile {
         Ok(false)
     }
 
+    /// Starts [`BackendFile::sync_and_compare`] in the background, so that recovery can scan another file meanwhile.
+    /// The log may close this handle, but always waits for the result before it changes the file. Returns `None` if
+    /// nothing was started: the log then compares the file when it needs the result.
+    fn begin_sync_and_compare(&self, bytes: Range<u64>) -> Option<PendingComparison> {
+        let _ = bytes;
+        None
+    }
+
     /// Starts write-back of a byte range ahead of a sync. Does not wait and guarantees nothing. The later sync reports
     /// any failure.
     fn begin_sync(&self, bytes: Range<u64>) {
@@ -339,6 +347,9 @@ pub trait BackendFile {
         Ok(None)
     }
 }
+
+/// A function that waits for [`BackendFile::begin_sync_and_compare`], and returns the result.
+pub type PendingComparison = Box<dyn FnOnce() -> io::Result<bool>>;
 
 /// The purpose for which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

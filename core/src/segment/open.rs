@@ -5,6 +5,7 @@ use std::io;
 use super::{
     Segment, SegmentFiles,
     batch::map_only_whole_batches,
+    compare_ahead::compared_end,
     examine::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, confirmed_end, examine,
         last_confirmed, takes_appends,
@@ -120,23 +121,28 @@ impl<B: Backend> Segment<B> {
                 writable,
                 Part::Unconfirmed,
                 None,
+                None,
                 options,
             ),
         }
     }
 
     /// Recovers a segment as the last one, although a later one shows that its records should end at `ends_at`.
+    /// `compared` is the result of [`CompareAhead::finish`](super::CompareAhead::finish).
     pub(crate) fn recover_to(
         backend: &B,
         base: Offset,
         ends_at: Option<Offset>,
+        compared: Option<io::Result<bool>>,
         writable: bool,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
         let (place, part) = (Place::Last, Part::Unconfirmed);
         match Self::recover_closed(backend, base, place, writable, options)? {
             Some(opened) => Ok(opened),
-            None => Self::scan_part(backend, base, place, writable, part, ends_at, options),
+            None => Self::scan_part(
+                backend, base, place, writable, part, ends_at, compared, options,
+            ),
         }
     }
 
@@ -202,9 +208,19 @@ impl<B: Backend> Segment<B> {
         writable: bool,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        Self::scan_part(backend, base, place, writable, Part::Whole, None, options)
+        Self::scan_part(
+            backend,
+            base,
+            place,
+            writable,
+            Part::Whole,
+            None,
+            None,
+            options,
+        )
     }
 
+    #[expect(clippy::too_many_arguments, reason = "serves every kind of recovery")]
     fn scan_part(
         backend: &B,
         base: Offset,
@@ -212,6 +228,7 @@ impl<B: Backend> Segment<B> {
         writable: bool,
         part: Part,
         ends_at: Option<Offset>,
+        compared: Option<io::Result<bool>>,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
         let is_active = writable && matches!(place, Place::Last);
@@ -239,6 +256,7 @@ impl<B: Backend> Segment<B> {
                 confirmed,
                 part,
                 ends_at,
+                compared,
                 options,
             )?
         } else {
@@ -361,19 +379,19 @@ impl<B: Backend> Segment<B> {
         confirmed: Offset,
         part: Part,
         ends_at: Option<Offset>,
+        compared: Option<io::Result<bool>>,
         options: &Options,
     ) -> Result<(StoreFile<B::File>, Scanned, SegmentReport), BoxedError> {
         let from = confirmed_end(&store, index, base, confirmed)?;
         let zeros_from = zeros_from(&store)?;
         let mut is_compared = false;
         // Compare before the scan. Otherwise the cache could drop scanned bytes, and would then agree with the disk.
-        if from < zeros_from {
-            // A store with a second name needs its copy anyway, because it must not be cut.
-            let compared = match store.is_shared()? {
-                true => Ok(false),
-                false => store.sync_and_compare(
-                    from..zeros_from.next_multiple_of(SECTOR_BYTES).min(store.len()),
-                ),
+        if from < zeros_from || compared.is_some() {
+            let compared = match compared {
+                Some(compared) => compared.map_err(|e| store.failed("sync", e)),
+                // A store with a second name needs its copy anyway, because it must not be cut.
+                None if store.is_shared()? => Ok(false),
+                None => store.sync_and_compare(from..compared_end(&store, zeros_from)),
             };
             is_compared = matches!(compared, Ok(true));
             if !is_compared {
@@ -663,7 +681,7 @@ impl<B: Backend> Segment<B> {
         copy: Option<super::CutCopy<'_, B>>,
         options: &Options,
     ) -> Result<Opened<B>, BoxedError> {
-        let opened = Self::recover_to(backend, base, ends_at, true, options)?;
+        let opened = Self::recover_to(backend, base, ends_at, None, true, options)?;
         if next >= opened.segment.next {
             return Ok(opened);
         }
@@ -678,6 +696,7 @@ impl<B: Backend> Segment<B> {
                 true,
                 Part::Whole,
                 ends_at,
+                None,
                 options,
             )?;
             verified.segment.files

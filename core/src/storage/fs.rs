@@ -513,6 +513,22 @@ impl BackendFile for FsFile {
         system::uncached::sync_and_compare(&self.file, bytes)
     }
 
+    #[cfg(target_os = "linux")]
+    fn begin_sync_and_compare(
+        &self,
+        bytes: std::ops::Range<u64>,
+    ) -> Option<super::PendingComparison> {
+        let file = self.file.try_clone().ok()?;
+        let thread = std::thread::Builder::new()
+            .name("proglog-compare".to_owned())
+            .spawn(move || system::uncached::sync_and_compare(&file, bytes))
+            .ok()?;
+        Some(Box::new(|| {
+            let compared = thread.join();
+            compared.unwrap_or_else(|_| Err(io::Error::other("the comparison panicked")))
+        }))
+    }
+
     /// Asks the host, through a path below the file. No file system has such a path, so only a host that has compared
     /// the bytes finds it.
     #[cfg(all(target_os = "wasi", target_env = "p1"))]

@@ -9,7 +9,7 @@ use crate::{
     error::BoxedError,
     format::{LENGTH_BYTES, frame_bytes},
     storage::{
-        BackendFile,
+        BackendFile, PendingComparison,
         unreadable::{BLOCK_BYTES, read_around},
         zeros,
     },
@@ -400,6 +400,11 @@ impl<F: BackendFile> StoreFile<F> {
     pub(crate) fn sync_and_compare(&self, bytes: Range<u64>) -> Result<bool, BoxedError> {
         let compared = self.file().and_then(|file| file.sync_and_compare(bytes));
         compared.map_err(|e| self.failed("sync", e))
+    }
+
+    /// See [`BackendFile::begin_sync_and_compare`].
+    pub(crate) fn begin_sync_and_compare(&self, bytes: Range<u64>) -> Option<PendingComparison> {
+        self.file.as_ref()?.begin_sync_and_compare(bytes)
     }
 
     /// Writes all bytes from `from` on again and syncs them. After a failed write-back the page cache holds bytes that

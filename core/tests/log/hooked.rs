@@ -3,10 +3,13 @@
 
 use std::{
     fmt, io,
+    ops::Range,
     sync::{Arc, Mutex},
 };
 
-use proglog::{Access, Backend, BackendFile, MemoryBackend, MemoryFile};
+use proglog::{
+    Access, Backend, BackendFile, MemoryBackend, MemoryFile, storage::PendingComparison,
+};
 
 /// The hook. Its arguments are the operation's name, the file name and, for "read", the byte count.
 type Before = dyn Fn(&'static str, &str, usize) + Send + Sync;
@@ -35,7 +38,7 @@ impl Hooked {
         }
     }
 
-    /// Lets reads, and operations on the directory, fail after they have taken effect.
+    /// Lets reads, comparisons and operations on the directory, fail after they have taken effect.
     pub(crate) fn failing(
         mut self,
         fails: impl Fn(&'static str, &str) -> bool + Send + Sync + 'static,
@@ -147,6 +150,15 @@ impl BackendFile for HookedFile {
 
     fn sync(&self) -> io::Result<()> {
         self.before("sync").sync()
+    }
+
+    fn begin_sync_and_compare(&self, _: Range<u64>) -> Option<PendingComparison> {
+        self.before("begin comparing");
+        let (hooked, name) = (self.hooked.clone(), self.name.clone());
+        Some(Box::new(move || {
+            (hooked.before)("compared", &name, 0);
+            hooked.after("compared", &name, Ok(true))
+        }))
     }
 
     fn is_removed(&self) -> io::Result<bool> {

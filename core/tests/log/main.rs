@@ -6,6 +6,7 @@ mod clock_jumps;
 mod clones;
 mod compacting;
 mod compaction;
+mod comparing_ahead;
 mod concurrent_rewrites;
 mod cut_batches;
 mod damage_found;

@@ -10,7 +10,9 @@ use crate::{
     Access, Backend, BackendFile, Error, Offset, Options, Report, Result,
     error::BoxedError,
     file_names::{cut_name, index_base, is_garbage, replacement_target, rewritten_to, store_base},
-    segment::{Opened, Place, Segment, remove_files, settle_replacement, sync_directory},
+    segment::{
+        CompareAhead, Opened, Place, Segment, remove_files, settle_replacement, sync_directory,
+    },
 };
 
 /// The opened segments of a log.
@@ -285,11 +287,21 @@ fn open_unsealed<B: Backend>(
 ) -> Result<Opened<B>, BoxedError> {
     let has_index = |base| names.iter().any(|name| index_base(name) == Some(base));
     let first_unsealed = first_unsealed(backend, sealed, last, has_index, options)?;
-    let unsealed = sealed.split_off(first_unsealed);
-    for (at, &base) in unsealed.iter().enumerate() {
-        let next = unsealed.get(at + 1).copied().unwrap_or(last);
+    let mut bases = sealed.split_off(first_unsealed);
+    bases.push(last);
+    let (unsealed, later) = (&bases[..bases.len() - 1], &bases[1..]);
+    let mut ahead = CompareAhead::new(backend, if writable { later } else { &[] });
+    for (at, (&base, &next)) in unsealed.iter().zip(later).enumerate() {
+        let compared = ahead.finish(base);
         let pad_index_to = Segment::gap_before(backend, next)?.unwrap_or(next);
-        let mut opened = Segment::recover_to(backend, base, Some(pad_index_to), writable, options)?;
+        let mut opened = Segment::recover_to(
+            backend,
+            base,
+            Some(pad_index_to),
+            compared,
+            writable,
+            options,
+        )?;
         let torn = opened
             .report
             .as_ref()
@@ -302,8 +314,8 @@ fn open_unsealed<B: Backend>(
             sealed.push(base);
             continue;
         }
-        let dropped = unsealed[at + 1..].iter().copied().chain([last]);
-        let dropped: Vec<Offset> = dropped.rev().collect();
+        drop(ahead);
+        let dropped: Vec<Offset> = later[at..].iter().rev().copied().collect();
         for &base in dropped.iter().rev() {
             let found = Segment::<B>::verify(backend, base, Place::Last, false, options)?;
             report.segments.push(found.dropped());
@@ -313,6 +325,7 @@ fn open_unsealed<B: Backend>(
         }
         return Ok(opened);
     }
+    let compared = ahead.finish(last);
     let closed = Segment::recover_closed(backend, last, Place::Last, writable, options)?;
     let mut opened = match closed {
         Some(opened) if opened.segment.next_offset() > last => opened,
@@ -322,7 +335,7 @@ fn open_unsealed<B: Backend>(
             if writable && unsealed.is_empty() {
                 keep_sealed(backend, sealed, last, options)?;
             }
-            Segment::recover(backend, last, Place::Last, writable, options)?
+            Segment::recover_to(backend, last, None, compared, writable, options)?
         }
     };
     report.segments.extend(opened.report.take());
