@@ -16,6 +16,9 @@ use crate::{blocking, lock};
 
 /// A job that takes less time than this may block one of the runtime's threads.
 const SHORT: Duration = Duration::from_millis(1);
+/// A job that takes up to [`FAST`] may do so too, if the queue has been idle for this many times the excess over
+/// [`SHORT`]. A quiet server's commits often take that long, because caches are cold.
+const IDLE_PER_EXCESS: u32 = 10;
 
 /// How long to wait for follow-up requests from clients that were just answered.
 const GATHER: Duration = Duration::from_micros(120);
@@ -44,7 +47,7 @@ pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
     let is_done =
         if !may_block || last.jobs > 1 || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
             false
-        } else if last.took < SHORT
+        } else if last.lets_next_block(Instant::now())
             && runtime.metrics().num_workers() > 1
             && let Some(_permit) = BlockingPermit::take()
         {
@@ -83,7 +86,27 @@ struct Jobs<J> {
 #[derive(Clone, Copy)]
 struct Batch {
     jobs: usize,
-    took: Duration,
+    /// The time from which the next job may block one of the runtime's threads. `None` unless the batch was [`FAST`].
+    may_block_from: Option<Instant>,
+}
+
+impl Batch {
+    fn new(jobs: usize, began: Instant, ended: Instant) -> Self {
+        let took = ended - began;
+        let idle_min = took.saturating_sub(SHORT) * IDLE_PER_EXCESS;
+        Self {
+            jobs,
+            may_block_from: (took < FAST).then(|| ended + idle_min),
+        }
+    }
+
+    fn was_fast(self) -> bool {
+        self.may_block_from.is_some()
+    }
+
+    fn lets_next_block(self, now: Instant) -> bool {
+        self.may_block_from.is_some_and(|it| it <= now)
+    }
 }
 
 impl<J> Default for Jobs<J> {
@@ -93,7 +116,7 @@ impl<J> Default for Jobs<J> {
             is_working: false,
             last: Batch {
                 jobs: 0,
-                took: SHORT,
+                may_block_from: None,
             },
             enough: None,
         }
@@ -136,7 +159,7 @@ impl<J> Queue<J> {
         let enough = match jobs.last {
             Batch { jobs, .. } if jobs < GATHERED_MIN => 1,
             // On a fast disk, wait for half of the clients: one half is then served while the other waits for a sync.
-            Batch { took, .. } if took < FAST => all / 2,
+            last if last.was_fast() => all / 2,
             _ => all,
         };
         jobs.enough = Some(enough);
@@ -163,13 +186,37 @@ impl<J> Queue<J> {
         if count > 0 {
             worker.carry_out(waiting);
         }
-        let took = began.elapsed();
+        let batch = Batch::new(count, began, Instant::now());
         let mut jobs = lock(&self.jobs);
         if count > 0 {
-            jobs.last = Batch { jobs: count, took };
+            jobs.last = batch;
         }
         // After a batch of several jobs, keep working: more are likely, and restarting the thread costs more.
         jobs.is_working = !jobs.waiting.is_empty() || count > 1 && !blocking::is_simulated();
         !jobs.is_working
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fast_disk_may_block_a_runtime_thread() {
+        let began = Instant::now();
+        assert!(!Jobs::<()>::default().last.lets_next_block(began));
+        for (took_us, idle_ms, expected) in [
+            (900, 0, true),
+            (1200, 1, false),
+            (1200, 3, true),
+            (1900, 3, false),
+            (1900, 10, true),
+            (2100, 60_000, false),
+        ] {
+            let ended = began + Duration::from_micros(took_us);
+            let now = ended + Duration::from_millis(idle_ms);
+            let may_block = Batch::new(1, began, ended).lets_next_block(now);
+            assert_eq!(may_block, expected, "{took_us} {idle_ms}");
+        }
     }
 }
