@@ -2,11 +2,11 @@
 
 use std::{
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
     thread::{self, Thread},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use wasmtime::Engine;
@@ -16,23 +16,45 @@ const TICK: Duration = Duration::from_millis(100);
 /// The ticker thread parks once the number of idle ticks exceeds this value. The delay avoids having to wake the thread
 /// for each call when calls are frequent.
 const IDLE_TICKS: u32 = 4;
+/// The interval after a tick at which no call was running, so that a quiet server seldom wakes the thread. A call that
+/// begins in this interval may exceed its time limit by as much.
+const SLOW_TICK: Duration = Duration::from_secs(1);
+/// Once any call has had a shorter time limit than this, [`SLOW_TICK`] is no longer used.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of call counters. Threads are assigned to them in turn.
+const COUNTERS: usize = 32;
+
+static HAS_SHORT_TIMEOUT: AtomicBool = AtomicBool::new(false);
+/// The thread of the process's only ticker.
+static THREAD: OnceLock<Thread> = OnceLock::new();
+static NEXT_COUNTER: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    static COUNTER: usize = NEXT_COUNTER.fetch_add(1, SeqCst) % COUNTERS;
+}
 
 /// Advances the engines' epochs while calls are running. After a few idle ticks, its thread sleeps until the next call.
 pub(super) struct Ticker {
     shared: Arc<Shared>,
-    thread: Thread,
 }
 
 #[derive(Default)]
 struct Shared {
+    counters: [Counter; COUNTERS],
+    asleep: AtomicBool,
+}
+
+/// Counts the calls of some threads. Aligned to a pair of cache lines, which CPUs fetch together.
+#[derive(Default)]
+#[repr(align(128))]
+struct Counter {
     begun: AtomicU64,
     ended: AtomicU64,
-    asleep: AtomicBool,
 }
 
 /// A guard that marks a call as running until the guard is dropped.
 pub(super) struct Call<'a> {
-    shared: &'a Shared,
+    counter: &'a Counter,
 }
 
 impl Ticker {
@@ -42,30 +64,39 @@ impl Ticker {
         let spawned = thread::Builder::new()
             .name("proglog-ticker".to_owned())
             .spawn(move || of_thread.run(&engines))?;
-        let thread = spawned.thread().clone();
-        Ok(Self { shared, thread })
+        THREAD.get_or_init(|| spawned.thread().clone());
+        Ok(Self { shared })
     }
 
     /// Registers a running call.
     pub(super) fn call(&self) -> Call<'_> {
         let shared = &*self.shared;
-        shared.begun.fetch_add(1, SeqCst);
+        let counter = &shared.counters[COUNTER.with(|it| *it)];
+        counter.begun.fetch_add(1, SeqCst);
         // No wakeup is lost: either this thread sees `asleep`, or the ticker sees the new `begun` before it parks.
         if shared.asleep.load(SeqCst) {
-            self.thread.unpark();
+            wake();
         }
-        Call { shared }
+        Call { counter }
     }
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.shared.ended.fetch_add(1, SeqCst);
+        self.counter.ended.fetch_add(1, SeqCst);
     }
 }
 
-/// Returns the number of epochs after which a call has exceeded `timeout`.
+fn wake() {
+    THREAD.get().inspect(|it| it.unpark());
+}
+
+/// Returns the number of epochs after which a call has exceeded `timeout`, and makes the ticker precise enough for it.
 pub(super) fn epochs(timeout: Duration) -> u64 {
+    if timeout < LONG_TIMEOUT && !HAS_SHORT_TIMEOUT.load(SeqCst) {
+        HAS_SHORT_TIMEOUT.store(true, SeqCst);
+        wake();
+    }
     let ticks = timeout.as_nanos().div_ceil(TICK.as_nanos());
     // Limit the number to 13 years, because wasmtime adds it to the current epoch without checking for overflow.
     let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
@@ -78,9 +109,9 @@ impl Shared {
         let mut seen = 0;
         let mut idle_ticks = 0;
         loop {
-            thread::sleep(TICK);
+            self.wait_for_tick();
             engines.iter().for_each(Engine::increment_epoch);
-            let begun = self.begun.load(SeqCst);
+            let begun = self.begun();
             idle_ticks += 1;
             if begun != seen || !self.is_idle() {
                 idle_ticks = 0;
@@ -93,19 +124,52 @@ impl Shared {
         }
     }
 
+    /// Waits for at least [`TICK`], so that no call is interrupted early.
+    fn wait_for_tick(&self) {
+        let began = Instant::now();
+        if self.is_idle() && !HAS_SHORT_TIMEOUT.load(SeqCst) {
+            thread::park_timeout(SLOW_TICK);
+        }
+        thread::sleep(TICK.saturating_sub(began.elapsed()));
+    }
+
+    fn begun(&self) -> u64 {
+        self.counters.iter().map(|it| it.begun.load(SeqCst)).sum()
+    }
+
     fn is_idle(&self) -> bool {
         // Read `ended` first. In the other order, one call could begin and another end between the reads, and a running
         // call would be missed.
-        let ended = self.ended.load(SeqCst);
-        self.begun.load(SeqCst) == ended
+        let ended: u64 = self.counters.iter().map(|it| it.ended.load(SeqCst)).sum();
+        self.begun() == ended
     }
 
     /// Parks the thread until more than `seen` calls have begun.
     fn sleep(&self, seen: u64) {
         self.asleep.store(true, SeqCst);
-        while self.begun.load(SeqCst) == seen {
+        while self.begun() == seen {
             thread::park();
         }
         self.asleep.store(false, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_call_is_seen_whichever_thread_began_it() {
+        let shared = Arc::<Shared>::default();
+        let ticker = Ticker { shared };
+        for calls in 1..=2 * COUNTERS as u64 {
+            let call = thread::scope(|scope| scope.spawn(|| ticker.call()).join().unwrap());
+            assert!(!ticker.shared.is_idle());
+            drop(call);
+            assert!(ticker.shared.is_idle());
+            assert_eq!(ticker.shared.begun(), calls);
+        }
+        let counters = ticker.shared.counters.iter();
+        assert!(counters.filter(|it| it.begun.load(SeqCst) > 0).count() > 1);
     }
 }
