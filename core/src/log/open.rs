@@ -115,7 +115,7 @@ impl Log<FsBackend> {
 
 /// # Opening other storage, and closing
 impl<B: Backend> Log<B> {
-    /// Opens the log on a backend for reading and appending. Unlike `Log::open`, starts no background threads. Instead,
+    /// Opens the log on a backend for reading and appending. Unlike `Log::open`, leaves no background threads. Instead,
     /// appends seal full segments, preallocate space, and sync within [`Options::sync_interval`].
     ///
     /// # Errors

@@ -485,8 +485,8 @@ impl<B: Backend> Segment<B> {
             return Ok(false);
         };
         let closed = closed_cleanly(&store, &index, base)?;
-        let pad_index_to = Self::gap_before(backend, next)?.unwrap_or(next);
-        Ok(closed.is_some_and(|closed| closed.next == pad_index_to))
+        let expected_end = Self::gap_before(backend, next)?.unwrap_or(next);
+        Ok(closed.is_some_and(|closed| closed.next == expected_end))
     }
 
     /// Cuts off whole records that an interrupted truncation left in a store, and opens the store again. This replaces

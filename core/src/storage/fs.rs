@@ -88,7 +88,7 @@ pub enum FileAccess {
     /// Files are read and written with system calls. This is the only way on Windows and wasm32-wasip1.
     ///
     /// [`Log::read`](crate::Log::read) takes two calls, or one if the record's position is in memory. A record of over
-    /// 128 KiB takes one more. After its first 32 reads, an open segment caches the positions of up to 122,880 records.
+    /// 128 KiB takes one more. A segment whose records are mostly read singly caches the positions of up to 122,880 records.
     Calls,
 }
 

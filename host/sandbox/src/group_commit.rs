@@ -11,7 +11,7 @@ use std::sync::{
 use proglog::embed::CommitBatching;
 use proglog_engine::lock;
 
-use crate::Result;
+use crate::{Error, ErrorKind, Result};
 
 /// A waiting thread spins during this many syncs before it sleeps: the running one, and its own.
 const SPINS_MAX: u32 = 2;
@@ -59,6 +59,13 @@ impl GroupCommit {
 }
 
 impl Ticket {
+    /// Returns the error for a ticket whose guest has broken in another call.
+    pub(super) fn guest_discarded() -> Error {
+        let message = "the wasm module was discarded while this call waited for a sync; its records may or may not be \
+                       in the log, so check before you repeat it";
+        Error::new(ErrorKind::Trapped, message)
+    }
+
     pub(super) fn is_of(&self, group: &Arc<GroupCommit>) -> bool {
         Arc::ptr_eq(&self.group, group)
     }

@@ -305,12 +305,28 @@ impl Runner {
     /// Waits for a sync, or makes it. The guest is not locked while the disk works.
     fn wait_for_sync(&self, ticket: &Ticket) -> Result<()> {
         ticket.wait(|| {
-            if let Some(store) = self.change_quietly(|guest| guest.begin_sync(ticket))? {
+            if let Some(store) = self.sync_step(|guest| guest.begin_sync(ticket))? {
                 let errno = store.run();
-                self.change_quietly(|guest| guest.end_sync(ticket, errno))?;
+                self.sync_step(|guest| guest.end_sync(ticket, errno))?;
             }
             self.opener.changes.note();
             Ok(())
+        })
+    }
+
+    fn sync_step<T>(&self, step: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
+        let mut has_guest = false;
+        let outcome = self.change_quietly(|guest| {
+            has_guest = true;
+            step(guest)
+        });
+        // The reason why no new guest starts would not tell the caller that its records may be stored.
+        outcome.map_err(|e| {
+            if has_guest {
+                e
+            } else {
+                Ticket::guest_discarded()
+            }
         })
     }
 
@@ -321,8 +337,10 @@ impl Runner {
     }
 
     fn report_later(&self, outcome: Result<()>) {
+        // If another call has broken the guest, that call has reported it.
         if let Err(error) = outcome
             && error.kind() == ErrorKind::Trapped
+            && error != Ticket::guest_discarded()
         {
             *lock(&self.unreported) = Some(error);
         }

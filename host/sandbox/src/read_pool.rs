@@ -10,7 +10,7 @@ use std::{
     ops::Range,
     sync::{
         LazyLock, Mutex, OnceLock,
-        atomic::{AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     thread,
     time::{Duration, Instant},
@@ -41,6 +41,14 @@ static DESCRIPTORS: LazyLock<DescriptorBudget> = LazyLock::new(|| match cfg!(tes
     true => DescriptorBudget::new(u64::MAX),
     false => DescriptorBudget::fraction(6),
 });
+
+static IS_DISABLED: AtomicBool = AtomicBool::new(false);
+
+/// Keeps all logs of the process from starting readers, for a server that has given all its descriptors to other work.
+#[doc(hidden)]
+pub fn disable_read_pools() {
+    IS_DISABLED.store(true, SeqCst);
+}
 
 thread_local! {
     /// The reader that this thread used last, or `None` for the main guest. Keeping to it keeps the CPU's cache warm.
@@ -144,7 +152,7 @@ impl Runner {
     /// Refreshes a reader that lacks `offset`, or starts a new one. Returns `None` if neither is possible.
     pub(super) fn start_reader(&self, offset: Offset) -> Option<()> {
         // On Windows, a reader's open files would delay removals.
-        if !MOVES_OPEN_FILES || self.poison.get().is_some() {
+        if !MOVES_OPEN_FILES || IS_DISABLED.load(SeqCst) || self.poison.get().is_some() {
             return None;
         }
         let removals = self.opener.removals.count();

@@ -46,6 +46,8 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     let bytes = *MEMORY_BYTES.get_or_init(|| MEMORY_BYTES_DEFAULT);
     let sixteenth = usize::try_from(bytes / 16).unwrap_or(usize::MAX / 16);
     let descriptors = descriptors_max();
+    // Their descriptors would be outside the pool.
+    proglog_sandbox::disable_read_pools();
     // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
     let unpooled = (descriptors / 8).clamp(32, 1024);
     let records_max = (bytes / BYTES_PER_RECORD).clamp(RECORDS_MAX_MIN, RECORDS_MAX);

@@ -170,6 +170,8 @@ impl Entry<'_> {
 /// Fails if an entry is not in the format of [`put_entry`], or if there is not enough memory for so many records. The
 /// message is meant for [`Status::InvalidArgument`](super::Status::InvalidArgument).
 pub fn entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
+    const TOO_MANY: &str =
+        "the batch has too many records for the module's memory; append fewer at a time";
     let mut entries = Vec::new();
     while !request.is_empty() {
         let entry = take_entry(&mut request).ok_or_else(|| {
@@ -179,26 +181,19 @@ pub fn entries(mut request: &[u8]) -> Result<Vec<Entry<'_>>, String> {
                 entries.len()
             )
         })?;
-        if entries.len() == entries.capacity() && !grow(&mut entries) {
-            return Err(
-                "the batch has too many records for the module's memory; append fewer at a time"
-                    .into(),
-            );
-        }
+        entries.try_reserve(1).map_err(|_| TOO_MANY)?;
         entries.push(entry);
     }
+    if entries.len() >= LARGE_BATCH_RECORDS {
+        // The log builds a list of records from the entries, and a failed allocation there would trap.
+        let mut records = Vec::<NewRecord<'_>>::new();
+        records
+            .try_reserve_exact(entries.len())
+            .map_err(|_| TOO_MANY)?;
+        // The compiler may otherwise remove the unused allocation.
+        std::hint::black_box(records);
+    }
     Ok(entries)
-}
-
-/// Makes room for more entries. Returns `false` if they would not fit into memory together with the list of records
-/// that the log builds from them, because a failed allocation there would trap.
-fn grow(entries: &mut Vec<Entry<'_>>) -> bool {
-    let mut records = Vec::<NewRecord<'_>>::new();
-    let fits = entries.try_reserve(1).is_ok()
-        && (entries.len() < LARGE_BATCH_RECORDS || records.try_reserve(entries.capacity()).is_ok());
-    // The compiler may otherwise remove the unused allocation.
-    std::hint::black_box(records);
-    fits
 }
 
 fn take_entry<'a>(request: &mut &'a [u8]) -> Option<Entry<'a>> {

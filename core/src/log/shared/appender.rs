@@ -173,8 +173,9 @@ impl<B: Backend> Appender<B> {
         if active.has_room_for(records, bytes) || active.next_offset() == active.base() {
             return Ok(Some(writer));
         }
-        let next = active.next_offset();
-        if cfg!(target_os = "wasi") && active.files().next_offset() < next {
+        if cfg!(target_os = "wasi")
+            && let Some(next) = writer.unpublished_to()
+        {
             // A roll publishes all records. The module's deferred appends must not become visible before their sync.
             drop(writer);
             self.sync_to(next)?;

@@ -190,6 +190,13 @@ impl<B: Backend> Reader<B> {
         entry: &Arc<SegmentEntry<B>>,
     ) -> Result<Arc<SegmentFiles<B::File>>, BoxedError> {
         let _wakes = Postponed::begin();
+        if cfg!(target_os = "wasi") {
+            // A rebuild publishes all records. The module's deferred appends must not become visible before their sync.
+            let unpublished_to = self.writer.lock().ok().and_then(|it| it.unpublished_to());
+            unpublished_to
+                .map(|next| self.commit.sync_to(next))
+                .transpose()?;
+        }
         let _leader = (!self.status.is_read_only()).then(|| self.commit.lead());
         let mut writer = self.writer.lock_unchecked();
         if writer.active().base() != entry.base {

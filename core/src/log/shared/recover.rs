@@ -293,11 +293,11 @@ fn open_unsealed<B: Backend>(
     let mut ahead = CompareAhead::new(backend, if writable { later } else { &[] });
     for (at, (&base, &next)) in unsealed.iter().zip(later).enumerate() {
         let compared = ahead.finish(base);
-        let pad_index_to = Segment::gap_before(backend, next)?.unwrap_or(next);
+        let expected_end = Segment::gap_before(backend, next)?.unwrap_or(next);
         let mut opened = Segment::recover_to(
             backend,
             base,
-            Some(pad_index_to),
+            Some(expected_end),
             compared,
             writable,
             options,
@@ -307,7 +307,7 @@ fn open_unsealed<B: Backend>(
             .as_ref()
             .is_some_and(|report| report.torn_tail.as_ref().is_some_and(|tail| !tail.zeros));
         report.segments.extend(opened.report.take());
-        if opened.segment.next_offset() == pad_index_to && !torn {
+        if opened.segment.next_offset() == expected_end && !torn {
             if writable {
                 opened.segment.seal_best_effort()?;
             }

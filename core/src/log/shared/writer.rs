@@ -300,6 +300,11 @@ impl<B: Backend> WriterState<B> {
             || self.active.store_bytes().saturating_add(bytes) <= self.space_to
     }
 
+    /// Returns the offset after the last record, if that record still waits to be published.
+    pub(crate) fn unpublished_to(&self) -> Option<Offset> {
+        Some(self.active.next_offset()).filter(|&next| self.active.files().next_offset() < next)
+    }
+
     /// Makes the next append check the free space again.
     pub(crate) fn recheck_space(&mut self) {
         self.space_to = 0;

@@ -3,7 +3,7 @@
 use proglog::{AppendOptions, Durability, NewRecord, Offset};
 
 use super::{Fault, Guest, Result, returned};
-use crate::{Error, ErrorKind, files::StoreSync, group_commit::Ticket};
+use crate::{files::StoreSync, group_commit::Ticket};
 
 impl Guest {
     /// Like [`Guest::append_batch`], but also returns the sync for which the append must wait, if any.
@@ -75,8 +75,6 @@ impl Guest {
         if ticket.is_of(&self.commit) {
             return Ok(());
         }
-        let message = "the wasm module was discarded while this call waited for a sync; its records may or may not be \
-                       in the log, so check before you repeat it";
-        Err(Fault::Refused(Error::new(ErrorKind::Trapped, message)))
+        Err(Fault::Refused(Ticket::guest_discarded()))
     }
 }
