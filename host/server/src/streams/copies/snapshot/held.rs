@@ -184,10 +184,10 @@ fn open_segments(
         .iter()
         .filter_map(|it| lenient_base_in_name(it, STORE_SUFFIX))
     {
-        if opened.contains_key(&Offset(base)) {
+        if opened.contains_key(&base) {
             continue;
         }
-        added.push(Offset(base));
+        added.push(base);
         let open = |kind| unless_missing(open_current(files, log, &format!("{base}.{kind}")));
         let index = open("index")?;
         opened.extend(open("store")?.map(|store| (base, (index, store))));
