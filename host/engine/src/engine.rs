@@ -67,8 +67,8 @@ pub trait Engine: Send + Sync {
     fn scan(&self, from: Offset) -> Records<'_> {
         scan_batches(from, |from, bytes_max| self.read_batch(from, bytes_max))
     }
-    /// Subscribes to existing and future records, starting at `from`. On the wasm engine, appends do not wake the
-    /// subscription: it polls for new records, like a [`proglog::Subscription`] on a log opened read-only.
+    /// Subscribes to existing and future records, starting at `from`. On the native and wasm engines, appends wake the
+    /// subscription. On a log opened read-only it polls, like a [`proglog::Subscription`].
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_>;
     fn truncate_before(&self, offset: Offset) -> Result<()>;
     fn truncate_after(&self, offset: Offset) -> Result<()>;
