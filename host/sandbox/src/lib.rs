@@ -113,9 +113,8 @@ pub struct Limits {
     /// size of its records. Random reads cache up to 512 KiB of positions for each open segment, so with a small limit,
     /// also lower [`Options::open_segments_max`].
     pub memory_bytes_max: u64,
-    /// Maximum duration of a call. A call may exceed it by a tenth of a second, or by a second if the limit is a minute
-    /// or more. Opening, verifying, compacting and enforcing retention may take longer, in proportion to the size of the
-    /// directory.
+    /// Maximum duration of a call, which is checked ten times a second. Opening, verifying, compacting and enforcing
+    /// retention may take longer, in proportion to the size of the directory.
     pub call_timeout: Duration,
 }
 

@@ -2,11 +2,11 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
     thread::{self, Thread},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use wasmtime::Engine;
@@ -16,17 +16,9 @@ const TICK: Duration = Duration::from_millis(100);
 /// The ticker thread parks once the number of idle ticks exceeds this value. The delay avoids having to wake the thread
 /// for each call when calls are frequent.
 const IDLE_TICKS: u32 = 4;
-/// The interval after a tick at which no call was running, so that a quiet server seldom wakes the thread. A call that
-/// begins in this interval may exceed its time limit by as much.
-const SLOW_TICK: Duration = Duration::from_secs(1);
-/// Once any call has had a shorter time limit than this, [`SLOW_TICK`] is no longer used.
-const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of call counters. Threads are assigned to them in turn.
 const COUNTERS: usize = 32;
 
-static HAS_SHORT_TIMEOUT: AtomicBool = AtomicBool::new(false);
-/// The thread of the process's only ticker.
-static THREAD: OnceLock<Thread> = OnceLock::new();
 static NEXT_COUNTER: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -36,6 +28,7 @@ thread_local! {
 /// Advances the engines' epochs while calls are running. After a few idle ticks, its thread sleeps until the next call.
 pub(super) struct Ticker {
     shared: Arc<Shared>,
+    thread: Thread,
 }
 
 #[derive(Default)]
@@ -64,8 +57,8 @@ impl Ticker {
         let spawned = thread::Builder::new()
             .name("proglog-ticker".to_owned())
             .spawn(move || of_thread.run(&engines))?;
-        THREAD.get_or_init(|| spawned.thread().clone());
-        Ok(Self { shared })
+        let thread = spawned.thread().clone();
+        Ok(Self { shared, thread })
     }
 
     /// Registers a running call.
@@ -75,7 +68,7 @@ impl Ticker {
         counter.begun.fetch_add(1, SeqCst);
         // No wakeup is lost: either this thread sees `asleep`, or the ticker sees the new `begun` before it parks.
         if shared.asleep.load(SeqCst) {
-            wake();
+            self.thread.unpark();
         }
         Call { counter }
     }
@@ -87,16 +80,8 @@ impl Drop for Call<'_> {
     }
 }
 
-fn wake() {
-    THREAD.get().inspect(|it| it.unpark());
-}
-
-/// Returns the number of epochs after which a call has exceeded `timeout`, and makes the ticker precise enough for it.
+/// Returns the number of epochs after which a call has exceeded `timeout`.
 pub(super) fn epochs(timeout: Duration) -> u64 {
-    if timeout < LONG_TIMEOUT && !HAS_SHORT_TIMEOUT.load(SeqCst) {
-        HAS_SHORT_TIMEOUT.store(true, SeqCst);
-        wake();
-    }
     let ticks = timeout.as_nanos().div_ceil(TICK.as_nanos());
     // Limit the number to 13 years, because wasmtime adds it to the current epoch without checking for overflow.
     let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
@@ -109,7 +94,7 @@ impl Shared {
         let mut seen = 0;
         let mut idle_ticks = 0;
         loop {
-            self.wait_for_tick();
+            thread::sleep(TICK);
             engines.iter().for_each(Engine::increment_epoch);
             let begun = self.begun();
             idle_ticks += 1;
@@ -122,15 +107,6 @@ impl Shared {
                 idle_ticks = 0;
             }
         }
-    }
-
-    /// Waits for at least [`TICK`], so that no call is interrupted early.
-    fn wait_for_tick(&self) {
-        let began = Instant::now();
-        if self.is_idle() && !HAS_SHORT_TIMEOUT.load(SeqCst) {
-            thread::park_timeout(SLOW_TICK);
-        }
-        thread::sleep(TICK.saturating_sub(began.elapsed()));
     }
 
     fn begun(&self) -> u64 {
@@ -161,7 +137,8 @@ mod tests {
     #[test]
     fn a_running_call_is_seen_whichever_thread_began_it() {
         let shared = Arc::<Shared>::default();
-        let ticker = Ticker { shared };
+        let thread = thread::current();
+        let ticker = Ticker { shared, thread };
         for calls in 1..=2 * COUNTERS as u64 {
             let call = thread::scope(|scope| scope.spawn(|| ticker.call()).join().unwrap());
             assert!(!ticker.shared.is_idle());
