@@ -233,9 +233,14 @@ fn a_log_shared_by_many() {
     let path = directory.path().join("log");
     let log = Log::open(&path, options()).expect("opened");
     let (stress, deadline) = (Stress::default(), deadline());
+    // One slow sync can last until the deadline, so continue until a subscription has had a record.
+    let overtime = || match stress.followed.load(Relaxed) {
+        0 => Duration::from_secs(120),
+        _ => Duration::ZERO,
+    };
     let repeat = |seed: u64, act: &dyn Fn(&mut fastrand::Rng)| {
         let mut random = fastrand::Rng::with_seed(proglog_seeds::first() + seed);
-        while Instant::now() < deadline {
+        while Instant::now() < deadline + overtime() {
             act(&mut random);
         }
     };

@@ -1,7 +1,7 @@
 //! A power cut can leave sectors in a store that were never written. Recovery distinguishes them from damage: a record
 //! with such a sector and everything after it are a torn tail, unless an index entry confirms the record.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proglog::{
     Clock, Damaged, Durability, Error, FaultBackend, Log, MemoryBackend, Offset, Options, Result,
@@ -195,6 +195,18 @@ fn a_record_is_not_read_from_the_value_of_a_damaged_one() -> Result<()> {
     Ok(())
 }
 
+/// Returns this thread's CPU time, which does not include the time that it waits for a busy machine.
+#[cfg(target_os = "linux")]
+fn thread_time() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.try_into().unwrap())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn thread_time() -> Duration {
+    std::time::UNIX_EPOCH.elapsed().unwrap()
+}
+
 #[test]
 fn prepared_space_is_recognised_at_once_and_is_no_damage() -> Result<()> {
     let (store, index) = files_of(&values_starting(100))?;
@@ -202,10 +214,10 @@ fn prepared_space_is_recognised_at_once_and_is_no_damage() -> Result<()> {
     let mut prepared = store.clone();
     prepared.resize(64 << 20, 0);
 
-    let started = Instant::now();
     let files = store_alone(prepared.clone());
+    let started = thread_time();
     let log = Log::open_on(files.clone(), options())?;
-    let took = started.elapsed();
+    let took = thread_time().saturating_sub(started);
     let report = log.recovery_report();
     let torn = report.torn_tail().unwrap();
     assert_eq!(

@@ -55,6 +55,13 @@ fn unruly(directory: &Path) -> WasmLog {
 
 fn open_guest(module: GuestModule, directory: &Path) -> WasmLog {
     let options = Options::new();
+    let limits = Limits::of(&options);
+    WasmLog::open_module(module, directory, Mode::Write, options, limits).unwrap()
+}
+
+/// Only for tests of the time limit, because a busy machine can delay any call for this long.
+fn unruly_with_short_timeout(directory: &Path) -> WasmLog {
+    let (module, options) = (guest!("unruly").unwrap(), Options::new());
     let limits = Limits {
         call_timeout: Duration::from_millis(300),
         ..Limits::of(&options)
@@ -277,7 +284,8 @@ fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 
 #[test]
 fn opening_takes_milliseconds() {
-    let directory = directory();
+    // Prefer a file system in memory: each opening syncs, which takes much longer on a busy disk.
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| directory());
     let open = || WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
     // Time the first open separately, because it loads the module.
     let began = Instant::now();
@@ -399,23 +407,29 @@ fn the_timer_syncs_buffered_and_written_records() {
             let offsets = log.append_batch_with(&records, durability.into()).unwrap();
             next = offsets.end.0;
         }
-        while log.durable_offset().unwrap() < Offset(next) {
-            assert!(began.elapsed() < Duration::from_secs(5), "it never is");
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        threads::wait_until(|| log.durable_offset().unwrap() >= Offset(next));
         assert!(began.elapsed() >= interval, "{:?}", began.elapsed());
     }
 
     // If the guest breaks during a timer's sync, the next append returns the error.
     let records = [NewRecord::new("x")];
-    log.append_batch_with(&records, Durability::Buffered.into())
-        .unwrap();
-    overwrite_memory(&log);
-    let began = Instant::now();
-    while lock(&log.inner.log().unwrap().runner.unreported).is_none() {
-        assert!(began.elapsed() < Duration::from_secs(5), "it never broke");
-        std::thread::sleep(Duration::from_millis(2));
+    loop {
+        log.append_batch_with(&records, Durability::Buffered.into())
+            .unwrap();
+        let is_overwritten = log.call(|guest| {
+            // If this thread was delayed, the timer has synced the record, or has at least written it.
+            let awaits_timer = guest.buffered_end.is_some();
+            if awaits_timer {
+                guest.append_batch(&records, Durability::Buffered.into(), 0)?;
+                guest.overwrite_memory(0xa5);
+            }
+            Ok(awaits_timer)
+        });
+        if is_overwritten.unwrap() {
+            break;
+        }
     }
+    threads::wait_until(|| lock(&runner(&log).unreported).is_some());
     let error = log.append_batch(&records).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Trapped);
     assert!(error.to_string().contains("are lost"), "{error}");
@@ -429,7 +443,7 @@ fn the_timer_syncs_buffered_and_written_records() {
         .unwrap();
     let began = Instant::now();
     Box::new(log).close().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert!(began.elapsed() < Duration::from_secs(120));
 }
 
 #[test]
@@ -445,7 +459,7 @@ fn a_guest_that_traps_is_replaced() {
 #[test]
 fn a_guest_that_does_not_return_is_stopped() {
     let directory = directory();
-    let log = unruly(directory.path());
+    let log = unruly_with_short_timeout(directory.path());
     let began = Instant::now();
     assert_discarded(&log, log.read(Offset(1)), "it took more than 300ms");
     assert!(

@@ -6,8 +6,6 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
     process::Command,
-    thread,
-    time::Duration,
 };
 
 use proglog_harness::{Running, Server, piped};
@@ -392,14 +390,14 @@ fn goes_on(command: &str) -> bool {
     command.contains(" serve ") || command.contains(" --follow")
 }
 
-/// Starts a command, stops it after a second as Ctrl-C does, and returns what it printed.
+/// Starts a command, stops it after its first line as Ctrl-C does, and returns what it printed.
 fn stopped(command: Command) -> String {
-    let running = Running::start(command);
-    thread::sleep(Duration::from_secs(1));
+    let mut running = Running::start(command);
+    let first = running.line();
     running.signal(Signal::INT);
     let (code, out, err) = running.end();
     assert_eq!(code, Some(0), "{err}");
-    out
+    first + out.as_str()
 }
 
 /// Returns a shell that runs `command` in `directory`, with `proglog` on its `PATH`.

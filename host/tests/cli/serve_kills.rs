@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use proglog_harness::{Running, Server};
+use proglog_harness::{Running, Server, wait_until};
 use rustix::process::Signal;
 use tempfile::tempdir;
 use ureq::http::{Method, Request};
@@ -51,12 +51,12 @@ fn ask(
     Some((response.status().as_u16(), body))
 }
 
-/// Appends messages one at a time until `stop` is set. Returns how many were acknowledged.
+/// Appends messages one at a time until `stop` is set, and at least one. Returns how many were acknowledged.
 fn append(client: u64, url: &Mutex<String>, stop: &AtomicBool) -> u64 {
     for seq in 0.. {
         loop {
             // Stop only between requests, so that `seq` is the exact count of acknowledged messages.
-            if stop.load(SeqCst) {
+            if seq > 0 && stop.load(SeqCst) {
                 return seq;
             }
             let url = url.lock().unwrap().clone();
@@ -122,11 +122,10 @@ fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
     }
     thread::sleep(Duration::from_millis(100));
     stop.store(true, SeqCst);
+    wait_until("each client has appended a message", || {
+        clients.iter().all(thread::JoinHandle::is_finished)
+    });
     let answered: Vec<u64> = clients.into_iter().map(|it| it.join().unwrap()).collect();
-    assert!(
-        answered.iter().all(|&answered| answered > 0),
-        "{answered:?}"
-    );
 
     let url = url.lock().unwrap().clone();
     for (client, answered) in (0..).zip(answered) {

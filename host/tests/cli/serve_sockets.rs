@@ -229,7 +229,8 @@ fn a_stop_lets_a_request_in_flight_finish(engine: &str) {
 }
 
 fn a_stop_waits_for_no_one_who_left(engine: &str) {
-    let log = tempdir().unwrap();
+    // Prefer a file system in memory: a stop syncs, which can take seconds on a busy disk.
+    let log = tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| tempdir().unwrap());
     let (served, url) = start(engine, &log, &[]);
     let mut follower = TcpStream::connect(address(&url)).unwrap();
     follower

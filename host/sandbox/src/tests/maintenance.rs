@@ -289,7 +289,7 @@ fn compacting_reads_no_more_than_there_is_time_for() {
 #[test]
 fn a_compaction_that_does_not_return_is_stopped() {
     let directory = directory();
-    let log = unruly(directory.path());
+    let log = unruly_with_short_timeout(directory.path());
     let for_ever = Compaction::new().tombstones_kept(Duration::ZERO);
     let began = Instant::now();
     assert_discarded(&log, log.compact(&for_ever), "it took more than 300ms");
