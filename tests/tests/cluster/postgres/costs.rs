@@ -3,66 +3,84 @@
 use std::{
     io::{Read, Write},
     net::TcpStream,
+    ops::RangeInclusive,
+    sync::Arc,
 };
 
-use proglog_harness::wait_until;
+use proglog_harness::{Server, wait_until};
 
 use super::{Postgres, relay::Relay};
 use crate::store::{Store, serve};
 
-/// Parts of the statements that a server sends without a request.
-const BACKGROUND: [&str; 6] = [
-    "take_due",
-    "proglog.epoch",
-    "proglog.shares",
-    "note_presence",
-    "forget_changes",
-    "is_pending AND used_ms",
-];
+/// Parts of the statements that a server sends every second or so, without a request.
+const BACKGROUND: [&str; 3] = ["take_due", "proglog.epoch", "note_presence"];
 
-/// Returns the round trips of `work` that concern `stream`, or any stream by its id. A `COMMIT` on its own is not counted.
-fn round_trips(relay: &Relay, stream: &str, work: impl FnOnce()) -> usize {
+/// Starts one server that prepares streams, and one behind the relay, whose maintenance is blocked.
+///
+/// Maintenance cannot be filtered out. If it sees a running deletion, it sends the same statements as the request.
+fn start_servers(postgres: &Postgres) -> (Arc<Relay>, [Server; 2]) {
+    let (relay, relayed) = Relay::start(postgres);
+    // Only maintenance sends this. Its first round begins at once, and then waits half an hour for the response.
+    relay.silence("proglog.forget_changes($1)");
+    let servers = [postgres, &relayed].map(|it| serve(it, "--dir shop --postgres-timeout 1h"));
+    wait_until("maintenance is blocked", || relay.has_silenced());
+    (relay, servers)
+}
+
+/// Checks the number of round trips of `work`. A `COMMIT` on its own is not counted.
+#[track_caller]
+fn assert_round_trips(relay: &Relay, expected: RangeInclusive<usize>, work: impl FnOnce()) {
     let mut sent = relay.record(work);
     sent.retain(|it| it.contains("proglog.") && it.contains("$1"));
     sent.retain(|it| !BACKGROUND.iter().any(|part| it.contains(part)));
-    sent.retain(|it| it.contains(stream) || !it.contains("shop"));
-    sent.len()
+    assert!(
+        expected.contains(&sent.len()),
+        "{} round trips instead of {expected:?}:\n{}",
+        sent.len(),
+        readable(&sent)
+    );
+}
+
+/// Returns a line for each round trip, without the protocol's unprintable bytes.
+fn readable(sent: &[String]) -> String {
+    let lines = sent.iter().map(|text| {
+        let words = text.split(|it: char| !it.is_ascii_graphic());
+        Vec::from_iter(words.filter(|it| !it.is_empty())).join(" ")
+    });
+    Vec::from_iter(lines).join("\n")
 }
 
 #[test]
 fn requests_take_few_round_trips() {
     let postgres = Postgres::shared();
-    let (relay, relayed) = Relay::start(&postgres);
-    let [creator, server] =
-        [&postgres, &relayed].map(|it| serve(it, "--dir shop --postgres-timeout 1h"));
+    let (relay, [creator, server]) = start_servers(&postgres);
     creator.ok("PUT /v1/stream/plain", "");
     creator.ok("PUT /v1/stream/unread", "1");
     creator.ask("PUT /v1/stream/expiring", &[("stream-ttl", "86400")], "");
-    let cost = |stream, line| round_trips(&relay, stream, || drop(server.ok(line, "")));
     for stream in ["plain", "expiring"] {
         (0..5).for_each(|it| assert_eq!(creator.produce(stream, "p", it, "0"), 200));
-        let append = |it| {
-            round_trips(&relay, stream, || {
-                assert_eq!(server.produce(stream, "p", it, "0"), 200)
-            })
-        };
-        assert_eq!([append(5), append(6)], [2, 1], "{stream}");
+        for (sequence, expected) in [(5, 2..=2), (6, 1..=1)] {
+            println!("append {sequence} to {stream}");
+            assert_round_trips(&relay, expected, || {
+                assert_eq!(server.produce(stream, "p", sequence, "0"), 200)
+            });
+        }
     }
-    assert_eq!(
-        [(); 2].map(|()| cost("unread", "GET /v1/stream/unread")),
-        [1, 1]
-    );
-    assert_eq!(cost("expiring", "DELETE /v1/stream/expiring"), 5);
-    let redaction = cost("plain", "DELETE /v1/records/plain?offset=1");
-    assert!(redaction <= 56, "{redaction}");
+    for (line, expected) in [
+        ("GET /v1/stream/unread", 1..=1),
+        ("GET /v1/stream/unread", 1..=1),
+        ("DELETE /v1/stream/expiring", 5..=5),
+        ("DELETE /v1/records/plain?offset=1", 1..=56),
+    ] {
+        println!("{line}");
+        assert_round_trips(&relay, expected, || drop(server.ok(line, "")));
+    }
 }
 
 #[test]
 fn appends_to_unloaded_streams_share_their_lookup_and_recognize_retries() {
     let postgres = Postgres::shared();
-    let (relay, relayed) = Relay::start(&postgres);
-    let [creator, server] =
-        [&postgres, &relayed].map(|it| serve(it, "--dir shop --postgres-timeout 1h"));
+    let (relay, [creator, server]) = start_servers(&postgres);
     let names = Vec::from_iter((0..48).map(|it| format!("sparse{it}")));
     for name in &names {
         creator.ok(&format!("PUT /v1/stream/{name}"), "");
@@ -93,7 +111,8 @@ fn appends_to_unloaded_streams_share_their_lookup_and_recognize_retries() {
     // Each stream is read once. A server has up to four loaders, whose first statements were held.
     assert!(
         lookups.iter().sum::<usize>() == 48 && lookups.len() <= 16,
-        "{lookups:?}"
+        "{lookups:?}:\n{}",
+        readable(&sent)
     );
 }
 
