@@ -559,18 +559,13 @@ mod linux {
                 .sync_interval(Duration::from_millis(20));
             let log = Log::open(disk.log(), options).unwrap();
             let filler = disk.fill();
-            let value = [7; 1000];
+            let value = [7_u8; 1000];
             // Append more than can fit into the rest of a block.
             let mut appended = 0;
-            let failed = (0..20).find_map(|_| match log.append_with(&value, durability) {
-                Ok(_) => {
-                    appended += 1;
-                    None
-                }
-                Err(e) => Some(e),
-            });
             if durability == Durability::Buffered {
-                assert_eq!(appended, 20);
+                // Use one batch, because the interval may end between two appends.
+                log.append_batch([&value; 20]).unwrap();
+                appended += 20;
                 let since = Instant::now();
                 let e = loop {
                     assert!(
@@ -586,6 +581,13 @@ mod linux {
                 assert!(matches!(e, Error::Poisoned { .. }), "{e}");
                 assert!(matches!(log.sync(), Err(Error::Poisoned { .. })));
             } else {
+                let failed = (0..20).find_map(|_| match log.append_with(&value, durability) {
+                    Ok(_) => {
+                        appended += 1;
+                        None
+                    }
+                    Err(e) => Some(e),
+                });
                 let e = failed.expect("one of the appends fails");
                 assert!(
                     matches!(&e, Error::Io { source, .. } if source.kind() == ErrorKind::StorageFull),

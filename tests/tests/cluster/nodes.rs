@@ -119,8 +119,10 @@ impl Nodes {
     /// Sends a request as another client of NATS would. Returns null if no answer comes.
     pub(crate) fn request(&self, subject: &str, headers: &str, body: &[u8]) -> Value {
         let mut socket = TcpStream::connect(("127.0.0.1", self.0[0].port)).unwrap();
+        // A cluster drops requests during an election. A single node always responds, but only after its sync.
+        let seconds = if self.0.len() == 1 { 60 } else { 5 };
         socket
-            .set_read_timeout(Some(Duration::from_secs(5)))
+            .set_read_timeout(Some(Duration::from_secs(seconds)))
             .unwrap();
         let headers = format!("NATS/1.0\r\n{headers}\r\n");
         let (head, all, inbox) = (headers.len(), headers.len() + body.len(), fastrand::u64(..));

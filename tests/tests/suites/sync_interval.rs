@@ -9,17 +9,19 @@ use std::{
 use proglog::{
     Clock, Durability, Error, Fault, FaultBackend, FsBackend, Log, MemoryBackend, Offset, Options,
 };
+use proglog_tests::damage::memory_directory;
 use tempfile::TempDir;
 
 const INTERVAL: Duration = Duration::from_millis(60);
-/// The delay that a busy machine may add.
+/// The delay that a busy machine may add. One sync of a busy disk can take longer, so the tests with this limit keep
+/// their files in memory.
 const LATE: Duration = Duration::from_secs(3);
 const WEAKER: [Durability; 2] = [Durability::Written, Durability::Buffered];
 
 #[test]
 fn records_become_durable_without_another_call() {
     for durability in WEAKER {
-        let directory = TempDir::new().unwrap();
+        let directory = memory_directory();
         let log = Log::open(directory.path(), options()).unwrap();
         // Run several rounds, because the interval restarts with the first append after each sync.
         for round in 1..=4 {
@@ -41,7 +43,7 @@ fn records_become_durable_without_another_call() {
 
 #[test]
 fn appends_that_go_on_do_not_put_it_off() {
-    let directory = TempDir::new().unwrap();
+    let directory = memory_directory();
     let log = Log::open(directory.path(), options()).unwrap();
     let end = Instant::now() + Duration::from_secs(2);
     let mut appended = Vec::new();
@@ -77,7 +79,7 @@ fn without_an_interval_nothing_is_synced_by_itself() {
 
 #[test]
 fn what_became_durable_in_time_is_in_the_file() {
-    let directory = TempDir::new().unwrap();
+    let directory = memory_directory();
     let log = Log::open(directory.path(), options()).unwrap();
     let since = Instant::now();
     log.append_with("seen by others", Durability::Buffered)
@@ -89,7 +91,7 @@ fn what_became_durable_in_time_is_in_the_file() {
 
 #[test]
 fn closing_and_dropping_do_not_wait_for_it() {
-    let directory = TempDir::new().unwrap();
+    let directory = memory_directory();
     let options = Options::new().sync_interval(Duration::from_secs(3600));
     for n in 0..2 {
         let log = Log::open(directory.path(), options.clone()).unwrap();
