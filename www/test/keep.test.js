@@ -92,6 +92,46 @@ async function read(device, since) {
   return { notes, ...rest };
 }
 
+// These tests come first, because a backup is fast while the server has few streams.
+test("a lost record does not pass for the empty record that closes a note", async () => {
+  await fill("closing", 3);
+  await backUp();
+  await ask("POST", "stream/closing/0", "lost");
+  await ask("POST", "stream/closing/1", ["lost", "lost"]);
+  await visit("closing");
+  await restore();
+  for (const [n, last] of [undefined, "last", undefined].entries()) await ask("POST", `stream/closing/${n}`, last, { "stream-closed": "true" });
+  // This replica does have the empty record, and must not stay behind while it is open.
+  await (await open("closing/2", "closing")).settled();
+  await visit("closing");
+  assert.deepEqual([await offline("closing/0"), await offline("closing/1")], [["text 0"], ["text 1", "last"]]);
+});
+
+for (const online of [true, false]) {
+  test(`a new note that a restore has lost is emptied, although it was open and ${online ? "connecting" : "disconnected"} during the reset`, async (t) => {
+    const name = `unnamed-${online}`;
+    await backUp();
+    await fill(name, 1);
+    await visit(name);
+    // The device is closed, so the feed never names this note.
+    await ask("PUT", `stream/${name}/new`, ["lost"]);
+    const reader = await open(`${name}/new`, name);
+    await reader.settled().then(() => reader.close());
+    await restore();
+    let isBlocked = true;
+    intercept(t, (url) => (url.endsWith("/follow") ? until(() => !isBlocked).then(() => undefined) : undefined));
+    const replica = await open(`${name}/new`, name, { online, create: false });
+    // A note that has never seen its stream has nothing to lose, and must not stay behind.
+    await open(`${name}/draft`, name, { online: false });
+    const device = await keeping(name);
+    await until(() => device.status.removed === 1);
+    await replica.close();
+    isBlocked = false;
+    await device.settled();
+    assert.deepEqual([device.status.removed, filesWith(name, '"lost"')], [2, []]);
+  });
+}
+
 test("a new device gets every note, and a later start costs only what has changed", async (t) => {
   await fill("all", 60);
   for (const [stream, values] of [["all/empty", []], ["all/ä %25%3F%23", ["odd"]], ["allowed", ["outside"]]]) await ask("PUT", `stream/${stream}`, values);

@@ -89,7 +89,7 @@ export class Keeper {
     if (!entry.isBehind) return;
     const [isFresh, { state, isGone, isUnauthorized, error }] = [online !== naming?.online, online.syncing];
     const hasAll = (isFresh && state === "live") || (naming && covers(copy.bookmark, naming.change, naming.isReset));
-    const isOver = entry.removal ? error?.kind === "Refused" && !isUnauthorized : isFresh && isGone;
+    const isOver = this.#lacks(name) ? error?.kind === "Refused" && !isUnauthorized : isFresh && isGone;
     if (!hasAll && !isOver) return;
     this.#namings.delete(name);
     const removal = hasAll ? undefined : (entry.removal ?? (copy.recovery.phase === "missing" ? "unknown" : undefined));
@@ -220,7 +220,10 @@ export class Keeper {
     catalogue.note(name, { url, bookmark, isBehind, removal: /** @type {any} */ (removal), shareId: entry || session ? entry?.shareId : shared.newId() });
     if (isBehind) this.#namings.set(name, { change, isReset, online: session?.online });
     // Only a new connection tells a restore from a naming that retention has outdated.
-    if (bookmark && session?.online && lacksStart(bookmark, change)) session.update(true);
+    const mayLackStart = bookmark && lacksStart(bookmark, change);
+    // The feed's end omits an empty record that closes the stream. Only a new connection tells that from a lost record.
+    const mayBeLonger = isBehind && isReset && change.streamClosed;
+    if (session?.online && (mayLackStart || mayBeLonger)) session.update(true);
     if (session) this.check(session);
     return [name];
   }
@@ -230,8 +233,11 @@ export class Keeper {
     return this.#entries.flatMap(([name, { url = "", bookmark, removal, pending }]) => {
       if (named.has(name)) return [];
       if (bookmark !== undefined || removal) return this.#mark({ name, url }, /** @type {Change} */ ({ removal: removal ?? "unknown" }), named);
-      // The feed has never named this one. It may be new here, so let its own connection tell.
-      if (!pending && !this.#hub.sessions.has(name)) this.#hub.catalogue.note(name, { isBehind: true });
+      // The feed has never named this one. It may be new here, so let a new connection tell. Mark an open replica
+      // too, because it may be closed before that. One with pending records connects anyway, to send them.
+      const session = this.#hub.sessions.get(name);
+      if (!(session?.isLoaded ? session.copy.unsent : pending)) this.#hub.catalogue.note(name, { isBehind: true });
+      if (session?.isLoaded) session.update(session.copy.recovery.hasStream);
       return [name];
     });
   }
@@ -245,12 +251,10 @@ export class Keeper {
  * @param {boolean} isReset the server may have been restored then, so a longer replica proves nothing
  */
 function covers(bookmark, change, isReset) {
-  const [{ revision, streamNextOffset, streamClosed }, [own, cursor = ""]] = [change, bookmark.split(" ")];
+  const [{ revision, streamNextOffset }, [own, cursor = ""]] = [change, bookmark.split(" ")];
   if (!revision || own !== revision) return false;
   if (lacksStart(bookmark, change)) return false;
-  // The feed's end omits an empty record that closes the stream.
-  const beyond = partsOf(cursor).offset - partsOf(streamNextOffset).offset;
-  return cursor === streamNextOffset || (isReset ? beyond === 1 && Boolean(streamClosed) : beyond > 0);
+  return cursor === streamNextOffset || (!isReset && partsOf(cursor).offset > partsOf(streamNextOffset).offset);
 }
 
 /** Returns whether the server may have older records. A bookmark of version 0.4.0 has no start. @param {string} bookmark @param {Change} change */

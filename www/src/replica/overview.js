@@ -115,6 +115,10 @@ export class Overview {
 
   /** @param {import("./session.js").Session} session has changed */
   note(session) {
+    const { isBehind, bookmark } = this.#catalogue.entries.get(session.name) ?? {};
+    // If neither a feed nor the replica has ever seen the stream, a reset has nothing to check. The replica may never connect.
+    const isDraft = bookmark === undefined && session.isUsable && session.copy.recovery.phase === "unseen";
+    if (isBehind && isDraft) this.#catalogue.note(session.name, { isBehind: undefined });
     this.#keepers.forEach((keeper) => keeper.check(session));
     this.tell([session.name]);
   }
