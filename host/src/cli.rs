@@ -10,7 +10,6 @@ mod exchange;
 mod failure;
 mod input;
 mod offsets;
-mod open;
 mod options;
 mod output;
 mod read_ahead;
@@ -19,6 +18,7 @@ mod signals;
 mod skip_damaged;
 mod stderr;
 pub(crate) mod system;
+mod target;
 mod text;
 mod url;
 mod usage;
@@ -34,6 +34,7 @@ use clap::{
 
 use self::{
     cluster::Cluster,
+    target as open,
     usage::{ERRORS, EXAMPLE, EXIT_CODES},
     verbs::Verb,
 };
