@@ -5,32 +5,50 @@
 //!
 //! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `audience` and `view`.
 
+#[path = "served/commit/append.rs"]
 mod append;
+#[path = "served/commit/attempt.rs"]
 mod attempt;
+#[path = "served/queue/blocking_permit.rs"]
 mod blocking_permit;
+#[path = "served/reader/body.rs"]
 mod body;
+#[path = "served/reader/chunk.rs"]
 mod chunk;
+#[path = "served/locked/closing.rs"]
 mod closing;
 mod commit;
 mod edition;
+#[path = "served/clustered/group_commit.rs"]
 mod group_commit;
+#[path = "served/clustered.rs"]
 mod joined;
 mod journal;
+#[path = "served/reader/last.rs"]
 mod last;
+#[path = "served/reader/live.rs"]
 mod live;
 mod open_logs;
 mod policy;
 mod queue;
+#[path = "served/reader/read.rs"]
 mod read;
+#[path = "served/reader/positions.rs"]
 mod readers;
 mod reading;
 mod redacted;
+#[path = "served/commit/request.rs"]
 mod request;
+#[path = "served/activity.rs"]
 mod resting;
+#[path = "served/journal/staging.rs"]
 mod staging;
 mod tail;
+#[path = "served/clustered/turn.rs"]
 mod turn;
+#[path = "served/commit/verdict.rs"]
 mod verdict;
+#[path = "served/locked.rs"]
 mod writer;
 
 use std::{

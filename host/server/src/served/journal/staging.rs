@@ -4,8 +4,11 @@
 //! log for writing. Code that needs the engine calls [`ServedLog::ready`], which first stores the tail. If storing
 //! fails, `overlay.rs` serves the reads.
 
+#[path = "log/loading.rs"]
 mod loading;
+#[path = "log/overlay.rs"]
 mod overlay;
+#[path = "log/storing.rs"]
 mod storing;
 
 use std::{ops::Range, path::Path, sync::Arc};
