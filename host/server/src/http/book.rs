@@ -47,7 +47,8 @@ pub(super) async fn read(mut call: Call) -> Outcome<Response> {
     let (_, body) = call
         .server
         .root
-        .read(read, &call.server.stopping, Answer)
+        .reading(&call.server.stopping, Answer)
+        .read(read)
         .await?;
     Ok(json_response(StatusCode::OK, body))
 }

@@ -94,7 +94,7 @@ impl Call {
             LogName::Stream(_) => Some(self.stream()?),
         };
         let log = (stream.as_ref()).map_or_else(|| Arc::clone(&self.server.root), |it| it.log());
-        log.touch();
+        log.activity.touch();
         Ok((log, stream))
     }
 

@@ -114,7 +114,7 @@ impl Client {
     /// until they are dropped.
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
         let Server { root, stopping, .. } = &*self.server;
-        let (chunk, frames) = root.read(read, stopping, Records::Frames).await?;
+        let (chunk, frames) = root.reading(stopping, Records::Frames).read(read).await?;
         Ok((Frames::new(frames), Start::At(chunk.next)))
     }
 

@@ -42,9 +42,13 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
         // If the engine has no health check, use the result of the last append.
         let failure = log
             .inspect(|engine, _| Ok(engine.check()))?
-            .map_or_else(|| log.last_failure(), Result::err)
+            .map_or_else(|| log.view().last_failure(), Result::err)
             .map(ServerError::from)
-            .or_else(|| log.check_metadata().err())
+            .or_else(|| {
+                // Check the metadata only after a failed append.
+                log.view().last_failure()?;
+                log.locked(|it| it.check_metadata()).err()
+            })
             // Ignore a replaced server directory if there are no streams: the log at `/` tracks its own directory.
             .or_else(|| {
                 streams

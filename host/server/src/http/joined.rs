@@ -61,7 +61,7 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
 /// Returns whether a log needs no confirmation. A single server only has to have the stream in memory.
 fn is_current(server: &Server, name: &str, is_use: bool) -> bool {
     (server.streams.as_ref()).is_none_or(|it| match &it.ownership {
-        Ownership::Sole(sole) => name.is_empty() || !sole.must_load(name, is_use),
+        Ownership::Sole(sole) => name.is_empty() || !sole.lookup.must_load(name, is_use),
         Ownership::Joined(_) => false,
     })
 }
@@ -79,15 +79,16 @@ pub(super) fn confirm(
             return Ok(());
         };
         if name.is_empty() {
-            let confirm = |log: &ServedLog, need: Need| log.confirm(need.since, false).map(drop);
-            return Arc::clone(&server.root)
-                .share_confirmation(need, confirm)
-                .await;
+            let confirm =
+                |log: &ServedLog, need: Need| log.clustered()?.confirm(need.since, false).map(drop);
+            let root = server.root.clustered()?;
+            return root.share_confirmation(need, confirm).await;
         }
         let streams = match &server.streams()?.ownership {
             Ownership::Sole(sole) => {
                 let sole = Arc::clone(sole);
-                return blocking::run(&server.calls, move || sole.load(&name, need.is_use)).await;
+                let load = move || sole.lifecycle.load(&name, need.is_use);
+                return blocking::run(&server.calls, load).await;
             }
             Ownership::Joined(joined) => Arc::clone(joined),
         };
@@ -95,7 +96,9 @@ pub(super) fn confirm(
         match streams.get(&name) {
             Ok(stream) => {
                 let confirm = move |_: &_, need| streams.confirm(&name, need);
-                stream.log().share_confirmation(need, confirm).await
+                let log = stream.log();
+                let clustered = log.clustered()?;
+                clustered.share_confirmation(need, confirm).await
             }
             _ => blocking::run(&server.calls, move || streams.confirm(&name, need)).await,
         }

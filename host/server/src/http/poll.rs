@@ -12,7 +12,7 @@ use crate::{
     served::{Chunk, Format, Read, ServedLog},
 };
 
-/// Reads like [`ServedLog::read`], but returns an empty chunk if the token expires or is revoked during the wait.
+/// Reads like `Reading::read`, but returns an empty chunk if the token expires or is revoked during the wait.
 /// Clients would treat status 401 as final, even if they have a new token for their next request.
 pub(super) async fn read(
     caller: Option<&Caller>,
@@ -21,12 +21,13 @@ pub(super) async fn read(
     stopping: &watch::Receiver<bool>,
     format: impl Format,
 ) -> Outcome<(Chunk, Bytes)> {
+    let reading = log.reading(stopping, format);
     let Some(caller) = caller.filter(|_| !read.wait.is_zero()) else {
-        return log.read(read, stopping, format).await;
+        return reading.read(read).await;
     };
     let (_in_use, _waiting) = (log.in_use(), log.begin_waiting());
     let timer = pin!(timeout(read.wait, caller.ended()).map(drop));
-    let (mut chunk, body) = log.read_live(read, stopping, format, timer).await?;
+    let (mut chunk, body) = reading.read_live(read, timer).await?;
     if caller.check().is_ok() {
         return Ok((chunk, body));
     }

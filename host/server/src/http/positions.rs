@@ -58,7 +58,8 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
                     .len();
                 stream.count_positions(bytes)?;
             }
-            log.readers
+            log.reader
+                .positions
                 .write_beside(positions::FILE, &changed, version)?;
         }
         Ok(response)

@@ -16,7 +16,7 @@ use crate::{
     ErrorKind, Outcome, ServerError,
     access::Owner,
     posted::{Fields, Object, WholeNumber},
-    served::{Bounds, Position, ReaderQuota, ServedLog},
+    served::{Bounds, Position, ReaderQuota, ServedLog, store_position},
     tenant,
 };
 
@@ -82,7 +82,7 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
     retention.age_max = query.number("retain_seconds")?.map(Duration::from_secs);
     query.end()?;
     let describe = move |log: &ServedLog| {
-        let (readers, readers_error) = match log.readers.all() {
+        let (readers, readers_error) = match log.reader.positions.all() {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 (Default::default(), Some(error.to_string()))
             }
@@ -117,7 +117,7 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
                 location: locate
                     .map(|it| engine.locate(it))
                     .transpose()
-                    .map_err(|error| log.with_bounds(error, engine))?,
+                    .map_err(|error| log.view().with_bounds(error, engine))?,
                 first_since: since_ms.map(|ms| engine.first_since(ms)).transpose()?,
                 retained_from: (retention != Retention::new())
                     .then(|| engine.retained_from(&retention, None))
@@ -132,7 +132,7 @@ pub(super) async fn position(call: Call) -> Outcome<Response> {
     let ((log, _), name) = (call.log()?, call.owner().reader(&call.params.other));
     let shown = call.params.other.clone();
     let find = move |log: &ServedLog| {
-        let position = log.readers.get(&name)?.ok_or(ServerError::NoSuchReader)?;
+        let position = (log.reader.positions.get(&name)?).ok_or(ServerError::NoSuchReader)?;
         log.inspect_anyway(|_, bounds| Ok(ReaderJson::new(shown, position, &bounds)))
     };
     json(&log.call(find).await?)
@@ -170,13 +170,14 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
         tenant: tenant::key(),
         quotas: *call.server.quotas(),
     };
-    log.call(move |log| log.store_position(name, cursor, now_ms, quota))
+    log.call(move |log| store_position(log, name, cursor, now_ms, quota))
         .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 pub(super) async fn forget(call: Call) -> Outcome<Response> {
     let ((log, _), name) = (call.log()?, call.owner().reader(&call.params.other));
-    log.call(move |log| log.readers.forget(name)).await?;
+    log.call(move |log| log.reader.positions.forget(name))
+        .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -1,12 +1,76 @@
-//! The state of a served log that is kept while the log is not in memory.
+//! Tracks when a served log was last used, for its expiry and its eviction from memory.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use proglog::Offset;
 use tokio::time::Instant;
 
 use super::ServedLog;
 
+pub(crate) struct Activity {
+    /// The origin of `used_ms`: the log's last use before this `ServedLog` was constructed.
+    pub(super) created: Instant,
+    /// The time of the last use, in milliseconds since `created`. 0 until the first.
+    used_ms: AtomicU64,
+    users: AtomicUsize,
+}
+
+impl Activity {
+    pub(super) fn new(last_used: Instant) -> Self {
+        Self {
+            created: last_used,
+            used_ms: AtomicU64::new(0),
+            users: AtomicUsize::new(0),
+        }
+    }
+
+    pub(crate) fn touch(&self) {
+        let now_ms = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.used_ms.store(now_ms.max(1), Relaxed);
+    }
+
+    /// Returns whether a request has used this `ServedLog`, or is using it.
+    pub(crate) fn was_used(&self) -> bool {
+        self.users.load(Relaxed) > 0 || self.used_ms.load(Relaxed) > 0
+    }
+
+    /// Returns the time since a request last began or ended.
+    pub(crate) fn idle(&self) -> Duration {
+        let used = Duration::from_millis(self.used_ms.load(Relaxed));
+        self.created.elapsed().saturating_sub(used)
+    }
+
+    /// Returns the time since the last request, or `None` while a request is using the log.
+    pub(crate) fn unused_for(&self) -> Option<Duration> {
+        (self.users.load(Relaxed) == 0).then(|| self.idle())
+    }
+}
+
+/// A guard that marks a log as in use by a request. The stream's time to live is suspended while the guard exists.
+pub(crate) struct InUse(Arc<ServedLog>);
+
+impl InUse {
+    pub(super) fn new(log: &Arc<ServedLog>) -> Self {
+        log.activity.users.fetch_add(1, Relaxed);
+        log.activity.touch();
+        Self(Arc::clone(log))
+    }
+}
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.activity.touch();
+        self.0.activity.users.fetch_sub(1, Relaxed);
+    }
+}
+
+/// The state of a served log that is kept while the log is not in memory.
 #[derive(Clone, Copy)]
 pub(crate) struct Resting {
     /// The time of the last use.
@@ -30,27 +94,5 @@ impl Resting {
 
     pub(crate) fn is_settled(&self) -> bool {
         self.settled_end.is_some()
-    }
-}
-
-impl ServedLog {
-    /// Returns whether the next append needs no new life, or `None` if the log cannot leave memory now. The caller must
-    /// ensure that the `Arc` is not cloned meanwhile.
-    pub(crate) fn is_settled_at_rest(self: &Arc<Self>) -> Option<bool> {
-        if Arc::strong_count(self) > 1 {
-            return None;
-        }
-        let writer = self.writer.try_lock().ok()?;
-        let is_plain = writer.open.is_none()
-            && writer.reading.is_none()
-            && writer.failure.is_none()
-            && !self.has_tail()
-            && self.readers.are_stored();
-        is_plain.then_some(writer.is_settled)
-    }
-
-    /// Returns whether all published records are in the log's own files.
-    pub(crate) fn is_stored(&self) -> bool {
-        !self.has_tail() && self.known_bounds().is_some()
     }
 }

@@ -3,20 +3,27 @@
 //! A commit is a group of requests that share a sync. Only *store* differs among logs: the records go to the log's engine,
 //! which may be shared with other servers, or to the journal.
 
-use std::{
-    ops::Range,
-    sync::{Arc, atomic::Ordering::SeqCst},
-    time::Instant,
-};
+mod append;
+mod attempt;
+mod request;
+mod verdict;
+
+use std::{ops::Range, sync::Arc, time::Instant};
 
 use proglog::{Durability, Offset, ProducerLast};
 use tokio::sync::oneshot;
 
+pub(super) use self::attempt::Attempt;
+pub(crate) use self::{
+    append::{Append, Appended},
+    request::{Judged, Messages, Posted},
+    verdict::Verdict,
+};
 use super::{
-    Append, Appended, ServedLog, Verdict,
+    ServedLog,
+    locked::{LockedLog, Writer, flush, reopened},
     open_logs::OpenLog,
     queue::submit,
-    writer::{Writer, flush, reopened},
 };
 use crate::{
     Engine, ErrorKind, Outcome, ServerError, budget::Share, home::Racing, metrics::METRICS,
@@ -59,7 +66,7 @@ impl Job {
     }
 
     #[cold]
-    pub(super) fn fail(self, error: ServerError, now: Instant) {
+    fn fail(self, error: ServerError, now: Instant) {
         self.request.note_failure();
         self.finish(Err(error), now);
     }
@@ -70,14 +77,13 @@ type Stage<'a> = &'a mut (dyn FnMut(&mut Writer, &Append<'_>) -> Outcome<Range<O
 
 /// One log's part of a commit. No request may be answered until the commit has finished.
 pub(crate) struct Commit<'a> {
-    pub(super) log: &'a ServedLog,
-    pub(super) writer: &'a mut Writer,
+    locked: LockedLog<'a>,
     /// Set if the records go to the journal.
     stage: Option<Stage<'a>>,
     /// Whether appends leave their sync to the end of the commit.
-    pub(super) shares_sync: bool,
+    shares_sync: bool,
     /// Whether the commit is shared with other logs, as in the journal. If so, requests must not block on the engine.
-    pub(super) is_grouped: bool,
+    is_grouped: bool,
     /// The durability that the commit must reach before answering, and the engine's generation at the first call of
     /// `owe`. The commit fails if the generation has changed since.
     owed: Option<(Durability, u64)>,
@@ -87,14 +93,9 @@ pub(crate) struct Commit<'a> {
 }
 
 impl<'a> Commit<'a> {
-    pub(super) fn new(
-        log: &'a ServedLog,
-        writer: &'a mut Writer,
-        stage: Option<Stage<'a>>,
-    ) -> Self {
+    pub(super) fn new(locked: LockedLog<'a>, stage: Option<Stage<'a>>) -> Self {
         Self {
-            log,
-            writer,
+            locked,
             is_grouped: stage.is_some(),
             stage,
             shares_sync: false,
@@ -107,7 +108,7 @@ impl<'a> Commit<'a> {
     /// Runs a request. In a grouped commit, fails with `Busy` and changes nothing if the request needs the engine.
     pub(super) fn run(&mut self, job: &Job) -> Outcome<Appended> {
         let answer = job.request.run(self);
-        self.writer.note(&answer);
+        self.locked.writer.note(&answer);
         answer
     }
 
@@ -115,7 +116,7 @@ impl<'a> Commit<'a> {
         let open = self.open()?;
         let engine = open.as_deref().map(OpenLog::engine);
         let usable = engine.filter(|_| !self.is_grouped);
-        let checked = (self.writer.policy).check(usable, append, self.verdict.as_deref());
+        let checked = (self.locked.writer.policy).check(usable, append, self.verdict.as_deref());
         if let Some(answer) = checked.transpose() {
             // The answer depends on earlier records, so they must become as durable as this request demands.
             let is_known = |it: &ServerError| it.log_kind() == Some(ErrorKind::SequenceConflict);
@@ -125,7 +126,7 @@ impl<'a> Commit<'a> {
             return answer;
         }
         let offsets = match (&mut self.stage, engine) {
-            (Some(stage), _) => stage(self.writer, append)?,
+            (Some(stage), _) => stage(self.locked.writer, append)?,
             (None, engine) => self.store(engine.ok_or(ServerError::Bug)?, append)?,
         };
         METRICS.appended(append.records);
@@ -134,7 +135,7 @@ impl<'a> Commit<'a> {
         }
         Ok(Appended {
             records: append.records.len() as u64,
-            ..self.writer.policy.apply(append, offsets)
+            ..self.locked.writer.policy.apply(append, offsets)
         })
     }
 
@@ -151,38 +152,39 @@ impl<'a> Commit<'a> {
     pub(crate) fn last_of(&mut self, sender: &str) -> Outcome<Option<ProducerLast>> {
         let open = self.open()?;
         let engine = open.as_deref().map(OpenLog::engine);
-        Ok(self.writer.policy.state(engine)?.last(sender))
+        Ok(self.locked.writer.policy.state(engine)?.last(sender))
     }
 
     /// Returns the engine. Fails with `Busy` if the commit is shared with other logs.
     pub(crate) fn engine(&self) -> Outcome<&dyn Engine> {
-        let open = self.writer.open.as_ref().filter(|_| !self.is_grouped);
+        let open = (self.locked.writer.open.as_ref()).filter(|_| !self.is_grouped);
         Ok(open.ok_or(ServerError::Busy)?.engine())
     }
 
     /// Returns the open log, or `None` if this commit goes to the journal.
     fn open(&mut self) -> Outcome<Option<Arc<OpenLog>>> {
         // Fail instead of recovering: recovery may catch up with other servers and hide that this commit lost a race.
-        if self.log.is_joined() && self.writer.generation.is_none() {
-            return Err(self.writer.failure.clone().unwrap_or_else(reopened).into());
+        if self.locked.log.is_joined() && self.locked.writer.generation.is_none() {
+            let failure = self.locked.writer.failure.clone();
+            return Err(failure.unwrap_or_else(reopened).into());
         }
-        (self.stage.is_none().then(|| self.log.ready(self.writer))).transpose()
+        (self.stage.is_none().then(|| self.locked.ready())).transpose()
     }
 
     fn durability(&self, append: &Append<'_>, engine: &dyn Engine) -> Durability {
         match append.options.durability {
             _ if self.is_grouped => Durability::Synced,
             // Always sync on a joined server: another server could still take a buffered record's offset.
-            Some(Durability::Buffered) if self.log.is_joined() => Durability::Synced,
+            Some(Durability::Buffered) if self.locked.log.is_joined() => Durability::Synced,
             Some(asked) => asked,
-            None if self.log.is_shared => engine.durability(),
+            None if self.locked.log.view().is_shared => engine.durability(),
             None => Durability::Synced,
         }
     }
 
     fn store(&mut self, engine: &dyn Engine, append: &Append<'_>) -> Outcome<Range<Offset>> {
-        let (log, mut options) = (self.log, append.options);
-        log.settle(self.writer, engine)?;
+        let (view, mut options) = (self.locked.log.view(), append.options);
+        self.locked.settle(engine)?;
         let wanted = self.durability(append, engine);
         let defers_sync = self.shares_sync && wanted == Durability::Synced;
         options.durability = Some(if defers_sync {
@@ -190,18 +192,18 @@ impl<'a> Commit<'a> {
         } else {
             wanted
         });
-        if defers_sync && log.hidden_from.load(SeqCst) == u64::MAX {
-            log.hidden_from.store(engine.next_offset()?.0, SeqCst);
+        if defers_sync {
+            view.hide_new_records(engine)?;
         }
         let offsets = engine.append_batch_with(append.records, options)?;
-        if !log.is_shared && self.writer.generation != Some(engine.generation()) {
+        if !view.is_shared && self.locked.writer.generation != Some(engine.generation()) {
             // The log was reopened after the check, so the records that the check relied on may be lost.
             return Err(reopened().into());
         }
         if defers_sync {
             self.owe(wanted, engine);
         }
-        (self.writer.failure, self.has_appended) = (None, true);
+        (self.locked.writer.failure, self.has_appended) = (None, true);
         Ok(offsets)
     }
 
@@ -224,8 +226,8 @@ impl<'a> Commit<'a> {
     }
 
     /// Makes the engine's new records durable, and publishes them.
-    pub(super) fn finish(&mut self) -> Outcome<()> {
-        let Some(open) = self.writer.open.clone() else {
+    fn finish(&mut self) -> Outcome<()> {
+        let Some(open) = self.locked.writer.open.clone() else {
             return Ok(());
         };
         let engine = open.engine();
@@ -239,14 +241,14 @@ impl<'a> Commit<'a> {
             }
         }
         // After a failure, records stay hidden until they are durable or an append succeeds.
-        if self.writer.failure.is_none() || self.owed.is_some() {
-            self.log.hidden_from.store(u64::MAX, SeqCst);
+        if self.locked.writer.failure.is_none() || self.owed.is_some() {
+            self.locked.log.view().show_all_records();
         }
         if self.has_appended || self.owed.is_some() {
             // If an append failed, the policy's state must be recovered before the other appends can be published.
-            let ready = self.log.ready(self.writer);
-            if (ready.and_then(|_| Ok(self.log.publish(self.writer)?))).is_err() {
-                self.log.unpublish(self.writer);
+            let ready = self.locked.ready();
+            if (ready.and_then(|_| Ok(self.locked.publish()?))).is_err() {
+                self.locked.unpublish();
             }
         }
         Ok(())
@@ -275,69 +277,32 @@ pub(super) fn answer(
     }
 }
 
-impl ServedLog {
-    /// Commits `request`, holding `memory` until it is answered. Requests that arrive during a sync share the next one.
-    pub(crate) fn append(
-        self: &Arc<Self>,
-        request: impl Request,
-        memory: Share,
-    ) -> impl Future<Output = Outcome<Appended>> + Send + 'static {
-        let (in_use, answer) = (self.in_use(), self.enqueue(Box::new(request), memory, true));
-        async move {
-            let _in_use = in_use;
-            answer.await
+/// Queues a request with the journal, a commit group or the log itself. Returns a future for its response.
+pub(super) fn send(
+    log: &Arc<ServedLog>,
+    request: Box<dyn Request>,
+    memory: Option<Share>,
+    way: Way,
+    may_block: bool,
+) -> impl Future<Output = Outcome<Appended>> + use<> {
+    let (answer, answered) = oneshot::channel();
+    let job = Job {
+        request,
+        way,
+        answer,
+        arrived: Instant::now(),
+        _memory: memory,
+    };
+    if let Some(member) = log.member().filter(|_| way != Way::Direct) {
+        member.submit(log, job, may_block);
+    } else if let Some(clustered) = log.as_clustered() {
+        // Never commit on this thread: the commit waits for the network.
+        match clustered.seat() {
+            Some(seat) => seat.submit(log, job),
+            None => submit(log, job, false),
         }
+    } else {
+        submit(log, job, may_block);
     }
-
-    /// Queues a request at once, and returns a future for its answer. With `may_block`, the calling thread may run the
-    /// commit before this returns.
-    pub(crate) fn enqueue(
-        self: &Arc<Self>,
-        request: Box<dyn Request>,
-        memory: Share,
-        may_block: bool,
-    ) -> impl Future<Output = Outcome<Appended>> + use<> {
-        let way = match self.wants_journal(&*request) {
-            true => Way::Journal(0),
-            false => Way::Direct,
-        };
-        self.send(request, Some(memory), way, may_block)
-    }
-
-    /// Creates the log in the journal, with its description and its first records. Fails with `Busy`, and writes
-    /// nothing, if the journal has no room or the log's directory exists.
-    pub(crate) async fn create(
-        self: &Arc<Self>,
-        description: Arc<[u8]>,
-        messages: impl Request,
-    ) -> Outcome<Appended> {
-        self.describe_new(description);
-        self.send(Box::new(messages), None, Way::Creation, true)
-            .await
-    }
-
-    fn send(
-        self: &Arc<Self>,
-        request: Box<dyn Request>,
-        memory: Option<Share>,
-        way: Way,
-        may_block: bool,
-    ) -> impl Future<Output = Outcome<Appended>> + use<> {
-        let (answer, answered) = oneshot::channel();
-        let job = Job {
-            request,
-            way,
-            answer,
-            arrived: Instant::now(),
-            _memory: memory,
-        };
-        if let Some(member) = self.member().filter(|_| way != Way::Direct) {
-            submit(&member.journal, (Arc::clone(self), job), may_block);
-        } else if self.is_joined() {
-            self.submit_joined(job);
-        } else {
-            submit(self, job, may_block);
-        }
-        async { answered.await.unwrap_or(Err(ServerError::Bug)) }
-    }
+    async { answered.await.unwrap_or(Err(ServerError::Bug)) }
 }

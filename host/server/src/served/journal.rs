@@ -16,10 +16,12 @@ mod checkpoint;
 mod commit;
 mod crowd;
 mod entry;
+mod log;
 mod observer;
 mod part;
 mod replay;
 mod schedule;
+mod staging;
 mod workers;
 
 use std::{
@@ -37,9 +39,9 @@ use proglog::{Clock, Durability, JournalOwner, Offset, Options, Sequencer};
 use proglog_engine::{home::STREAMS, numbers::StreamId};
 use tokio::time::Instant;
 
-pub(super) use self::entry::Entries;
-use self::{checkpoint::Steps, crowd::Crowd};
+use self::{checkpoint::Steps, crowd::Crowd, entry::Entries};
 pub(crate) use self::{entry::ReplayedLog, observer::Observer, replay::Unreadable};
+pub(super) use self::{log::JournaledLog, staging::Staging};
 use super::{ServedLog, Tail, commit::Job, queue::Queue};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
@@ -119,7 +121,7 @@ type LoadReplayed = Box<dyn Fn() -> Result<bool> + Send + Sync>;
 
 pub(crate) struct Journal {
     this: Weak<Self>,
-    pub(super) disk: Arc<dyn Disk>,
+    disk: Arc<dyn Disk>,
     server: Home,
     /// The directory of the streams.
     streams: PathBuf,
@@ -199,7 +201,7 @@ struct Active {
 
 /// A log's membership in the journal.
 pub(crate) struct Membership {
-    pub(super) journal: Arc<Journal>,
+    journal: Arc<Journal>,
     /// The sort key that groups a commit's jobs by log.
     number: u64,
     /// Names the log in its entries.
@@ -213,7 +215,7 @@ pub(crate) struct Membership {
     /// Whether a thread of a checkpoint is working on the log.
     is_in_step: AtomicBool,
     /// Whether the log is on another file system, and so never uses the journal.
-    pub(super) is_apart: AtomicBool,
+    is_apart: AtomicBool,
 }
 
 impl Journal {
@@ -264,7 +266,7 @@ impl Journal {
 
     /// Gives a log the tail that [`Journal::replay`] has returned.
     pub(crate) fn adopt(&self, log: &Arc<ServedLog>, tail: Tail) {
-        log.change_tail(|it| *it = tail);
+        log.view().change_tail(|it| *it = tail);
         lock(&self.parts).list(log);
     }
 
@@ -288,12 +290,12 @@ impl Journal {
         self.opening() != 0 && self.crowd.pace().is_some()
     }
 
-    pub(super) fn opening(&self) -> u64 {
+    fn opening(&self) -> u64 {
         self.opening.load(SeqCst)
     }
 
     /// Creates the journal's directory unless it exists, and returns the value of `opening`.
-    pub(super) fn open(&self) -> Result<u64> {
+    fn open(&self) -> Result<u64> {
         match self.opening() {
             0 => self.open_with(&mut lock(&self.parts)),
             opening => Ok(opening),
@@ -340,7 +342,7 @@ impl Journal {
     }
 
     /// Creates a directory below the server's, durably, unless it exists.
-    pub(super) fn make_directory(&self, path: &Path) -> Result<()> {
+    fn make_directory(&self, path: &Path) -> Result<()> {
         self.server.backend.create_directory(path)
     }
 
@@ -366,12 +368,12 @@ impl Journal {
 
     /// Journals the deletion of a log whose tail cannot be stored, and drops the tail. A replay then removes the log's
     /// directory. Checkpoints keep the entry until the log is [marked as deleted](ServedLog::mark_deleted).
-    pub(super) fn delete(&self, log: &Arc<ServedLog>, member: &Membership) -> Result<()> {
+    fn delete(&self, log: &Arc<ServedLog>, member: &Membership) -> Result<()> {
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
         entries.deletion(member);
         self.append(parts, &entries)?;
         parts.deleting.push(Arc::clone(log));
-        log.change_tail(std::mem::take);
+        log.view().change_tail(std::mem::take);
         Ok(())
     }
 

@@ -1,24 +1,33 @@
-//! The writer of a served log: opens and recovers the log, removes records, and publishes the result to readers.
+//! A served log whose writer is locked: opens and recovers the log, and publishes its state to readers.
 
-use std::{
-    ops::Range,
-    sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst},
-};
+mod changing;
+mod closing;
 
-use proglog::{Durability, Extension, LogEnd, Offset, ProducerLast};
-use proglog_engine::numbers::Revision;
+use std::{ops::Range, sync::Arc};
+
+use proglog::{Durability, Offset};
 
 use super::{
-    Change, Policy, ServedLog, edition_of,
-    open_logs::{DESCRIPTORS, OpenLog},
+    Policy, ServedLog,
+    clustered::Turn,
+    edition::recover,
+    edition_of,
+    journal::Staging,
+    open_logs::{DESCRIPTORS, OpenLog, ProducerMemory},
 };
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    home::{Racing, disk::Guard, until_won},
-    lock,
-    state::{State, record_sender},
+    home::{Racing, disk::Guard},
 };
 
+/// Exclusive access to a log, from [`ServedLog::locked`]. It borrows from the mutex's guard instead of containing it,
+/// because a group commit may finish on other threads.
+pub(crate) struct LockedLog<'a> {
+    pub(super) log: &'a ServedLog,
+    pub(super) writer: &'a mut Writer,
+}
+
+/// The state that the writer's lock protects.
 pub(super) struct Writer {
     pub(super) policy: Box<dyn Policy>,
     pub(super) open: Option<Arc<OpenLog>>,
@@ -34,38 +43,28 @@ pub(super) struct Writer {
     pub(super) staging: Option<Staging>,
     /// The lock of the log's directory, while the view has a read-only engine.
     pub(super) reading: Option<Guard>,
-}
-
-/// The state of a log that is appending to its tail. The policy's state includes the tail, and all earlier records are
-/// durable.
-pub(super) struct Staging {
-    pub(super) lowest: Offset,
-    pub(super) next: Offset,
-    pub(super) latest_ms: u64,
-    pub(super) files: Files,
-    /// The value of `Journal::opening` when `files` was determined.
-    pub(super) opening: u64,
-    /// Whether the journal has the tail's description.
-    pub(super) is_described: bool,
-    /// Set between the two steps of a checkpoint: the store is written, and the index is not.
-    pub(super) written: Option<Box<Written>>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Files {
-    /// The engine has the files open.
-    Open,
-    Closed(LogEnd),
-    /// The log exists only in the journal.
-    Missing,
-}
-
-pub(super) struct Written {
-    pub(super) extension: Extension,
-    pub(super) description: Option<Arc<[u8]>>,
+    pub(super) producer_memory: ProducerMemory,
 }
 
 impl Writer {
+    pub(super) fn new(
+        policy: Box<dyn Policy>,
+        open: Option<Arc<OpenLog>>,
+        is_settled: bool,
+    ) -> Self {
+        Self {
+            policy,
+            open,
+            generation: None,
+            is_settled,
+            is_deleted: false,
+            failure: None,
+            staging: None,
+            reading: None,
+            producer_memory: ProducerMemory::default(),
+        }
+    }
+
     /// If an error leaves the log's content uncertain, stores the error and marks the policy's state for recovery.
     pub(super) fn note<T>(&mut self, outcome: &Outcome<T>) {
         if let Err(ServerError::Log(error)) = outcome
@@ -88,328 +87,193 @@ impl Writer {
     }
 }
 
-impl ServedLog {
-    /// Calls `look` on the policy's state between two commits, and returns its result.
-    pub(crate) fn with_state<T>(&self, look: impl Fn(&State) -> T) -> Outcome<T> {
-        until_won(|| {
-            let writer = &mut *lock(&self.writer);
-            writer.require_senders();
-            self.follow(writer)?;
-            let open = self.ready(writer)?;
-            Ok(look(writer.policy.state(Some(open.engine()))?))
-        })
+impl<'a> LockedLog<'a> {
+    /// `writer` must be the locked writer of `log`.
+    pub(super) fn new(log: &'a ServedLog, writer: &'a mut Writer) -> Self {
+        Self { log, writer }
     }
 
-    /// Returns a producer's last record, after making sure that it is durable.
-    pub(crate) fn producer_last(&self, id: &[u8]) -> Outcome<Option<ProducerLast>> {
-        let sender = record_sender(id);
-        let known = self.with_state(|state| state.last(&sender));
-        self.inspect_anyway(|engine, _| match known {
-            Ok(Some(last)) if last.offset < engine.durable_offset()? => Ok(Some(last)),
-            Ok(Some(last)) => self.flush().map(|()| Some(last)),
-            // Fall back to the engine: the state may fail to load on a full disk, and NATS remembers older producers.
-            _ => Ok(engine.producer_last(id)?),
-        })
-    }
-
-    /// Lets the policy prepare for `change`, then calls `apply` to change the engine. Returns `None` if the policy
-    /// skips the change.
-    pub(crate) fn mutate<T>(
-        &self,
-        change: Change,
-        apply: impl FnOnce(&dyn Engine) -> Result<T>,
-    ) -> Outcome<Option<T>> {
-        self.mutate_alone(&self.pause_maintenance(), change, apply)
-    }
-
-    /// Like [`ServedLog::mutate`], for a caller that has [paused](ServedLog::pause_maintenance) other changes.
-    pub(crate) fn mutate_alone<T>(
-        &self,
-        _alone: &MutexGuard<'_, ()>,
-        change: Change,
-        apply: impl FnOnce(&dyn Engine) -> Result<T>,
-    ) -> Outcome<Option<T>> {
-        // Catch up first: a change that writes nothing would not detect appends that this server has missed.
-        self.confirm_now(false)?;
-        let mut writer = lock(&self.writer);
-        writer.require_senders();
-        self.follow(&mut writer)?;
-        let open = self.ready(&mut writer)?;
-        let engine = open.engine();
-        let is_cut = matches!(change, Change::CutAfter(_));
-        // Reject an offset beyond the end here: a joined engine would remove records that this server has not seen.
-        if let Change::RemoveBefore(offset) = change
-            && let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?)
-            && offset > next
-        {
-            return Err(self.with_bounds(out_of_range(offset, lowest, next), engine));
-        }
-        if let Change::Skip = change {
-            self.settle(&mut writer, engine)?;
-        }
-        // Void the journal's entries, so that no replay restores the cut records. `ready` has stored the tail.
-        if is_cut && let Some(member) = self.member() {
-            member.journal.void(&[member.name()])?;
-        }
-        let prepared = writer.policy.prepare(engine, change);
-        writer.note(&prepared);
-        // Force a new life even if the truncation fails: that clears the pending truncation from `stream.json`.
-        writer.is_settled &= !is_cut || matches!(prepared, Ok(false));
-        if is_cut && prepared.is_err() {
-            // The pending truncation may have been stored despite the error, so clear it now. If clearing fails, the
-            // next append tries again.
-            let settled = self
-                .ready(&mut writer)
-                .and_then(|_| self.settle(&mut writer, engine));
-            self.report(&mut writer, &settled);
-        }
-        if !prepared? {
-            return Ok(None);
-        }
-        let applied = if let Change::Redact(_) | Change::Compact = change {
-            drop(writer);
-            let applied = apply(engine);
-            writer = lock(&self.writer);
-            applied
-        } else {
-            if let Change::CutAfter(_) | Change::ReplaceState = change {
-                self.unpublish(&mut writer);
-            }
-            apply(engine)
-        };
-        let applied = applied.map_err(|error| self.with_bounds(error, engine));
-        writer.note(&applied);
-        // The following steps do not affect the result. If one of them fails, the next request repeats it.
-        let followed = self.ready(&mut writer).and_then(|_| {
-            if let Some(log) = engine.joined().filter(|_| change.is_rewrite()) {
-                log.look()?;
-                self.follow(&mut writer)?;
-            }
-            let finished = writer.policy.finish(engine, change);
-            self.publish(&writer)?;
-            finished?;
-            if is_cut {
-                self.settle(&mut writer, engine)
-            } else {
-                Ok(())
-            }
-        });
-        // The log at `/` stores no revision, so pick one. On failure, invalidate a stream's possibly stale view.
-        if self.is_shared {
-            (self.view).send_modify(|view| view.bounds.revision = Revision(crate::random()));
-        } else if followed.is_err() {
-            self.unpublish(&mut writer);
-        }
-        self.report(&mut writer, &followed);
-        applied.map(Some)
-    }
-
-    /// Makes all records as durable as the engine can. After a failure, the next call opens the log again.
-    pub(crate) fn flush(&self) -> Outcome<()> {
-        // Nothing to flush: a joined server never buffers records beyond a commit.
-        if self.is_joined() {
-            return Ok(());
-        }
-        let writer = &mut *lock(&self.writer);
-        let flushed = self
-            .ready(writer)
-            .and_then(|open| Ok(flush(open.engine())?));
-        writer.note(&flushed);
-        flushed
-    }
-
-    /// Lets the policy enforce retention and write checkpoints, if `is_due` is set or the policy needs maintenance.
-    pub(crate) fn maintain(&self, is_due: bool) {
-        // Retention must not remove records that a fork is copying. If skipped now, it is retried on the next commit.
-        let _alone = match self.maintenance.try_lock() {
-            Ok(guard) => guard,
-            Err(TryLockError::WouldBlock) if !is_due => return,
-            Err(_) => self.pause_maintenance(),
-        };
-        let writer = &mut *lock(&self.writer);
-        if is_due || writer.policy.needs_maintenance() {
-            writer.require_senders();
-            let open = self.follow(writer).and_then(|()| self.ready(writer));
-            let done = open.and_then(|open| {
-                let done = writer.policy.maintain(open.engine());
-                self.publish(writer)?;
-                done
-            });
-            self.report(writer, &done);
-        }
-    }
-
-    /// Calls `look` while no removal is under way, except those that make room for an append. Returns `None` instead of waiting.
-    pub(crate) fn between_changes<T>(&self, look: impl FnOnce() -> Option<T>) -> Option<T> {
-        let _alone = self.maintenance.try_lock().ok()?;
-        look()
-    }
-
-    /// Calls `look` while the log's files match its published bounds. Returns `None` instead of waiting, and if the log has failed.
-    pub(crate) fn between_commits<T>(&self, look: impl FnOnce() -> Option<T>) -> Option<T> {
-        let writer = self
-            .writer
-            .try_lock()
-            .ok()
-            .filter(|it| it.failure.is_none())?;
-        self.publish(&writer).ok()?;
-        look()
-    }
-
-    pub(crate) fn needs_compaction(&self) -> bool {
-        (lock(&self.writer).policy.files()).is_ok_and(|it| it.needs_compaction())
-    }
-
-    /// Returns the error of the last append, if the log itself failed.
-    pub(crate) fn last_failure(&self) -> Option<Error> {
-        self.view.borrow().failure.clone()
-    }
-
-    /// If the last append failed, checks that the log can be opened and that any pending metadata can be written.
-    pub(crate) fn check_metadata(&self) -> Outcome<()> {
-        if self.last_failure().is_none() {
-            return Ok(());
-        }
-        let writer = &mut *lock(&self.writer);
-        let open = self.ready(writer)?;
-        self.settle(writer, open.engine())
-    }
-
-    /// Logs an error from background work, which no client would see.
-    pub(super) fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
-        writer.note(outcome);
-        if let Err(ServerError::Log(error)) = outcome
-            && !error.is_lost_race()
-            // `Closed` is expected: shutdown closes the log at `/` without waiting for background work.
-            && error.kind() != ErrorKind::Closed
-        {
-            tracing::warn!("{}: {error}", self.label);
-        }
+    pub(super) fn reborrow(&mut self) -> LockedLog<'_> {
+        LockedLog::new(self.log, self.writer)
     }
 
     /// Returns the open log. If necessary, first opens the log, stores its tail, and rebuilds the policy's state from
     /// the records.
-    pub(super) fn ready(&self, writer: &mut Writer) -> Outcome<Arc<OpenLog>> {
-        writer.staging = None;
-        let has_tail = self.has_tail();
-        let open = match &writer.open {
-            Some(open) if writer.generation == Some(open.engine().generation()) => {
+    pub(super) fn ready(&mut self) -> Outcome<Arc<OpenLog>> {
+        self.writer.staging = None;
+        let has_tail = self.log.view().has_tail();
+        let open = match &self.writer.open {
+            Some(open) if self.writer.generation == Some(open.engine().generation()) => {
                 let open = Arc::clone(open);
                 if has_tail {
-                    self.store_tail(writer, open.engine())?;
+                    self.store_tail(open.engine())?;
                 }
                 return Ok(open);
             }
             Some(open) => Arc::clone(open),
             None => {
-                self.stop_reading(writer);
-                self.make_directory()?;
+                self.stop_reading();
+                if let Some(journaled) = self.log.journaled() {
+                    journaled.make_directory()?;
+                }
                 // A joined log needs no descriptors: it has no files, and the stream cache limits how many are open.
-                let descriptors = if self.is_joined() { 0 } else { DESCRIPTORS };
-                let open = match OpenLog::open(&self.this, descriptors, || {
-                    writer.policy.files()?.open()
+                let descriptors = if self.log.is_joined() { 0 } else { DESCRIPTORS };
+                let open = match OpenLog::open(&self.log.this, descriptors, || {
+                    self.writer.policy.files()?.open()
                 }) {
-                    Err(ServerError::NoSuchStream) => return Err(self.gone()),
+                    Err(ServerError::NoSuchStream) => return Err(self.log.gone()),
                     opened => opened?,
                 };
-                self.hidden_from.store(u64::MAX, SeqCst);
-                Arc::clone(writer.open.insert(open))
+                self.log.view().show_all_records();
+                Arc::clone(self.writer.open.insert(open))
             }
         };
         let engine = open.engine();
-        writer.generation = None;
+        self.writer.generation = None;
         // `check` reopens a failed log. Ignore its I/O errors: its test write fails on a full disk, and removing
         // records must still work then.
-        if (!self.is_shared || writer.failure.is_some())
+        if (!self.log.view().is_shared || self.writer.failure.is_some())
             && let Some(Err(error)) = engine.check()
             && error.kind() != ErrorKind::Io
         {
             return Err(error.into());
         }
         if has_tail {
-            self.store_tail(writer, engine)?;
+            self.store_tail(engine)?;
         }
-        let generation = Self::recover(writer, engine)?;
-        writer.is_settled &= engine.next_offset()? >= self.view.borrow().bounds.next;
-        writer.generation = Some(generation);
-        self.publish(writer)
-            .inspect_err(|_| writer.generation = None)?;
+        let generation = recover(&mut *self.writer.policy, engine)?;
+        self.writer.is_settled &= engine.next_offset()? >= self.log.view().borrow().bounds.next;
+        self.writer.generation = Some(generation);
+        self.publish()
+            .inspect_err(|_| self.writer.generation = None)?;
         Ok(open)
+    }
+
+    /// Stores the tail durably through the open engine. After an error the engine is closed, so that only recovery
+    /// touches its files again.
+    fn store_tail(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        let tail = self.log.view().borrow().tail.clone();
+        let home = self.log.home().ok_or(ServerError::Bug)?;
+        if let Err(error) = tail.store(engine, home) {
+            self.writer.fail(&error);
+            self.drop_engine();
+            return Err(error.into());
+        }
+        self.log.view().change_tail(std::mem::take);
+        Ok(())
     }
 
     /// Starts a new life (a generation of offsets) if offsets may be reused, so that readers cannot mistake new records
     /// for ones they have already seen.
-    pub(super) fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
+    pub(super) fn settle(&mut self, engine: &dyn Engine) -> Outcome<()> {
         // Joined servers begin a life when they recover a log.
-        if !writer.is_settled && !self.is_joined() {
+        if !self.writer.is_settled && !self.log.is_joined() {
             let end = engine.next_offset()?;
-            self.readers.move_back_to(end)?;
-            writer.policy.begin_life(engine, end)?;
-            writer.is_settled = true;
-            self.publish(writer)?;
+            self.log.reader.positions.move_back_to(end)?;
+            self.writer.policy.begin_life(engine, end)?;
+            self.writer.is_settled = true;
+            self.publish()?;
         }
         Ok(())
     }
 
+    /// Checks that the log can be opened and that any pending metadata can be written.
+    pub(crate) fn check_metadata(&mut self) -> Outcome<()> {
+        let open = self.ready()?;
+        self.settle(open.engine())
+    }
+
+    /// Passes the records of other servers to the policy, and shows them to readers. Does nothing on a single server.
+    pub(super) fn follow(&mut self) -> Outcome<()> {
+        self.log.as_clustered().map_or(Ok(()), |it| it.follow(self))
+    }
+
+    /// Opens the log, and begins this server's turn to change it. A standalone server needs no turn.
+    pub(super) fn begin_turn(&mut self) -> Outcome<Option<Turn>> {
+        if self.writer.is_deleted {
+            return Err(self.log.gone());
+        }
+        let open = self.ready().map_err(|it| self.log.unless_erased(it))?;
+        match self.log.as_clustered() {
+            Some(clustered) => Turn::begin(clustered, self, open).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Ends the turn from [`LockedLog::begin_turn`]. See [`Turn::end`].
+    pub(super) fn end_turn(&mut self, turn: Option<Turn>, done: Outcome<()>) -> Outcome<()> {
+        match turn {
+            Some(turn) => turn.end(self, done),
+            None => done,
+        }
+    }
+
     /// Publishes the log's current bounds, and wakes waiting readers.
-    pub(super) fn publish(&self, writer: &Writer) -> Result<()> {
-        let (lowest, next) = match (&writer.staging, &writer.open) {
+    pub(super) fn publish(&mut self) -> Result<()> {
+        let (lowest, next) = match (&self.writer.staging, &self.writer.open) {
             (Some(staging), _) => (staging.lowest, staging.next),
-            (None, Some(open)) if self.is_shared || writer.generation.is_some() => {
-                self.visible(open.engine())?
+            (None, Some(open)) if self.log.view().is_shared || self.writer.generation.is_some() => {
+                self.log.view().visible(open.engine())?
             }
             _ => return Ok(()),
         };
-        self.publish_offsets(writer, lowest..next);
+        self.publish_offsets(lowest..next);
         Ok(())
     }
 
-    pub(super) fn publish_offsets(&self, writer: &Writer, offsets: Range<Offset>) {
+    pub(super) fn publish_offsets(&mut self, offsets: Range<Offset>) {
         let (lowest, next) = (offsets.start, offsets.end);
-        self.count_senders(&*writer.policy);
-        let edition = writer.open.as_ref().map(|it| edition_of(it.engine()));
+        self.count_producer_memory();
+        let edition = self.writer.open.as_ref().map(|it| edition_of(it.engine()));
         let edition = edition.unwrap_or_default();
-        self.view.send_if_modified(|view| {
+        self.log.view().change_and_wake_if(|view| {
             let (before, revision) = ((view.bounds.lowest, view.bounds.next), view.bounds.revision);
-            let is_cut = next < before.1 || edition.history() != view.bounds.edition.history();
-            let has_changed = (lowest, next) != before || !view.is_current || is_cut;
-            view.bounds.cuts += u64::from(is_cut);
+            let is_truncation =
+                next < before.1 || edition.history() != view.bounds.edition.history();
+            let has_changed = (lowest, next) != before || !view.is_current || is_truncation;
+            view.bounds.truncations += u64::from(is_truncation);
             // For a stream, `describe` below overwrites this revision.
             view.bounds.revision.0 ^= view.bounds.edition.rewrite.0 ^ edition.rewrite.0;
             view.bounds.edition = edition;
             (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
-            writer.policy.describe(&mut view.bounds);
-            match &writer.staging {
+            self.writer.policy.describe(&mut view.bounds);
+            match &self.writer.staging {
                 Some(staging) => view.opening = staging.opening,
-                None if view.open.is_none() => view.open.clone_from(&writer.open),
+                None if view.open.is_none() => view.open.clone_from(&self.writer.open),
                 None => {}
             }
-            // Notify only if readers are subscribed. Later subscribers read the new view anyway.
-            (has_changed || revision != view.bounds.revision) && self.view.receiver_count() > 0
+            has_changed || revision != view.bounds.revision
         });
-        writer.policy.note_view();
+        self.writer.policy.note_view();
     }
 
     /// Invalidates the readers' view. Running reads restart, and the next read takes the writer's lock and recovers the
     /// log.
-    pub(super) fn unpublish(&self, writer: &mut Writer) {
-        self.stop_reading(writer);
-        writer.generation = None;
-        self.view.send_modify(|view| {
+    pub(super) fn unpublish(&mut self) {
+        self.stop_reading();
+        self.writer.generation = None;
+        self.log.view().change_and_wake(|view| {
             (view.open, view.is_current) = (None, false);
-            view.bounds.cuts += 1;
+            view.bounds.truncations += 1;
         });
-        writer.policy.note_view();
+        self.writer.policy.note_view();
     }
 
-    /// Returns the lowest offset, and the offset after the last record that is visible to readers.
-    pub(super) fn visible(&self, engine: &dyn Engine) -> Result<(Offset, Offset)> {
-        let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
-        // Load `hidden_from` after `next`, because an append sets `hidden_from` before it advances `next`.
-        match Offset(self.hidden_from.load(SeqCst)) {
-            hidden if hidden >= next => Ok((lowest, next)),
-            hidden => Ok((lowest, hidden.max(engine.durable_offset()?).min(next))),
+    /// Logs an error from background work, which no client would see.
+    fn report(&mut self, outcome: &Outcome<()>) {
+        self.writer.note(outcome);
+        if let Err(ServerError::Log(error)) = outcome
+            && !error.is_lost_race()
+            // `Closed` is expected: shutdown closes the log at `/` without waiting for background work.
+            && error.kind() != ErrorKind::Closed
+        {
+            tracing::warn!("{}: {error}", self.log.label);
         }
+    }
+
+    fn count_producer_memory(&mut self) {
+        let bytes = self.writer.policy.sender_bytes();
+        self.writer.producer_memory.set(&self.log.this, bytes);
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Policy, ServedLog};
+use super::ServedLog;
 use crate::{
     Engine, Outcome, ServerError,
     blocking::{self, WAIT_MAX},
@@ -86,57 +86,53 @@ impl Drop for OpenLog {
     }
 }
 
-impl ServedLog {
-    /// Updates this engine's memory count. Returns whether the total exceeds the budget.
-    pub(super) fn count_engine_memory(&self) -> bool {
-        if let Some(open) = self.view.borrow().open.as_ref().filter(|_| !self.is_shared) {
-            let bytes = open.engine.memory_bytes();
-            ENGINE_BYTES.fetch_add(bytes.wrapping_sub(open.bytes.swap(bytes, Relaxed)), Relaxed);
-        }
-        ENGINE_BYTES.load(Relaxed) > budget_beside(&SENDER_BYTES) || are_senders_over_budget()
+/// Updates the memory count of the log's engine. Returns whether the total exceeds the budget.
+pub(super) fn count_engine_memory(log: &ServedLog) -> bool {
+    if !log.view().is_shared
+        && let Some(open) = &log.view().borrow().open
+    {
+        let bytes = open.engine.memory_bytes();
+        ENGINE_BYTES.fetch_add(bytes.wrapping_sub(open.bytes.swap(bytes, Relaxed)), Relaxed);
     }
+    ENGINE_BYTES.load(Relaxed) > budget_beside(&SENDER_BYTES) || are_senders_over_budget()
+}
 
-    /// Updates this engine's memory count. While the total exceeds the budget, closes the least recently used logs.
-    pub(crate) fn limit_engine_memory(&self) {
-        if !self.count_engine_memory() {
-            return;
-        }
-        limit_senders();
-        let bytes_max = budget_beside(&SENDER_BYTES);
-        if ENGINE_BYTES.load(Relaxed) > bytes_max {
-            let keeps_memory = |open: &Arc<OpenLog>| open.bytes.load(Relaxed) > 0;
-            // Free a little more, so that not every call sorts the logs.
-            let is_over = |_: &_| ENGINE_BYTES.load(Relaxed) > bytes_max / 64 * 63;
-            for log in idle_first(&OPEN).into_iter().take_while(is_over) {
-                if log.view.borrow().open.as_ref().is_some_and(keeps_memory) {
-                    log.close_if_unused();
-                }
+/// Updates the memory count of the log's engine. While the total exceeds the budget, closes the least recently used
+/// logs.
+pub(crate) fn limit_engine_memory(log: &ServedLog) {
+    if !count_engine_memory(log) {
+        return;
+    }
+    limit_senders();
+    let bytes_max = budget_beside(&SENDER_BYTES);
+    if ENGINE_BYTES.load(Relaxed) > bytes_max {
+        let keeps_memory = |open: &Arc<OpenLog>| open.bytes.load(Relaxed) > 0;
+        // Free a little more, so that not every call sorts the logs.
+        let is_over = |_: &_| ENGINE_BYTES.load(Relaxed) > bytes_max / 64 * 63;
+        for log in idle_first(&OPEN).into_iter().take_while(is_over) {
+            if log.view().borrow().open.as_ref().is_some_and(keeps_memory) {
+                log.close_if_unused();
             }
-        }
-    }
-
-    /// Updates this log's part of [`SENDER_BYTES`].
-    pub(super) fn count_senders(&self, policy: &dyn Policy) {
-        self.set_sender_bytes(policy.sender_bytes() / SENDER_STEP_BYTES * SENDER_STEP_BYTES);
-    }
-
-    fn set_sender_bytes(&self, bytes: u64) {
-        let before = self.sender_bytes.load(Relaxed);
-        if bytes != before {
-            self.sender_bytes.store(bytes, Relaxed);
-            SENDER_BYTES.fetch_add(bytes.wrapping_sub(before), Relaxed);
-            let (mut logs, key) = (lock(&WITH_SENDERS), self.this.as_ptr().addr());
-            match bytes {
-                0 => logs.remove(&key),
-                _ => logs.insert(key, self.this.clone()),
-            };
         }
     }
 }
 
-impl Drop for ServedLog {
-    fn drop(&mut self) {
-        self.set_sender_bytes(0);
+/// The bytes that one log adds to [`SENDER_BYTES`].
+#[derive(Default)]
+pub(super) struct ProducerMemory(u64);
+
+impl ProducerMemory {
+    pub(super) fn set(&mut self, log: &Weak<ServedLog>, bytes: u64) {
+        let bytes = bytes / SENDER_STEP_BYTES * SENDER_STEP_BYTES;
+        if bytes != self.0 {
+            SENDER_BYTES.fetch_add(bytes.wrapping_sub(self.0), Relaxed);
+            self.0 = bytes;
+            let (mut logs, key) = (lock(&WITH_SENDERS), log.as_ptr().addr());
+            match bytes {
+                0 => logs.remove(&key),
+                _ => logs.insert(key, log.clone()),
+            };
+        }
     }
 }
 
@@ -159,9 +155,10 @@ pub(crate) fn limit_senders() {
         let (logs, bytes_max) = (idle_first(&WITH_SENDERS), budget_beside(&ENGINE_BYTES));
         let is_over = |_: &_| SENDER_BYTES.load(Relaxed) > bytes_max / 64 * 63;
         let others = logs.iter().take(logs.len().saturating_sub(1));
-        others
-            .take_while(is_over)
-            .for_each(|it| it.unload_if_unused());
+        for log in others.take_while(is_over) {
+            log.close_if_unused();
+            log.try_locked(|it| it.unload_if_closed());
+        }
     }
 }
 
@@ -204,6 +201,6 @@ fn idle_first(logs: &Logs) -> Vec<Arc<ServedLog>> {
     open.retain(|_, log| log.strong_count() > 0);
     let mut logs: Vec<_> = open.values().filter_map(Weak::upgrade).collect();
     drop(open);
-    logs.sort_by_cached_key(|log| Reverse(log.idle()));
+    logs.sort_by_cached_key(|log| Reverse(log.activity.idle()));
     logs
 }

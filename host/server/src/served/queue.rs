@@ -1,5 +1,7 @@
 //! A job queue. One thread at a time runs the waiting jobs as a batch.
 
+mod blocking_permit;
+
 use std::{
     mem,
     sync::{Arc, Condvar, Mutex, PoisonError},
@@ -11,7 +13,7 @@ use tokio::{
     task::block_in_place,
 };
 
-use super::blocking_permit::BlockingPermit;
+use self::blocking_permit::BlockingPermit;
 use crate::{blocking, lock};
 
 /// A job that takes less time than this may block one of the runtime's threads.

@@ -233,8 +233,8 @@ impl Stream {
 
     /// Returns the time since the last request, or `None` while a request is using the stream.
     pub(super) fn unused_for(&self) -> Option<Duration> {
-        match self.log.get().filter(|it| it.was_used()) {
-            Some(log) => log.unused_for(),
+        match self.log.get().filter(|it| it.activity.was_used()) {
+            Some(log) => log.activity.unused_for(),
             None => Some(
                 self.resting.used.elapsed() + Duration::from_millis(self.earlier_ms.load(SeqCst)),
             ),
@@ -272,7 +272,7 @@ impl Stream {
 
     /// Returns whether a request has used the stream since it was loaded. A look at its metadata is no use.
     pub(super) fn was_used(&self) -> bool {
-        self.log.get().is_some_and(|it| it.was_used())
+        self.log.get().is_some_and(|it| it.activity.was_used())
     }
 
     /// Sets the time since the last use before the stream was loaded.

@@ -50,7 +50,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     };
     // In a directory, the catalog need not store this use: after a kill, the stream's files show it.
     let is_use = streams.home().disk.is_none();
-    let stream = match sole.get_loaded(call.name(), is_use) {
+    let stream = match sole.lookup.get_loaded(call.name(), is_use) {
         Some(stream) => stream,
         None => {
             let need = Need {

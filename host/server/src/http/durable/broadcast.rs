@@ -96,11 +96,13 @@ impl Group {
     async fn serve(self) {
         let read = read_from(self.from);
         let (stopping, timer) = (&self.server.stopping, pin!(sleep(read.wait)));
-        let found = self.log.read_live(read, stopping, self.format, timer).await;
+        let reading = self.log.reading(stopping, self.format);
+        let found = reading.read_live(read, timer).await;
         let members = lock(&self.server.groups.0).remove(&self.key());
         let mut members = members.unwrap_or_default();
         // Check that the chunk is still current: a member that joined after the read must not get stale data.
-        let is_current = |(chunk, _): &(Chunk, _)| self.log.is_current(chunk, chunk.bounds.next);
+        let is_current =
+            |(chunk, _): &(Chunk, _)| self.log.reader.is_current(chunk, chunk.bounds.next);
         let Some((chunk, events)) = found.ok().filter(is_current) else {
             return members
                 .into_iter()

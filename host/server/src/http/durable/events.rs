@@ -61,7 +61,8 @@ pub(super) async fn events(
     }
     let has_seen_closure = last_id.is_some_and(|id| id.ends_with(CLOSED_MARK));
     let (log, format) = (stream.log(), Events::of(&stream));
-    let (first, first_events) = log.read(read, &call.server.stopping, format).await?;
+    let reading = log.reading(&call.server.stopping, format);
+    let (first, first_events) = reading.read(read).await?;
     if has_seen_closure && first.is_empty && first.is_last() {
         return Ok(no_more_events());
     }
@@ -238,8 +239,8 @@ impl Follower {
         timer
             .as_mut()
             .reset(self.deadline.min(Instant::now() + read.wait));
-        let found = log.read_live(read, &server.stopping, *format, timer);
-        found.await.map(Some)
+        let reading = log.reading(&server.stopping, *format);
+        reading.read_live(read, timer).await.map(Some)
     }
 
     fn add(&mut self, chunk: &Chunk, events: Bytes) {

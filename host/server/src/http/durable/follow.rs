@@ -493,10 +493,14 @@ fn turn(index: usize, wait: Wait, caller: Option<Arc<Caller>>) -> Waiting {
                 let change = async {
                     Ok(match payload {
                         Payload::Nothing => {
-                            log.changed(&seen.bounds).await;
+                            log.view().changed(&seen.bounds).await;
                             None
                         }
-                        _ => log.read_after(&seen, &read, &stopping, notice).await,
+                        _ => {
+                            log.reading(&stopping, notice)
+                                .read_after(&seen, &read)
+                                .await
+                        }
                     })
                 };
                 // Ignore the token's error: the turn reports it.
@@ -631,11 +635,12 @@ impl Turns {
         };
         let notice = Notice { payload, is_early };
         let read = notice.read_from(start.unwrap_or(Start::End));
+        let reading = log.reading(&self.stopping, notice);
         if turn.is_live && has_grown {
             let timer = pin!(sleep(SHARED_READ_WAIT));
-            return log.read_live(read, &self.stopping, notice, timer).await;
+            return reading.read_live(read, timer).await;
         }
-        log.read(read, &self.stopping, notice).await
+        reading.read(read).await
     }
 
     /// Queues a chunk's event. Returns what the stream waits for next, or `None` at its end.

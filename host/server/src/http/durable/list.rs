@@ -145,7 +145,8 @@ fn describe<'a>(
         content_type: &config.content_type,
         next_offset,
         is_closed,
-        waiting: (stream.as_ref().and_then(|it| it.awake_log())).map_or(0, |it| it.waiting()),
+        waiting: (stream.as_ref().and_then(|it| it.awake_log()))
+            .map_or(0, |it| it.reader.waiting()),
         expiry: &config.expiry,
         bytes: details.as_ref().map(|it| it.bytes).or(size),
         appended_ms: details.and_then(|it| it.appended_ms),

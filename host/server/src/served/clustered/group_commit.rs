@@ -13,15 +13,16 @@ use std::{
     thread,
 };
 
-use super::{
-    ServedLog,
-    attempt::Attempt,
-    commit::Job,
-    open_logs::OpenLog,
-    queue::{Queue, Worker, submit},
-    writer::Writer,
+use crate::{
+    blocking,
+    served::{
+        Queue, ServedLog, Worker,
+        commit::{Attempt, Job},
+        locked::{LockedLog, Writer},
+        open_logs::{OpenLog, count_engine_memory, limit_engine_memory},
+        submit,
+    },
 };
-use crate::blocking;
 
 /// The largest append in a group commit. A larger one would delay the other logs.
 const APPEND_BYTES_MAX: u64 = 32 << 10;
@@ -64,45 +65,31 @@ impl CommitGroups {
     }
 }
 
-impl ServedLog {
-    /// Queues a job of a joined log. It goes to the queue that has the log's earlier jobs, so that they stay in order.
-    pub(super) fn submit_joined(self: &Arc<Self>, job: Job) {
-        let suits = |group: &CommitGroup| {
-            !group.is_stalled.load(SeqCst)
-                && self.queue.is_idle()
+impl Seat {
+    /// Queues a job of this seat's log. It goes to the queue that has the log's earlier jobs, so that they stay in order.
+    pub(in crate::served) fn submit(&self, log: &Arc<ServedLog>, job: Job) {
+        let suits = || {
+            !self.group.is_stalled.load(SeqCst)
+                && log.queue.is_idle()
                 && is_small(&job)
-                && self
-                    .view
-                    .borrow()
-                    .open
-                    .as_ref()
-                    .is_some_and(|it| it.can_send())
+                && (log.view().borrow().open.as_ref()).is_some_and(|it| it.can_send())
         };
-        // Never commit on this thread: in either queue, the commit waits for the network.
-        match self
-            .seat()
-            .filter(|it| it.jobs.load(SeqCst) > 0 || suits(&it.group))
-        {
-            Some(seat) => {
-                seat.jobs.fetch_add(1, SeqCst);
-                submit(&seat.group, (Arc::clone(self), job), false);
-            }
-            None => submit(self, job, false),
+        if self.jobs.load(SeqCst) > 0 || suits() {
+            self.jobs.fetch_add(1, SeqCst);
+            submit(&self.group, (Arc::clone(log), job), false);
+        } else {
+            submit(log, job, false);
         }
     }
+}
 
-    /// Takes `count` jobs out of the group, and passes the undecided ones to the log's own queue.
-    fn leave_group(self: &Arc<Self>, count: usize, undecided: impl IntoIterator<Item = Job>) {
-        undecided
-            .into_iter()
-            .for_each(|job| submit(self, job, false));
-        if let Some(seat) = self.seat() {
-            seat.jobs.fetch_sub(count, SeqCst);
-        }
-    }
-
-    fn seat(&self) -> Option<&Seat> {
-        self.peers()?.seat.as_ref()
+/// Takes `count` jobs out of the group, and passes the undecided ones to the log's own queue.
+fn leave_group(log: &Arc<ServedLog>, count: usize, undecided: impl IntoIterator<Item = Job>) {
+    undecided
+        .into_iter()
+        .for_each(|job| submit(log, job, false));
+    if let Some(seat) = log.as_clustered().and_then(|it| it.seat()) {
+        seat.jobs.fetch_sub(count, SeqCst);
     }
 }
 
@@ -155,12 +142,12 @@ impl Worker for CommitGroup {
                 for (log, job) in rest.by_ref().chain(self.queue.take_waiting()) {
                     match logs.iter().any(|it| Arc::ptr_eq(it, &log)) {
                         true => later.push((log, job)),
-                        false => log.leave_group(1, [job]),
+                        false => leave_group(&log, 1, [job]),
                     }
                 }
             });
             for (log, job) in later {
-                log.leave_group(1, [job]);
+                leave_group(&log, 1, [job]);
             }
             self.is_stalled.store(false, SeqCst);
         }
@@ -173,17 +160,18 @@ fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>, stall: impl FnOnce()) {
     for (log, jobs) in logs.iter().zip(jobs) {
         if log.queue.is_idle()
             && jobs.iter().all(is_small)
-            && let Ok(writer) = log.writer.try_lock()
+            && let Some(writer) = log.try_lock_writer()
             && let Some(open) = writer.prepared()
         {
             engines.push(open);
             members.push((log, writer, jobs));
         } else {
-            log.leave_group(jobs.len(), jobs);
+            leave_group(log, jobs.len(), jobs);
         }
     }
     let attempts = Vec::from_iter(
-        (members.iter_mut()).map(|(log, writer, jobs)| Attempt::begin(log, writer, jobs, true)),
+        (members.iter_mut())
+            .map(|(log, writer, jobs)| Attempt::begin(LockedLog::new(log, writer), jobs, true)),
     );
     let begun = engines.iter().zip(&attempts).filter(|it| it.1.has_run());
     let joined = Vec::from_iter(begun.filter_map(|it| it.0.engine().joined()));
@@ -203,11 +191,11 @@ fn commit(logs: &[Arc<ServedLog>], jobs: Vec<Vec<Job>>, stall: impl FnOnce()) {
             let log = Arc::clone(log);
             blocking::spawn(move || log.maintain(false));
         }
-        log.leave_group(jobs.len(), finished.answer(log, jobs));
-        is_over_budget = log.count_engine_memory();
+        leave_group(log, jobs.len(), finished.answer(log, jobs));
+        is_over_budget = count_engine_memory(log);
     }
     if is_over_budget {
         let log = Arc::clone(&logs[0]);
-        blocking::spawn(move || log.limit_engine_memory());
+        blocking::spawn(move || limit_engine_memory(&log));
     }
 }

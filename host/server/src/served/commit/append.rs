@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use proglog::{AppendOptions, NewRecord, Offset};
 
-use super::Cursor;
+use crate::served::Cursor;
 
 /// The approximate size of a record without its value, key and headers.
 const RECORD_BYTES: u64 = 40;

@@ -1,55 +1,48 @@
 //! Commits requests through a log's engine. On a joined server, retries the commit if another server appended first.
 
-use std::{mem, sync::Arc, time::Instant};
+use std::{mem, time::Instant};
 
 use proglog::Offset;
 use proglog_engine::joined::{JoinedLog, lost_race};
 
-use super::{
-    Appended, Commit, ServedLog,
-    commit::{Job, Way, answer},
-    queue::{Queue, Worker, submit},
-    turn::Turn,
-    writer::Writer,
-};
+use super::{Appended, Commit, Job, Way, answer};
 use crate::{
     ErrorKind, Outcome, ServerError,
     home::{Racing, until_won},
-    lock,
     metrics::METRICS,
+    served::{Queue, ServedLog, Worker, clustered::Turn, limit_engine_memory, locked::LockedLog},
 };
 
 /// A commit whose requests have run, but whose records may not be durable yet.
-pub(super) struct Attempt<'a> {
+pub(in crate::served) struct Attempt<'a> {
     commit: Commit<'a>,
-    turn: Outcome<Turn>,
+    turn: Outcome<Option<Turn>>,
     /// The outcome of each job that has run, before the commit's outcome is applied.
     answers: Vec<Outcome<Appended>>,
     had_failed: bool,
     began: Instant,
 }
 
-pub(super) struct Finished {
+pub(in crate::served) struct Finished {
     answers: Vec<Outcome<Appended>>,
     /// After an error, any of the records from `stored_below` on may be missing.
     committed: Outcome<()>,
     stored_below: Offset,
-    pub(super) needs_maintenance: bool,
+    pub(in crate::served) needs_maintenance: bool,
 }
 
 impl<'a> Attempt<'a> {
     /// Runs the jobs. If `is_grouped`, stops at the first job that would have to wait for the engine.
-    pub(super) fn begin(
-        log: &'a ServedLog,
-        writer: &'a mut Writer,
+    pub(in crate::served) fn begin(
+        mut locked: LockedLog<'a>,
         jobs: &[Job],
         is_grouped: bool,
     ) -> Self {
-        let (had_failed, began) = (writer.failure.is_some(), Instant::now());
-        writer.require_senders();
-        let turn = log.begin_turn(writer);
-        writer.policy.begin_commit();
-        let mut commit = Commit::new(log, writer, None);
+        let (had_failed, began) = (locked.writer.failure.is_some(), Instant::now());
+        locked.writer.require_senders();
+        let turn = locked.begin_turn();
+        locked.writer.policy.begin_commit();
+        let mut commit = Commit::new(locked, None);
         (commit.shares_sync, commit.is_grouped) = (is_grouped || jobs.len() > 1, is_grouped);
         let mut answers = Vec::with_capacity(jobs.len());
         if turn.is_ok() {
@@ -66,18 +59,19 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    pub(super) fn has_run(&self) -> bool {
+    pub(in crate::served) fn has_run(&self) -> bool {
         self.turn.is_ok()
     }
 
     /// Makes the records durable, and publishes them.
-    pub(super) fn finish(mut self) -> Finished {
+    pub(in crate::served) fn finish(mut self) -> Finished {
         let committed = self.turn.and_then(|turn| {
             let finished = self.commit.finish();
-            let (log, writer) = (self.commit.log, &mut *self.commit.writer);
+            let locked = &mut self.commit.locked;
+            let (view, writer) = (locked.log.view(), &mut *locked.writer);
             writer.note(&finished);
             if self.had_failed || writer.failure.is_some() {
-                (log.view).send_modify(|view| view.failure.clone_from(&writer.failure));
+                view.change_and_wake(|view| view.failure.clone_from(&writer.failure));
             }
             METRICS.committed(self.began.elapsed(), self.answers.len());
             match self.answers.as_slice() {
@@ -86,12 +80,12 @@ impl<'a> Attempt<'a> {
                     if !self.commit.is_grouped
                         && error.log_kind() == Some(ErrorKind::Unavailable) =>
                 {
-                    log.end_turn(writer, turn, Err(error.clone()))
+                    locked.end_turn(turn, Err(error.clone()))
                 }
-                _ => log.end_turn(writer, turn, finished),
+                _ => locked.end_turn(turn, finished),
             }
         });
-        let writer = self.commit.writer;
+        let writer = self.commit.locked.writer;
         let joined = writer.open.as_ref().and_then(|it| it.engine().joined());
         Finished {
             answers: self.answers,
@@ -104,7 +98,7 @@ impl<'a> Attempt<'a> {
 
 impl Finished {
     /// Answers the jobs, except those that lost a race or did not run. Returns those for a retry.
-    pub(super) fn answer(self, log: &ServedLog, jobs: Vec<Job>) -> Vec<Job> {
+    pub(in crate::served) fn answer(self, log: &ServedLog, jobs: Vec<Job>) -> Vec<Job> {
         let (mut answers, now) = (self.answers.into_iter(), Instant::now());
         let mut undecided = Vec::new();
         for job in jobs {
@@ -131,15 +125,15 @@ impl Worker for ServedLog {
     fn carry_out(&self, mut jobs: Vec<Job>) {
         if jobs.iter().all(|job| job.way != Way::Direct)
             && let (Some(member), Some(this)) = (self.member(), self.this.upgrade())
-            && self.prepare_to_stage()
+            && self.journaled().is_some_and(|it| it.prepare_to_stage())
         {
             let is_alone = jobs.len() == 1;
-            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), is_alone);
+            let submit = |job| member.submit(&this, job, is_alone);
             return jobs.into_iter().for_each(submit);
         }
         let mut needs_maintenance = false;
         let raced: Outcome<()> = until_won(|| {
-            let finished = Attempt::begin(self, &mut lock(&self.writer), &jobs, false).finish();
+            let finished = self.locked(|it| Attempt::begin(it.reborrow(), &jobs, false).finish());
             needs_maintenance = finished.needs_maintenance;
             jobs = finished.answer(self, mem::take(&mut jobs));
             jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
@@ -150,6 +144,6 @@ impl Worker for ServedLog {
         if needs_maintenance {
             self.maintain(false);
         }
-        self.limit_engine_memory();
+        limit_engine_memory(self);
     }
 }

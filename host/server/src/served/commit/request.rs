@@ -4,8 +4,8 @@ use std::{ops::Range, sync::Arc};
 
 use proglog::{AppendOptions, Header, NewRecord};
 
-use super::{Append, Appended, Commit, Cursor, Request, Verdict, append::record_bytes};
-use crate::{Outcome, ServerError, posted::PostedRecord, state::Effect};
+use super::{Append, Appended, Commit, Request, Verdict, append::record_bytes};
+use crate::{Outcome, ServerError, posted::PostedRecord, served::Cursor, state::Effect};
 
 /// A request with the backend's verdict on it.
 pub(crate) struct Judged(pub(crate) Arc<dyn Request>, pub(crate) Verdict);

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Cursor;
-use crate::ServerError;
+use crate::{ServerError, served::Cursor};
 
 #[derive(Clone, Default)]
 pub(crate) struct Verdict {

@@ -125,7 +125,7 @@ impl Journal {
         self.progress.begin(logs.len());
         drop((parts, engine));
         // Sort for disk locality: logs created at about the same time tend to be stored close together.
-        logs.sort_by_key(|log| log.created);
+        logs.sort_by_key(|log| log.activity.created);
         let (behind, cause, synced) = self.store_tails(&logs, between);
         self.reserve.remove_unwritten(created);
         between();
@@ -199,7 +199,7 @@ impl Journal {
             let indexes = sync_all();
             if indexes.is_err() {
                 // Ignore the results: each log records its own failure, and the journal keeps its parts.
-                self.for_each(&written, ServedLog::rewrite_index);
+                self.for_each(&written, |log| log.rewrite_index());
             }
             synced = synced.and(indexes);
         }
@@ -217,7 +217,7 @@ impl Journal {
         // Mark all logs dirty first: after an error, the next checkpoint must store them before removing any part.
         logs.iter().for_each(|log| lock(&self.parts).list(log));
         // Check for space first: on a nearly full disk, repeated copies would use up the space that the logs need.
-        let tails = logs.iter().map(|it| it.view.borrow().tail.bytes() as u64);
+        let tails = logs.iter().map(|it| it.view().borrow().tail.bytes() as u64);
         let needed = Space {
             bytes: 2 * tails.sum::<u64>() + (4 << 20),
             inodes: 4 * SPARE_INODES,
@@ -233,7 +233,7 @@ impl Journal {
         for (log, member) in logs.iter().filter_map(|it| Some((it, it.member()?))) {
             // Read the tail under the `parts` lock, so that a stale copy cannot be appended after the log's void entry.
             let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
-            entries.tail(member, &log.view.borrow().tail);
+            entries.tail(member, &log.view().borrow().tail);
             self.append(parts, &entries)?;
         }
         // While this lock is held, no new log can reuse a deleted log's name.

@@ -7,14 +7,18 @@ use std::{
 
 use proglog::Offset;
 
-use super::{Entries, Journal, Membership};
+use super::{
+    Entries, Journal, Membership,
+    staging::{can_stage, finish_staging},
+};
 use crate::{
-    Outcome, ServerError, lock,
+    Outcome, Result, ServerError, lock,
     metrics::METRICS,
     reserve::{INODES_PER_STREAM, Space},
     served::{
         Append, Appended, Commit, Request, ServedLog,
         commit::{Job, Way, answer},
+        locked::LockedLog,
         queue::{Queue, Worker, submit},
     },
 };
@@ -25,23 +29,33 @@ const PREPARATIONS_MAX: u8 = 2;
 impl Membership {
     /// Counts a closed log as busy before a read, and opens the journal if many logs are busy. While the journal is
     /// open, closed logs can be read without opening them for writing. Returns `Journal::opening`.
-    pub(in crate::served) fn opening_to_read(&self) -> u64 {
+    pub(super) fn opening_to_read(&self) -> u64 {
         match self.journal.opening() {
             0 if self.journal.crowd.join(self, false) => self.journal.open().unwrap_or(0),
             opening => opening,
         }
     }
-}
 
-impl ServedLog {
     /// Counts the log as busy, and returns whether this request should go to the journal.
-    pub(crate) fn wants_journal(&self, request: &dyn Request) -> bool {
-        self.member().is_some_and(|member| {
-            let bytes_max = member.journal.limits.append_bytes_max;
-            !member.is_apart.load(Relaxed)
-                && member.journal.crowd.join(member, true)
-                && request.journal_bytes().is_some_and(|it| it <= bytes_max)
-        })
+    pub(in crate::served) fn accepts(&self, request: &dyn Request) -> bool {
+        let bytes_max = self.journal.limits.append_bytes_max;
+        !self.is_apart.load(Relaxed)
+            && self.journal.crowd.join(self, true)
+            && request.journal_bytes().is_some_and(|it| it <= bytes_max)
+    }
+
+    /// Queues a job of this member's log for the journal's next commit.
+    pub(in crate::served) fn submit(&self, log: &Arc<ServedLog>, job: Job, may_block: bool) {
+        submit(&self.journal, (Arc::clone(log), job), may_block);
+    }
+
+    /// Durably marks the log's entries as obsolete. See [`Journal::void`].
+    pub(in crate::served) fn void_entries(&self) -> Result<()> {
+        self.journal.void(&[self.name()])
+    }
+
+    pub(in crate::served) fn has_checkpoint_failed(&self) -> bool {
+        self.journal.failure().is_some()
     }
 }
 
@@ -91,16 +105,17 @@ impl Journal {
         for jobs in jobs.chunk_by(|(a, _), (b, _)| Arc::ptr_eq(a, b)) {
             let ((log, first), end) = (&jobs[0], answers.len() + jobs.len());
             let is_creation = first.way == Way::Creation;
-            let exists = |(_, _, path)| self.disk.exists(path).unwrap_or(true);
             if is_open
                 && has_room
-                && !(is_creation && log.journaled().is_none_or(exists))
-                && let Ok(mut writer) = log.writer.try_lock()
-                && writer.can_stage(opening)
+                && !(is_creation && log.journaled().is_none_or(|it| it.may_have_directory()))
+                && let Some(member) = log.member()
+                && let Some(mut writer) = log.try_lock_writer()
+                && can_stage(&mut writer, opening)
             {
-                let mut stage =
-                    |writer: &mut _, it: &Append<'_>| log.stage(writer, it, &mut entries);
-                let mut commit = Commit::new(log, &mut writer, Some(&mut stage));
+                let mut stage = |writer: &mut _, it: &Append<'_>| {
+                    member.stage(writer, log.view(), it, &mut entries)
+                };
+                let mut commit = Commit::new(LockedLog::new(log, &mut writer), Some(&mut stage));
                 let staged = jobs.iter().map(|(_, job)| Some(commit.run(job)));
                 answers.extend(staged.take_while(|it| !matches!(it, Some(Err(ServerError::Busy)))));
                 let is_accepted =
@@ -112,7 +127,7 @@ impl Journal {
         let appended = self.append(&mut parts, &entries);
         for (log, mut writer, is_created) in writers {
             // A log whose creation failed is never registered, so a checkpoint must not create its files.
-            if log.finish_staging(&mut writer, &appended)
+            if finish_staging(&mut LockedLog::new(log, &mut writer), &appended)
                 && is_created.is_none_or(|it| it && appended.is_ok())
             {
                 parts.list(log);

@@ -42,7 +42,7 @@ impl Membership {
 
 /// Entries that are about to be appended.
 #[derive(Default)]
-pub(in crate::served) struct Entries {
+pub(super) struct Entries {
     bytes: Vec<u8>,
     /// The key and the value of each entry, in `bytes`, and whether it needs a copy.
     ranges: Vec<(Range<usize>, Range<usize>, bool)>,
@@ -50,11 +50,11 @@ pub(in crate::served) struct Entries {
 
 impl Entries {
     /// Adds an append. Set `needs_copy` if it creates the log, so that it survives whenever the description does.
-    pub(in crate::served) fn frames(&mut self, log: &Membership, frames: &[u8], needs_copy: bool) {
+    pub(super) fn frames(&mut self, log: &Membership, frames: &[u8], needs_copy: bool) {
         self.push(FRAMES, &log.key, frames, needs_copy);
     }
 
-    pub(in crate::served) fn description(&mut self, log: &Membership, description: &[u8]) {
+    pub(super) fn description(&mut self, log: &Membership, description: &[u8]) {
         self.push(DESCRIPTION, &log.key, description, true);
     }
 

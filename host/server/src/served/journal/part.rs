@@ -12,7 +12,7 @@ use std::{
 
 use proglog::{
     Offset, Record,
-    format::{ENTRY_BYTES, INDEX_SUFFIX, STORE_SUFFIX, decode_entry, lenient_base_in_name},
+    format::{ENTRY_BYTES, INDEX_SUFFIX, STORE_SUFFIX, base_in_name, decode_entry},
 };
 
 use super::entry::{Entry, RECORD_BYTES_MIN};
@@ -53,9 +53,8 @@ pub(super) fn read_part(
 ) -> Findings {
     let mut found = Findings::default();
     let names = twice(|| disk.names(path));
-    let base_of = |name: &String| {
-        lenient_base_in_name(name, STORE_SUFFIX).or(lenient_base_in_name(name, INDEX_SUFFIX))
-    };
+    let base_of =
+        |name: &String| base_in_name(name, STORE_SUFFIX).or(base_in_name(name, INDEX_SUFFIX));
     let mut bases: BTreeSet<_> = names.iter().flatten().filter_map(base_of).collect();
     if let Err(error) = &names {
         found.unreadable = Some(failed("read", path, error));

@@ -7,6 +7,7 @@ use std::{
     sync::atomic::Ordering::SeqCst,
 };
 
+use proglog::format::{STORE_SUFFIX, base_in_name};
 use proglog_engine::numbers::StreamId;
 
 use super::{
@@ -94,7 +95,8 @@ impl Journal {
                 METRICS.report_damage("the journal", &Error::new(ErrorKind::Corrupt, message));
                 // Sync the stores directly: opening the part for writing could truncate it at the damage.
                 let stores = self.disk.names(&path).unwrap_or_default();
-                let mut stores = stores.iter().filter(|it| it.ends_with(".store"));
+                let mut stores =
+                    (stores.iter()).filter(|it| base_in_name(it, STORE_SUFFIX).is_some());
                 parts.is_in_doubt |= stores.any(|it| self.disk.sync(&path.join(it)).is_err());
             } else if found.is_unconfirmed {
                 // Open the part for writing, which makes its last records durable before clients can read them.

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::Journal;
+use super::{Journal, JournaledLog};
 use crate::{Error, ErrorKind, Outcome, lock, served::ServedLog};
 
 /// How long a checkpoint waits for one log, and how long appends wait for a stalled checkpoint.
@@ -37,7 +37,7 @@ impl Journal {
     pub(super) fn for_each<T: Send + 'static>(
         &self,
         logs: &[Arc<ServedLog>],
-        step: impl Fn(&ServedLog) -> Outcome<T> + Send + Sync + 'static,
+        step: impl Fn(JournaledLog<'_>) -> Outcome<T> + Send + Sync + 'static,
     ) -> Vec<Outcome<T>> {
         let work = Arc::new(Pass {
             logs: logs.to_vec(),
@@ -78,7 +78,7 @@ impl Journal {
     }
 }
 
-impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
+impl<T, S: Fn(JournaledLog<'_>) -> T> Pass<T, S> {
     fn run(&self) {
         loop {
             let at = self.next.fetch_add(1, SeqCst);
@@ -86,10 +86,12 @@ impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
                 return;
             };
             // Skip a log on which a thread of an earlier checkpoint still hangs.
-            let free = log.member().filter(|it| !it.is_in_step.swap(true, SeqCst));
-            let result = free.map(|member| {
+            let free = log
+                .journaled()
+                .filter(|it| !it.member.is_in_step.swap(true, SeqCst));
+            let result = free.map(|log| {
                 let result = (self.step)(log);
-                member.is_in_step.store(false, SeqCst);
+                log.member.is_in_step.store(false, SeqCst);
                 // Yield, so that requests on a busy CPU do not wait for this thread's whole time slice.
                 thread::yield_now();
                 result

@@ -5,11 +5,11 @@ use std::ops::Range;
 use proglog::{Frame, Frames, Gap, Offset, Record};
 use proglog_engine::scan::damaged;
 
-use super::{
-    Bounds, Cursor,
-    body::{LARGE_BYTES, enlarge},
+use super::body::{LARGE_BYTES, enlarge};
+use crate::{
+    Engine, Outcome,
+    served::{Bounds, Cursor},
 };
-use crate::{Engine, Outcome};
 
 /// A body that outgrows this size gets room for a whole chunk at once, so that it is not copied again and again.
 const SMALL_BODY_BYTES: usize = 16 << 10;

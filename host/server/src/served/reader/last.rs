@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use proglog::{Frames, Offset, Record};
 
-use super::{Bounds, Read, Scope, ServedLog};
-use crate::{Engine, Result, sound::walk};
+use super::{Read, Reader, Scope};
+use crate::{Engine, Result, served::Bounds, sound::walk};
 
 /// The most offsets that are examined in one step.
 const STEP_MAX: u64 = 1 << 16;
@@ -77,7 +77,7 @@ fn count_down(offsets: &[Offset], count: &mut u64) -> Option<Offset> {
     offsets.get(offsets.len().checked_sub(back)?).copied()
 }
 
-impl ServedLog {
+impl Reader {
     /// Returns the offset where the last `count` records or messages begin. `files` holds the engine and the tail's
     /// first offset. Returns `None` if the search needs records that are neither in `files` nor in the tail.
     pub(super) fn start_of_last(

@@ -11,7 +11,7 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -26,12 +26,13 @@ use tokio::{
     time::sleep,
 };
 
-use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View};
+use super::{Chunk, Format, Read, Reader, Reading, Scope, Start};
 use crate::{
     Outcome, blocking,
     budget::BUDGET,
     lock,
     metrics::{Counted, METRICS},
+    served::{Bounds, Cursor, ServedLog, view::View},
     tenant::Work,
 };
 
@@ -49,15 +50,31 @@ static LINGERING: Mutex<VecDeque<(AbortHandle, usize)>> = Mutex::new(VecDeque::n
 
 /// The rounds of one log.
 #[derive(Default)]
-pub(super) struct Audience {
+pub(in crate::served) struct Audience {
     rounds: Mutex<HashMap<RoundKey, Weak<Round>>>,
     /// The number of [`Waiting`] guards.
-    readers: AtomicUsize,
+    readers: AtomicU32,
+    /// Whether a task polls a shared engine for new records.
+    is_polled: AtomicBool,
+}
+
+impl Audience {
+    pub(super) fn waiting(&self) -> usize {
+        self.readers.load(SeqCst) as usize
+    }
+
+    pub(in crate::served) fn begin_waiting(&self) -> Waiting<'_> {
+        self.readers.fetch_add(1, SeqCst);
+        Waiting {
+            readers: &self.readers,
+            _counted: Counted::new(&METRICS.readers_waiting),
+        }
+    }
 }
 
 /// A guard that counts a request as waiting for new records.
 pub(crate) struct Waiting<'a> {
-    readers: &'a AtomicUsize,
+    readers: &'a AtomicU32,
     _counted: Counted,
 }
 
@@ -83,6 +100,12 @@ impl RoundKey {
     fn is_final(self, chunk: &Chunk) -> bool {
         self.scope == Scope::Messages && !chunk.is_at_end()
     }
+
+    /// Returns whether a round's chunk is fresh enough for a reader that has seen the log reach `next_min`.
+    fn accepts(self, reader: &Reader, chunk: &Chunk, next_min: Offset) -> bool {
+        reader.is_current(chunk, Offset(0))
+            && (self.is_final(chunk) || chunk.bounds.next >= next_min)
+    }
 }
 
 struct Round {
@@ -96,7 +119,7 @@ struct Round {
 impl Drop for Round {
     fn drop(&mut self) {
         self.task.get().inspect(|task| task.abort());
-        let mut rounds = lock(&self.log.audience().rounds);
+        let mut rounds = lock(&self.log.reader.audience().rounds);
         // A newer round may have taken the key.
         if (rounds.get(&self.key)).is_some_and(|it| it.strong_count() == 0) {
             rounds.remove(&self.key);
@@ -108,6 +131,35 @@ impl Drop for Round {
 }
 
 impl Round {
+    /// Returns the round with this key, and whether it is new. The caller must start the task of a new round.
+    fn join(log: &Arc<ServedLog>, key: RoundKey, next_min: Offset) -> (Arc<Self>, bool) {
+        // Declare `found` before the guard, so that it is dropped last: dropping a round locks `rounds`.
+        let found;
+        let mut rounds = lock(&log.reader.audience().rounds);
+        found = rounds.get(&key).and_then(Weak::upgrade);
+        let is_usable = |round: &Self| match round.result.get().map(lock).as_deref() {
+            None => true,
+            // The embedding program may have changed a shared log since the read.
+            Some(Some((chunk, _))) => {
+                !log.view().is_shared && key.accepts(&log.reader, chunk, next_min)
+            }
+            Some(None) => false,
+        };
+        if found.as_deref().is_some_and(is_usable)
+            && let Some(round) = found
+        {
+            return (round, false);
+        }
+        let round = Arc::new(Self {
+            log: Arc::clone(log),
+            key,
+            result: SetOnce::new(),
+            task: OnceLock::new(),
+        });
+        rounds.insert(key, Arc::downgrade(&round));
+        (round, true)
+    }
+
     /// Caches the round for up to [`LINGER`]. Evicts the oldest rounds beyond a sixth of the response budget.
     async fn linger(self: Arc<Self>, bytes: usize, mut stopping: watch::Receiver<bool>) {
         let displaced = {
@@ -149,70 +201,35 @@ impl Drop for Ending {
     }
 }
 
-impl ServedLog {
-    fn audience(&self) -> &Audience {
-        self.audience.get_or_init(Box::default)
-    }
-
-    /// Returns how many requests wait for new records.
-    pub(crate) fn waiting(&self) -> usize {
-        self.audience.get().map_or(0, |it| it.readers.load(SeqCst))
-    }
-
-    pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
-        let readers = &self.audience().readers;
-        readers.fetch_add(1, SeqCst);
-        self.keep();
-        Waiting {
-            readers,
-            _counted: Counted::new(&METRICS.readers_waiting),
-        }
-    }
-
+impl<F: Format> Reading<'_, F> {
     /// Waits for the records after `seen`, sharing one read with all readers at the log's end. Returns `None` if
     /// records are removed first, or the caller must do its own read. The caller may stop polling the future without
     /// blocking other requests.
-    pub(crate) async fn read_after(
-        self: &Arc<Self>,
-        seen: &Chunk,
-        read: &Read,
-        stopping: &watch::Receiver<bool>,
-        format: impl Format,
-    ) -> Option<(Chunk, Bytes)> {
-        let mut view = self.view.subscribe();
+    pub(crate) async fn read_after(&self, seen: &Chunk, read: &Read) -> Option<(Chunk, Bytes)> {
+        let mut view = self.log.view().subscribe();
         let revised = pin!(async {
-            let mark = |it: &Bounds| (it.lowest, it.cuts, it.revision);
+            let mark = |it: &Bounds| (it.lowest, it.truncations, it.revision);
             drop((view.wait_for(|it| mark(&it.bounds) != mark(&seen.bounds))).await);
         });
         let (from, next_min) = (seen.next, seen.bounds.next);
-        self.read_shared(read, from, next_min, stopping, format, Some(revised))
-            .await
-    }
-
-    /// Waits until a stream's offsets or revision differ from `seen`, or it is deleted.
-    pub(crate) async fn changed(&self, seen: &Bounds) {
-        let mark = |it: &Bounds| (it.lowest, it.next, it.cuts, it.revision, it.is_deleted);
-        let mut view = self.view.subscribe();
-        drop(view.wait_for(|it| mark(&it.bounds) != mark(seen)).await);
+        self.read_shared(read, from, next_min, Some(revised)).await
     }
 
     /// Reads the records at `from`, sharing one read with all readers at that cursor. With a `timer`, waits for
     /// records. Returns `None` on timeout, or if the caller must do its own read. `next_min` is the log's end as the
     /// caller last saw it; a chunk that reports an earlier end is stale, and is not returned.
     pub(super) async fn read_shared(
-        self: &Arc<Self>,
+        &self,
         read: &Read,
         from: Cursor,
         next_min: Offset,
-        stopping: &watch::Receiver<bool>,
-        format: impl Format,
         mut timer: Option<Pin<&mut impl Future<Output = ()>>>,
     ) -> Option<(Chunk, Bytes)> {
         let key = RoundKey {
             from,
             scope: read.scope,
             bytes_max: read.bytes_max,
-            format: format.name(),
+            format: self.format.name(),
             is_live: timer.is_some(),
         };
         for _ in 0..ROUNDS_MAX {
@@ -221,19 +238,21 @@ impl ServedLog {
                 true => Box::pin(blocking::turn(Work::Thread)).await.ok()?,
                 false => None,
             };
-            let (round, is_new) = self.join(key, next_min);
+            let (round, is_new) = Round::join(self.log, key, next_min);
             let turn = turn.filter(|_| is_new);
             if is_new {
-                let (log, stopping) = (Arc::clone(self), stopping.clone());
+                let (log, format) = (Arc::clone(self.log), self.format);
+                let stopping = self.stopping.clone();
                 let ending = Ending(Arc::downgrade(&round));
                 let read = Read {
                     start: Start::At(from),
                     ..*read
                 };
                 let work = async move {
+                    let reading = log.reading(&stopping, format);
                     let result = match key.is_live {
-                        true => log.read_next(read, stopping.clone(), format).await,
-                        false => log.read_now(&read, format).await.map(Some),
+                        true => reading.read_next(read).await,
+                        false => reading.read_now(&read).await.map(Some),
                     };
                     drop(turn);
                     let result = result.ok().flatten();
@@ -259,79 +278,32 @@ impl ServedLog {
                 result = round.result.wait() => lock(result).clone()?,
                 Some(()) = OptionFuture::from(timer.as_mut()) => return None,
             };
-            if self.answers(key, &chunk, next_min) {
+            if key.accepts(&self.log.reader, &chunk, next_min) {
                 return Some((chunk, BUDGET.adopt(&body)?));
             }
         }
         None
     }
 
-    /// Returns the round with this key, and whether it is new. The caller must start the task of a new round.
-    fn join(self: &Arc<Self>, key: RoundKey, next_min: Offset) -> (Arc<Round>, bool) {
-        // Declare `found` before the guard, so that it is dropped last: dropping a round locks `rounds`.
-        let found;
-        let mut rounds = lock(&self.audience().rounds);
-        found = rounds.get(&key).and_then(Weak::upgrade);
-        let is_usable = |round: &Round| match round.result.get().map(lock).as_deref() {
-            None => true,
-            // The embedding program may have changed a shared log since the read.
-            Some(Some((chunk, _))) => !self.is_shared && self.answers(key, chunk, next_min),
-            Some(None) => false,
-        };
-        if found.as_deref().is_some_and(is_usable)
-            && let Some(round) = found
-        {
-            return (round, false);
-        }
-        let round = Arc::new(Round {
-            log: Arc::clone(self),
-            key,
-            result: SetOnce::new(),
-            task: OnceLock::new(),
-        });
-        rounds.insert(key, Arc::downgrade(&round));
-        (round, true)
-    }
-
-    /// Returns whether a round's chunk is fresh enough for a reader that has seen the log reach `next_min`.
-    fn answers(&self, key: RoundKey, chunk: &Chunk, next_min: Offset) -> bool {
-        self.is_current(chunk, Offset(0)) && (key.is_final(chunk) || chunk.bounds.next >= next_min)
-    }
-
-    /// Returns whether a chunk is still valid: no record was removed since, and the log had reached `next_min` when it
-    /// was read.
-    pub(crate) fn is_current(&self, chunk: &Chunk, next_min: Offset) -> bool {
-        let (then, now) = (&chunk.bounds, &self.view.borrow().bounds);
-        (then.cuts, then.revision) == (now.cuts, now.revision)
-            && !now.is_deleted
-            && now.lowest <= chunk.from
-            && then.next >= next_min
-    }
-
     /// Reads a chunk, after waiting for the log to change if necessary. Returns `None` if there is still nothing new.
-    async fn read_next(
-        self: &Arc<Self>,
-        read: Read,
-        stopping: watch::Receiver<bool>,
-        format: impl Format,
-    ) -> Outcome<Option<(Chunk, Bytes)>> {
-        let (mut chunk, mut body) = self.read_now(&read, format).await?;
+    async fn read_next(&self, read: Read) -> Outcome<Option<(Chunk, Bytes)>> {
+        let (mut chunk, mut body) = self.read_now(&read).await?;
         if read.must_wait_after(&chunk) {
             drop(body);
-            self.wait(&chunk.bounds, stopping).await;
-            (chunk, body) = self.read_now(&read, format).await?;
+            self.wait(&chunk.bounds).await;
+            (chunk, body) = self.read_now(&read).await?;
         }
         Ok((!read.must_wait_after(&chunk)).then_some((chunk, body)))
     }
 
     /// Waits until the log grows beyond `seen`, is truncated or is deleted, or the server stops.
-    async fn wait(self: &Arc<Self>, seen: &Bounds, mut stopping: watch::Receiver<bool>) {
-        let mut view = self.view.subscribe();
-        if self.is_shared && !self.is_polled.swap(true, SeqCst) {
-            tokio::spawn(Arc::clone(self).poll());
+    async fn wait(&self, seen: &Bounds) {
+        let (mut view, mut stopping) = (self.log.view().subscribe(), self.stopping.clone());
+        if self.log.view().is_shared && !self.log.reader.audience().is_polled.swap(true, SeqCst) {
+            tokio::spawn(poll(Arc::clone(self.log)));
         }
         let has_changed = |View { bounds, .. }: &View| {
-            bounds.next > seen.next || bounds.cuts != seen.cuts || bounds.is_deleted
+            bounds.next > seen.next || bounds.truncations != seen.truncations || bounds.is_deleted
         };
         select! {
             biased;
@@ -339,18 +311,19 @@ impl ServedLog {
             Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
         }
     }
+}
 
-    /// Polls a shared engine for new records and publishes its end, for as long as any request is waiting.
-    async fn poll(self: Arc<Self>) {
-        loop {
-            sleep(POLL_EVERY).await;
-            let log = Arc::clone(&self);
-            // Ignore errors: the requests report them when they read again.
-            let _ = blocking::spawn(move || log.publish(&lock(&log.writer))).await;
-            self.is_polled.store(false, SeqCst);
-            if self.waiting() == 0 || self.is_polled.swap(true, SeqCst) {
-                return;
-            }
+/// Polls a shared engine for new records and publishes its end, for as long as any request is waiting.
+async fn poll(log: Arc<ServedLog>) {
+    let audience = log.reader.audience();
+    loop {
+        sleep(POLL_EVERY).await;
+        let log = Arc::clone(&log);
+        // Ignore errors: the requests report them when they read again.
+        let _ = blocking::spawn(move || log.locked(|it| it.publish())).await;
+        audience.is_polled.store(false, SeqCst);
+        if audience.waiting() == 0 || audience.is_polled.swap(true, SeqCst) {
+            return;
         }
     }
 }

@@ -11,13 +11,13 @@ use proglog::Offset;
 use proglog_engine::numbers::FilesVersion;
 use serde::{Deserialize, Serialize};
 
-use super::{Cursor, ServedLog, rewritable};
 use crate::{
     Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
     access::split_owner,
     home::{Content, MetadataFile, NAME_CHARS_MAX},
     lock,
     quota::{exceeded, noun, raise},
+    served::{Cursor, ServedLog, rewritable},
     sha256,
 };
 
@@ -110,7 +110,7 @@ impl Readers {
     }
 
     /// Returns whether the file is known to match the positions in memory.
-    pub(super) fn are_stored(&self) -> bool {
+    pub(in crate::served) fn are_stored(&self) -> bool {
         !*lock(&self.is_closed) && !self.file.as_ref().is_some_and(MetadataFile::is_in_doubt)
     }
 
@@ -176,7 +176,7 @@ impl Readers {
     }
 
     /// Refuses all later writes, because a new stream may reuse the same storage location.
-    pub(super) fn close(&self) {
+    pub(in crate::served) fn close(&self) {
         *lock(&self.is_closed) = true;
     }
 
@@ -212,44 +212,45 @@ impl Readers {
     }
 }
 
-impl ServedLog {
-    /// Stores a reader's position durably. First makes the records below that position durable.
-    pub(crate) fn store_position(
-        &self,
-        reader: String,
-        cursor: Cursor,
-        now_ms: u64,
-        quota: ReaderQuota,
-    ) -> Outcome<()> {
-        check_name(&reader)?;
-        self.until_current(|| {
-            self.try_to_store_position(reader.clone(), cursor, now_ms, quota.clone())
-        })
-    }
+/// Stores a reader's position durably. First makes the records below that position durable.
+pub(crate) fn store_position(
+    log: &ServedLog,
+    reader: String,
+    cursor: Cursor,
+    now_ms: u64,
+    quota: ReaderQuota,
+) -> Outcome<()> {
+    check_name(&reader)?;
+    log.until_current(|| try_to_store_position(log, reader.clone(), cursor, now_ms, quota.clone()))
+}
 
-    fn try_to_store_position(
-        &self,
-        reader: String,
-        cursor: Cursor,
-        now_ms: u64,
-        quota: ReaderQuota,
-    ) -> Outcome<()> {
-        let (open, bounds) = self.opened()?;
-        if cursor.offset > bounds.next || !bounds.lives.has(cursor) {
-            return Err(ServerError::UnknownOffset {
-                offsets: bounds.lowest..bounds.next,
-            });
-        }
-        if cursor.offset > open.engine().durable_offset()? {
-            self.flush()?;
-        }
-        // Keep the engine only if `check_history` needs it, so that a single server can close the log meanwhile.
-        let open = Some(open).filter(|it| rewritable(it.engine()).is_some());
-        let log = self.this.upgrade().ok_or(ServerError::Bug)?;
-        self.readers.edit(Box::new(move |positions, since| {
+fn try_to_store_position(
+    log: &ServedLog,
+    reader: String,
+    cursor: Cursor,
+    now_ms: u64,
+    quota: ReaderQuota,
+) -> Outcome<()> {
+    let (open, bounds) = log.opened()?;
+    if cursor.offset > bounds.next || !bounds.lives.has(cursor) {
+        return Err(ServerError::UnknownOffset {
+            offsets: bounds.lowest..bounds.next,
+        });
+    }
+    if cursor.offset > open.engine().durable_offset()? {
+        log.flush()?;
+    }
+    // Keep the engine only if `check_history` needs it, so that a single server can close the log meanwhile.
+    let open = Some(open).filter(|it| rewritable(it.engine()).is_some());
+    let this = log.this.upgrade().ok_or(ServerError::Bug)?;
+    log.reader
+        .positions
+        .edit(Box::new(move |positions, since| {
             if let Some(open) = &open {
-                log.check_history(open, bounds.edition, since)?;
-            } else if log.view.borrow().bounds.cuts != bounds.cuts {
+                if let Some(clustered) = this.as_clustered() {
+                    clustered.check_history(open, bounds.edition, since)?;
+                }
+            } else if this.view().borrow().bounds.truncations != bounds.truncations {
                 let message = "the log was truncated during this request; read the log again";
                 return Err(Error::new(ErrorKind::Conflict, message).into());
             }
@@ -262,7 +263,6 @@ impl ServedLog {
             positions.insert(reader.clone(), position);
             Ok(())
         }))?
-    }
 }
 
 /// Lowers each position beyond `end` to `end`. Returns whether any changed.

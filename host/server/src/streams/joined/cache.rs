@@ -61,7 +61,8 @@ impl Joined {
                 continue;
             };
             // Count only recent uses: every stream is used just after it is queued, by the request that loaded it.
-            let is_busy = (stream.awake_log()).is_some_and(|it| it.idle() < queued.elapsed() / 2);
+            let is_busy =
+                (stream.awake_log()).is_some_and(|it| it.activity.idle() < queued.elapsed() / 2);
             if is_busy && attempt < ATTEMPTS_MAX / 2 || !self.evict(&stream) {
                 self.cache.enqueue(&stream);
             }

@@ -52,7 +52,7 @@ impl Joined {
                 match self.get(name) {
                     Ok(stream) => {
                         // Sync first: this request may be a retry whose first attempt is not durable yet.
-                        match stream.log().confirm_durable() {
+                        match stream.log().clustered()?.confirm_durable() {
                             Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                             confirmed => confirmed?,
                         }

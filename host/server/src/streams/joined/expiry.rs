@@ -61,7 +61,7 @@ impl Checker for Joined {
             self.recount(name)?;
             return Ok(pause_for_ended(&stream));
         }
-        let tip = stream.log().confirm(need.since, false)?;
+        let tip = stream.log().clustered()?.confirm(need.since, false)?;
         stream.log().current_bounds()?;
         let left = self.time_left(&stream, &tip);
         Ok(left.min(retain_by_age(&stream, |log| log.maintain(true), false)?))
@@ -75,20 +75,21 @@ impl Joined {
             return self.finish_removal(stream, false, None);
         }
         let log = stream.log();
-        let tip = log.confirm(need.since, need.with_metadata)?;
+        let clustered = log.clustered()?;
+        let tip = clustered.confirm(need.since, need.with_metadata)?;
         if !tip.has_ended {
             let has_time = || !self.time_left(stream, &tip).is_zero();
             // Read the settings again before an expiry: another server may have just changed them.
             let has_changed = || stream.file.refresh().map(|()| has_time());
             if has_time() || has_changed().map_err(|it| log.unless_erased(it.into()))? {
                 if need.is_use {
-                    log.touch();
-                    log.share_use(&tip, Duration::ZERO)?;
+                    log.activity.touch();
+                    clustered.share_use(&tip, Duration::ZERO)?;
                 }
                 return Ok(());
             }
             // Mark conditionally, so that a concurrent use or change of the settings keeps the stream alive.
-            match log.mark(Mark::End, Some(tip.version)) {
+            match clustered.mark(Mark::End, Some(tip.version)) {
                 // Do not expire a full log: it cannot store use marks, so it may only appear idle.
                 Err(error) if error.log_kind() == Some(ErrorKind::Full) => return Ok(()),
                 Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
@@ -118,6 +119,7 @@ impl Joined {
             let (by_ttl, by_time) = self.expiry().times_left(expiry, tip.idle, tip.now_ms);
             by_ttl.min(by_time) > FAR_FROM_EXPIRY
         };
-        *expiry == Expiry::NEVER || stream.log().aged_tip().is_some_and(is_far)
+        *expiry == Expiry::NEVER
+            || (stream.log().clustered()).is_ok_and(|it| it.aged_tip().is_some_and(is_far))
     }
 }

@@ -219,7 +219,7 @@ fn refresh(stream: &Stream) -> Outcome<()> {
         }
     }
     if log.is_deleted() {
-        log.follow_deleted()
+        log.clustered()?.follow_deleted()
     } else {
         Ok(())
     }

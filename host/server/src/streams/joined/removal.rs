@@ -37,7 +37,7 @@ impl Joined {
                 found => found?,
             };
             let era = self.home().era();
-            match stream.log().end_at(ends) {
+            match stream.log().clustered()?.end_at(ends) {
                 Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                 marked => marked?,
             }
@@ -135,13 +135,13 @@ impl Joined {
 impl Stream {
     /// Fails with [`ErrorKind::NotFound`] if the storage has lost the deletion. The error makes the stream reload.
     fn check_still_deleted(&self) -> Result<()> {
-        let is_deleted =
-            match (!self.is_deleted()).then(|| self.log().confirm(Instant::now(), false)) {
-                None => self.file.read()?.is_deleted,
-                Some(Ok(tip)) => tip.has_ended,
-                Some(Err(ServerError::Log(error))) => return Err(error),
-                Some(Err(_)) => false,
-            };
+        let confirm = || self.log().clustered()?.confirm(Instant::now(), false);
+        let is_deleted = match (!self.is_deleted()).then(confirm) {
+            None => self.file.read()?.is_deleted,
+            Some(Ok(tip)) => tip.has_ended,
+            Some(Err(ServerError::Log(error))) => return Err(error),
+            Some(Err(_)) => false,
+        };
         let restored = || {
             Error::new(
                 ErrorKind::NotFound,
@@ -155,7 +155,7 @@ impl Stream {
     fn erase_records(&self) -> Outcome<()> {
         let log = self.log();
         until_won(|| {
-            log.follow_deleted()?;
+            log.clustered()?.follow_deleted()?;
             log.inspect(|engine, _| Ok(self.empty_if_deleted(engine)?))
         })?;
         Ok(self.file.update(|it| it.is_erased = it.is_deleted)?)

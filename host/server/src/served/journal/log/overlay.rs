@@ -5,88 +5,81 @@ use std::ops::Range;
 use proglog::{
     AppendOptions, Frames, GapCause, Location, Log, MemoryBackend, NewRecord, Offset, Options,
     Record, Report, Retention, SegmentSummary,
+    format::{STORE_SUFFIX, base_in_name},
 };
 use proglog_engine::{Subscription, forward};
 
-use super::loading::{empty_log, open_briefly};
+use super::{
+    JournaledLog,
+    loading::{empty_log, open_briefly},
+};
 use crate::{
-    Engine, ErrorKind, Outcome, Result,
+    Engine, Outcome, Result, ServerError,
     home::disk::failed,
-    lock,
     served::{
-        Bounds, ServedLog, Tail,
+        Bounds, Tail,
+        locked::LockedLog,
         open_logs::{READING_DESCRIPTORS, take_descriptors},
-        writer::Writer,
     },
     sound::store_bytes,
 };
 
-impl ServedLog {
-    /// Like [`ServedLog::inspect`], but also works if the log's files cannot be written. The tail is then read from
-    /// memory, so `call` must not assume that the files have all records.
-    pub(crate) fn inspect_anyway<T>(
+impl JournaledLog<'_> {
+    /// Runs a read-only `call` on the files and the tail, after opening the log has failed with `error`. Returns that
+    /// error if they cannot be read either.
+    pub(in crate::served) fn inspect_overlay<T>(
         &self,
+        error: ServerError,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
     ) -> Outcome<T> {
-        let is_failing = |kind| matches!(kind, ErrorKind::Io | ErrorKind::Poisoned);
-        let error = match self.opened() {
-            Err(error) if self.member().is_some() && error.log_kind().is_some_and(is_failing) => {
-                error
-            }
-            opened => return opened.and_then(|(open, bounds)| call(open.engine(), bounds)),
-        };
         let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
-        let found = self.overlay(&mut lock(&self.writer));
-        match found {
+        match self.log.locked(|locked| self.overlay(locked)) {
             Ok(Some((overlay, bounds))) => call(&overlay, bounds),
             _ => Err(error),
         }
     }
 
     /// Returns all records that readers may see, and their bounds. Builds the readers' view if necessary.
-    fn overlay(&self, writer: &mut Writer) -> Outcome<Option<(Overlay, Bounds)>> {
-        let Some((member, home, path)) = self.journaled() else {
-            return Ok(None);
-        };
-        writer.policy.files()?.check_in_place()?;
+    fn overlay(&self, locked: &mut LockedLog<'_>) -> Outcome<Option<(Overlay, Bounds)>> {
+        locked.writer.policy.files()?.check_in_place()?;
         let (tail, is_current) = {
-            let view = self.view.borrow();
+            let view = self.log.view().borrow();
             (view.tail.clone(), view.is_current)
         };
-        let has_store = match member.journal.disk.names(path) {
+        let has_store = match self.journal.disk.names(self.path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
-            names => (names.map_err(|it| failed("read", path, &it))?.iter())
-                .any(|it| it.ends_with(".store")),
+            names => (names.map_err(|it| failed("read", self.path, &it))?.iter())
+                .any(|it| base_in_name(it, STORE_SUFFIX).is_some()),
         };
         let stored = match has_store || tail.description.is_none() {
-            true => open_briefly(home)?,
+            true => open_briefly(self.home)?,
             false => empty_log()?,
         };
-        let cut = writer.policy.files()?.unfinished_cut(&*stored)?;
+        let cut = locked.writer.policy.files()?.unfinished_cut(&*stored)?;
         let overlay = Overlay::new(stored, &tail, cut)?;
         let (lowest, next) = (overlay.lowest_offset()?, overlay.next_offset()?);
         // Give up if the files may not match what a failed engine has shown to readers or hidden from them. An
         // unfinished cut is an exception: it synced the log first, and blocks appends.
-        let may_differ =
-            next < self.view.borrow().bounds.next || !is_current && writer.open.is_some();
+        let may_differ = next < self.log.view().borrow().bounds.next
+            || !is_current && locked.writer.open.is_some();
         if may_differ && (cut.is_none() || is_current) {
             return Ok(None);
         }
         if !is_current {
-            (writer.generation, writer.staging) = (None, None);
-            writer.policy.recover(&overlay)?;
-            self.view.send_modify(|view| {
+            (locked.writer.generation, locked.writer.staging) = (None, None);
+            locked.writer.policy.recover(&overlay)?;
+            self.log.view().change_and_wake(|view| {
                 (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
-                writer.policy.describe(&mut view.bounds);
+                locked.writer.policy.describe(&mut view.bounds);
                 view.tail.has_gap = tail.start().is_some_and(|it| {
                     // A replayed tail may include records that a compaction has since removed from the files.
                     it < overlay.start && view.bounds.may_have_gaps
                         || tail.end_from(it.min(overlay.start)) != Some(next)
                 });
             });
-            writer.policy.note_view();
+            locked.writer.policy.note_view();
         }
-        Ok(Some((overlay, self.view.borrow().bounds.clone())))
+        Ok(Some((overlay, self.log.view().borrow().bounds.clone())))
     }
 }
 
