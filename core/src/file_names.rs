@@ -35,14 +35,8 @@ pub(crate) fn index_base(name: &str) -> Option<Offset> {
 /// ```
 #[must_use]
 pub fn base_in_name(name: &str, suffix: &str) -> Option<Offset> {
-    lenient_base_in_name(name, suffix)
-        .filter(|base| base.0.to_string().len() + suffix.len() == name.len())
-}
-
-/// Like [`base_in_name`], but also accepts a plus sign and leading zeros. A log ignores files with such names.
-#[must_use]
-pub fn lenient_base_in_name(name: &str, suffix: &str) -> Option<Offset> {
-    name.strip_suffix(suffix)?.parse().ok().map(Offset)
+    let base = name.strip_suffix(suffix)?.parse().ok().map(Offset);
+    base.filter(|base| base.0.to_string().len() + suffix.len() == name.len())
 }
 
 /// The suffix of the shorter copy while a file is being cut.

@@ -13,6 +13,4 @@ pub use self::{
     entry::{ENTRY_BYTES, decode_entry},
     record::{Frame, Frames},
 };
-#[doc(hidden)]
-pub use crate::file_names::lenient_base_in_name;
 pub use crate::file_names::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name};

@@ -7,7 +7,7 @@ use std::{
 
 use proglog::{
     Backend, Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report, Retention,
-    format::{STORE_SUFFIX, lenient_base_in_name},
+    format::{STORE_SUFFIX, base_in_name},
 };
 use proglog_abi::Work;
 use proglog_engine::lock;
@@ -122,7 +122,7 @@ impl Runner {
     pub(super) fn bases(&self) -> Vec<Offset> {
         // Use the files' names, because the guest would open every segment to list it.
         let names = self.directory.host().list().unwrap_or_default();
-        let base = |name: &String| lenient_base_in_name(name, STORE_SUFFIX);
+        let base = |name: &String| base_in_name(name, STORE_SUFFIX);
         let mut bases: Vec<Offset> = names.iter().filter_map(base).collect();
         bases.sort_unstable();
         bases

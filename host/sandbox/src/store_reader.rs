@@ -13,7 +13,7 @@ use std::{
 
 use proglog::{
     Access, Backend, BackendFile, FsBackend, FsFile, Offset, Record,
-    format::{ENTRY_BYTES, STORE_SUFFIX, decode_entry, lenient_base_in_name},
+    format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name, decode_entry},
 };
 use proglog_engine::{lock, visit::visit_pieces};
 
@@ -64,7 +64,7 @@ impl StoreReader {
         known.take_if(|(_, listed_at)| *listed_at != changes);
         if known.is_none() {
             let names = directory.host().list().ok()?;
-            let base = |name: &String| lenient_base_in_name(name, STORE_SUFFIX);
+            let base = |name: &String| base_in_name(name, STORE_SUFFIX);
             let mut bases: Vec<_> = names.iter().filter_map(base).collect();
             bases.sort_unstable();
             *known = Some((bases, changes));

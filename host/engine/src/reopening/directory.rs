@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, lenient_base_in_name};
+use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name};
 
 use crate::{Error, ErrorKind, Result, failed};
 
@@ -22,8 +22,7 @@ const PROBE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn require_log(directory: &Path) -> Result<()> {
     let is_segment_file = |name: &String| {
-        let base =
-            lenient_base_in_name(name, STORE_SUFFIX).or(lenient_base_in_name(name, INDEX_SUFFIX));
+        let base = base_in_name(name, STORE_SUFFIX).or(base_in_name(name, INDEX_SUFFIX));
         base.is_some()
     };
     if log_files(directory)?.keys().any(is_segment_file) {
@@ -36,7 +35,11 @@ pub(super) fn require_log(directory: &Path) -> Result<()> {
 }
 
 pub(super) fn has_no_store(directory: &Path) -> bool {
-    log_files(directory).is_ok_and(|files| !files.keys().any(|name| name.ends_with(".store")))
+    log_files(directory).is_ok_and(|files| {
+        !files
+            .keys()
+            .any(|name| base_in_name(name, STORE_SUFFIX).is_some())
+    })
 }
 
 pub(super) fn require_quiet(directory: &Path) -> Result<()> {
