@@ -10,18 +10,20 @@ mod name;
 mod open;
 mod shared_stores;
 
-use std::{fmt, sync::Arc};
+use std::{fmt, path::Path, sync::Arc};
 
 use proglog::Options;
 pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
 pub use self::open::{EngineKind, open, open_telling};
 pub(crate) use self::{
-    directory::{REMOVED, SPARE_INODES, UNFINISHED},
+    directory::{SPARE_DIRECTORY, SPARE_FILE, SPARE_INODES, WITHDRAWN_CONFIG_FILE},
     joined::{Racing, until_won},
     json::{corrected, sealed},
     metadata_file::{Content, MetadataFile},
-    name::{NAME_CHARS_MAX, directory_name, encoded_name},
+    name::{
+        NAME_CHARS_MAX, REMOVED, RemovedName, UNFINISHED, directory_name, encoded_name, is_hashed,
+    },
     shared_stores::{SharedStores, Version, shared_version},
 };
 use crate::{Engine, Mode, Result};
@@ -42,9 +44,9 @@ impl Home {
         }
     }
 
-    /// Returns the homes of all streams, including discarded ones.
-    pub(crate) fn streams(&self) -> Result<Vec<Self>> {
-        Ok(self.backend.streams()?.into_iter().map(Self::of).collect())
+    /// Returns this server's disk, and the directory of `log` on it. `None` in a cluster.
+    pub(crate) fn locate<'a>(&'a self, log: &'a Home) -> Option<(&'a dyn disk::Disk, &'a Path)> {
+        self.disk.as_deref().zip(log.backend.path())
     }
 
     /// Returns the home (storage location) of the NATS log called `name`. The name is normalized like a path, so

@@ -15,6 +15,7 @@ mod config_file;
 mod configure;
 pub(crate) mod copies;
 mod create;
+pub(crate) mod directory;
 mod erasure;
 mod expiry;
 mod followers;
@@ -29,6 +30,7 @@ mod review;
 mod root;
 mod settings;
 pub(crate) mod sole;
+pub(crate) mod strays;
 mod stream;
 mod summarize;
 
@@ -51,14 +53,14 @@ pub(crate) use self::{
         state::CopiedState,
     },
     create::{Create, ForkFrom, without_state},
+    directory::ServerDirectory,
     erasure::erase_copy,
     followers::Follower,
     joined::{Joined, cache::Pin},
     list::{Listed, Selection, readable},
     metadata::{
         config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
-        files::METADATA_FILES,
-        gaps::{FILE as GAPS_FILE, Gap},
+        gaps::Gap,
     },
     ownership::Ownership,
     settings::for_full_batches,
@@ -74,7 +76,7 @@ use self::{registry::Registry, settings::Settings};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::{
-    EngineKind, Home, Result, WriteRules, lock,
+    EngineKind, Home, Result, WriteRules,
     served::{JournalLimits, ServedLog},
 };
 
@@ -109,7 +111,8 @@ impl Streams {
         sole.unreadable.extend(taken.err().map(|it| it.to_string()));
         let sole = Arc::new(sole);
         // Without its thread, the journal is emptied at the stop.
-        sole.resume()
+        sole.loader
+            .resume()
             .unwrap_or_else(|error| tracing::warn!("{error}"));
         Self::new(Ownership::Sole(sole))
     }
@@ -138,7 +141,7 @@ impl Streams {
             let mut sole = Sole::new(server, options, limits, journal);
             sole.start()?;
             let sole = Arc::new(sole);
-            sole.resume()?;
+            sole.loader.resume()?;
             Ownership::Sole(sole)
         }))
     }
@@ -155,7 +158,7 @@ impl Streams {
     #[must_use]
     pub fn with_removed_kept(self, kept: Duration) -> Self {
         if let Ownership::Sole(sole) = &self.ownership {
-            *lock(&sole.removed_kept) = kept;
+            sole.space.set_removed_kept(kept);
         }
         self
     }

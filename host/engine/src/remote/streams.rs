@@ -261,6 +261,15 @@ impl RemoteStream {
         self.connection.change(Method::DELETE, "removed", &[])
     }
 
+    /// Returns the directories of the server's removed streams whose names are unknown, so that no request erases them.
+    /// Only an admin of all streams sees any.
+    pub fn nameless_removals(&self) -> Result<Vec<String>> {
+        let mut server = self.connection.clone();
+        server.name = Default::default();
+        let page: Value = server.json(Method::GET, "removed", "?limit=1", &[])?;
+        Ok(Vec::deserialize(&page["nameless"]).unwrap_or_default())
+    }
+
     fn headers_for(&self, settings: &StreamSettings) -> Result<Vec<(&'static str, String)>> {
         const GROUP: u64 = 10_u64.pow(16);
         let number = |number: Option<u64>| number.map(|it| it.to_string());

@@ -17,29 +17,28 @@ use proglog_engine::{
 };
 
 use super::{
-    Home, HomeBackend,
+    CONFIG_FILE, Home, HomeBackend, REMOVED, UNFINISHED,
     disk::{Disk, FileSystem, Identity, failed},
 };
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
-/// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
-pub(crate) const UNFINISHED: &str = ".unfinished-";
-pub(crate) const REMOVED: &str = ".removed-";
+/// See [`Home::withdraw_config`].
+pub(crate) const WITHDRAWN_CONFIG_FILE: &str = "stream.json.removed";
 /// The file that reserves disk space so that data can still be removed when the disk is full.
-const SPARE_FILE: &str = "streams.spare";
+pub(crate) const SPARE_FILE: &str = "streams.spare";
 /// The directory whose empty files reserve inodes for removals on a full disk.
-const SPARE_DIRECTORY: &str = "streams.spare-inodes";
+pub(crate) const SPARE_DIRECTORY: &str = "streams.spare-inodes";
 /// The number of reserved inodes: enough for one journal part, and to create the files of one journaled stream.
 pub(crate) const SPARE_INODES: u64 = 16;
 
 struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    server: Arc<ServerDirectory>,
+    server: Arc<Root>,
 }
 
 /// The server's top-level directory. The homes of all its streams share this value.
-struct ServerDirectory {
+struct Root {
     path: PathBuf,
     /// The directory's device and inode numbers. Set by `take_over` if the directory exists.
     identity: OnceLock<Identity>,
@@ -60,8 +59,17 @@ impl Home {
         )
     }
 
+    /// Keeps a removed stream from being brought back. Its name stays readable, so that it can still be erased by name.
+    pub(crate) fn withdraw_config(&self, disk: &dyn Disk) -> Result<()> {
+        if let Some(path) = self.backend.path() {
+            // Ignore errors: the file is then removed.
+            let _ = disk.rename(&path.join(CONFIG_FILE), &path.join(WITHDRAWN_CONFIG_FILE));
+        }
+        self.backend.remove(CONFIG_FILE)
+    }
+
     pub(crate) fn on_disk(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        let server = Arc::new(ServerDirectory {
+        let server = Arc::new(Root {
             path: path.clone(),
             identity: OnceLock::new(),
             was_missing: AtomicBool::new(false),
@@ -288,7 +296,7 @@ impl HomeBackend for Directory {
         };
         let paths = paths
             .into_iter()
-            .filter(|it| !it.ends_with(JournalOwner::DIRECTORY));
+            .filter(|it| !it.ends_with(JournalOwner::DIRECTORY) && !it.ends_with("lost+found"));
         Ok(paths.map(|path| self.at(path)).collect())
     }
 

@@ -22,6 +22,7 @@ use super::SharedStores;
 pub(crate) use crate::system::{Identity, SyncAll};
 use crate::{
     Engine, EngineKind, Mode, Result, hash,
+    streams::metadata::manifest::remove_lone_marker,
     system::{file_system_sync, inode_of, open_to_change},
 };
 
@@ -252,6 +253,7 @@ impl Disk for FileSystem {
     }
 
     fn create_root(&self, path: &Path) -> Result<()> {
+        remove_lone_marker(path);
         Ok(FsBackend::make_directory(path)?)
     }
 

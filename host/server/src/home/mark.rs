@@ -24,7 +24,7 @@ impl Home {
     /// Durably marks the home as an unfinished copy, and creates its directory if missing. `writer` names the kind of
     /// copy, so that other kinds do not resume or remove it.
     pub(crate) fn set_mark(&self, writer: &str) -> Result<()> {
-        if let Some((disk, path)) = self.disk.as_ref().zip(self.backend.path()) {
+        if let Some((disk, path)) = self.locate(self) {
             disk.create_root(path)?;
         }
         self.backend.write(CopyOwner::MARK, writer.as_bytes())

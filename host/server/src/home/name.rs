@@ -1,7 +1,14 @@
-//! Turns a stream's name into the name of its home.
+//! The names in `streams/`: those of streams, and those of removed and unfinished ones.
+
+use std::fmt;
+
+use proglog_engine::numbers::{Life, StreamId};
 
 use crate::sha256;
 
+/// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
+pub(crate) const UNFINISHED: &str = ".unfinished-";
+pub(crate) const REMOVED: &str = ".removed-";
 /// The longest name of a stream or a reader.
 pub(crate) const NAME_CHARS_MAX: usize = 200;
 /// Most file systems allow names of 255 bytes.
@@ -33,13 +40,50 @@ pub(crate) fn directory_name(name: &str) -> Option<String> {
 
 /// Returns a stream's [`directory_name`]. `given` is a directory name or a percent-encoded stream name.
 pub(crate) fn encoded_name(given: &str) -> String {
-    let is_hashed = given.len() == DIRECTORY_BYTES_MAX && given.contains('~');
     let name = percent_encoding::percent_decode_str(given)
         .decode_utf8()
         .ok();
     name.and_then(|it| directory_name(&it))
-        .filter(|_| !is_hashed)
+        .filter(|_| !is_hashed(given))
         .unwrap_or_else(|| given.to_owned())
+}
+
+/// Returns whether a hash has replaced the end of this directory name.
+pub(crate) fn is_hashed(encoded: &str) -> bool {
+    encoded.len() == DIRECTORY_BYTES_MAX && encoded.contains('~')
+}
+
+/// The name of a removed stream's directory: `.removed-ID-TIME-LIFE-SOURCE`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RemovedName {
+    pub(crate) removed_ms: u64,
+    /// The stream's id. If its settings were unreadable, a hash of its directory's former name.
+    pub(crate) id: StreamId,
+    /// The stream's last life number. A new stream with the same name must not reuse it.
+    pub(crate) life: Life,
+    /// For a fork, the id of a stream that it descends from. `u64::MAX` if that is unknown, and 0 for other streams.
+    pub(crate) source: StreamId,
+}
+
+impl RemovedName {
+    /// Also accepts `.removed-ID`, which mirrors and earlier releases write. The missing numbers are 0.
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let mut parts = name.strip_prefix(REMOVED)?.split('-');
+        let mut number = |radix| u64::from_str_radix(parts.next().unwrap_or("0"), radix).ok();
+        Some(Self {
+            id: StreamId(number(16)?),
+            removed_ms: number(10)?,
+            life: Life(number(10)?),
+            source: StreamId(number(16)?),
+        })
+    }
+}
+
+impl fmt::Display for RemovedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{REMOVED}{:016x}-{}", self.id, self.removed_ms)?;
+        write!(f, "-{}-{:x}", self.life, self.source)
+    }
 }
 
 #[cfg(test)]

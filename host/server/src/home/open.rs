@@ -9,7 +9,7 @@ use proglog_engine::{
 };
 use proglog_sandbox::{Limits, WasmLog};
 
-use crate::{Engine, Mode, Result};
+use crate::{Engine, Mode, Result, streams::metadata::manifest::remove_lone_marker};
 
 /// The engine that runs a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -83,6 +83,7 @@ pub fn open_telling(
 ) -> Result<Box<dyn Engine>> {
     if mode == Mode::Write {
         kind.check_options(&options)?;
+        remove_lone_marker(directory);
         FsBackend::make_directory(directory)?;
     }
     open_existing(kind, directory, mode, options, Box::new(tell))

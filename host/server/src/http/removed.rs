@@ -26,6 +26,9 @@ struct Page<'a> {
     /// The `after` of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'a str>,
+    /// The directories of the removed streams whose names are unknown.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    nameless: Vec<String>,
 }
 
 pub(super) async fn list(call: Call) -> Outcome<Response> {
@@ -46,6 +49,11 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
         let (kept, has_more) = streams.list_kept((&prefix, &after, limit), is_admin)?;
         json(&Page {
             streams: &kept,
+            // Any tenant may have owned these. Only the pattern `*` covers the empty name.
+            nameless: match after.is_empty() && is_admin("") {
+                true => streams.nameless_removals()?,
+                false => Vec::new(),
+            },
             next: kept.last().filter(|_| has_more).map(|it| &*it.name),
         })
     };

@@ -126,7 +126,7 @@ impl Server {
     pub(super) fn load_catalog(&self) {
         let _entered = self.runtime.enter();
         // Ignore errors: the disk may be failing.
-        let _ = self.sole().load_catalog(Stage::Compared);
+        let _ = self.sole().loader.load_catalog(Stage::Compared);
     }
 
     pub(super) fn has_in_memory(&self, name: &str) -> bool {
@@ -140,7 +140,7 @@ impl Server {
     pub(super) fn close_logs(&self) {
         let _entered = self.runtime.enter();
         let mut streams = self.streams.registry.all();
-        streams.retain(|it| !self.sole().is_ending(it));
+        streams.retain(|it| !self.sole().lookup.is_ending(it));
         streams.sort_by(|a, b| a.config.name.cmp(&b.config.name));
         (streams.iter().filter_map(|it| it.awake_log())).for_each(|log| log.close_if_unused());
     }

@@ -102,7 +102,8 @@ impl Simulation {
     }
 
     pub(super) fn check_no_alarm(&self) -> Checked {
-        (self.server().sole().streams_lost()).map_or(Ok(()), |it| violation("a false alarm", it))
+        (self.server().sole().losses.streams_lost())
+            .map_or(Ok(()), |it| violation("a false alarm", it))
     }
 
     /// Checks how many losses `proglog verify` would find.

@@ -1,7 +1,7 @@
 //! Failure conditions, such as a full disk. Each is logged when it begins and ends, and appears in the health routes
 //! and the metrics.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::time::Duration;
 
 use super::{Ownership, Settings, registry::Registry};
 use crate::{Home, lock, metrics::METRICS, reserve::INODES_PER_STREAM, streams::Streams};
@@ -41,10 +41,10 @@ impl Streams {
         let logged = &mut *lock(&self.logged_conditions);
         let (replaced, journal_failing, lost_logs, lost) = match &self.ownership {
             Ownership::Sole(sole) => (
-                sole.directory_replaced(),
-                sole.journal_failing(),
-                sole.lost_logs.load(Relaxed),
-                sole.streams_lost(),
+                sole.lookup.directory_replaced(),
+                sole.replay.journal_failing(),
+                sole.losses.lost_logs(),
+                sole.losses.streams_lost(),
             ),
             Ownership::Joined(_) => (None, None, 0, None),
         };

@@ -156,7 +156,7 @@ impl Streams {
             || until_won(|| log.mutate(Change::Configure, update)).map(|_| stream.current());
         match &self.ownership {
             Ownership::Sole(sole) => {
-                let retention = &sole.with_space(store)?.retention;
+                let retention = &sole.space.with_space(store)?.retention;
                 // The size of the segments depends on the size limit.
                 if retention.retain_bytes != before.retention.retain_bytes {
                     log.close_soon();
@@ -167,9 +167,9 @@ impl Streams {
             }
             Ownership::Joined(_) => {
                 // Mark a use first, or a new time to live could end an idle stream at once.
-                until_won(|| log.mark(Mark::Use, None))?;
+                until_won(|| log.clustered()?.mark(Mark::Use, None))?;
                 let retention = &store()?.retention;
-                until_won(|| log.mark(Mark::Reload, None))?;
+                until_won(|| log.clustered()?.mark(Mark::Reload, None))?;
                 if *retention != before.retention {
                     log.maintain(true);
                 }

@@ -28,7 +28,7 @@ use crate::{
     Engine, Home, Outcome, Result, ServerError,
     copy::copy_portion,
     metrics::METRICS,
-    served::{Bounds, Cursor, Messages, Read, Scope, Start, Stored, check_edition},
+    served::{Bounds, Cursor, Messages, Read, Scope, Start, Stored, check_edition, read_chunk},
     state::{Effect, HEADERS},
 };
 
@@ -328,7 +328,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Mess
             bytes_max: 1,
             wait: Duration::ZERO,
         };
-        let (_, frames) = source.log().read_chunk(&read, Stored)?;
+        let (_, frames) = read_chunk(&source.log(), &read, Stored)?;
         let record = Frames::new(frames)
             .flatten()
             .find(|it| it.offset() == offset)

@@ -5,7 +5,10 @@
 
 use proglog::Options;
 
-use super::{Config, GAPS_FILE, METADATA_FILES};
+use super::{
+    Config,
+    metadata::files::{FILES, LOCAL, OF_SERVER},
+};
 use crate::{
     Engine, Home, Mode, Result,
     home::{CONFIG_FILE, disk::failed},
@@ -32,7 +35,7 @@ pub(crate) fn erase_copy(server: &Home, home: &Home, config: &Config) -> Result<
 
 /// Erases all that is in a stream's home, except its configuration. In a cluster, an empty log stays.
 pub(super) fn erase_files(server: &Home, home: &Home) -> Result<()> {
-    let Some((disk, path)) = server.disk.as_ref().zip(home.backend.path()) else {
+    let Some((disk, path)) = server.locate(home) else {
         let options = Options::new().durability(proglog::Durability::Written);
         let log = home.open(Mode::Write, options)?;
         return empty_log(home, &*log, |file| home.backend.remove(file)).and(log.close());
@@ -54,8 +57,8 @@ pub(super) fn empty_log(
     remove: impl Fn(&str) -> Result<()>,
 ) -> Result<()> {
     log.truncate_before(log.next_offset()?)?;
-    let files = METADATA_FILES.iter().filter(|it| !it.is_of_server);
-    for file in files.map(|it| it.name).chain([GAPS_FILE]) {
+    let files = FILES.iter().filter(|it| !it.is(OF_SERVER | LOCAL));
+    for file in files.map(|it| it.name) {
         if file != CONFIG_FILE && home.backend.read_start(file, 0)?.is_some() {
             remove(file)?;
         }

@@ -13,7 +13,7 @@ use crate::{
     Outcome, ServerError,
     access::Caller,
     lock,
-    served::{Bounds, Need},
+    served::{Bounds, Need, limit_engine_memory},
     sound::store_bytes,
 };
 
@@ -45,7 +45,7 @@ impl Streams {
     pub(crate) fn list(&self, selection: &Selection) -> Outcome<(Page, bool)> {
         let (mut page, limit, mut opened) = (Page::new(), selection.limit, 0);
         match &self.ownership {
-            Ownership::Sole(sole) => sole.load_catalog(Stage::Listed)?,
+            Ownership::Sole(sole) => sole.loader.load_catalog(Stage::Listed)?,
             Ownership::Joined(joined) => joined.catalog().refresh()?,
         }
         let mut from = selection.past(&selection.after);
@@ -145,7 +145,7 @@ impl Stream {
             *lock(&self.details) = Some(Box::new(details.clone()));
             Ok((bounds, details))
         });
-        log.limit_engine_memory();
+        limit_engine_memory(&log);
         found
     }
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod checkpoint;
 pub(super) mod config;
-pub(super) mod files;
+pub(crate) mod files;
 pub(crate) mod gaps;
 pub(crate) mod lost;
 pub(crate) mod manifest;

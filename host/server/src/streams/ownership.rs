@@ -30,7 +30,7 @@ impl Streams {
     /// Returns a stream that clients can use. The request must have loaded or confirmed it.
     pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.get(name),
+            Ownership::Sole(sole) => sole.lookup.get(name),
             Ownership::Joined(joined) => joined.get(name),
         }
     }
@@ -38,7 +38,10 @@ impl Streams {
     /// Like [`Streams::get`], but first loads or confirms the stream. Blocks.
     pub(crate) fn get_confirmed(&self, name: &str, need: Need) -> Outcome<Arc<Stream>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.load(name, need.is_use).and_then(|()| sole.get(name)),
+            Ownership::Sole(sole) => sole
+                .lifecycle
+                .load(name, need.is_use)
+                .and_then(|()| sole.lookup.get(name)),
             Ownership::Joined(joined) => joined.get_confirmed(name, need),
         }
     }
@@ -64,7 +67,7 @@ impl Streams {
     /// Fails if the server's directory is known to be replaced.
     pub(crate) fn check_not_replaced(&self) -> Outcome<()> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.check_not_replaced(),
+            Ownership::Sole(sole) => sole.lookup.check_not_replaced(),
             Ownership::Joined(_) => Ok(()),
         }
     }
@@ -106,7 +109,11 @@ impl Streams {
         threads: &Arc<Semaphore>,
     ) -> Outcome<()> {
         match &self.ownership {
-            Ownership::Sole(sole) => Arc::clone(sole).delete(name, ends, threads).await,
+            Ownership::Sole(sole) => {
+                Arc::clone(&sole.lifecycle)
+                    .delete(name, ends, threads)
+                    .await
+            }
             Ownership::Joined(joined) => {
                 let joined = Arc::clone(joined);
                 blocking::run(threads, move || joined.delete(&name, ends.as_deref())).await
@@ -117,7 +124,7 @@ impl Streams {
     /// Returns the removal history of a name that has no stream, if the storage has one. May block.
     pub(crate) fn absence(&self, name: &str) -> Outcome<Option<Absence>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.absence(name).map(Some),
+            Ownership::Sole(sole) => sole.lifecycle.absence(name).map(Some),
             Ownership::Joined(joined) => joined.absence(name),
         }
     }
@@ -125,7 +132,7 @@ impl Streams {
     /// Runs a removal, which must also work on a full disk.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.with_space(remove),
+            Ownership::Sole(sole) => sole.space.with_space(remove),
             Ownership::Joined(_) => remove(),
         }
     }
@@ -157,7 +164,7 @@ impl Streams {
     ) -> Outcome<Copies> {
         match &self.ownership {
             Ownership::Sole(sole) => {
-                Arc::clone(sole)
+                Arc::clone(&sole.redactions)
                     .redact(stream, offset, keeps_state, visible)
                     .await
             }
@@ -169,39 +176,49 @@ impl Streams {
         }
     }
 
-    /// See [`Sole::last_kept`]. Joined servers keep a removed stream only for its forks, and without its records.
+    /// See `KeptStreams::last_kept`. Joined servers keep a removed stream only for its forks, and without its records.
     pub(crate) fn last_kept(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.last_kept(name),
+            Ownership::Sole(sole) => sole.kept.last_kept(name),
             Ownership::Joined(_) => Ok(self.registry.cached(name)),
         }
     }
 
-    /// See [`Sole::list_kept`].
+    /// See `KeptStreams::list_kept`.
     pub(crate) fn list_kept(
         &self,
         page: (&str, &str, usize),
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<(Vec<KeptStream>, bool)> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.list_kept(page, visible),
+            Ownership::Sole(sole) => sole.kept.list_kept(page, visible),
             Ownership::Joined(_) => Ok((Vec::new(), false)),
         }
     }
 
-    /// See [`Sole::erase_kept`].
+    /// See `KeptStreams::erase_kept`.
     pub(crate) fn erase_kept(&self, name: &str) -> Outcome<()> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.erase_kept(name),
+            Ownership::Sole(sole) => sole.kept.erase_kept(name),
             Ownership::Joined(_) => Err(not_kept()),
         }
     }
 
-    /// See [`Sole::undelete`].
+    /// Returns the directories of the removed streams that no request can erase, because their names are unknown.
+    pub(crate) fn nameless_removals(&self) -> Outcome<Vec<String>> {
+        match &self.ownership {
+            Ownership::Sole(sole) => sole.kept.nameless_removals(),
+            Ownership::Joined(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// See `KeptStreams::undelete`.
     pub(crate) fn undelete(&self, name: &str, removed_ms: Option<u64>) -> Outcome<Arc<Stream>> {
         let message = "only a server with a directory keeps removed streams; restore the stream from a backup";
         match &self.ownership {
-            Ownership::Sole(sole) if self.home().disk.is_some() => sole.undelete(name, removed_ms),
+            Ownership::Sole(sole) if self.home().disk.is_some() => {
+                sole.kept.undelete(name, removed_ms)
+            }
             _ => Err(Error::new(ErrorKind::Unsupported, message).into()),
         }
     }

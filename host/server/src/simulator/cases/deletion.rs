@@ -313,3 +313,38 @@ fn a_deletion_that_a_start_finishes_is_the_last_although_the_clock_was_set_back(
         was_in_place && keeps_both
     });
 }
+
+#[test]
+fn erasing_a_name_spares_the_unreadable_streams_of_other_names() {
+    // Each case has the new content of `stream.json`, and whether that appears before the deletion.
+    for (content, is_before, status) in [
+        ("{", true, 204),
+        (r#"{"name":"a","#, false, 204),
+        ("{", false, 404),
+    ] {
+        let mut simulation = Simulation::scripted(|_| ());
+        let damage = |it: &mut Simulation| {
+            it.shut_down(None).unwrap();
+            let mut all = it.disk.subdirectories("/server/streams".as_ref()).unwrap();
+            all.retain(|it| !it.ends_with(".journal"));
+            it.disk
+                .write(&all[0].join(CONFIG_FILE), content.as_bytes())
+                .unwrap();
+            it.start().unwrap();
+        };
+        assert_eq!(simulation.call("PUT", "paid").0, 201);
+        if is_before {
+            damage(&mut simulation);
+        }
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        damage(&mut simulation);
+
+        let ask = |method, name| simulation.ask(&Call::new(method, format!("/v1/removed{name}")));
+        let is_left = || ask("GET", "").body.contains(REMOVED);
+        assert_eq!((ask("DELETE", "/b").status, is_left()), (404, true));
+        assert_eq!(
+            (ask("DELETE", "/a").status, is_left()),
+            (status, status == 404)
+        );
+    }
+}

@@ -18,16 +18,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     checkpoint::{self, Checkpoint},
-    summary,
+    files, summary,
 };
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
     home::{
-        REMOVED,
+        RemovedName,
         disk::{Disk, failed},
     },
     sound::is_damaged,
-    streams::{Config, METADATA_FILES},
+    streams::{Config, directory::Entry},
 };
 
 const ADVICE: &str = "run `proglog restore --stream` with a backup, or `proglog repair`";
@@ -63,19 +63,15 @@ impl RemovedDirectories {
     }
 }
 
-pub(in crate::streams) fn removals(homes: &[Home]) -> Removals {
-    let parse = |home: &Home| {
-        let name = home.backend.path()?.file_name()?.to_str()?;
-        let id = u64::from_str_radix(name.strip_prefix(REMOVED)?.get(..16)?, 16).ok()?;
-        let removed_ms = name[REMOVED.len()..]
-            .split('-')
-            .nth(1)
-            .and_then(|it| it.parse::<u64>().ok());
+pub(in crate::streams) fn removals(entries: &[Entry]) -> Removals {
+    let parse = |entry: &Entry| {
+        let name = entry.path()?.file_name()?.to_str()?;
+        let RemovedName { removed_ms, id, .. } = RemovedName::parse(name)?;
         let hash = u32::try_from(crate::hash(name.as_bytes()) >> 40).ok()?;
-        Some((removed_ms, StreamId(id), hash))
+        Some((removed_ms, id, hash))
     };
     let mut removals = Removals::new();
-    for (_, id, hash) in BTreeSet::from_iter(homes.iter().filter_map(parse)) {
+    for (_, id, hash) in BTreeSet::from_iter(entries.iter().filter_map(parse)) {
         let found = removals.entry(id).or_default();
         found.0 = (hash << 8) | ((found.0 & 0xff) + 1).min(0xff);
     }
@@ -91,7 +87,7 @@ pub(in crate::streams) fn vanished(loss: &str) -> Error {
 }
 
 /// Returns whether a file is the store of a sealed segment. `names` are those in its directory.
-pub(in crate::streams) fn is_sealed_store(names: &[String]) -> impl Fn(&str) -> bool + use<> {
+pub(crate) fn is_sealed_store(names: &[String]) -> impl Fn(&str) -> bool + use<> {
     let last = last_base(names, STORE);
     move |name| base_in_name(name, STORE).is_some_and(|it| Some(it) != last)
 }
@@ -104,7 +100,7 @@ pub(crate) fn is_of_segment(name: &str) -> bool {
 
 /// Returns whether a copy of a log has the file with this name.
 pub(crate) fn is_copied(name: &str) -> bool {
-    is_of_segment(name) || METADATA_FILES.iter().any(|it| it.name == name)
+    files::is_segment_or(files::COPIED, name)
 }
 
 pub(crate) fn has_no_store(disk: &dyn Disk, path: &Path) -> bool {

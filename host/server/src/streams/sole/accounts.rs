@@ -1,11 +1,5 @@
 //! Keeps the tenants' accounts exact, by the catalog's rows.
 
-use std::sync::Arc;
-
-use super::{
-    Sole,
-    catalog::{Row, Stage},
-};
 use crate::{
     Home,
     streams::{
@@ -14,28 +8,6 @@ use crate::{
         home_of,
     },
 };
-
-impl Sole {
-    /// Stops counting a deleted or expired stream that only awaits removal, or that other tenants' forks keep alive. Then
-    /// does the same for its sources.
-    pub(super) fn release_if_pinned(&self, stream: &Arc<Stream>) {
-        if self.catalog.stage() < Stage::Listed {
-            return;
-        }
-        for stream in stream
-            .lineage(|name| self.find(name))
-            .take_while(|it| it.is_deleted() || it.is_marked_expired())
-        {
-            let is_charged = |it: &Row| it.usage.as_ref().is_some_and(|it| !it.is_released());
-            if self.catalog.has_fork(stream.config.id, |it| {
-                it.facts.owner == stream.config.owner && is_charged(it)
-            }) {
-                return;
-            }
-            stream.file.release_usage();
-        }
-    }
-}
 
 impl Usage {
     /// Finds the size of a stream, unless it is known. A stream that cannot be read counts as empty until it is used.
@@ -57,14 +29,15 @@ impl Usage {
 }
 
 #[cfg(test)]
-impl Sole {
+impl super::Sole {
     /// Recomputes all accounts, and reports the first mismatch. With `with_logs`, also opens and measures each stream.
     pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
-        use std::sync::atomic::Ordering::SeqCst;
+        use std::sync::{Arc, atomic::Ordering::SeqCst};
 
+        use super::catalog::Stage;
         use crate::{lock, sound::store_bytes, streams::metadata::summary};
         if with_logs {
-            self.load_catalog(Stage::Compared).unwrap();
+            self.loader.load_catalog(Stage::Compared).unwrap();
         } else if self.catalog.stage() == Stage::Unread {
             return Ok(());
         }
@@ -91,11 +64,11 @@ impl Sole {
                 }
             }
             if let Some(stream) = with_logs
-                .then(|| self.find(&name))
+                .then(|| self.lookup.find(&name))
                 .flatten()
                 .filter(|it| !it.is_erased())
             {
-                usage.measure(self.home(), &name, Some(&stream));
+                usage.measure(&self.settings.home, &name, Some(&stream));
                 let bytes = usage.bytes.load(SeqCst);
                 let checkpoint =
                     crate::streams::metadata::checkpoint::Checkpoint::read(stream.file.home());

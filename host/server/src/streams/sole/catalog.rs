@@ -11,6 +11,8 @@ mod index;
 mod inventory;
 mod losses;
 mod marks;
+mod patrol;
+mod presence;
 mod restored;
 mod row;
 mod time;
@@ -31,12 +33,14 @@ use proglog_engine::{
 
 pub use self::marks::mark_changed;
 pub(crate) use self::{
-    audit::{find_losses, find_vanished, lacks_of_served},
-    file::FILE,
+    audit::{find_losses, find_vanished, lacks_of_served, listed_names},
+    comparison::CatalogLoader,
+    losses::LossDetector,
     restored::list_restored,
 };
-pub(in crate::streams) use self::{comparison::Comparison, file::Occasion, row::Row};
+pub(in crate::streams) use self::{file::Occasion, row::Row};
 use self::{file::Stored, index::Index, inventory::Inventory, row::Update, time::Time};
+pub(crate) use crate::streams::metadata::files::CATALOG_FILE as FILE;
 use crate::{
     Home, Result, lock,
     served::Resting,
@@ -46,6 +50,7 @@ use crate::{
         clock::ServerClock,
         followers::Followers,
         home_of,
+        metadata::files,
     },
 };
 
@@ -360,6 +365,28 @@ impl OwnCatalog {
         let state = &mut *self.current();
         let row = state.index.get(name).filter(|it| !it.facts.is_deleted);
         state.expired.extend(row.map(|it| (it.id, it.life)));
+    }
+
+    /// Returns whether the catalog is sure that a fork of `source` is not deleted.
+    pub(in crate::streams) fn has_known_fork(&self, source: &Stream) -> bool {
+        self.stage() == Stage::Compared
+            && self.has_fork(source.config.id, |it| !it.facts.is_deleted)
+    }
+
+    pub(in crate::streams) fn knows_forks(&self) -> bool {
+        self.stage() >= self.stage_of_forks()
+    }
+
+    /// Returns a hash of the sizes and times of a stream's files, or 0 if they cannot be listed. `None` on NATS.
+    pub(in crate::streams) fn stamp_of(&self, home: &Home) -> Option<u64> {
+        let (disk, path) = self.server.locate(home)?;
+        let counts = |name: &str| files::is_segment_or(files::STAMPED, name);
+        Some(disk.stamp(path, counts).map_or(0, |it| it.max(1)))
+    }
+
+    pub(super) fn store_changes(&self) {
+        // Ignore errors: the streams work without it, and their own writes report a failing disk.
+        let _ = self.store(Occasion::Routine);
     }
 
     /// Returns an owner's streams of unknown size. One search serves all owners, since it visits every row.

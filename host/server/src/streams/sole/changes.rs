@@ -19,24 +19,24 @@ impl Sole {
         since: Since<'_>,
         count: usize,
     ) -> Outcome<Changes> {
-        self.check_not_replaced()?;
-        self.journal_error.clone().map_or(Ok(()), Err)?;
+        self.lookup.check_not_replaced()?;
+        self.replay.error().map_or(Ok(()), Err)?;
         let began = Instant::now();
-        self.load_catalog(Stage::Read)?;
+        self.loader.load_catalog(Stage::Read)?;
         let go_on = || began.elapsed() < COMPARING_MAX && !self.registry.is_stopping();
-        self.load_catalog_while(Stage::Compared, go_on)?;
+        self.loader.load_catalog_while(Stage::Compared, go_on)?;
         Ok(self.catalog.changes(names, since, count)?)
     }
 
     /// Reads the bounds of a changed stream, and leaves it out of memory. After a failure, the catalog reads it again later.
     pub(in crate::streams) fn changed_bounds(&self, name: &str) -> Outcome<Bounds> {
         let was_cached = self.registry.cached(name).is_some();
-        let found = self.load(name, false).and_then(|()| {
-            let stream = self.try_to_find(name)?.filter(|it| !it.is_deleted());
+        let found = self.lifecycle.load(name, false).and_then(|()| {
+            let stream = self.lookup.try_to_find(name)?.filter(|it| !it.is_deleted());
             let stream = stream.ok_or(ServerError::NoSuchStream)?;
             let bounds = stream.log().current_bounds()?;
             if !was_cached {
-                self.evict(&stream);
+                self.cache.evict(&stream);
             }
             Ok(bounds)
         });

@@ -15,6 +15,7 @@ use crate::{
     streams::{
         Config, Create, Stream,
         create::{Created, Draft, bounds_if_like, first_request},
+        directory::Entry,
         stream::Origin,
     },
 };
@@ -40,7 +41,7 @@ impl Sole {
             Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
                 // Void the creation, which may be in the journal. Until then the stream counts as being deleted.
                 let void = move || {
-                    this.void_entries(&[&name])?;
+                    this.replay.void_entries(&[&name])?;
                     Ok(this.registry.named().remove(&name))
                 };
                 // Ignore errors: the background work finishes the deletion.
@@ -63,12 +64,12 @@ impl Sole {
             || self.registry.named().building(name).is_some()
             || self.catalog.with_row(name, |_| ()).is_some()
             // The directory of a damaged stream may be in the middle of its removal.
-            || self.registry.damaged_count() > 0 && self.damage_of(name).is_some()
+            || self.registry.damaged_count() > 0 && self.lookup.damage_of(name).is_some()
             || self.removed_files.is_in_doubt()
         {
             return Ok(None);
         }
-        let home = self.home_for(name)?;
+        let home = self.lookup.home_for(name)?;
         let mut config = create.config(name);
         config
             .lives
@@ -78,9 +79,14 @@ impl Sole {
         let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
             return Ok(None);
         };
-        let stream = self.new_stream(config, home, Origin::NewInJournal, (usage, None));
+        let stream = self
+            .cache
+            .new_stream(config, home, Origin::NewInJournal, (usage, None));
         let log = stream.log();
-        if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
+        let Some(journaled) = log.journaled().filter(|it| it.accepts(&request)) else {
+            return Ok(None);
+        };
+        if !self.space.has_precautions() {
             return Ok(None);
         }
         let description = stream.config.content(stream.file.home())?;
@@ -92,7 +98,7 @@ impl Sole {
             }
             named.set_building(name, Some(stream.config.id));
         }
-        let created = log.create(description, request).await;
+        let created = journaled.create(description, request).await;
         if let Err(error) = &created {
             if !error
                 .log_kind()
@@ -112,9 +118,9 @@ impl Sole {
             }
             created => created?,
         };
-        log.touch();
+        log.activity.touch();
         let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
-        self.register(&stream);
+        self.cache.register(&stream);
         Ok(Some((stream, bounds, true)))
     }
 
@@ -123,15 +129,15 @@ impl Sole {
         name: &str,
         create: Create,
     ) -> Outcome<Created> {
-        let home = self.home_for(name)?;
+        let home = self.lookup.home_for(name)?;
         let (stream, is_new) = match self.existing(name, &home)? {
             Some(stream) => bounds_if_like(&stream, &create).map(|_| (stream, false))?,
             None => {
                 let stream = self.build(name, home, create)?;
-                self.register(&stream);
+                self.cache.register(&stream);
                 // A deletion of the source trusts the catalog's forks, also after a kill.
                 if stream.config.fork.is_some() {
-                    self.store_catalog();
+                    self.catalog.store_changes();
                 }
                 (stream, true)
             }
@@ -141,13 +147,6 @@ impl Sole {
         let known = stream.known_bounds().filter(|_| is_new);
         let bounds = known.map_or_else(|| stream.log().current_bounds(), Ok)?;
         Ok((stream, bounds, is_new))
-    }
-
-    /// Returns the home of a new stream, or the reason why no stream of this name can be created.
-    pub(super) fn home_for(&self, name: &str) -> Outcome<Home> {
-        self.check_not_replaced()?;
-        self.load_replayed(name)?;
-        self.registry.home_for(name)
     }
 
     /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
@@ -161,13 +160,13 @@ impl Sole {
             }
             self.registry.named().set_building(name, None);
         }
-        let Some(stream) = self.load_stream(name)? else {
+        let Some(stream) = self.lookup.load_stream(name)? else {
             return Ok(None);
         };
-        if !self.is_ending(&stream) {
+        if !self.lookup.is_ending(&stream) {
             return Ok(Some(stream));
         }
-        self.remove(&stream)?;
+        self.lifecycle.remove(&stream)?;
         match self.registry.named().contains_key(name) {
             true => Err(ServerError::NameInUse),
             false => Ok(None),
@@ -177,17 +176,17 @@ impl Sole {
     /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
     fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
         let source = create.source(|name| {
-            self.load(name, false)?;
+            self.lifecycle.load(name, false)?;
             self.registry
                 .cached(name)
-                .inspect(|it| self.remove_if_expired(it));
-            self.get(name)
+                .inspect(|it| self.lifecycle.remove_if_expired(it));
+            self.lookup.get(name)
         })?;
         let mut draft = Draft::new(&self.settings, name, create, source.as_deref())?;
-        self.make_room_to_create()?;
+        self.space.make_room_to_create()?;
         let usage = draft.reserve()?;
         // Void any journal entries left by an earlier, failed creation.
-        self.void_entries(&[name])?;
+        self.replay.void_entries(&[name])?;
         let unfinished = Home::of(home.backend.begin(draft.config.id)?);
         self.registry
             .named()
@@ -199,15 +198,17 @@ impl Sole {
             .and_then(|end| self.put_in_place(&home, &draft.config).map(|()| end));
         if built.is_err() && unfinished.backend.delete().is_err() {
             // Remember the leftover files, so that a redaction can delete the records copied into them.
-            self.removed_files.adopt(&unfinished);
+            self.removed_files.adopt(&Entry { home: unfinished });
         }
         let (end, mut bounds) = (built?, draft.bounds());
-        let stream = self.new_stream(draft.config, home, Origin::New, (usage, None));
+        let stream = self
+            .cache
+            .new_stream(draft.config, home, Origin::New, (usage, None));
         if let Some(end) = end {
             (bounds.next, bounds.bytes) = (end.next_offset(), end.store_bytes());
             bounds.revision = Revision::of(stream.config.id, 0, Rewrite(0), None);
             stream.file.usage.iter().for_each(|it| it.set(bounds.bytes));
-            stream.log().assume(bounds);
+            stream.log().view().assume(bounds);
         }
         Ok(stream)
     }
@@ -228,7 +229,7 @@ impl Sole {
     }
 
     fn put_in_place(&self, home: &Home, config: &Config) -> Outcome<()> {
-        self.store_precautions();
+        self.space.store_precautions();
         let finished = home.backend.finish(config.id);
         // The rename may have happened despite an error, so discard the stream. If that fails too, the next request to
         // create the stream finds it.
@@ -236,7 +237,9 @@ impl Sole {
             && home.backend.path().is_some()
             && matches!(Config::read(home), Ok(Some(it)) if it.id == config.id)
         {
-            let discarded = self.removed_files.add(home, Some(config), self.wall_ms());
+            let discarded =
+                self.removed_files
+                    .add(home, Some(config), self.settings.clock.wall_ms());
             let _ = discarded.and_then(|()| self.removed_files.sync());
         }
         Ok(finished?)

@@ -17,7 +17,7 @@ impl Sole {
         messages: &Messages,
     ) -> Result<Option<LogEnd>> {
         let (Some(journal), Some(disk), Some(path)) =
-            (&self.journal, &self.home().disk, home.backend.path())
+            (&self.journal, &self.settings.home.disk, home.backend.path())
         else {
             return Ok(None);
         };

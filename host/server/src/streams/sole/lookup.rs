@@ -1,17 +1,55 @@
 //! Finds a stream by its name: in memory, or else in its own files.
 
-use std::sync::{Arc, atomic::Ordering::SeqCst};
-
-use proglog_engine::catalog::Removal;
-
-use super::{Sole, catalog::Occasion};
-use crate::{
-    Error, ErrorKind, Home, Outcome, Result, ServerError, lock,
-    streams::{Config, Stream, home_of, registry::named::Named, stream::Origin},
+use std::sync::{
+    Arc,
+    atomic::{
+        AtomicBool,
+        Ordering::{Relaxed, SeqCst},
+    },
 };
 
-impl Sole {
-    /// Returns a stream that clients can use. Blocks only if the stream has left memory since it was [loaded](Sole::load).
+use super::{
+    Foundation,
+    cache::StreamCache,
+    catalog::{LossDetector, OwnCatalog},
+    replay::Replay,
+};
+use crate::{
+    Error, ErrorKind, Home, Outcome, Result, ServerError,
+    streams::{Config, Settings, Stream, home_of, registry::Registry},
+};
+
+/// Finds streams, and tells whether they have ended. It never removes one, and never waits for the catalog.
+pub(crate) struct Lookup {
+    pub(super) settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    pub(super) catalog: Arc<OwnCatalog>,
+    losses: Arc<LossDetector>,
+    cache: Arc<StreamCache>,
+    replay: Arc<Replay>,
+    /// Whether the server's directory was found replaced.
+    is_replaced: AtomicBool,
+}
+
+impl Lookup {
+    pub(super) fn new(
+        base: &Foundation,
+        losses: &Arc<LossDetector>,
+        cache: &Arc<StreamCache>,
+        replay: &Arc<Replay>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            losses: Arc::clone(losses),
+            cache: Arc::clone(cache),
+            replay: Arc::clone(replay),
+            is_replaced: AtomicBool::default(),
+        })
+    }
+
+    /// Returns a stream that clients can use. Blocks only if the stream has left memory since it was [loaded](super::Lifecycle::load).
     pub(in crate::streams) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
         self.check_not_replaced()?;
         let Some(stream) = self.try_to_find(name)? else {
@@ -27,7 +65,7 @@ impl Sole {
         }
     }
 
-    /// Returns what [`Sole::get`] would, if that is a stream that needs no [load](Sole::load). Looks the name up only once.
+    /// Returns what [`Lookup::get`] would, if that is a stream that needs no [load](super::Lifecycle::load). Looks the name up only once.
     pub(crate) fn get_loaded(&self, name: &str, is_use: bool) -> Option<Arc<Stream>> {
         self.check_not_replaced().ok()?;
         (self.registry.cached(name))
@@ -44,47 +82,25 @@ impl Sole {
         }
     }
 
-    /// Like [`Sole::try_to_find`], for callers that treat an unreadable stream as missing.
+    /// Like [`Lookup::try_to_find`], for callers that treat an unreadable stream as missing.
     pub(super) fn find(&self, name: &str) -> Option<Arc<Stream>> {
         self.try_to_find(name).ok().flatten()
     }
 
-    /// Returns whether a request must call [`Sole::load`] on a blocking thread before it goes on.
+    /// Returns whether a request must call `Lifecycle::load` on a blocking thread before it goes on.
     pub(crate) fn must_load(&self, name: &str, is_use: bool) -> bool {
         let Some(stream) = self.registry.cached(name) else {
             // On NATS, no other program adds streams.
-            let may_exist = self.home().disk.is_some() || self.catalog.may_have(name);
+            let may_exist = self.settings.home.disk.is_some() || self.catalog.may_have(name);
             return may_exist && self.damage_of(name).is_none();
         };
-        self.is_ending(&stream) && (!self.has_known_fork(&stream) || stream.may_get_grace())
+        self.is_ending(&stream) && (!self.catalog.has_known_fork(&stream) || stream.may_get_grace())
             || is_use && self.must_store_use(&stream)
-    }
-
-    /// Brings a stream into memory. Set `is_use` if the request renews its time to live.
-    pub(crate) fn load(&self, name: &str, is_use: bool) -> Outcome<()> {
-        let Some(stream) = self.load_stream(name)? else {
-            return Ok(());
-        };
-        if self.is_ending(&stream) {
-            // The answer depends on whether it has forks.
-            self.load_forks_of(&stream)?;
-            if stream.may_get_grace()
-                && let Some(_claim) = self.registry.claims.try_claim(&[name])
-            {
-                self.remove_if_expired(&stream);
-            }
-        } else if is_use && self.must_store_use(&stream) {
-            stream.log().touch();
-            self.catalog.note_use(&stream);
-            // Ignore errors: the next start then distrusts all uses.
-            let _ = self.catalog.store(Occasion::Use);
-        }
-        Ok(())
     }
 
     /// Returns a stream, and reads its configuration if it is not in memory. Corrects the catalog by that.
     pub(super) fn load_stream(&self, name: &str) -> Result<Option<Arc<Stream>>> {
-        self.load_or(name, || self.note_absence(name))
+        self.load_or(name, || self.losses.note_absence(name))
     }
 
     /// Calls `on_absence` if the stream has no files. No stream can be registered during that call.
@@ -93,10 +109,10 @@ impl Sole {
         name: &str,
         on_absence: impl FnOnce(),
     ) -> Result<Option<Arc<Stream>>> {
-        let Ok(home) = home_of(self.home(), name) else {
+        let Ok(home) = home_of(&self.settings.home, name) else {
             return Ok(self.registry.cached(name));
         };
-        self.load_replayed(name)?;
+        self.replay.load_replayed(name)?;
         loop {
             let named = self.registry.named();
             if named.contains_key(name)
@@ -109,7 +125,8 @@ impl Sole {
             drop(named);
             // Believe a last use only while the files are as this server left them.
             if self.catalog.is_overdue(name) {
-                self.stamp_of(&home)
+                self.catalog
+                    .stamp_of(&home)
                     .inspect(|&it| _ = self.catalog.compare(name, it));
             }
             let read = self.read_config(name, &home);
@@ -118,7 +135,7 @@ impl Sole {
                 && !config.is_deleted
                 && self.catalog.with_row(name, |it| it.id) == Some(config.id)
             {
-                self.examine(name, &home);
+                self.losses.examine(name, &home);
             }
             let mut named = self.registry.named();
             if named.ticket(name) != ticket {
@@ -135,14 +152,14 @@ impl Sole {
                 on_absence();
                 return Ok(None);
             };
-            let stream = self.stored_stream(config, home);
-            self.register_in(&mut named, &stream, false);
+            let stream = self.cache.stored_stream(config, home);
+            self.cache.register_in(&mut named, &stream, false);
             return Ok(Some(stream));
         }
     }
 
     fn read_config(&self, name: &str, home: &Home) -> Result<Option<Config>> {
-        let place = self.home().disk.as_ref().zip(home.backend.path());
+        let place = self.settings.home.locate(home);
         let config = match Config::read(home)? {
             None if place.is_some_and(|(disk, path)| disk.identity(path).is_some()) => {
                 Config::of_log(home)?
@@ -160,9 +177,11 @@ impl Sole {
             && (config.removed_ms.is_none() || is_known() != Some(true))
         {
             // Earlier releases stored no time.
-            config.removed_ms.get_or_insert(self.wall_ms());
+            config
+                .removed_ms
+                .get_or_insert(self.settings.clock.wall_ms());
             // They also drop this flag.
-            config.is_erased |= crate::streams::metadata::lost::has_no_store(&**disk, path);
+            config.is_erased |= crate::streams::metadata::lost::has_no_store(disk, path);
             // Rewrite the file: a killed server may not have synced it. Ignore errors: the disk may be full.
             if let Some(_claim) = self
                 .registry
@@ -174,37 +193,6 @@ impl Sole {
             }
         }
         Ok(Some(config))
-    }
-
-    /// Builds the [`Stream`] for a stored stream. Records its life number, and charges it to its owner.
-    pub(super) fn stored_stream(&self, mut config: Config, home: Home) -> Arc<Stream> {
-        self.settings.clock.note_life(config.lives.latest());
-        let recalled = self.catalog.recall(&config);
-        let (resting, usage) = recalled.unzip();
-        let charge = || self.settings.accounts.count_stored(&mut config);
-        let usage = usage.flatten().or_else(charge);
-        self.new_stream(config, home, Origin::Files, (usage, resting))
-    }
-
-    /// Puts a new or changed stream into memory and the catalog.
-    pub(super) fn register(&self, stream: &Arc<Stream>) {
-        self.register_in(&mut self.registry.named(), stream, true);
-    }
-
-    pub(super) fn register_in(&self, named: &mut Named, stream: &Arc<Stream>, is_changed: bool) {
-        if !stream.is_new && !stream.is_leaving() {
-            lock(&self.settings.clock.trace)
-                .note_return(&stream.config.name, stream.id_and_life().1);
-        }
-        named.insert(stream);
-        self.catalog.add(stream, is_changed);
-    }
-
-    /// Drops a removed stream from memory and the catalog.
-    pub(super) fn unregister(&self, name: &str, cause: Removal) {
-        let mut named = self.registry.named();
-        named.remove(name);
-        self.catalog.remove(name, Some(cause));
     }
 
     pub(super) fn source_of(&self, stream: &Stream) -> Option<Arc<Stream>> {
@@ -226,6 +214,29 @@ impl Sole {
 
     /// Returns the error that makes the named stream unreadable, if any.
     pub(super) fn damage_of(&self, name: &str) -> Option<Error> {
-        (self.registry.damage_of(name)).or_else(|| self.journal_error.clone())
+        (self.registry.damage_of(name)).or_else(|| self.replay.error())
+    }
+
+    pub(in crate::streams) fn directory_replaced(&self) -> Option<String> {
+        // Check only on a local disk. On NATS the check costs a request, and a replaced server stops anyway.
+        let error = (self.settings.home.disk.as_ref())
+            .and_then(|_| self.settings.home.backend.check_in_charge().err());
+        self.is_replaced.store(error.is_some(), Relaxed);
+        error.map(|it| it.to_string())
+    }
+
+    /// Fails if the server's directory is known to be replaced, which invalidates the cached state of its streams.
+    pub(in crate::streams) fn check_not_replaced(&self) -> Outcome<()> {
+        match self.is_replaced.load(Relaxed) {
+            true => Ok(self.settings.home.backend.check_in_charge()?),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the home of a new stream, or the reason why no stream of this name can be created.
+    pub(super) fn home_for(&self, name: &str) -> Outcome<Home> {
+        self.check_not_replaced()?;
+        self.replay.load_replayed(name)?;
+        self.registry.home_for(name)
     }
 }

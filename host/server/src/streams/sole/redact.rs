@@ -5,22 +5,27 @@ use std::{
     collections::{BTreeSet, HashSet},
     fs, iter,
     path::PathBuf,
-    sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
+    sync::{Arc, atomic::Ordering::SeqCst},
 };
 
 use proglog::{Offset, Record};
 use proglog_engine::numbers::StreamId;
 use tokio::time::Instant;
 
-use super::{Sole, catalog::Stage};
+use super::{
+    Foundation,
+    catalog::{CatalogLoader, OwnCatalog, Stage},
+    lookup::Lookup,
+    removal::{files::RemovedFiles, kept::KeptStreams, space::RemovalSpace},
+};
 use crate::{
     Copies, Engine, ErrorKind, Home, Outcome, Result, ServerError,
     blocking::WAIT_MAX,
-    served::Change,
+    served::{Change, Journal},
     sha256,
     sound::{check_segment, read_if_present},
     streams::{
-        Stream,
+        Settings, Stream,
         metadata::{config::Intent, summary},
         redact::{
             Redaction, Redactor,
@@ -28,14 +33,47 @@ use crate::{
             intent::{current_intent, of_another_stream},
             is_summarized, withdraw_summary,
         },
-        registry::claims::Claim,
+        registry::{Registry, claims::Claim},
     },
 };
 
 /// How often a redaction looks whether a damaged fork was repaired.
 const RETRY_SECONDS: u64 = 60;
 
-impl Sole {
+/// Runs and resumes redactions. Their state is in the streams' `stream.json`.
+pub(crate) struct Redactions {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    journal: Option<Arc<Journal>>,
+    removed_files: Arc<RemovedFiles>,
+    space: Arc<RemovalSpace>,
+    lookup: Arc<Lookup>,
+    loader: Arc<CatalogLoader>,
+    kept: Arc<KeptStreams>,
+}
+
+impl Redactions {
+    pub(super) fn new(
+        base: &Foundation,
+        space: &Arc<RemovalSpace>,
+        lookup: &Arc<Lookup>,
+        loader: &Arc<CatalogLoader>,
+        kept: &Arc<KeptStreams>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            journal: base.journal.clone(),
+            removed_files: Arc::clone(&base.removed_files),
+            space: Arc::clone(space),
+            lookup: Arc::clone(lookup),
+            loader: Arc::clone(loader),
+            kept: Arc::clone(kept),
+        })
+    }
+
     pub(in crate::streams) async fn redact(
         self: Arc<Self>,
         stream: Arc<Stream>,
@@ -50,11 +88,8 @@ impl Sole {
             let (this, stream, visible) = (self.clone(), stream.clone(), visible.clone());
             let redact = move |_: &_| {
                 // Wait for the whole comparison: a restore may have put a fork in the place of another stream.
-                this.load_catalog(Stage::Compared)?;
-                let _none_returns = this
-                    .redacting
-                    .read()
-                    .unwrap_or_else(PoisonError::into_inner);
+                this.loader.load_catalog(Stage::Compared)?;
+                let _none_returns = this.kept.pause_undeletion();
                 let family = match this
                     .claim_family(&stream, &mut claim)
                     .map_err(of_another_stream)?
@@ -63,7 +98,7 @@ impl Sole {
                     Err(names) => return Ok(Err(names)),
                 };
                 let _apart = (!this.registry.is_named(&stream))
-                    .then(|| this.hold_apart(&stream))
+                    .then(|| this.kept.hold_apart(&stream))
                     .transpose()?;
                 // Finish any other pending redaction first: a stream can store only one.
                 if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
@@ -102,7 +137,7 @@ impl Sole {
 
     /// Returns a stream, followed by all streams that may share records with it through forks.
     fn family(&self, stream: &Arc<Stream>) -> Outcome<Vec<Arc<Stream>>> {
-        let mut family = Vec::from_iter(stream.lineage(|name| self.find(name)));
+        let mut family = Vec::from_iter(stream.lineage(|name| self.lookup.find(name)));
         // A repair may have lost the link between a fork and its source. Treat a repaired stream, or a fork whose
         // source is missing and whose ancestor is unknown, as related to every stream.
         let ancestor = family.last().and_then(|it| it.config.ancestor);
@@ -126,7 +161,7 @@ impl Sole {
         while let Some(member) = family.get(at) {
             names.extend(self.catalog.forks_of(member.config.id));
             for name in names.drain(..) {
-                match self.try_to_find(&name) {
+                match self.lookup.try_to_find(&name) {
                     // The damage is noted, so the answer will say that copies may be left.
                     Err(error) if error.kind() == ErrorKind::Corrupt => {}
                     found => family.extend(found?.filter(|it| ids.insert(it.config.id))),
@@ -159,7 +194,7 @@ impl Sole {
             redaction.check_state_stays()?;
         }
         if has_dependents {
-            if redaction.record.is_some() && self.home().disk.is_some() {
+            if redaction.record.is_some() && self.settings.home.disk.is_some() {
                 (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
             }
             set_intent(stream, Some(current_intent(stream, offset)?))?;
@@ -189,11 +224,16 @@ impl Sole {
     ) -> bool {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
-        (self.removed_files).sort_leftovers(&self.registry.claims, self.wall_ms(), || true);
-        self.store_trace();
+        (self.removed_files).sort_leftovers(
+            &self.registry.claims,
+            self.settings.clock.wall_ms(),
+            || true,
+        );
+        self.space.store_trace();
         let own = family[0].file.home().backend.path();
         let selects = |it: &Home| {
-            it.backend.path() != own && lacks_record(self.home(), it, offset, record) != Some(true)
+            it.backend.path() != own
+                && lacks_record(&self.settings.home, it, offset, record) != Some(true)
         };
         self.removed_files.delete_related(ids.collect(), selects)
     }
@@ -207,7 +247,7 @@ impl Sole {
         if !is_due || self.catalog.stage() < Stage::Compared {
             return Ok(());
         }
-        let _none_returns = (self.redacting.read()).unwrap_or_else(PoisonError::into_inner);
+        let _none_returns = self.kept.pause_undeletion();
         let mut claim = self.registry.claims.try_claim(&[&stream.config.name]);
         let claimed = claim.as_mut().filter(|_| self.registry.is_named(stream));
         match claimed
@@ -259,7 +299,8 @@ impl Sole {
             let is_awaited = |it: &Arc<Stream>| forks.contains(&it.config.id);
             // A damaged fork can still be forked.
             let has_inherited = |it: &Arc<Stream>| {
-                it.lineage(|name| self.find(name)).any(|it| is_awaited(&it))
+                it.lineage(|name| self.lookup.find(name))
+                    .any(|it| is_awaited(&it))
                     && !matches!(self.record_at(it, intent.offset), Ok(None))
             };
             let others = family
@@ -298,9 +339,9 @@ impl Sole {
     }
 }
 
-impl Redactor for Sole {
+impl Redactor for Redactions {
     fn relative(&self, name: &str) -> Option<Arc<Stream>> {
-        self.find(name)
+        self.lookup.find(name)
     }
 
     /// Damage is an error, because a damaged segment cannot be rewritten.
@@ -354,7 +395,7 @@ fn lacks_record(
     offset: Offset,
     record: Option<&Record>,
 ) -> Option<bool> {
-    let (disk, path) = server.disk.as_ref().zip(home.backend.path())?;
+    let (disk, path) = server.locate(home)?;
     let is_leftover = |it: &String| {
         it.contains(".damaged-")
             || [".new", ".next", ".deleted"]

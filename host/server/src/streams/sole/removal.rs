@@ -1,6 +1,6 @@
 //! Removes deleted and expired streams, in batches that share their syncs.
 //!
-//! First, [`Sole::begin_removal`] brings each stream's files up to date. Then one journal append voids the whole
+//! First, [`StreamRemover::begin_removal`] brings each stream's files up to date. Then one journal append voids the whole
 //! batch's entries, the directories are renamed, and one sync makes the renames durable.
 
 pub(in crate::streams) mod erasure;
@@ -11,22 +11,28 @@ pub(super) mod tail_apart;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
+    sync::{Arc, PoisonError, RwLock, RwLockWriteGuard, atomic::Ordering::SeqCst},
 };
 
 use proglog_engine::numbers::Life;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
-use self::tail_apart::TailApart;
-use super::{Sole, catalog::Stage};
+use self::{files::RemovedFiles, space::RemovalSpace, tail_apart::TailApart};
+use super::{
+    Foundation,
+    cache::StreamCache,
+    catalog::{OwnCatalog, Row, Stage},
+    lookup::Lookup,
+    replay::Replay,
+};
 use crate::{
-    ErrorKind, Home, Outcome, Result, ServerError, blocking, lock,
-    served::{Cursor, Queue, Worker, submit},
+    ErrorKind, Home, Outcome, Result, blocking, lock,
+    served::{Queue, Worker, submit},
     streams::{
-        Stream,
-        clock::trace::{Absence, Cause},
+        Settings, Stream,
+        clock::trace::Cause,
         home_of,
-        registry::claims::Claim,
+        registry::{Registry, claims::Claim},
     },
 };
 
@@ -44,149 +50,102 @@ pub(crate) struct Deletion {
     claim: Claim,
 }
 
-impl Sole {
-    pub(in crate::streams) async fn delete(
-        self: Arc<Self>,
-        name: String,
-        ends: Option<Vec<Cursor>>,
-        threads: &Arc<Semaphore>,
-    ) -> Outcome<()> {
-        let (claim, this) = (
-            self.registry.claims.claim(&[&name]).await?,
-            Arc::clone(&self),
-        );
-        let begin = move || {
-            let Some(stream) = this.begin_deletion(&name, ends.as_deref())? else {
-                return Ok(None);
-            };
-            let (source, (answer, answered)) = (this.source_of(&stream), oneshot::channel());
-            let deletion = Deletion {
-                stream,
-                answer,
-                claim,
-            };
-            submit(&this, deletion, false);
-            Ok(Some((answered, source)))
-        };
-        let Some((answered, source)) = blocking::run(threads, begin).await? else {
-            return Ok(());
-        };
-        answered.await.unwrap_or(Err(ServerError::Bug))?;
-        if let Some(source) = source.filter(|it| it.is_leaving()) {
-            let remove = move || {
-                self.remove_due(vec![source]);
-                Ok(())
-            };
-            // Ignore errors: the background work removes the source, too.
-            let _ = blocking::run(threads, remove).await;
-        }
-        Ok(())
-    }
+/// Removes streams. Until the catalog has all forks, it only marks them as deleted.
+pub(crate) struct StreamRemover {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    removed_files: Arc<RemovedFiles>,
+    space: Arc<RemovalSpace>,
+    cache: Arc<StreamCache>,
+    replay: Arc<Replay>,
+    lookup: Arc<Lookup>,
+    deletions: Queue<Deletion>,
+    /// Read-locked during a batch of background removals, and write-locked while closing the streams.
+    removing: RwLock<()>,
+}
 
-    /// Like [`Sole::delete`], for a program that has no other requests.
-    pub(in crate::streams) fn delete_alone(&self, name: &str) -> Outcome<()> {
-        (self.begin_deletion(name, None)?).map_or(Ok(()), |it| self.with_space(|| self.remove(&it)))
-    }
-
-    /// Starts deleting a stream. Returns it if its files must still be moved aside, or `None` if the deletion is done.
-    fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
-        // Ignore errors: damage is noted, and `get` meets any other error again.
-        let found = self
-            .load(name, false)
-            .ok()
-            .and_then(|()| self.registry.cached(name));
-        match (self.get(name), found) {
-            (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
-                // Only a stream that is known to have no forks can go without storing its tail.
-                if stream.is_replayed.load(SeqCst)
-                    && self.journal.as_ref().is_some_and(|it| it.is_out_of_space())
-                {
-                    self.load_forks()?;
-                }
-                if ends.is_some() && !stream.is_leaving() {
-                    stream.log().begin_deletion(ends)?;
-                }
-                let has_begun = self.with_space(|| self.begin_removal(&stream))?;
-                Ok(has_begun.then_some(stream))
-            }
-            (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
-                self.delete_unreadable(name).map(|()| None)
-            }
-            (Err(ServerError::NoSuchStream), None) if self.catalog.is_lost(name) => {
-                self.delete_unreadable(name).map(|()| None)
-            }
-            (Err(error), found) => {
-                found.inspect(|it| self.remove_if_expired(it));
-                Err(error)
-            }
-        }
+impl StreamRemover {
+    pub(super) fn new(
+        base: &Foundation,
+        space: &Arc<RemovalSpace>,
+        cache: &Arc<StreamCache>,
+        replay: &Arc<Replay>,
+        lookup: &Arc<Lookup>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            removed_files: Arc::clone(&base.removed_files),
+            space: Arc::clone(space),
+            cache: Arc::clone(cache),
+            replay: Arc::clone(replay),
+            lookup: Arc::clone(lookup),
+            deletions: Queue::default(),
+            removing: RwLock::default(),
+        })
     }
 
     /// Deletes a stream that is damaged or lost.
-    fn delete_unreadable(&self, name: &str) -> Outcome<()> {
-        let home = home_of(self.home(), name)?;
+    pub(super) fn delete_unreadable(&self, name: &str) -> Outcome<()> {
+        let home = home_of(&self.settings.home, name)?;
         // A damaged stream's life numbers are unknown, so use a new one as an upper bound.
         let life = self.settings.clock.next_life(Life(0));
         lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
-        self.with_space(|| {
+        self.space.with_space(|| {
             // No directory will have the stream's id.
-            self.store_trace();
-            self.void_entries(&[name])?;
+            self.space.store_trace();
+            self.replay.void_entries(&[name])?;
             if self.lacks_directory(&home) && !self.removed_files.is_in_doubt() {
                 return Ok(());
             }
-            self.removed_files.add(&home, None, self.wall_ms())?;
+            self.removed_files
+                .add(&home, None, self.settings.clock.wall_ms())?;
             Ok(self.removed_files.sync()?)
         })?;
-        self.unregister(name, Cause::Deleted);
+        self.cache.unregister(name, Cause::Deleted);
         lock(&self.registry.damaged).remove(&home.to_string());
-        self.store_catalog();
+        self.catalog.store_changes();
         Ok(())
     }
 
     fn lacks_directory(&self, home: &Home) -> bool {
-        (self.home().disk.as_ref().zip(home.backend.path()))
+        self.settings
+            .home
+            .locate(home)
             .is_some_and(|(disk, path)| matches!(disk.exists(path), Ok(false)))
-    }
-
-    /// Removes a stream whose name the caller has claimed.
-    pub(super) fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
-        self.load_forks_of(stream)?;
-        if self.begin_removal(stream)? {
-            (self.finish_removals(&[stream]).into_iter()).collect::<Result<()>>()?;
-            self.remove_due(Vec::from_iter(self.source_of(stream)));
-        }
-        Ok(())
     }
 
     /// Removes the given streams if they have expired or are partly deleted, and then any deleted sources left without
     /// forks. Leaves busy streams for the next call.
     pub(super) fn remove_due(&self, mut streams: Vec<Arc<Stream>>) {
         streams.retain(|it| self.is_due(it));
-        let count = (self.home().disk.as_ref()).map_or(BATCH_STREAMS_ON_NATS, |_| BATCH_STREAMS);
+        let count =
+            (self.settings.home.disk.as_ref()).map_or(BATCH_STREAMS_ON_NATS, |_| BATCH_STREAMS);
         while !streams.is_empty() && !self.registry.is_stopping() {
             let batch = streams.split_off(streams.len().saturating_sub(count));
-            let sources = batch.iter().filter_map(|it| self.source_of(it));
+            let sources = batch.iter().filter_map(|it| self.lookup.source_of(it));
             let sources = BTreeMap::from_iter(sources.map(|it| (it.config.id, it)));
-            let removed = self.with_space(|| self.remove_batch(batch));
+            let removed = self.space.with_space(|| self.remove_batch(batch));
             removed.unwrap_or_else(|error| self.registry.note_failure(&error));
             streams.extend(sources.into_values().filter(|it| self.is_due(it)));
         }
     }
 
     fn is_due(&self, stream: &Arc<Stream>) -> bool {
-        self.is_ending(stream) && !(stream.is_deleted() && self.may_have_forks(stream))
+        self.lookup.is_ending(stream) && !(stream.is_deleted() && self.may_have_forks(stream))
     }
 
-    fn cause_of(&self, stream: &Stream) -> Cause {
-        match self.is_expired(stream) && !stream.is_deleted() {
+    pub(super) fn cause_of(&self, stream: &Stream) -> Cause {
+        match self.lookup.is_expired(stream) && !stream.is_deleted() {
             true => Cause::Expired,
             false => Cause::Deleted,
         }
     }
 
     fn may_have_forks(&self, stream: &Stream) -> bool {
-        !self.knows_forks() || self.has_forks(stream)
+        !self.catalog.knows_forks() || self.lookup.has_forks(stream)
     }
 
     /// Removes the streams in `batch` that are due and not busy. Returns the first error.
@@ -212,25 +171,28 @@ impl Sole {
 
     /// Refuses further requests, stores the stream's tail and closes it. Returns `false` if the stream may have forks: it is
     /// then only marked as deleted.
-    fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
+    pub(super) fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
         // Record the removal before the name becomes free.
         let (life, cause) = (stream.id_and_life().1, self.cause_of(stream));
         lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
-        log.begin_deletion(None)?;
+        log.locked(|it| it.begin_deletion(None))?;
         let has_forks = self.may_have_forks(stream);
-        log.store_own_tail(!has_forks, |it| {
-            TailApart::of(self.home(), stream.config.id, 0).map_or(Ok(()), |apart| apart.save(it))
-        })?;
+        if let Some(journaled) = log.journaled() {
+            journaled.store_own_tail(!has_forks, |it| {
+                TailApart::of(&self.settings.home, stream.config.id, 0)
+                    .map_or(Ok(()), |apart| apart.save(it))
+            })?;
+        }
         if !has_forks {
             // Ignore errors: the records are being deleted.
             let _ = log.close();
             return Ok(true);
         }
         if !stream.is_deleted() {
-            self.void_entries(&[&stream.config.name])?;
-            let removed_ms = Some(self.wall_ms());
+            self.replay.void_entries(&[&stream.config.name])?;
+            let removed_ms = Some(self.settings.clock.wall_ms());
             (stream.file).update(|it| (it.is_deleted, it.removed_ms) = (true, removed_ms))?;
         }
         log.mark_deleted();
@@ -240,19 +202,25 @@ impl Sole {
     }
 
     /// Durably moves aside the files of streams whose removal has begun. Returns the result for each.
-    fn finish_removals(&self, streams: &[&Arc<Stream>]) -> Vec<Result<()>> {
+    pub(super) fn finish_removals(&self, streams: &[&Arc<Stream>]) -> Vec<Result<()>> {
         if streams.is_empty() {
             return Vec::new();
         }
         // A stream that only the journal had leaves no directory as evidence.
         if streams.iter().any(|it| it.file.may_lack_log.load(SeqCst)) {
-            self.store_trace();
+            self.space.store_trace();
         }
         let names = Vec::from_iter(streams.iter().map(|it| &*it.config.name));
-        let (mut shared, now_ms) = (self.void_entries(&names), self.wall_ms());
+        let (mut shared, now_ms) = (
+            self.replay.void_entries(&names),
+            self.settings.clock.wall_ms(),
+        );
         let mut results = Vec::new();
         for stream in streams {
-            let (file, first) = (&stream.file, stream.lineage(|name| self.find(name)).last());
+            let (file, first) = (
+                &stream.file,
+                stream.lineage(|name| self.lookup.find(name)).last(),
+            );
             let first = first.as_ref().map(|it| &*it.config);
             let add = || {
                 (self.removed_files).add_descendant(file.home(), Some(&file.get()), first, now_ms)
@@ -272,9 +240,10 @@ impl Sole {
         let mut sources = BTreeMap::new();
         for (stream, _) in streams.iter().zip(&results).filter(|it| it.1.is_ok()) {
             stream.log().mark_deleted();
-            self.unregister(&stream.config.name, self.cause_of(stream));
+            self.cache
+                .unregister(&stream.config.name, self.cause_of(stream));
             stream.file.release_usage();
-            if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
+            if let Some(source) = self.lookup.source_of(stream).filter(|it| it.is_leaving()) {
                 sources.insert(source.config.id, source);
             }
         }
@@ -284,46 +253,65 @@ impl Sole {
         results
     }
 
-    /// Returns the removal history of a name that has no stream. May block.
-    pub(crate) fn absence(&self, name: &str) -> Outcome<Absence> {
-        // Until its trace is stored, only a removed stream's directory tells of the removal.
-        self.load_catalog(Stage::Listed)?;
-        Ok(match self.find(name) {
-            Some(stream) => Absence {
-                removed_life: stream.id_and_life().1,
-                removal: Some(self.cause_of(&stream)),
-            },
-            None if self.catalog.is_lost(name) => Absence {
-                removed_life: Life(0),
-                removal: None,
-            },
-            None => lock(&self.settings.clock.trace).absence(name),
-        })
-    }
-
-    /// Writes the latest removals to `clock.json`. Call this before deleting the [files](self::files) of removed
-    /// streams: until this write, those directories are the only durable evidence of the removals.
-    pub(in crate::streams) fn store_trace(&self) {
-        // Lock first, in order to wait for a write that another thread has begun.
-        let alone = lock(&self.spare);
-        if lock(&self.settings.clock.trace).is_unstored {
-            // Ignore errors: the next call tries again.
-            let _ = self.settings.clock.store(self.home());
+    /// Stops counting a deleted or expired stream that only awaits removal, or that other tenants' forks keep alive. Then
+    /// does the same for its sources.
+    pub(super) fn release_if_pinned(&self, stream: &Arc<Stream>) {
+        if self.catalog.stage() < Stage::Listed {
+            return;
         }
-        drop(alone);
-        // The trace forgets names, and the row of a forgotten one would look like a loss.
-        if lock(&self.settings.clock.trace).may_lack_names() {
-            self.store_catalog();
+        for stream in stream
+            .lineage(|name| self.lookup.find(name))
+            .take_while(|it| it.is_deleted() || it.is_marked_expired())
+        {
+            let is_charged = |it: &Row| it.usage.as_ref().is_some_and(|it| !it.is_released());
+            if self.catalog.has_fork(stream.config.id, |it| {
+                it.facts.owner == stream.config.owner && is_charged(it)
+            }) {
+                return;
+            }
+            stream.file.release_usage();
         }
     }
 
-    /// Marks the journal entries of the streams in `names` as obsolete, so that no replay restores them.
-    pub(in crate::streams) fn void_entries(&self, names: &[&str]) -> Result<()> {
-        (self.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
+    /// Removes those of the streams that have expired or are being deleted.
+    pub(super) fn remove_ended(&self, streams: &[Arc<Stream>]) {
+        let ended = Vec::from_iter(
+            streams
+                .iter()
+                .filter(|it| self.lookup.is_ending(it))
+                .cloned(),
+        );
+        if self.catalog.knows_forks() {
+            self.remove_due(ended.clone());
+            self.erase_due(&ended);
+        }
+    }
+
+    /// Queues a stream whose removal has begun for the next batch. Returns the receiver of the result.
+    pub(super) fn enqueue(
+        self: &Arc<Self>,
+        stream: Arc<Stream>,
+        claim: Claim,
+    ) -> oneshot::Receiver<Outcome<()>> {
+        let (answer, answered) = oneshot::channel();
+        let deletion = Deletion {
+            stream,
+            answer,
+            claim,
+        };
+        submit(self, deletion, false);
+        answered
+    }
+
+    /// Waits for the running background removals, and blocks others until the guard is dropped.
+    pub(super) fn pause(&self) -> RwLockWriteGuard<'_, ()> {
+        self.removing
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Worker for Sole {
+impl Worker for StreamRemover {
     type Job = Deletion;
 
     fn queue(&self) -> &Queue<Deletion> {
@@ -333,7 +321,7 @@ impl Worker for Sole {
     fn carry_out(&self, deletions: Vec<Deletion>) {
         let (streams, mut results) = (deletions.iter().map(|it| &it.stream), Vec::new());
         // Ignore the combined error: each request gets its own from `results`.
-        let _ = self.with_space(|| {
+        let _ = self.space.with_space(|| {
             results = self.finish_removals(&Vec::from_iter(streams));
             Ok(results.iter().cloned().collect::<Result<()>>()?)
         });

@@ -5,11 +5,11 @@
 
 use std::{
     cell::LazyCell,
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     mem,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
 };
 
@@ -17,17 +17,19 @@ use proglog::Offset;
 use proglog_engine::numbers::StreamId;
 
 use super::{
-    READ_AT_ONCE, Sole,
-    catalog::Stage,
+    Foundation, READ_AT_ONCE,
+    cache::StreamCache,
+    catalog::{LossDetector, OwnCatalog},
     removal::{files::RemovedFiles, tail_apart::TailApart},
 };
 use crate::{
-    Error, ErrorKind, Home, Result, blocking,
-    home::CONFIG_FILE,
-    lock,
+    Error, ErrorKind, Home, Result, blocking, lock,
     metrics::METRICS,
-    served::{Membership, ReplayedLog, ServedLog, TAIL_FILE, Unreadable},
-    streams::{Config, Stream, home_of, metadata::lost, stream::Origin},
+    served::{Journal, Membership, ReplayedLog, ServedLog, TAIL_FILE, Unreadable},
+    streams::{
+        Config, ServerDirectory, Settings, Stream, home_of, metadata::lost, registry::Registry,
+        stream::Origin,
+    },
 };
 
 const LOADED_PER_STEP: usize = if cfg!(test) { 1 } else { 512 };
@@ -44,22 +46,61 @@ pub(super) struct Replayed {
     renamed: OnceLock<HashMap<StreamId, Vec<Home>>>,
 }
 
-impl Sole {
+/// The journal's entries from the previous run, until their streams are loaded.
+pub(crate) struct Replay {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    journal: Option<Arc<Journal>>,
+    removed_files: Arc<RemovedFiles>,
+    losses: Arc<LossDetector>,
+    cache: Arc<StreamCache>,
+    /// Why the journal could not be read. No stream is served then, because each may lack records.
+    error: OnceLock<Error>,
+    /// `None` once all of the journal's streams are loaded.
+    replayed: Mutex<Option<Arc<Replayed>>>,
+    /// Whether the catalog's file lacks an alarm that the replay has raised.
+    has_lost_ends: AtomicBool,
+    /// Streams that have records in the journal but could not be loaded. They are unavailable until a restart.
+    held_back: Mutex<BTreeMap<String, Error>>,
+}
+
+impl Replay {
+    pub(super) fn new(
+        base: &Foundation,
+        losses: &Arc<LossDetector>,
+        cache: &Arc<StreamCache>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            journal: base.journal.clone(),
+            removed_files: Arc::clone(&base.removed_files),
+            losses: Arc::clone(losses),
+            cache: Arc::clone(cache),
+            error: OnceLock::default(),
+            replayed: Mutex::default(),
+            has_lost_ends: AtomicBool::default(),
+            held_back: Mutex::default(),
+        })
+    }
+
     /// Reads the journal and finishes its deletions. Returns the number of streams that have entries left.
-    pub(super) fn replay(&self, unreadable: Unreadable) -> Result<usize> {
+    pub(super) fn read(&self, unreadable: Unreadable) -> Result<usize> {
         let Some(journal) = &self.journal else {
             return Ok(0);
         };
         let replay = journal.replay(unreadable)?;
         let mut count = replay.logs.len();
         // The server's own list of removed streams is filled only after the start. Ignore errors: only the order needs this one.
-        let earlier = LazyCell::new(|| RemovedFiles::read(self.home()).ok());
+        let earlier = LazyCell::new(|| RemovedFiles::read(&self.settings.home).ok());
         let removal_ms = |name: &str| {
-            let now_ms = self.wall_ms();
+            let now_ms = self.settings.clock.wall_ms();
             (earlier.as_ref()).map_or(now_ms, |it| it.after_last_removal(name, now_ms))
         };
         for (name, id) in replay.deleted {
-            let home = home_of(self.home(), &name)?;
+            let home = home_of(&self.settings.home, &name)?;
             if let Err(error) = self.finish_deletion(&home, id, removal_ms) {
                 let why = format!("{error}; the stream was deleted, and the next start removes it");
                 journal.keep_deletion(self.hold_back(&home, journal.member(id, &name), why));
@@ -68,7 +109,7 @@ impl Sole {
                 self.catalog.remove(&name, None);
             }
         }
-        (replay.logs.keys()).try_for_each(|it| home_of(self.home(), it).map(drop))?;
+        (replay.logs.keys()).try_for_each(|it| home_of(&self.settings.home, it).map(drop))?;
         let logs = replay.logs.into_iter();
         let mut streams = Vec::from_iter(logs.map(|(name, log)| (name, Mutex::new(Some(log)))));
         streams.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -80,28 +121,6 @@ impl Sole {
             renamed: OnceLock::new(),
         }));
         Ok(count)
-    }
-
-    /// Lets checkpoints begin.
-    pub(in crate::streams) fn resume(self: &Arc<Self>) -> Result<()> {
-        let this = Arc::downgrade(self);
-        let load = move || {
-            let this = this.upgrade().ok_or(proglog::Error::Closed)?;
-            let has_loaded = this.load_next_replayed();
-            this.store_lost_ends().map(|()| has_loaded)
-        };
-        self.journal
-            .as_ref()
-            .map_or(Ok(()), |it| it.resume(Box::new(load)))
-    }
-
-    /// Stores the alarms for tails that were set aside. After the next checkpoint, no replay would raise them again.
-    pub(super) fn store_lost_ends(&self) -> Result<()> {
-        if self.has_lost_ends.swap(false, SeqCst) {
-            self.load_catalog(Stage::Read)?;
-            self.store_catalog();
-        }
-        Ok(())
     }
 
     /// Loads some of the journal's streams. Returns `false` if all were loaded before.
@@ -129,18 +148,17 @@ impl Sole {
             self.load_entries(name, &streams[at].1, all);
         }
         let held_back = || lock(&self.held_back).get(name).cloned();
-        self.journal_error
-            .clone()
-            .or_else(held_back)
-            .map_or(Ok(()), Err)
+        self.error().or_else(held_back).map_or(Ok(()), Err)
     }
 
     /// Registers a stream with its tail, unless that is done. The next checkpoint writes its files.
     fn load_entries(&self, name: &str, entries: &Mutex<Option<ReplayedLog>>, all: &Replayed) {
         let entries = &mut *lock(entries);
-        let (Some(replayed), Some(journal), Ok(home)) =
-            (entries.as_mut(), &self.journal, home_of(self.home(), name))
-        else {
+        let (Some(replayed), Some(journal), Ok(home)) = (
+            entries.as_mut(),
+            &self.journal,
+            home_of(&self.settings.home, name),
+        ) else {
             return;
         };
         let mut restore = || match self.renamed_home(&home, replayed, all) {
@@ -156,7 +174,7 @@ impl Sole {
             Ok(None) => {}
             Ok(Some(stream)) => {
                 journal.adopt(&stream.log(), mem::take(&mut replayed.tail));
-                self.register(&stream);
+                self.cache.register(&stream);
             }
             Err(error) => {
                 let why = format!(
@@ -172,7 +190,7 @@ impl Sole {
     /// Refuses requests for a stream until a restart. Returns a placeholder log that keeps its entries in the journal.
     fn hold_back(&self, home: &Home, member: Membership, why: String) -> Arc<ServedLog> {
         let error = Error::new(ErrorKind::Io, why);
-        self.report_unreadable(&error);
+        self.losses.report_unreadable(&error);
         lock(&self.registry.damaged).insert(home.to_string(), error.clone());
         lock(&self.held_back).insert(member.name().to_owned(), error);
         ServedLog::held_back(home.clone(), member)
@@ -191,17 +209,18 @@ impl Sole {
         let config = Config::read_if_whole(home)?;
         if config.as_ref().is_none_or(|it| it.id == id) {
             (config.iter()).for_each(|it| self.settings.clock.note_life(it.lives.latest()));
-            if config.is_some()
+            if let Some(disk) = &self.settings.home.disk
+                && config.is_some()
                 && home.backend.read_start(TAIL_FILE, 0)?.is_none()
-                && !TailApart::of(self.home(), id, 0).is_some_and(|it| it.is_saved())
+                && !TailApart::of(&self.settings.home, id, 0).is_some_and(|it| it.is_saved())
             {
                 // The stream must not be brought back without its tail. Ignore errors: an earlier release also dropped the
                 // tail if the directory could not be written.
-                let _ = home.backend.remove(CONFIG_FILE);
+                let _ = home.withdraw_config(&**disk);
             }
             let removed_ms = config
                 .as_ref()
-                .map_or(self.wall_ms(), |it| removal_ms(&it.name));
+                .map_or(self.settings.clock.wall_ms(), |it| removal_ms(&it.name));
             self.removed_files.add(home, config.as_ref(), removed_ms)?;
         }
         self.removed_files.sync()
@@ -224,7 +243,9 @@ impl Sole {
         self.settings.clock.note_life(config.lives.latest());
         // Take nothing from the stream's row, which may not know of the tail.
         let usage = self.settings.accounts.count_stored(&mut config);
-        let stream = self.new_stream(config, home.clone(), origin, (usage, None));
+        let stream = self
+            .cache
+            .new_stream(config, home.clone(), origin, (usage, None));
         stream.file.may_lack_log.store(true, SeqCst);
         stream.is_replayed.store(true, SeqCst);
         Ok(Some(stream))
@@ -273,7 +294,7 @@ impl Sole {
         ReplayedLog { id, tail }: &ReplayedLog,
         all: &'a Replayed,
     ) -> Option<&'a Home> {
-        let (disk, path) = self.home().disk.as_deref().zip(home.backend.path())?;
+        let (disk, path) = self.settings.home.locate(home)?;
         let needs_files = tail.start() > Some(Offset(0)) || tail.description.is_none();
         if !needs_files || disk.exists(path).ok()? {
             return None;
@@ -292,13 +313,12 @@ impl Sole {
     /// Ignores errors: a tail whose files are not found is set aside.
     fn find_renamed(&self) -> HashMap<StreamId, Vec<Home>> {
         let mut renamed = HashMap::<_, Vec<_>>::new();
-        for home in self.home().streams().unwrap_or_default() {
-            if matches!(home.backend.is_discarded(), Ok(false))
-                && let Ok(Some(config)) = Config::read(&home)
-                && home_of(self.home(), &config.name)
-                    .is_ok_and(|it| it.backend.path() != home.backend.path())
-            {
-                renamed.entry(config.id).or_default().push(home);
+        for entry in ServerDirectory(&self.settings.home)
+            .scan()
+            .unwrap_or_default()
+        {
+            if let Some(config) = entry.misplaced() {
+                renamed.entry(config.id).or_default().push(entry.home);
             }
         }
         renamed
@@ -328,7 +348,7 @@ impl Sole {
 
     /// Returns whether the stores that a tail continues have vanished. A new log in their place would hide that.
     fn lacks_stores(&self, home: &Home, replayed: &ReplayedLog) -> bool {
-        let place = self.home().disk.as_deref().zip(home.backend.path());
+        let place = self.settings.home.locate(home);
         replayed.tail.start() > Some(Offset(0))
             && place.is_some_and(|(disk, path)| {
                 lost::has_no_store(disk, path) || matches!(disk.exists(path), Ok(false))
@@ -340,9 +360,51 @@ impl Sole {
         tracing::warn!(
             "the files of stream {name:?} were removed or replaced, but the journal has records of it"
         );
-        tail.set_aside(self.home(), &format!("stream-{id:016x}-"))?;
+        tail.set_aside(&self.settings.home, &format!("stream-{id:016x}-"))?;
         self.catalog.note_lost_end(name, *id);
         self.has_lost_ends.store(true, SeqCst);
         Ok(())
+    }
+
+    pub(in crate::streams) fn journal_failing(&self) -> Option<String> {
+        match self.error() {
+            Some(error) => Some(error.to_string()),
+            None => self.journal.as_ref()?.failure(),
+        }
+    }
+
+    /// Marks the journal entries of the streams in `names` as obsolete, so that no replay restores them.
+    pub(in crate::streams) fn void_entries(&self, names: &[&str]) -> Result<()> {
+        (self.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
+    }
+
+    /// Refuses all streams from now on, because the journal cannot be read.
+    pub(super) fn fail(&self, error: &Error) {
+        self.error.get_or_init(|| error.clone());
+        self.journal.iter().for_each(|it| it.abandon());
+    }
+
+    pub(super) fn error(&self) -> Option<Error> {
+        self.error.get().cloned()
+    }
+
+    pub(super) fn held_back(&self) -> Vec<String> {
+        lock(&self.held_back).keys().cloned().collect()
+    }
+
+    pub(super) fn has_lost_ends(&self) -> bool {
+        self.has_lost_ends.load(SeqCst)
+    }
+
+    /// Like [`Self::has_lost_ends`], for a caller that stores the catalog next.
+    pub(super) fn take_lost_ends(&self) -> bool {
+        self.has_lost_ends.swap(false, SeqCst)
+    }
+}
+
+/// Every component that writes to the journal holds the replay, so this runs after the last of them has ended.
+impl Drop for Replay {
+    fn drop(&mut self) {
+        self.journal.iter().for_each(|it| it.abandon());
     }
 }

@@ -6,9 +6,7 @@ use proglog::{Offset, Options};
 use proglog_engine::home::STREAMS;
 
 use super::{Sole, catalog::Stage};
-use crate::{
-    Error, ErrorKind, Home, Mode, Result, lock, served::Unreadable, streams::metadata::manifest,
-};
+use crate::{ErrorKind, Home, Mode, Result, served::Unreadable};
 
 /// Up to this many streams are compared with the catalog before the server answers. That takes a few milliseconds.
 const COMPARED_AT_START_MAX: usize = 256;
@@ -17,28 +15,24 @@ impl Sole {
     /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable or
     /// the journal cannot be read.
     pub(in crate::streams) fn start(&mut self) -> Result<()> {
-        *lock(&self.found_unreadable) = Some(Vec::new());
-        let started = self.replay_and_compare();
-        let found = lock(&self.found_unreadable).take();
-        self.unreadable.extend(found.unwrap_or_default());
+        let (started, found) = self.losses.collect_unreadable(|| self.replay_and_compare());
+        self.unreadable.extend(found);
         started
     }
 
-    fn replay_and_compare(&mut self) -> Result<()> {
+    fn replay_and_compare(&self) -> Result<()> {
         self.catalog.begin_run();
-        let count = self.replay(Unreadable::Refuse).inspect_err(|error| {
-            self.unreadable.push(error.to_string());
-            self.journal_error = Some(error.clone());
-            self.journal.iter().for_each(|it| it.abandon());
+        let count = self.replay.read(Unreadable::Refuse).inspect_err(|error| {
+            self.losses.report_unreadable(error);
+            self.replay.fail(error);
         })?;
         if count > 0 {
             tracing::info!("replayed the journal for {count} of the streams");
         }
-        // Ignore errors: the streams work without a manifest.
-        self.inherited_lack = manifest::note_lacks(self.home()).unwrap_or_default();
+        self.losses.note_inherited_lacks();
         let (clock, place) = (
             &self.settings.clock,
-            self.home().disk.as_ref().zip(self.home().backend.path()),
+            self.settings.home.locate(&self.settings.home),
         );
         // Without `clock.json`, only the streams can tell the last trusted time.
         if clock.is_stored()
@@ -48,9 +42,9 @@ impl Sole {
         {
             return Ok(());
         }
-        match self.load_catalog(Stage::Compared) {
+        match self.loader.load_catalog(Stage::Compared) {
             Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
-            loaded => loaded.unwrap_or_else(|error| self.report_unreadable(&error)),
+            loaded => loaded.unwrap_or_else(|error| self.losses.report_unreadable(&error)),
         }
         if !clock.is_stored() {
             if self.has_any() {
@@ -71,21 +65,14 @@ impl Sole {
     ) -> Result<u64> {
         server.backend.take_over()?;
         let streams = Self::new(server, options, Default::default(), Default::default());
-        let replayed = streams.replay(unreadable)?;
-        while streams.load_next_replayed() {}
-        if streams.has_lost_ends.load(SeqCst) {
+        let replayed = streams.replay.read(unreadable)?;
+        while streams.replay.load_next_replayed() {}
+        if streams.replay.has_lost_ends() {
             streams.catalog.is_command.store(true, SeqCst);
             streams.catalog.begin_run();
-            streams.store_lost_ends()?;
+            streams.loader.store_lost_ends()?;
         }
         streams.close_logs().map(|()| replayed as u64)
-    }
-
-    pub(super) fn report_unreadable(&self, error: &Error) {
-        match &mut *lock(&self.found_unreadable) {
-            Some(found) => found.push(error.to_string()),
-            None => tracing::warn!("{error}"),
-        }
     }
 
     /// Returns the latest append time in a sample of the streams that have retention by age or a fixed expiry time.
@@ -96,6 +83,7 @@ impl Sole {
             .select(|row, _| row.facts.age.is_some() || row.facts.expires_ms.is_some());
         let last_ms = |name: &String| {
             let log = self
+                .lookup
                 .find(name)?
                 .file
                 .home()

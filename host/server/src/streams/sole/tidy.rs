@@ -1,7 +1,7 @@
 //! The background work of a single server, and its stop.
 
 use std::{
-    sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -13,7 +13,7 @@ use super::{
     catalog::{Occasion, Stage},
 };
 use crate::{
-    Outcome, Result, ServerError, lock,
+    Outcome, Result, ServerError,
     metrics::METRICS,
     served::ServedLog,
     streams::{Stream, checks::check_due, metadata::manifest},
@@ -27,13 +27,13 @@ impl Sole {
         self.journal.iter().for_each(|it| it.tidy());
         if !self.is_manifest_retired.load(SeqCst) {
             self.is_manifest_retired
-                .store(manifest::retire(self.home()).is_ok(), SeqCst);
+                .store(manifest::retire(&self.settings.home).is_ok(), SeqCst);
         }
         self.continue_loading();
         let (streams, in_memory) = (self.registry.all(), self.registry.one_by_one());
         self.finish_operations(&streams);
-        self.remove_ended(&streams);
-        self.count_lost_logs(&streams);
+        self.remover.remove_ended(&streams);
+        self.losses.count_lost_logs(&streams);
         let had_streams = !streams.is_empty();
         drop(streams);
         self.tidy_catalog()
@@ -43,16 +43,16 @@ impl Sole {
             self.stop_if_replaced(&stream);
             stream.compact_if_due();
             self.catalog.note_use(&stream);
-            if stream.is_idle() && (self.is_spared(&stream) || !self.evict(&stream)) {
+            if stream.is_idle() && (self.cache.is_spared(&stream) || !self.cache.evict(&stream)) {
                 stream.awake_log().inspect(|it| it.close_if_unused());
             }
         }
-        self.patrol();
+        self.loader.patrol();
         self.registry.named().shrink();
         if had_streams || self.has_any() || self.settings.needs_clock_file() {
-            self.store_precautions();
+            self.space.store_precautions();
         }
-        self.store_catalog();
+        self.catalog.store_changes();
     }
 
     fn tidy_catalog(&self) -> Outcome<()> {
@@ -65,22 +65,19 @@ impl Sole {
     fn continue_loading(&self) -> bool {
         let began = Instant::now();
         let has_time = || began.elapsed() < STEP_MAX;
-        let loaded = self.load_catalog_while(Stage::Compared, || {
+        let loaded = self.loader.load_catalog_while(Stage::Compared, || {
             has_time() && !self.registry.is_stopping()
         });
         loaded.is_err() || has_time()
     }
 
-    pub(super) fn store_catalog(&self) {
-        // Ignore errors: the streams work without it, and their own writes report a failing disk.
-        let _ = self.catalog.store(Occasion::Routine);
-    }
-
     /// Stops a stream whose own directory was replaced. Its appends would otherwise go to the old files.
     fn stop_if_replaced(&self, stream: &Stream) {
         if let Err(error) = stream.file.check_same_directory()
-            && self.home().backend.check_in_charge().is_ok()
-            && stream.awake_log().is_some_and(|it| it.abandon(&error))
+            && self.settings.home.backend.check_in_charge().is_ok()
+            && stream
+                .awake_log()
+                .is_some_and(|log| log.locked(|it| it.abandon(&error)))
         {
             self.registry.note_failure(&error.into());
         }
@@ -88,20 +85,20 @@ impl Sole {
 
     /// Enforces a log's retention, even on a full disk.
     pub(in crate::streams) fn maintain(&self, log: &ServedLog) {
-        let _ = self.with_space(|| {
+        let _ = self.space.with_space(|| {
             log.maintain(true);
             Ok(())
         });
     }
 
     pub(in crate::streams) fn sweep(&self) {
-        self.compare_marked();
+        self.loader.compare_marked();
         loop {
             let is_loaded = self.continue_loading();
             let has_checked =
                 check_due(self, &self.registry).inspect_err(|it| self.registry.note_failure(it));
             let is_swept = self.sweep_files();
-            self.store_catalog();
+            self.catalog.store_changes();
             if is_loaded && is_swept && !has_checked.unwrap_or(false) {
                 return;
             }
@@ -112,8 +109,12 @@ impl Sole {
     fn sweep_files(&self) -> bool {
         let began = Instant::now();
         let has_time = || began.elapsed() < STEP_MAX;
-        let delete = |()| Ok(self.delete_removed(|| has_time() && !self.registry.is_stopping())?);
-        let deleted = self.check_not_replaced().and_then(delete);
+        let delete = |()| {
+            Ok(self
+                .space
+                .delete_removed(|| has_time() && !self.registry.is_stopping())?)
+        };
+        let deleted = self.lookup.check_not_replaced().and_then(delete);
         deleted
             .inspect_err(|it| self.registry.note_failure(it))
             .is_err()
@@ -122,24 +123,22 @@ impl Sole {
 
     pub(in crate::streams) fn close(&self) -> Result<()> {
         if !self.settings.is_closed.load(SeqCst) {
-            while self.load_next_replayed() {}
+            while self.replay.load_next_replayed() {}
             self.list_expired();
             self.finish_operations(&self.registry.all());
-            self.store_trace();
+            self.space.store_trace();
         }
-        let _no_batch = self
-            .removing
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _no_batch = self.remover.pause();
         let closed = self.close_logs();
-        // Wait for `store_precautions`, or the process could end before a new file has its owner.
-        drop(lock(&self.spare));
+        // Otherwise the process could end before a new file has its owner.
+        self.space.wait_for_writes();
         if let Err(error) = self.catalog.store(Occasion::Stop) {
             tracing::warn!(
                 "the catalog is not stored ({error}), so every time to live begins again"
             );
             // Ignore errors: the expired streams then come back for another time to live.
-            let _ = (self.catalog.expired_alone()).map(|store| self.with_space(|| Ok(store()?)));
+            let _ =
+                (self.catalog.expired_alone()).map(|store| self.space.with_space(|| Ok(store()?)));
         }
         closed
     }
@@ -148,11 +147,11 @@ impl Sole {
         let emptied = self.journal.iter().try_for_each(|it| it.close());
         self.settings.is_closed.store(true, SeqCst);
         let release = |it: &Arc<Stream>| {
-            let stamp = self.final_stamp(it);
+            let stamp = self.cache.final_stamp(it);
             self.catalog.release(
                 it,
                 false,
-                (stamp, self.final_inventory(it, stamp.is_some())),
+                (stamp, self.losses.final_inventory(it, stamp.is_some())),
             );
         };
         emptied.and(self.registry.close_logs(release))
@@ -161,7 +160,7 @@ impl Sole {
     /// Finishes interrupted redactions, and rolls back failed configuration updates.
     pub(super) fn finish_operations(&self, streams: &[Arc<Stream>]) {
         for stream in streams {
-            let mut done = self.try_to_finish_redaction(stream);
+            let mut done = self.redactions.try_to_finish_redaction(stream);
             if !stream.is_leaving() {
                 done = done.and_then(|()| Ok(stream.file.undo_failed_update()?));
             }

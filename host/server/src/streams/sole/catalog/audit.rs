@@ -6,14 +6,19 @@ use percent_encoding::percent_decode_str;
 use proglog::{Clock, JournalOwner};
 use proglog_engine::numbers::StreamId;
 
-use super::{FILE, Inventory, OwnCatalog, index::text, marks::is_marked};
+use super::{
+    FILE, Inventory, OwnCatalog,
+    index::text,
+    marks::is_marked,
+    presence::{MissingStream, Presence},
+};
 use crate::{
     Home, Result,
     home::{directory_name, disk::Disk},
     lock,
     streams::{
-        Config,
-        clock::ServerClock,
+        Config, ServerDirectory,
+        clock::{self, ServerClock},
         home_of,
         metadata::{
             lost::{first_base, removals},
@@ -78,8 +83,22 @@ pub(crate) fn lacks_of_served(snapshot: &Home) -> Result<Lacks> {
     Ok(lacks)
 }
 
+/// Returns the names of the streams that a server is known to have created, or `None` if its catalog cannot tell.
+pub(crate) fn listed_names(server: &Home) -> Option<HashSet<String>> {
+    let catalog = OwnCatalog::detached(server);
+    catalog.peek(false);
+    // A server stores its clock before it creates its first stream.
+    let lacks = |file| matches!(server.backend.read_start(file, 0), Ok(None));
+    let state = lock(&catalog.state);
+    (state.had_streams
+        || [FILE, clock::FILE, manifest::FILE, manifest::SIGN]
+            .into_iter()
+            .all(lacks))
+    .then(|| state.index.rows().keys().map(|it| text(it)).collect())
+}
+
 fn find(server: &Home, scope: Scope<'_>) -> Result<Vec<Loss>> {
-    let place = server.disk.as_deref().zip(server.backend.path());
+    let place = server.locate(server);
     let Some((disk, _)) = place.filter(|(disk, path)| disk.identity(&path.join(FILE)).is_some())
     else {
         return Ok(Vec::new());
@@ -116,8 +135,7 @@ fn find_once(disk: &dyn Disk, server: &Home, scope: Scope<'_>) -> Result<BTreeSe
             _ => None,
         };
         // A stream that has never been at rest may be only in the journal.
-        let must_exist = before.lacks_stream()
-            || state.had_streams && (!has_journal || before != Inventory::default());
+        let is_current = state.had_streams && (!has_journal || before != Inventory::default());
         if is_marked(disk, path) {
             before = before.without_removable();
         } else if !state.had_beginnings {
@@ -127,12 +145,10 @@ fn find_once(disk: &dyn Disk, server: &Home, scope: Scope<'_>) -> Result<BTreeSe
             matches!(disk.exists(path), Ok(false)) || disk.names(path).is_ok_and(|it| it.is_empty())
         };
         let is_same = || matches!(Config::read_if_whole(&home), Ok(Some(it)) if it.id == row.id && !it.is_deleted);
-        let now = match before.renewed(disk, &home) {
-            _ if gone == Some(&row.id) => {
-                (before.lacks_stream() || state.had_streams).then(|| before.without_stream())
-            }
-            Some(now) => (now.lost != 0 && is_same()).then_some(now),
-            None => (must_exist && is_gone()).then(|| before.without_stream()),
+        let (now, is_current) = match before.renewed(disk, &home) {
+            _ if gone == Some(&row.id) => (Some(before.without_stream()), state.had_streams),
+            Some(now) => ((now.lost != 0 && is_same()).then_some(now), true),
+            None => (is_gone().then(|| before.without_stream()), is_current),
         };
         if let Some(now) = now
             && let Some(sentence) = now.loss(&name)
@@ -140,6 +156,7 @@ fn find_once(disk: &dyn Disk, server: &Home, scope: Scope<'_>) -> Result<BTreeSe
             let is_hidden = now.hides_loss(first_base(&disk.names(path).unwrap_or_default()));
             suspects.push((
                 row,
+                is_current,
                 Loss {
                     name,
                     is_hidden,
@@ -152,19 +169,16 @@ fn find_once(disk: &dyn Disk, server: &Home, scope: Scope<'_>) -> Result<BTreeSe
         return Ok(BTreeSet::new());
     }
     // List before reading the trace: the server stores that before it deletes a directory.
-    let homes = server.streams()?;
+    let entries = ServerDirectory(server).scan()?;
     let clock = ServerClock::load(server, Clock::default());
-    let removals = removals(&homes);
-    // A server also serves a directory that was renamed.
-    let strays = homes.iter().filter(|it| {
-        !places.contains(&it.to_string()) && matches!(it.backend.is_discarded(), Ok(false))
+    let removals = removals(&entries);
+    let unlisted = entries
+        .iter()
+        .filter(|it| !places.contains(&it.home.to_string()));
+    let misplaced = unlisted.filter_map(|it| Some(it.misplaced()?.id)).collect();
+    suspects.retain(|(row, is_current, loss)| {
+        let missing = MissingStream::of(row, *is_current, &removals);
+        missing.presence(&loss.name, &misplaced, &clock) == Presence::Lost
     });
-    let renamed =
-        HashSet::<_>::from_iter(strays.filter_map(|it| Some(Config::read_if_whole(it).ok()??.id)));
-    suspects.retain(|(row, loss)| {
-        !row.is_among(&removals)
-            && !renamed.contains(&row.id)
-            && !lock(&clock.trace).has(&loss.name, row.life)
-    });
-    Ok(suspects.into_iter().map(|it| it.1).collect())
+    Ok(suspects.into_iter().map(|it| it.2).collect())
 }

@@ -1,6 +1,6 @@
 //! Loads a single server's catalog, and compares it with the streams.
 //!
-//! A few streams are compared at the start. For many, [`Sole::sweep`] does the work in steps, and a request that needs a
+//! A few streams are compared at the start. For many, `Sole::sweep` does the work in steps, and a request that needs a
 //! [`Stage`] helps it. Requests by name need none.
 
 use std::{
@@ -8,26 +8,70 @@ use std::{
     sync::{Arc, Mutex, OnceLock, atomic::Ordering::SeqCst},
 };
 
-use percent_encoding::percent_decode_str;
-
-use super::{Row, Stage, Update, index::text};
+use super::{LossDetector, OwnCatalog, Row, Stage, Update, index::text};
 use crate::{
     Error, ErrorKind, Home, Result, blocking,
-    home::{CONFIG_FILE, directory_name},
+    home::directory_name,
     lock,
+    served::Journal,
     streams::{
-        Config, Stream, home_of,
-        metadata::{checkpoint, lost, summary},
-        sole::{READ_AT_ONCE, Sole},
+        ServerDirectory, Settings, Stream,
+        directory::{Entry, Kind},
+        home_of,
+        metadata::lost,
+        registry::Registry,
+        sole::{
+            Foundation, READ_AT_ONCE,
+            cache::StreamCache,
+            lookup::Lookup,
+            removal::{StreamRemover, files::RemovedFiles},
+            replay::Replay,
+        },
     },
 };
 
 const COMPARED_PER_STEP: usize = 1024;
 
-/// The names that remain to be compared. Held during a step.
-pub(in crate::streams) type Comparison = Mutex<Vec<Arc<[u8]>>>;
+/// Takes the catalog through its [stages](Stage), and then keeps it consistent with the streams' files.
+pub(crate) struct CatalogLoader {
+    pub(super) settings: Arc<Settings>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) catalog: Arc<OwnCatalog>,
+    journal: Option<Arc<Journal>>,
+    removed_files: Arc<RemovedFiles>,
+    pub(super) losses: Arc<LossDetector>,
+    cache: Arc<StreamCache>,
+    replay: Arc<Replay>,
+    pub(super) lookup: Arc<Lookup>,
+    remover: Arc<StreamRemover>,
+    /// The names that remain to be compared. Held during a step.
+    uncompared: Mutex<Vec<Arc<[u8]>>>,
+}
 
-impl Sole {
+impl CatalogLoader {
+    pub(in crate::streams) fn new(
+        base: &Foundation,
+        losses: &Arc<LossDetector>,
+        cache: &Arc<StreamCache>,
+        replay: &Arc<Replay>,
+        lookup: &Arc<Lookup>,
+        remover: &Arc<StreamRemover>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            journal: base.journal.clone(),
+            removed_files: Arc::clone(&base.removed_files),
+            losses: Arc::clone(losses),
+            cache: Arc::clone(cache),
+            replay: Arc::clone(replay),
+            lookup: Arc::clone(lookup),
+            remover: Arc::clone(remover),
+            uncompared: Mutex::default(),
+        })
+    }
+
     /// Loads the catalog up to a stage, while `go_on` returns `true`. Fails only if the streams
     /// cannot be listed; the next call then tries again.
     pub(in crate::streams) fn load_catalog_while(
@@ -35,16 +79,16 @@ impl Sole {
         wanted: Stage,
         go_on: impl Fn() -> bool,
     ) -> Result<()> {
-        if self.journal_error.is_some() {
+        if self.replay.error().is_some() {
             return Ok(());
         }
         while self.catalog.stage() < wanted && go_on() {
-            let uncompared = &mut *lock(&self.comparison);
+            let uncompared = &mut *lock(&self.uncompared);
             let before = self.catalog.stage();
             match before {
                 stage if stage >= wanted => {}
                 Stage::Unread => self.catalog.read(false),
-                Stage::Read if self.load_next_replayed() => {}
+                Stage::Read if self.replay.load_next_replayed() => {}
                 Stage::Read => *uncompared = self.list_streams()?,
                 _ if uncompared.is_empty() => self.finish_comparison(uncompared),
                 _ => {
@@ -52,21 +96,21 @@ impl Sole {
                         uncompared.split_off(uncompared.len().saturating_sub(COMPARED_PER_STEP));
                     self.for_each(names, |name| {
                         let name = text(&name);
-                        let home = home_of(self.home(), &name).ok()?;
+                        let home = home_of(&self.settings.home, &name).ok()?;
                         Some((self.compare(&name, &home).err()?, home))
                     })?;
                 }
             }
             // Store losses at once: after a kill, the catalog would count as outdated.
-            if self.catalog.stage() > before && self.streams_lost().is_some() {
-                self.store_catalog();
+            if self.catalog.stage() > before && self.losses.streams_lost().is_some() {
+                self.catalog.store_changes();
             }
             // Until now, a deleted stream has stayed in its place, in case it has forks.
             if self.catalog.stage() > before
-                && self.knows_forks()
-                && lock(&self.found_unreadable).is_none()
+                && self.catalog.knows_forks()
+                && !self.losses.is_starting()
             {
-                self.remove_due(self.registry.all());
+                self.remover.remove_due(self.registry.all());
             }
         }
         Ok(())
@@ -82,11 +126,11 @@ impl Sole {
         self.load_catalog(self.catalog.stage_of_forks())
     }
 
-    /// Like [`Sole::load_forks`], and removes the descendants of `source` if they are all deleted. An earlier run may have left
+    /// Like [`CatalogLoader::load_forks`], and removes the descendants of `source` if they are all deleted. An earlier run may have left
     /// them in their places, and their rows show that only after the comparison.
     pub(in crate::streams) fn load_forks_of(&self, source: &Stream) -> Result<()> {
         self.load_forks()?;
-        if self.has_known_fork(source) {
+        if self.catalog.has_known_fork(source) {
             return Ok(());
         }
         let (mut sources, mut ended) = (vec![source.config.id], BTreeMap::new());
@@ -95,10 +139,10 @@ impl Sole {
                 .catalog
                 .forks_of(id)
                 .iter()
-                .filter_map(|it| self.find(it))
+                .filter_map(|it| self.lookup.find(it))
             {
                 let id = fork.config.id;
-                if !self.is_ending(&fork) {
+                if !self.lookup.is_ending(&fork) {
                     return Ok(());
                 } else if ended.insert(id, fork).is_none() {
                     sources.push(id);
@@ -107,40 +151,22 @@ impl Sole {
         }
         if !ended.is_empty() {
             // Wait for a step of the comparison, which may be removing them already.
-            let _no_step = lock(&self.comparison);
-            self.remove_due(ended.into_values().collect());
+            let _no_step = lock(&self.uncompared);
+            self.remover.remove_due(ended.into_values().collect());
         }
         Ok(())
-    }
-
-    /// Returns whether the catalog is sure that a fork of `source` is not deleted.
-    pub(in crate::streams) fn has_known_fork(&self, source: &Stream) -> bool {
-        self.catalog.stage() == Stage::Compared
-            && self
-                .catalog
-                .has_fork(source.config.id, |it| !it.facts.is_deleted)
-    }
-
-    pub(in crate::streams) fn knows_forks(&self) -> bool {
-        self.catalog.stage() >= self.catalog.stage_of_forks()
     }
 
     /// Adds the streams that the catalog lacks, and judges those that are gone. Returns the names of the others.
     fn list_streams(&self) -> Result<Vec<Arc<[u8]>>> {
         // Take the names before the listing, so that a new stream does not look as if it were gone.
         let mut names = Vec::from_iter(lock(&self.catalog.state).index.rows().keys().cloned());
-        let homes = self
-            .registry
-            .note_damage(self.home(), self.home().streams())?;
-        let key = |it: &Home| {
-            it.to_string()
-                .rsplit(['/', '\\'])
-                .next()
-                .map(Box::<str>::from)
-        };
-        let mut unknown = HashMap::<_, _>::from_iter(homes.iter().map(key).zip(0..));
+        let scanned = ServerDirectory(&self.settings.home).scan();
+        let entries = self.registry.note_damage(&self.settings.home, scanned)?;
+        let key = |it: &Entry| Some(it.directory_name().into_boxed_str());
+        let mut unknown = HashMap::<_, _>::from_iter(entries.iter().map(key).zip(0..));
         // On NATS, only a request can tell a stream from the leftovers of one, so every home counts as unknown.
-        let has_stamps = self.home().disk.is_some();
+        let has_stamps = self.settings.home.disk.is_some();
         let gone = Vec::from_iter(names.extract_if(.., |name| {
             match directory_name(&text(name)).map(Box::from) {
                 key if has_stamps => unknown.remove(&key).is_none(),
@@ -150,27 +176,28 @@ impl Sole {
         names.retain(|_| has_stamps);
         let mut unknown = Vec::from_iter(unknown.into_values());
         unknown.sort_unstable();
-        let unknown = Vec::from_iter(unknown.into_iter().map(|it: usize| homes[it].clone()));
-        let removed = lost::removals(&homes);
-        drop(homes);
-        self.for_each(unknown, |home| Some((self.adopt(&home).err()?, home)))?;
+        let unknown = Vec::from_iter(unknown.into_iter().map(|it: usize| entries[it].clone()));
+        let removed = lost::removals(&entries);
+        drop(entries);
+        self.for_each(unknown, |it| Some((self.adopt(&it).err()?, it.home)))?;
         let unfinished = self.catalog.select(|row, index| {
             row.facts.is_unfinished
                 || row.facts.is_deleted && index.forks_of(row.id).next().is_none()
         });
         // Loading puts a stream with unfinished work where `tidy` sees it.
         let loaded = gone.iter().map(|it| text(it)).chain(unfinished);
-        let loaded = Vec::from_iter(loaded.chain(lock(&self.held_back).keys().cloned()));
+        let loaded = Vec::from_iter(loaded.chain(self.replay.held_back()));
         self.for_each(loaded, |name| {
             let error = self
-                .load_or(&name, || self.judge_absence(&name, &removed))
+                .lookup
+                .load_or(&name, || self.losses.judge_absence(&name, &removed))
                 .err()?;
             self.catalog.note_damage(&name);
-            Some((error, home_of(self.home(), &name).ok()?))
+            Some((error, home_of(&self.settings.home, &name).ok()?))
         })?;
         // A restore has replaced these streams by earlier states.
         for name in self.catalog.select(|row, _| row.is_among(&removed)) {
-            self.note_replaced(&name, &removed);
+            self.losses.note_replaced(&name, &removed);
         }
         lock(&self.catalog.state).stage = Stage::Listed;
         Ok(names)
@@ -184,7 +211,7 @@ impl Sole {
     ) -> Result<()> {
         let (outage, threads) = (
             OnceLock::new(),
-            self.home().disk.as_ref().map_or(1, |_| READ_AT_ONCE),
+            self.settings.home.disk.as_ref().map_or(1, |_| READ_AT_ONCE),
         );
         let failures = blocking::map(items, threads, |item| {
             let (error, home) = (outage.get().is_none()).then(|| work(item))??;
@@ -194,40 +221,39 @@ impl Sole {
             }
         });
         for (home, error) in BTreeMap::from_iter(failures.into_iter().flatten()) {
-            self.report_unreadable(&error);
+            self.losses.report_unreadable(&error);
             lock(&self.registry.damaged).insert(home, error);
         }
         outage.into_inner().map_or(Ok(()), Err)
     }
 
     /// Adds the stream in a home that the catalog does not know. If the stream was removed, schedules its files for deletion.
-    fn adopt(&self, home: &Home) -> Result<()> {
-        let place = home.to_string();
-        let is_at = |name: &str| home_of(self.home(), name).is_ok_and(|it| it.to_string() == place);
-        let name = percent_decode_str(place.rsplit(['/', '\\']).next().unwrap_or_default());
-        let name = name.decode_utf8_lossy();
-        if home.backend.is_discarded()? {
+    fn adopt(&self, entry: &Entry) -> Result<()> {
+        let (home, name) = (&entry.home, entry.name());
+        if entry.is_discarded()? {
             if !self.registry.named().is_building(home) {
-                let life = self.removed_files.adopt(home);
+                let life = self.removed_files.adopt(entry);
                 self.settings.clock.note_life(life);
                 lock(&self.settings.clock.trace).add_unnamed(life);
             }
-            if is_at(&name) {
+            if let Some(name) = name {
                 self.catalog.remove(&name, None);
             }
             return Ok(());
-        } else if is_at(&name) && self.compare(&name, home)? {
+        } else if let Some(name) = name
+            && self.compare(&name, home)?
+        {
             return Ok(());
         }
         // The directory's name has a hash, or is not that of its stream.
-        let Some(config) = Config::of_log(home)? else {
-            return Ok(());
+        let config = match entry.kind()? {
+            Kind::Live(config) => return self.compare(&config.name, home).map(drop),
+            Kind::Misplaced(config) => config,
+            Kind::Damaged(error) => return Err(error),
+            Kind::Removed | Kind::Unfinished | Kind::Empty => return Ok(()),
         };
-        if is_at(&config.name) {
-            return self.compare(&config.name, home).map(drop);
-        }
         // Serve a renamed directory too, unless another has the same stream. It stays in memory, as no name leads to it.
-        let (name, in_place) = (config.name.clone(), self.load_stream(&config.name));
+        let (name, in_place) = (config.name.clone(), self.lookup.load_stream(&config.name));
         let mut named = self.registry.named();
         if matches!(in_place, Ok(Some(_)))
             || named.contains_key(&name)
@@ -238,22 +264,22 @@ impl Sole {
             );
             return Err(Error::new(ErrorKind::Io, message));
         }
-        let stream = self.stored_stream(config, home.clone());
-        self.register_in(&mut named, &stream, true);
+        let stream = self.cache.stored_stream(config, home.clone());
+        self.cache.register_in(&mut named, &stream, true);
         Ok(())
     }
 
     /// Brings a stream's row up to date if its files have changed. Returns whether the stream exists.
     pub(super) fn compare(&self, name: &str, home: &Home) -> Result<bool> {
         let (stamp, known) = (
-            self.stamp_of(home),
+            self.catalog.stamp_of(home),
             self.catalog.with_row(name, |it| it.stamp),
         );
         // Only a stream that is not in memory can get its stamp.
         if self.catalog.stage() < Stage::Compared && stamp.is_some() && stamp != known {
             (self.registry.cached(name))
                 .filter(|it| !it.was_used())
-                .inspect(|it| _ = self.evict(it));
+                .inspect(|it| _ = self.cache.evict(it));
         }
         if stamp.is_some_and(|it| !self.catalog.compare(name, it)) {
             if self
@@ -261,12 +287,12 @@ impl Sole {
                 .with_row(name, |it| !it.inventory.is_shown_by_stamp())
                 == Some(true)
             {
-                self.examine(name, home);
+                self.losses.examine(name, home);
             }
             return Ok(true);
         }
         let was_cached = self.registry.cached(name).is_some();
-        let loaded = self.load_stream(name).inspect_err(|error| {
+        let loaded = self.lookup.load_stream(name).inspect_err(|error| {
             self.catalog.note_damage(name);
             if error.kind() != ErrorKind::Corrupt {
                 self.catalog.read_again(name);
@@ -275,13 +301,13 @@ impl Sole {
         let Some(stream) = loaded? else {
             return Ok(false);
         };
-        if let Some((disk, path)) = self.home().disk.as_ref().zip(home.backend.path())
+        if let Some((disk, path)) = self.settings.home.locate(home)
             && !stream.is_leaving()
             && !stream.file.may_lack_log.load(SeqCst)
-            && lost::has_no_store(&**disk, path)
+            && lost::has_no_store(disk, path)
         {
             stream.file.is_log_lost.store(true, SeqCst);
-            self.report_unreadable(&lost::no_store(home));
+            self.losses.report_unreadable(&lost::no_store(home));
         }
         let mut state = lock(&self.catalog.state);
         // Without a stamp, the next start examines the stream again.
@@ -297,7 +323,7 @@ impl Sole {
         }
         drop(state);
         if !was_cached {
-            self.evict(&stream);
+            self.cache.evict(&stream);
         }
         Ok(true)
     }
@@ -315,17 +341,28 @@ impl Sole {
         names.iter().for_each(|it| state.schedule(it, false));
         state.stage = Stage::Compared;
         drop(state);
-        self.count_lost_logs(&self.registry.all());
+        self.losses.count_lost_logs(&self.registry.all());
     }
 
-    /// Returns a hash of the sizes and times of a stream's files, or 0 if they cannot be listed. `None` on NATS.
-    pub(in crate::streams) fn stamp_of(&self, home: &Home) -> Option<u64> {
-        let (disk, path) = self.home().disk.as_ref().zip(home.backend.path())?;
-        // Leave out the files that a read may write.
-        let counts = |name: &str| {
-            lost::is_of_segment(name)
-                || [CONFIG_FILE, checkpoint::FILE, summary::FILE].contains(&name)
+    /// Lets checkpoints begin.
+    pub(in crate::streams) fn resume(self: &Arc<Self>) -> Result<()> {
+        let this = Arc::downgrade(self);
+        let load = move || {
+            let this = this.upgrade().ok_or(proglog::Error::Closed)?;
+            let has_loaded = this.replay.load_next_replayed();
+            this.store_lost_ends().map(|()| has_loaded)
         };
-        Some(disk.stamp(path, counts).map_or(0, |it| it.max(1)))
+        self.journal
+            .as_ref()
+            .map_or(Ok(()), |it| it.resume(Box::new(load)))
+    }
+
+    /// Stores the alarms for tails that were set aside. After the next checkpoint, no replay would raise them again.
+    pub(in crate::streams) fn store_lost_ends(&self) -> Result<()> {
+        if self.replay.take_lost_ends() {
+            self.load_catalog(Stage::Read)?;
+            self.catalog.store_changes();
+        }
+        Ok(())
     }
 }

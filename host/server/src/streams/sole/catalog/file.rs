@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use super::{
-    CatalogState, Inventory, OwnCatalog, Stage,
+    CatalogState, FILE, Inventory, OwnCatalog, Stage,
     index::{Index, Name, RemovedRow},
     row::Row,
     time::{Readings, Run},
@@ -36,7 +36,6 @@ use crate::{
     },
 };
 
-pub(crate) const FILE: &str = "streams.catalog";
 const VERSION: u32 = 1;
 const BATCH_ROWS: usize = 1000;
 /// The least time between two writes on NATS.
@@ -314,10 +313,7 @@ impl OwnCatalog {
             _ => self.renew_seal(stored, expired)?,
         };
         let mut state = self.current();
-        let (index, place) = (
-            &mut state.index,
-            self.server.disk.as_ref().zip(self.server.backend.path()),
-        );
+        let (index, place) = (&mut state.index, self.server.locate(&self.server));
         let (names, count) = (mem::take(&mut index.unstored), index.by_position.len());
         let is_wasteful = mem::take(&mut index.has_forgotten)
             || stored.rows + names.len() > 2 * count + BATCH_ROWS;

@@ -2,41 +2,34 @@
 //!
 //! An inventory may be outdated, as after a kill. So a file counts as lost only if no removal on purpose leaves the directory as it is.
 
-use proglog::Offset;
+use proglog::{Offset, format::base_in_name};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Home,
     home::{CONFIG_FILE, disk::Disk},
-    positions,
-    served::{Bounds, READERS_FILE},
+    served::Bounds,
     streams::{
         Config,
         metadata::{
-            checkpoint,
+            files,
             lost::{self, RemovedDirectories},
             summary,
         },
     },
 };
 
-/// The bits of [`Inventory::lost`].
+/// The bits of [`Inventory::lost`], besides those of the [`lasting`] files.
 const STREAM: u16 = 1;
 const SEGMENT: u16 = 2;
 /// The last segment was missing when the log was opened, so its offsets may be in use again.
 const END: u16 = 4;
 const SUMMARY: u16 = 8;
-/// The bits of the files that only a repair removes.
-const LASTING: [(u16, &str); 3] = [
-    (16, checkpoint::FILE),
-    (32, READERS_FILE),
-    (64, positions::FILE),
-];
 /// The log ends before records that its metadata covers.
 const SHORT: u16 = 128;
 /// A client has created the stream again after it had vanished.
 const PREDECESSOR: u16 = 256;
-/// The server has written one of the [`LASTING`] files without its lost content.
+/// The server has written one of the [`lasting`] files without its lost content.
 const METADATA: u16 = 512;
 /// A segment between two others is gone with its index.
 const HOLE: u16 = 1024;
@@ -50,7 +43,7 @@ pub(in crate::streams) struct Inventory {
     pub(super) first: Option<Offset>,
     /// The number of stores. If it falls, the log is opened to see whether that was a loss.
     stores: u32,
-    /// The bits of the [`LASTING`] files that the stream has.
+    /// The bits of the [`lasting`] files that the stream has.
     lasting: u16,
     /// The stamp of the other files, or 0 without a summary. Whatever withdraws a summary first changes one of them.
     beside_summary: u32,
@@ -85,7 +78,9 @@ impl Inventory {
         };
         let stamp = || {
             stamp_of(|it| {
-                it.ends_with(lost::STORE) || [CONFIG_FILE, checkpoint::FILE].contains(&it)
+                is_store(it)
+                    || it != summary::FILE
+                        && files::with(files::STAMPED).any(|file| file.name == it)
             })
         };
         // A repair keeps a new copy of the file that it removes.
@@ -106,8 +101,7 @@ impl Inventory {
         let mut now = Self {
             first: missing.or((lone_index < Some(first)).then_some(first)),
             lost: self.lost & COVERED | missing.map_or(0, |_| SEGMENT),
-            stores: u32::try_from(names.iter().filter(|it| it.ends_with(lost::STORE)).count())
-                .ok()?,
+            stores: u32::try_from(names.iter().filter(|it| is_store(it)).count()).ok()?,
             repairs,
             ..self.emptied()
         };
@@ -119,7 +113,7 @@ impl Inventory {
         if must_check(SHORT) && lost::lost_end(disk, home).is_some() {
             now.lost |= SHORT;
         }
-        for (bit, file) in LASTING {
+        for (bit, file) in lasting() {
             if has(file) {
                 now.lasting |= bit;
             } else if (self.lasting | self.lost) & bit != 0 && lacks(file) {
@@ -147,9 +141,10 @@ impl Inventory {
             || ![0, before.beside_summary].contains(&self.beside_summary)
     }
 
-    /// Returns whether the inventory is right if its row's stamp is. That covers only the first of the [`LASTING`] files.
+    /// Returns whether the inventory is right if its row's stamp is. That covers only some of the [`lasting`] files.
     pub(super) fn is_shown_by_stamp(self) -> bool {
-        self.first.is_some() && self.lost == 0 && self.lasting <= LASTING[0].0
+        let stamped = files::with(files::STAMPED).fold(0, |bits, it| bits | it.inventory_bit);
+        self.first.is_some() && self.lost == 0 && self.lasting & !stamped == 0
     }
 
     pub(super) fn has_summary(self) -> bool {
@@ -173,14 +168,14 @@ impl Inventory {
     }
 
     /// Keeps the losses of `before` that the server's own writes may have covered. `was_missed` says whether the server
-    /// has gone on without one of the [`LASTING`] files. Otherwise that file is whole, whoever has put it back.
+    /// has gone on without one of the [`lasting`] files. Otherwise that file is whole, whoever has put it back.
     pub(super) fn after_writes(
         mut self,
         before: Self,
         was_opened: bool,
         was_missed: impl Fn(&str) -> bool,
     ) -> Self {
-        for (bit, file) in LASTING {
+        for (bit, file) in lasting() {
             if self.lasting & bit != 0 && was_missed(file) && before.lost & bit != 0 {
                 self.lost |= METADATA;
             }
@@ -297,11 +292,21 @@ impl Inventory {
         ];
         let lost = parts
             .into_iter()
-            .chain(LASTING)
+            .chain(lasting())
             .filter(|it| self.lost & it.0 != 0);
         let lost = Vec::from_iter(lost.map(|it| it.1)).join(" and ");
         Some(format!("stream {name:?} has lost its {lost}"))
     }
+}
+
+/// Returns the bit and the name of each file that only a repair removes.
+fn lasting<'a>() -> impl Iterator<Item = (u16, &'a str)> {
+    let all = files::FILES.iter().map(|it| (it.inventory_bit, it.name));
+    all.filter(|it| it.0 != 0)
+}
+
+fn is_store(name: &str) -> bool {
+    base_in_name(name, lost::STORE).is_some()
 }
 
 impl From<Stored> for Inventory {

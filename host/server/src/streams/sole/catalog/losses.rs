@@ -1,35 +1,45 @@
 //! Notices the streams and files that vanish without a removal, and remembers them until they are back or given up.
 //!
 //! The catalog is stored late, so it may have the row of a stream that was removed on purpose. The stream's renamed directory or the
-//! trace shows that, and [`Sole::store_trace`] stores the catalog before such a directory is deleted.
+//! trace shows that, and `RemovalSpace::store_trace` stores the catalog before such a directory is deleted.
 
 use std::{
+    collections::HashSet,
     mem,
-    ops::Bound::{Excluded, Unbounded},
-    sync::atomic::Ordering::SeqCst,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{
+            AtomicUsize,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
     time::Duration,
 };
 
-use super::{Inventory, Occasion, OwnCatalog, Stage, Update, index::text, marks::is_marked};
+use super::{
+    Inventory, OwnCatalog, Stage, Update,
+    index::text,
+    marks::is_marked,
+    presence::{MissingStream, Presence},
+};
 use crate::{
-    Home, Outcome,
+    Error, Home,
     home::CONFIG_FILE,
     lock,
     metrics::METRICS,
     served::READERS_FILE,
     streams::{
-        Stream, home_of,
+        Settings, Stream,
         metadata::{
             checkpoint,
             lost::{self, Removals},
             manifest,
         },
-        sole::Sole,
+        registry::Registry,
+        sole::Foundation,
     },
 };
 
-/// How many streams one round of the background work examines.
-const PATROLLED_MAX: usize = 256;
 /// A stream counts as busy for this long after a request.
 const QUIET: Duration = Duration::from_secs(5);
 /// Further losses are only counted, so that a missing disk does not flood the log.
@@ -70,12 +80,36 @@ impl OwnCatalog {
     }
 }
 
-impl Sole {
+/// Compares the streams' files with their inventories, and reports what is lost or unreadable.
+pub(crate) struct LossDetector {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    /// Collects errors during the start. Later ones are logged.
+    found_unreadable: Mutex<Option<Vec<String>>>,
+    /// Set if the directory began as an incomplete snapshot.
+    inherited_lack: OnceLock<String>,
+    /// The number of streams that have lost all their stores.
+    lost_logs: AtomicUsize,
+}
+
+impl LossDetector {
+    pub(in crate::streams) fn new(base: &Foundation) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            found_unreadable: Mutex::default(),
+            inherited_lack: OnceLock::default(),
+            lost_logs: AtomicUsize::default(),
+        })
+    }
+
     /// Returns the cause of the condition `streams_lost`.
     pub(crate) fn streams_lost(&self) -> Option<String> {
         let index = &lock(&self.catalog.state).index;
         let Some(name) = index.lost.first().map(|it| text(it)) else {
-            return self.inherited_lack.clone();
+            return self.inherited_lack.get().cloned();
         };
         let (count, first) = (index.lost.len(), index.get(&name)?.inventory.loss(&name)?);
         Some(
@@ -88,22 +122,24 @@ impl Sole {
 
     /// Handles a name without a stream. Until the streams are listed, a removal cannot be told from a loss.
     pub(in crate::streams) fn note_absence(&self, name: &str) {
-        if self.home().disk.is_none() || self.catalog.stage() >= Stage::Listed {
+        if self.settings.home.disk.is_none() || self.catalog.stage() >= Stage::Listed {
             self.judge_absence(name, &Removals::new());
         }
     }
 
     /// Drops the row of a stream without files, or marks it as lost. The caller must hold `Registry::named`.
-    pub(super) fn judge_absence(&self, name: &str, removed: &Removals) {
+    pub(in crate::streams) fn judge_absence(&self, name: &str, removed: &Removals) {
         let state = lock(&self.catalog.state);
         let is_current = state.had_streams || state.stage == Stage::Compared;
-        let row = state.index.get(name).filter(|it| {
-            self.home().disk.is_some() && !it.facts.is_deleted && !it.is_among(removed)
-        });
-        let known = row.map(|it| (it.life, it.inventory.lacks_stream()));
+        let row = state
+            .index
+            .get(name)
+            .filter(|_| self.settings.home.disk.is_some());
+        let missing = row.map(|it| MissingStream::of(it, is_current, removed));
         drop(state);
-        match known.filter(|it| !lock(&self.settings.clock.trace).has(name, it.0)) {
-            Some((_, was_lost)) if was_lost || is_current => {
+        // Misplaced streams stay in memory, so they never get here.
+        match missing.map(|it| it.presence(name, &HashSet::new(), &self.settings.clock)) {
+            Some(Presence::Lost) => {
                 self.catalog.revise(name, Inventory::without_stream);
                 // Followers of changes keep their copy of an unreadable stream.
                 self.catalog.change(name, |state| {
@@ -116,8 +152,8 @@ impl Sole {
                     });
                 });
             }
-            unexplained => {
-                if unexplained.is_some() {
+            presence => {
+                if presence == Some(Presence::Unknown) {
                     tracing::warn!(
                         "stream {name:?} is gone; unless another program has removed it, restore it from a backup"
                     );
@@ -135,9 +171,7 @@ impl Sole {
             .index
             .get(name)
             .filter(|it| state.stage >= Stage::Listed && !it.facts.is_deleted);
-        let (Some(row), Some((disk, path))) =
-            (row, self.home().disk.as_deref().zip(home.backend.path()))
-        else {
+        let (Some(row), Some((disk, path))) = (row, self.settings.home.locate(home)) else {
             return true;
         };
         let (stored, has_changed) = (row.inventory, row.stamp == 0);
@@ -198,7 +232,10 @@ impl Sole {
         if is_untouched && before.first.is_some() {
             return None;
         }
-        let (before, disk) = (before.without_beginning(), self.home().disk.as_deref()?);
+        let (before, disk) = (
+            before.without_beginning(),
+            self.settings.home.disk.as_deref()?,
+        );
         let is_final = (is_stamped || is_untouched)
             && !stream.is_leaving()
             && self.catalog.stage() >= Stage::Listed;
@@ -210,47 +247,18 @@ impl Sole {
         )
     }
 
-    /// Examines the next few streams, so that a loss and a return show without a request.
-    pub(in crate::streams) fn patrol(&self) {
-        if self.home().disk.is_none()
-            || self.catalog.stage() < Stage::Compared
-            || self.home().backend.check_in_charge().is_err()
-        {
-            return;
-        }
-        let mut state = lock(&self.catalog.state);
-        let after = mem::take(&mut state.patrolled);
-        let rows = state
-            .index
-            .rows()
-            .range::<[u8], _>((Excluded(after.as_bytes()), Unbounded));
-        let names = Vec::from_iter(rows.take(PATROLLED_MAX).map(|it| text(it.0)));
-        state.patrolled = names.get(PATROLLED_MAX - 1).cloned().unwrap_or_default();
-        drop(state);
-        for name in names.iter().take_while(|_| !self.registry.is_stopping()) {
-            if let Some(stream) = self.registry.cached(name) {
-                self.examine_loaded(&stream);
-            } else if self.damage_of(name).is_none()
-                && home_of(self.home(), name).is_ok_and(|it| !self.examine(name, &it))
-            {
-                // Ignore errors: the load notes any damage.
-                let _ = self.load_stream(name);
-            }
-        }
-    }
-
     /// Notes whether a stream in memory has its files.
-    fn examine_loaded(&self, stream: &Stream) -> Option<()> {
+    pub(in crate::streams) fn examine_loaded(&self, stream: &Stream) -> Option<()> {
         let path = stream
             .file
             .home()
             .backend
             .path()
             .filter(|_| !stream.file.may_lack_log.load(SeqCst))?;
-        let disk = self.home().disk.as_ref()?;
+        let disk = self.settings.home.disk.as_ref()?;
         let exists = disk.exists(&path.join(CONFIG_FILE)).ok()?;
         if !exists {
-            self.home().backend.check_in_charge().ok()?;
+            self.settings.home.backend.check_in_charge().ok()?;
         }
         self.catalog.revise(&stream.config.name, |it| {
             match exists || stream.is_leaving() {
@@ -276,7 +284,7 @@ impl Sole {
     /// Returns the last and the present inventory of a stream in memory, unless its files are being changed.
     fn examine_log(&self, stream: &Stream) -> Option<(Inventory, Inventory)> {
         let (name, file, home) = (&stream.config.name, &stream.file, stream.file.home());
-        let (disk, path) = self.home().disk.as_deref().zip(home.backend.path())?;
+        let (disk, path) = self.settings.home.locate(home)?;
         if self.catalog.stage() < Stage::Listed
             || stream.is_leaving()
             || file.may_lack_log.load(SeqCst)
@@ -302,8 +310,9 @@ impl Sole {
             if lost::has_no_store(disk, path) {
                 file.check_stores(Some(disk)).ok()?;
             }
-            look()
-                .filter(|_| !is_marked(disk, path) && self.home().backend.check_in_charge().is_ok())
+            look().filter(|_| {
+                !is_marked(disk, path) && self.settings.home.backend.check_in_charge().is_ok()
+            })
         };
         // Hold appends up only to confirm a loss.
         let now = log.between_changes(|| {
@@ -315,7 +324,7 @@ impl Sole {
         // Each flag is cleared once its file exists, because a new stream begins without these files.
         let was_missed = |name: &str| match name {
             checkpoint::FILE => file.has_missed_state.swap(false, SeqCst) && was_opened,
-            READERS_FILE => log.readers.take_miss(),
+            READERS_FILE => log.reader.positions.take_miss(),
             _ => was_opened,
         };
         Some((before, now.after_writes(before, was_opened, was_missed)))
@@ -328,16 +337,45 @@ impl Sole {
         }
     }
 
-    /// Gives up all that is lost. For a program that has no requests.
-    pub(in crate::streams) fn accept_losses(&self) -> Outcome<()> {
-        self.load_catalog(Stage::Compared)?;
-        for name in self.catalog.select(|row, _| row.inventory.lost != 0) {
-            match self.catalog.is_lost(&name) {
-                true => self.catalog.remove(&name, None),
-                false => self.catalog.revise(&name, Inventory::emptied),
-            }
+    pub(in crate::streams) fn count_lost_logs(&self, streams: &[Arc<Stream>]) {
+        let is_lost = |it: &&Arc<Stream>| it.file.is_log_lost.load(Relaxed) && !it.is_leaving();
+        self.lost_logs
+            .store(streams.iter().filter(is_lost).count(), Relaxed);
+    }
+
+    pub(in crate::streams) fn report_unreadable(&self, error: &Error) {
+        match &mut *lock(&self.found_unreadable) {
+            Some(found) => found.push(error.to_string()),
+            None => tracing::warn!("{error}"),
         }
-        manifest::accept_lacks(self.home())?;
-        Ok(self.catalog.store(Occasion::Routine)?)
+    }
+
+    /// Runs the server's start, and returns the errors that were reported meanwhile instead of logging them.
+    pub(in crate::streams) fn collect_unreadable<T>(
+        &self,
+        start: impl FnOnce() -> T,
+    ) -> (T, Vec<String>) {
+        *lock(&self.found_unreadable) = Some(Vec::new());
+        let started = start();
+        (
+            started,
+            lock(&self.found_unreadable).take().unwrap_or_default(),
+        )
+    }
+
+    pub(in crate::streams) fn is_starting(&self) -> bool {
+        lock(&self.found_unreadable).is_some()
+    }
+
+    /// Raises the alarm if the directory began as an incomplete snapshot.
+    pub(in crate::streams) fn note_inherited_lacks(&self) {
+        // Ignore errors: the streams work without a manifest.
+        if let Ok(Some(lack)) = manifest::note_lacks(&self.settings.home) {
+            self.inherited_lack.get_or_init(|| lack);
+        }
+    }
+
+    pub(in crate::streams) fn lost_logs(&self) -> usize {
+        self.lost_logs.load(Relaxed)
     }
 }

@@ -5,12 +5,12 @@ use std::path::Path;
 use proglog::system::entry_path;
 use proglog_engine::home::STREAMS;
 
-use super::{FILE, Inventory, Stage};
+use super::{CatalogLoader, FILE, Inventory, Stage};
 use crate::{
     EngineKind, Home,
     home::disk::{Disk, FileSystem},
     lock,
-    streams::{Config, sole::Sole},
+    streams::Config,
 };
 
 const DIRECTORY: &str = "streams.changed";
@@ -47,18 +47,18 @@ pub(super) fn is_marked(disk: &dyn Disk, directory: &Path) -> bool {
     })
 }
 
-impl Sole {
+impl CatalogLoader {
     /// Compares the marked streams with the catalog, unless their commands are still running.
     pub(in crate::streams) fn compare_marked(&self) -> Option<()> {
         if self.catalog.stage() < Stage::Compared {
             return None;
         }
         let (disk, marks) = (
-            self.home().disk.as_ref()?,
-            self.home().backend.path()?.join(DIRECTORY),
+            self.settings.home.disk.as_ref()?,
+            self.settings.home.backend.path()?.join(DIRECTORY),
         );
         for mark in disk.names(&marks).ok()? {
-            let home = Home::of(self.home().backend.stream(&mark));
+            let home = Home::of(self.settings.home.backend.stream(&mark));
             let name = Config::read_if_whole(&home)
                 .ok()
                 .flatten()
@@ -69,7 +69,7 @@ impl Sole {
             name.iter()
                 .for_each(|it| self.catalog.revise(it, Inventory::without_removable));
             // If this server has the log open, it has seen the change.
-            let name = name.filter(|_| log.as_ref().is_none_or(|it| !it.is_open()));
+            let name = name.filter(|_| log.as_ref().is_none_or(|it| !it.view().is_open()));
             let probing = lock(&self.settings.probing);
             let guard = name.as_ref().map(|_| disk.lock_log(home.backend.path()?));
             if guard.as_ref().is_some_and(Option::is_none)
@@ -79,7 +79,7 @@ impl Sole {
             }
             drop((guard, probing));
             if let Some(name) = name {
-                log.inspect(|it| it.forget_if_closed());
+                log.inspect(|log| log.locked(|it| it.forget_if_closed()));
                 let compared = self.compare(&name, &home);
                 self.registry.note_damage(&home, compared).ok();
             }

@@ -3,13 +3,14 @@
 use super::{Inventory, OwnCatalog, Row};
 use crate::{
     Home, Result, blocking, lock,
-    streams::{Config, sole::READ_AT_ONCE},
+    streams::{Config, ServerDirectory, directory::Entry, sole::READ_AT_ONCE},
 };
 
 /// Lists the streams of a directory that has no catalog, and whose lock the caller holds.
 pub(crate) fn list_restored(server: &Home) -> Result<()> {
     let catalog = OwnCatalog::detached(server);
-    let listed = blocking::map(server.streams()?, READ_AT_ONCE, |home| {
+    let entries = ServerDirectory(server).streams()?;
+    let listed = blocking::map(entries, READ_AT_ONCE, |Entry { home }| {
         let config = Config::read_if_whole(&home).ok()??;
         let inventory = Inventory::default().renewed(server.disk.as_deref()?, &home)?;
         let index = &mut lock(&catalog.state).index;

@@ -312,7 +312,7 @@ impl CatalogState {
                 .as_ref()
                 .is_some_and(|it| is_starting && it.is_replayed.load(SeqCst))
             {
-                stream.iter().for_each(|it| it.log().touch());
+                stream.iter().for_each(|it| it.log().activity.touch());
                 used = row.set_use(now_ms);
             }
             if let Some(bounds) = stream.and_then(|it| it.known_bounds()) {

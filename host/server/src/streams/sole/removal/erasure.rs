@@ -2,12 +2,13 @@
 
 use std::sync::{Arc, PoisonError, atomic::Ordering::SeqCst};
 
+use super::StreamRemover;
 use crate::{
     Outcome,
-    streams::{Stream, erasure::erase_files, sole::Sole},
+    streams::{Stream, erasure::erase_files},
 };
 
-impl Sole {
+impl StreamRemover {
     /// Erases the deleted ones of these streams whose time is over, and newer ones while the disk is low.
     pub(in crate::streams) fn erase_due(&self, streams: &[Arc<Stream>]) {
         let is_due = |stream: &&Arc<Stream>| {
@@ -18,8 +19,10 @@ impl Sole {
                     .is_none_or(|it| it >= removed_ms)
             };
             // On NATS, no removed stream is kept.
-            let is_kept = self.home().disk.is_some() && !stream.is_erased();
-            !is_kept || self.is_kept_enough(removed_ms) || is_oldest() && self.is_disk_low()
+            let is_kept = self.settings.home.disk.is_some() && !stream.is_erased();
+            !is_kept
+                || self.space.is_kept_enough(removed_ms)
+                || is_oldest() && self.space.is_disk_low()
         };
         let deleted = (streams.iter()).filter(|it| it.is_deleted() && !it.is_empty.load(SeqCst));
         for stream in deleted.filter(is_due) {
@@ -27,7 +30,7 @@ impl Sole {
             if let Some(_claim) = self.registry.claims.try_claim(&[&stream.config.name])
                 && !self.registry.is_stopping()
                 && self.registry.is_named(stream)
-                && let Err(error) = self.with_space(|| self.erase(stream))
+                && let Err(error) = self.space.with_space(|| self.erase(stream))
             {
                 self.registry.note_failure(&error);
             }
@@ -35,7 +38,7 @@ impl Sole {
     }
 
     /// Erases a deleted stream. The caller must have claimed its name. Safe to retry.
-    pub(super) fn erase(&self, stream: &Stream) -> Outcome<()> {
+    pub(in crate::streams) fn erase(&self, stream: &Stream) -> Outcome<()> {
         let (log, home) = (stream.log(), stream.file.home());
         let _alone = log.pause_maintenance();
         // Store the flag first: a stream with only some of its files must not be brought back.
@@ -44,7 +47,7 @@ impl Sole {
         }
         // Ignore errors: the records are being deleted.
         let _ = log.close();
-        erase_files(self.home(), home)?;
+        erase_files(&self.settings.home, home)?;
         stream.file.usage.iter().for_each(|it| it.set(0));
         stream.is_empty.store(true, SeqCst);
         Ok(())

@@ -7,7 +7,6 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     mem,
     ops::Bound::{Excluded, Included, Unbounded},
-    path::Path,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -21,18 +20,21 @@ use proglog_engine::{
 
 use super::tail_apart::TailApart;
 use crate::{
-    ErrorKind, Home, Result, blocking,
-    home::{CONFIG_FILE, REMOVED, UNFINISHED, disk::failed},
-    lock, random,
+    ErrorKind, Home, Result, blocking, hash,
+    home::{
+        CONFIG_FILE, RemovedName, WITHDRAWN_CONFIG_FILE, corrected, directory_name, disk::failed,
+    },
+    lock,
     streams::{
-        Config,
+        Config, ServerDirectory,
         clock::{self, ClockFile},
+        directory::Entry,
         registry::claims::Claims,
         sole::READ_AT_ONCE,
     },
 };
 
-/// A value of [`RemovedStream::source`]: the stream may be related to any other.
+/// A value of [`RemovedName::source`]: the stream may be related to any other.
 const UNKNOWN: StreamId = StreamId(u64::MAX);
 /// A round of deletions ends after this many have failed.
 const FAILURES_MAX: usize = 100;
@@ -41,13 +43,13 @@ const DELETED_PER_SYNC: usize = 1024;
 pub(crate) struct RemovedFiles {
     server: Home,
     /// The removed streams, oldest first, until their files are gone.
-    kept: Mutex<BTreeMap<RemovedStream, Entry>>,
+    kept: Mutex<BTreeMap<RemovedName, KeptEntry>>,
     /// Those of `kept` that can be brought back, by their names. Lock it after `kept`.
-    names: Mutex<BTreeSet<(Arc<str>, RemovedStream)>>,
+    names: Mutex<BTreeSet<(Arc<str>, RemovedName)>>,
     /// Whether `names` has the streams that an earlier server has removed. Held while their names are read.
     has_all_names: Mutex<bool>,
-    /// Discarded homes not named like a [`RemovedStream`]: from unfinished creations or earlier releases, or on NATS.
-    leftovers: Mutex<BTreeMap<String, Home>>,
+    /// Discarded homes not named like a [`RemovedName`]: from unfinished creations or earlier releases, or on NATS.
+    leftovers: Mutex<BTreeMap<String, Entry>>,
     /// Held while a leftover is renamed.
     renaming: Mutex<()>,
     /// The number of failed renames and syncs. `covered_failures` counts those followed by a successful sync.
@@ -56,7 +58,7 @@ pub(crate) struct RemovedFiles {
 }
 
 #[derive(Default)]
-struct Entry {
+struct KeptEntry {
     /// The stream's key in [`RemovedFiles::names`].
     name: Option<Arc<str>>,
     /// Whether a thread is deleting the files, or [holds](RemovedFiles::hold) them.
@@ -68,19 +70,8 @@ struct Entry {
 /// Keeps the files of a removed stream from being deleted, until it is dropped.
 pub(super) struct Held<'a> {
     removed_files: &'a RemovedFiles,
-    removed: RemovedStream,
+    removed: RemovedName,
     pub(super) home: Home,
-}
-
-/// The directory of one removed stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RemovedStream {
-    pub(super) removed_ms: u64,
-    id: StreamId,
-    /// The stream's last life number. A new stream with the same name must not reuse it.
-    life: Life,
-    /// For a fork, the id of a stream that it descends from, or [`UNKNOWN`]. 0 for other streams.
-    source: StreamId,
 }
 
 impl RemovedFiles {
@@ -99,9 +90,9 @@ impl RemovedFiles {
 
     /// Finds the removed streams of a server that is not running.
     pub(crate) fn read(server: &Home) -> Result<Self> {
-        let (files, homes) = (Self::new(server.clone()), server.streams()?);
-        let removed = homes.iter().filter_map(RemovedStream::in_home);
-        lock(&files.kept).extend(removed.map(|it| (it, Entry::default())));
+        let (files, entries) = (Self::new(server.clone()), ServerDirectory(server).scan()?);
+        let removed = entries.iter().filter_map(Entry::removed);
+        lock(&files.kept).extend(removed.map(|it| (it, KeptEntry::default())));
         Ok(files)
     }
 
@@ -110,13 +101,13 @@ impl RemovedFiles {
     }
 
     /// Registers a discarded home, and returns the last life of its stream.
-    pub(in crate::streams) fn adopt(&self, home: &Home) -> Life {
-        if let Some(removed) = RemovedStream::in_home(home) {
+    pub(in crate::streams) fn adopt(&self, entry @ Entry { home }: &Entry) -> Life {
+        if let Some(removed) = entry.removed() {
             let is_named = lock(&self.kept).entry(removed).or_default().name.is_some();
             *lock(&self.has_all_names) &= is_named;
             return removed.life;
         }
-        lock(&self.leftovers).insert(home.to_string(), home.clone());
+        lock(&self.leftovers).insert(home.to_string(), entry.clone());
         let config = Config::read(home).ok().flatten();
         config.map_or(Life(0), |it| it.lives.latest())
     }
@@ -137,11 +128,15 @@ impl RemovedFiles {
     ) -> Result<()> {
         let (Some(disk), Some(path)) = (&self.server.disk, home.backend.path()) else {
             let left = home.backend.discard(StreamId(0))?;
-            lock(&self.leftovers).extend(left.map(|it| (it.to_string(), Home::of(it))));
+            let left = left
+                .map(Home::of)
+                .map(|home| (home.to_string(), Entry { home }));
+            lock(&self.leftovers).extend(left);
             return Ok(());
         };
         self.server.backend.check_in_charge()?;
-        let mut removed = RemovedStream::of(config, now_ms);
+        let entry = Entry { home: home.clone() };
+        let mut removed = removed_name(&entry.directory_name(), config, now_ms);
         if let Some(first) = first.filter(|it| it.id != removed.id) {
             removed.source = first.fork.as_ref().map_or(first.id, |_| UNKNOWN);
         }
@@ -150,7 +145,7 @@ impl RemovedFiles {
         }
         // A restored stream has the id of the one that it has replaced.
         while disk
-            .identity(&path.with_file_name(removed.name()))
+            .identity(&path.with_file_name(removed.to_string()))
             .is_some()
         {
             removed.removed_ms += 1;
@@ -158,10 +153,10 @@ impl RemovedFiles {
         let renamed = disk.exists(path).and_then(|exists| {
             if exists {
                 // The rename may happen despite an error.
-                let renamed = disk.rename(path, &path.with_file_name(removed.name()));
+                let renamed = disk.rename(path, &path.with_file_name(removed.to_string()));
                 if renamed.is_ok() || disk.identity(path).is_none() {
                     lock(&self.kept).entry(removed).or_default().added_ms = Some(now_ms);
-                    self.note_name(removed, config.filter(|_| !is_unfinished(path)));
+                    self.note_name(removed, config.filter(|_| !entry.is_unfinished()));
                     // Ignore errors: the file is also found under its first name.
                     let _ = self.tail_of(removed).map(|it| it.add_time());
                 }
@@ -185,12 +180,12 @@ impl RemovedFiles {
 
     /// Returns whether `selects` accepts the `added_ms` of any stream with this `removed_ms`.
     pub(super) fn was_added(&self, removed_ms: u64, selects: impl Fn(u64) -> bool) -> bool {
-        (lock(&self.kept).range(RemovedStream::first_at(removed_ms)..))
+        (lock(&self.kept).range(first_at(removed_ms)..))
             .take_while(|it| it.0.removed_ms == removed_ms)
             .any(|it| it.1.added_ms.is_some_and(&selects))
     }
 
-    fn note_name(&self, removed: RemovedStream, config: Option<&Config>) {
+    fn note_name(&self, removed: RemovedName, config: Option<&Config>) {
         if let Some(config) = config.filter(|it| !it.is_erased)
             && let Some(entry) = lock(&self.kept).get_mut(&removed)
         {
@@ -206,7 +201,7 @@ impl RemovedFiles {
     pub(super) fn visit_from(
         &self,
         first: &str,
-        mut visit: impl FnMut(&Arc<str>, RemovedStream) -> bool,
+        mut visit: impl FnMut(&Arc<str>, RemovedName) -> bool,
     ) {
         let mut has_all_names = lock(&self.has_all_names);
         if !*has_all_names {
@@ -220,27 +215,61 @@ impl RemovedFiles {
             *has_all_names = read.into_iter().all(|it| it);
         }
         drop(has_all_names);
-        let (names, first) = (lock(&self.names), (first.into(), RemovedStream::default()));
+        let (names, first) = (lock(&self.names), (first.into(), RemovedName::default()));
         names.range(first..).all(|it| visit(&it.0, it.1));
     }
 
-    fn unnamed(&self) -> Vec<RemovedStream> {
+    fn unnamed(&self) -> Vec<RemovedName> {
         let kept = lock(&self.kept);
         Vec::from_iter(kept.iter().filter(|it| it.1.name.is_none()).map(|it| *it.0))
     }
 
-    /// Returns the removed streams whose names are lost, so that no request can bring them back. Call
-    /// [`RemovedFiles::named`] first.
-    pub(super) fn nameless(&self) -> Vec<RemovedStream> {
-        let is_lost = |it: &RemovedStream| match Config::read_if_whole(&self.home_of(*it)) {
+    /// Returns the removed streams that no request can bring back, because their settings are damaged or missing.
+    fn unreadable(&self) -> impl Iterator<Item = RemovedName> {
+        self.visit_from("", |_, _| false);
+        let is_unreadable = |it: &RemovedName| match Config::read_if_whole(&self.home_of(*it)) {
             Ok(config) => config.is_none(),
             Err(error) => error.kind() == ErrorKind::Corrupt,
         };
-        self.unnamed().into_iter().filter(is_lost).collect()
+        self.unnamed().into_iter().filter(is_unreadable)
+    }
+
+    /// Like [`RemovedFiles::named`], but adds the unreadable streams that are known to have had this name.
+    pub(super) fn erasable(&self, name: &str) -> Vec<RemovedName> {
+        let id = directory_name(name).map(|it| id_of_unreadable(&it));
+        let member = format!("\"name\":{},", serde_json::Value::from(name));
+        let has_name = |json: &[u8]| memchr::memmem::find(json, member.as_bytes()).is_some();
+        let had_name = |removed: &RemovedName| {
+            let read = |file| self.home_of(*removed).backend.read(file).ok().flatten();
+            let remains = read(CONFIG_FILE).or_else(|| read(WITHDRAWN_CONFIG_FILE));
+            // A wrong byte may have turned another stream's name into this one.
+            Some(removed.id) == id
+                || remains.is_some_and(|it| {
+                    has_name(&it) && corrected(&it).is_none_or(|it| has_name(&it))
+                })
+        };
+        [
+            self.named(name),
+            self.unreadable().filter(had_name).collect(),
+        ]
+        .concat()
+    }
+
+    /// Returns the directories of the unreadable streams that have files left.
+    pub(super) fn nameless(&self) -> Vec<String> {
+        let has_files = |it: &RemovedName| {
+            let home = self.home_of(*it);
+            let place = self.server.locate(&home);
+            place.is_some_and(|(disk, path)| disk.names(path).is_ok_and(|it| !it.is_empty()))
+        };
+        self.unreadable()
+            .filter(has_files)
+            .map(|it| it.to_string())
+            .collect()
     }
 
     /// Returns the removed streams of this name, oldest first.
-    pub(super) fn named(&self, name: &str) -> Vec<RemovedStream> {
+    pub(super) fn named(&self, name: &str) -> Vec<RemovedName> {
         let mut found = Vec::new();
         self.visit_from(name, |it, removed| {
             found.extend((**it == *name).then_some(removed));
@@ -249,8 +278,8 @@ impl RemovedFiles {
         found
     }
 
-    pub(super) fn home_of(&self, removed: RemovedStream) -> Home {
-        Home::of(self.server.backend.stream(&removed.name()))
+    pub(super) fn home_of(&self, removed: RemovedName) -> Home {
+        Home::of(self.server.backend.stream(&removed.to_string()))
     }
 
     /// Returns when the oldest stream was removed.
@@ -259,12 +288,12 @@ impl RemovedFiles {
     }
 
     pub(super) fn times_from(&self, from_ms: u64) -> BTreeSet<u64> {
-        let (kept, first) = (lock(&self.kept), RemovedStream::first_at(from_ms));
+        let (kept, first) = (lock(&self.kept), first_at(from_ms));
         kept.range(first..).map(|it| it.0.removed_ms).collect()
     }
 
     /// Returns `None` if the files are gone, or another thread has taken them.
-    pub(super) fn hold(&self, removed: RemovedStream) -> Option<Held<'_>> {
+    pub(super) fn hold(&self, removed: RemovedName) -> Option<Held<'_>> {
         (self.set_taken(removed, true) == Some(false)).then(|| Held {
             removed_files: self,
             removed,
@@ -294,7 +323,7 @@ impl RemovedFiles {
         self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
     }
 
-    /// Gives leftover directories [`RemovedStream`] names, and deletes leftovers on NATS.
+    /// Gives leftover directories [`RemovedName`] names, and deletes leftovers on NATS.
     /// Stops when `go_on` returns `false`.
     pub(in crate::streams) fn sort_leftovers(
         &self,
@@ -303,18 +332,18 @@ impl RemovedFiles {
         go_on: impl Fn() -> bool,
     ) {
         let leftovers = lock(&self.leftovers).clone();
-        for (place, home) in leftovers.into_iter().take_while(|_| go_on()) {
-            let _alone = lock(&self.renaming);
+        for (place, entry) in leftovers.into_iter().take_while(|_| go_on()) {
+            let (home, _alone) = (&entry.home, lock(&self.renaming));
             // Claim the name: on NATS, a new stream of the same name would use the same storage.
-            let claim = claims.try_claim_home(&home);
-            let is_gone = match home.backend.path() {
-                Some(path) => {
-                    let config = Config::read(&home).ok().flatten();
-                    if is_unfinished(path) && config.is_some() {
+            let claim = claims.try_claim_home(home);
+            let is_gone = match &self.server.disk {
+                Some(disk) => {
+                    let config = Config::read(home).ok().flatten();
+                    if entry.is_unfinished() && config.is_some() {
                         // Nobody should bring back a stream that never existed. Ignore errors: the disk may be full.
-                        let _ = home.backend.remove(CONFIG_FILE);
+                        let _ = home.withdraw_config(&**disk);
                     }
-                    self.add(&home, config.as_ref(), now_ms).is_ok()
+                    self.add(home, config.as_ref(), now_ms).is_ok()
                 }
                 None => claim.is_some() && home.backend.delete().is_ok(),
             };
@@ -333,7 +362,7 @@ impl RemovedFiles {
         is_due: impl Fn(u64) -> bool,
         prepare: impl Fn(),
     ) -> Result<()> {
-        let first = RemovedStream::first_at(from_ms);
+        let first = first_at(from_ms);
         let (mut from, mut errors) = (Included(first), Vec::new());
         while errors.len() < FAILURES_MAX {
             let oldest = |count| {
@@ -359,12 +388,12 @@ impl RemovedFiles {
     }
 
     /// Sets whether a thread is deleting `removed`. Returns the previous value, or `None` if its files are gone.
-    fn set_taken(&self, removed: RemovedStream, is_taken: bool) -> Option<bool> {
+    fn set_taken(&self, removed: RemovedName, is_taken: bool) -> Option<bool> {
         (lock(&self.kept).get_mut(&removed)).map(|it| mem::replace(&mut it.is_taken, is_taken))
     }
 
     /// Deletes the files of a removed stream. Call [`RemovedFiles::sync`] first.
-    pub(super) fn delete(&self, removed: RemovedStream) -> Result<()> {
+    pub(super) fn delete(&self, removed: RemovedName) -> Result<()> {
         let home = self.home_of(removed).backend;
         if let Some((disk, path)) = self.server.disk.as_ref().zip(home.path()) {
             // Remove the configuration first, so that an interruption leaves nothing that could be brought back.
@@ -381,11 +410,11 @@ impl RemovedFiles {
         Ok(())
     }
 
-    fn tail_of(&self, removed: RemovedStream) -> Option<TailApart> {
+    fn tail_of(&self, removed: RemovedName) -> Option<TailApart> {
         TailApart::of(&self.server, removed.id, removed.removed_ms)
     }
 
-    fn forget(&self, removed: RemovedStream) {
+    fn forget(&self, removed: RemovedName) {
         let mut kept = lock(&self.kept);
         if let Some(name) = kept.remove(&removed).and_then(|it| it.name) {
             lock(&self.names).remove(&(name, removed));
@@ -401,7 +430,7 @@ impl RemovedFiles {
     ) -> bool {
         let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
         let mut related = loop {
-            let is_related = |it: &&RemovedStream| {
+            let is_related = |it: &&RemovedName| {
                 it.source == UNKNOWN || ids.contains(&it.id) || ids.contains(&it.source)
             };
             let found = Vec::from_iter(lock(&self.kept).keys().filter(is_related).copied());
@@ -456,31 +485,17 @@ impl Drop for Held<'_> {
     }
 }
 
-fn is_unfinished(directory: &Path) -> bool {
-    (directory.file_name()).is_some_and(|it| it.to_string_lossy().starts_with(UNFINISHED))
-}
-
-/// Adds the streams removed from `server` to the removal trace in `copy`. Call this after copying the streams. A
-/// running server may not have stored its latest removals yet, so they are also taken from directory names.
-pub(in crate::streams) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
-    match completed_trace(server)? {
-        Some(content) if copy.backend.read(clock::FILE)?.as_ref() != Some(&content) => {
-            copy.backend.write(clock::FILE, &content)
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Returns the `clock.json` for [`complete_trace`], or `None` if the server has no trace.
+/// Returns the `clock.json` for a copy of `server`, or `None` if the server has no trace. Call this after copying the
+/// streams. A running server may not have stored its latest removals yet, so they are also taken from directory names.
 pub(in crate::streams) fn completed_trace(server: &Home) -> Result<Option<Vec<u8>>> {
     // List before reading the trace, so that no removal is missed: the server stores it before deleting the directory.
-    let homes = server.streams()?;
+    let entries = ServerDirectory(server).scan()?;
     let content = server.backend.read(clock::FILE)?.unwrap_or_default();
     // Without a trace, a server assumes that any earlier stream may have been removed.
     if let Ok(mut file) = server.parse_json::<ClockFile>(clock::FILE, &content)
         && let Some(trace) = &mut file.trace
     {
-        let removed = homes.iter().filter_map(RemovedStream::in_home);
+        let removed = entries.iter().filter_map(Entry::removed);
         removed.for_each(|it| trace.add_unnamed(it.life));
         return match trace.is_unstored {
             true => server.seal(clock::FILE, &file).map(Some),
@@ -490,45 +505,26 @@ pub(in crate::streams) fn completed_trace(server: &Home) -> Result<Option<Vec<u8
     Ok(None)
 }
 
-impl RemovedStream {
-    fn first_at(removed_ms: u64) -> Self {
-        Self {
-            removed_ms,
-            ..Self::default()
-        }
+fn first_at(removed_ms: u64) -> RemovedName {
+    RemovedName {
+        removed_ms,
+        ..RemovedName::default()
     }
+}
 
-    fn of(config: Option<&Config>, removed_ms: u64) -> Self {
-        Self {
-            removed_ms: config.and_then(|it| it.removed_ms).unwrap_or(removed_ms),
-            id: config.map_or_else(|| StreamId(random()), |it| it.id),
-            life: config.map_or(Life(0), |it| it.lives.latest()),
-            source: config.map_or(UNKNOWN, |it| {
-                it.fork.as_ref().map_or(StreamId(0), |it| it.id)
-            }),
-        }
+/// Returns the name that the stream in `directory` gets at its removal.
+fn removed_name(directory: &str, config: Option<&Config>, removed_ms: u64) -> RemovedName {
+    RemovedName {
+        removed_ms: config.and_then(|it| it.removed_ms).unwrap_or(removed_ms),
+        id: config.map_or_else(|| id_of_unreadable(directory), |it| it.id),
+        life: config.map_or(Life(0), |it| it.lives.latest()),
+        source: config.map_or(UNKNOWN, |it| {
+            it.fork.as_ref().map_or(StreamId(0), |it| it.id)
+        }),
     }
+}
 
-    fn name(&self) -> String {
-        let Self {
-            removed_ms,
-            id,
-            life,
-            source,
-        } = self;
-        format!("{REMOVED}{id:016x}-{removed_ms}-{life}-{source:x}")
-    }
-
-    pub(super) fn in_home(home: &Home) -> Option<Self> {
-        let name = home.backend.path()?.file_name()?.to_str()?;
-        let mut parts = name.strip_prefix(REMOVED)?.split('-');
-        let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
-        let removed = Self {
-            id: StreamId(number(16)?),
-            removed_ms: number(10)?,
-            life: Life(number(10)?),
-            source: StreamId(number(16)?),
-        };
-        (removed.name() == name).then_some(removed)
-    }
+/// Returns the id for a stream without settings. It identifies the stream's name, and needs no write to a failing disk.
+fn id_of_unreadable(directory: &str) -> StreamId {
+    StreamId(hash(directory.as_bytes()))
 }

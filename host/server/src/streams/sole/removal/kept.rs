@@ -2,20 +2,34 @@
 //!
 //! A removed stream with forks stays in its place. Any other is in [`RemovedFiles`](super::files::RemovedFiles).
 
-use std::sync::{Arc, PoisonError, atomic::Ordering::SeqCst};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, atomic::Ordering::SeqCst};
 
 use proglog::Offset;
 use serde::Serialize;
 
-use super::files::{Held, RemovedStream};
+use super::{
+    StreamRemover,
+    files::{Held, RemovedFiles},
+    space::RemovalSpace,
+};
 use crate::{
     Error, ErrorKind, Home, Outcome, ServerError,
-    served::{ServedLog, TAIL_FILE, Tail},
+    home::RemovedName,
+    served::{Journal, ServedLog, TAIL_FILE, Tail},
     streams::{
-        Config, Stream,
+        Config, Settings, Stream,
         accounts::{Usage, stored_bytes},
+        directory::Entry,
         metadata::lost,
-        sole::Sole,
+        registry::Registry,
+        sole::{
+            Foundation,
+            cache::StreamCache,
+            catalog::{CatalogLoader, LossDetector, OwnCatalog},
+            lifecycle::Lifecycle,
+            lookup::Lookup,
+            replay::Replay,
+        },
         stream::Origin,
     },
 };
@@ -43,7 +57,56 @@ impl Drop for Apart<'_> {
     }
 }
 
-impl Sole {
+/// Serves the requests for removed streams.
+pub(crate) struct KeptStreams {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    journal: Option<Arc<Journal>>,
+    removed_files: Arc<RemovedFiles>,
+    space: Arc<RemovalSpace>,
+    losses: Arc<LossDetector>,
+    cache: Arc<StreamCache>,
+    replay: Arc<Replay>,
+    lookup: Arc<Lookup>,
+    remover: Arc<StreamRemover>,
+    loader: Arc<CatalogLoader>,
+    lifecycle: Arc<Lifecycle>,
+    /// Read-locked during a redaction. Write-locked while a stream is brought back, which the redaction would miss.
+    redacting: RwLock<()>,
+}
+
+impl KeptStreams {
+    #[expect(clippy::too_many_arguments, reason = "one for each component below")]
+    pub(in crate::streams) fn new(
+        base: &Foundation,
+        space: &Arc<RemovalSpace>,
+        losses: &Arc<LossDetector>,
+        cache: &Arc<StreamCache>,
+        replay: &Arc<Replay>,
+        lookup: &Arc<Lookup>,
+        remover: &Arc<StreamRemover>,
+        loader: &Arc<CatalogLoader>,
+        lifecycle: &Arc<Lifecycle>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            journal: base.journal.clone(),
+            removed_files: Arc::clone(&base.removed_files),
+            space: Arc::clone(space),
+            losses: Arc::clone(losses),
+            cache: Arc::clone(cache),
+            replay: Arc::clone(replay),
+            lookup: Arc::clone(lookup),
+            remover: Arc::clone(remover),
+            loader: Arc::clone(loader),
+            lifecycle: Arc::clone(lifecycle),
+            redacting: RwLock::default(),
+        })
+    }
+
     /// Returns the first kept streams after the name `after` that have the prefix and are `visible`, and whether there
     /// are more. Returns over `limit` only to keep the streams of one name together.
     pub(in crate::streams) fn list_kept(
@@ -51,7 +114,7 @@ impl Sole {
         (prefix, after, limit): (&str, &str, usize),
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<(Vec<KeptStream>, bool)> {
-        self.load_forks()?;
+        self.loader.load_forks()?;
         let is_wanted = |name: &str| name.starts_with(prefix) && name > after && visible(name);
         let mut found: Vec<(String, u64, Home)> = Vec::new();
         self.removed_files
@@ -80,7 +143,7 @@ impl Sole {
         let describe = |(name, removed_ms, home)| KeptStream {
             name,
             removed_ms,
-            bytes: stored_bytes(self.home(), &home).ok(),
+            bytes: stored_bytes(&self.settings.home, &home).ok(),
         };
         Ok((
             found.into_iter().take(count).map(describe).collect(),
@@ -95,7 +158,7 @@ impl Sole {
         name: &str,
         removed_ms: Option<u64>,
     ) -> Outcome<Arc<Stream>> {
-        let home = self.home_for(name)?;
+        let home = self.lookup.home_for(name)?;
         let is_wanted = |ms: u64| removed_ms.is_none_or(|it| it == ms);
         let present = self.without_ending(name)?;
         if present
@@ -124,10 +187,13 @@ impl Sole {
             Some(present) if present.is_deleted() && present.config.id == config.id => {
                 // Ignore errors: the next opening recovers the log.
                 let _ = present.log().close();
-                self.finish_removals(&[&present]).pop().transpose()?;
+                self.remover
+                    .finish_removals(&[&present])
+                    .pop()
+                    .transpose()?;
             }
             Some(present) if present.is_leaving() => return Err(ServerError::NameInUse),
-            None if self.damage_of(name).is_none() => {}
+            None if self.lookup.damage_of(name).is_none() => {}
             _ => {
                 let message = "another stream has this name now; delete that one first, and then choose this one by the \
                     time of its removal (--removed-at, or removed_ms)";
@@ -142,7 +208,7 @@ impl Sole {
             config.write(&held.home)?;
         }
         // Without this, a replay could repeat a deletion that is in the journal.
-        self.void_entries(&[name])?;
+        self.replay.void_entries(&[name])?;
         self.registry.named().set_building(name, Some(config.id));
         let moved = held.move_to(&home);
         if moved.is_err() && Config::read(&home).ok().flatten().is_none() {
@@ -173,14 +239,19 @@ impl Sole {
 
     /// Charges a removed stream to its owner. Fails if that would exceed a limit.
     fn reserve_again(&self, config: &mut Config, home: &Home) -> Outcome<Option<Arc<Usage>>> {
-        (self.settings.accounts).reserve(config, stored_bytes(self.home(), home).unwrap_or(0))
+        (self.settings.accounts)
+            .reserve(config, stored_bytes(&self.settings.home, home).unwrap_or(0))
     }
 
     /// Clears all that would remove a stream again at once. Returns whether there was any.
     fn revive(&self, config: &mut Config) -> bool {
         let before = config.clone();
         (config.is_deleted, config.removed_ms) = (false, None);
-        if config.expiry.at_ms().is_some_and(|it| it <= self.wall_ms()) {
+        if config
+            .expiry
+            .at_ms()
+            .is_some_and(|it| it <= self.settings.clock.wall_ms())
+        {
             config.expiry.expires_at = None;
         }
         *config != before
@@ -188,33 +259,32 @@ impl Sole {
 
     fn register_again(&self, config: Config, home: Home, usage: Option<Arc<Usage>>) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
-        let stream = self.new_stream(config, home, Origin::Files, (usage, None));
-        self.register(&stream);
+        let stream = self
+            .cache
+            .new_stream(config, home, Origin::Files, (usage, None));
+        self.cache.register(&stream);
         let others = self.removed_files.named(&stream.config.name).into_iter();
-        let others = Vec::from_iter(others.map(|it| self.removed_files.home_of(it)));
-        self.note_replaced(&stream.config.name, &lost::removals(&others));
-        self.store_trace();
-        self.store_catalog();
+        let others = others.map(|it| self.removed_files.home_of(it));
+        let others = Vec::from_iter(others.map(|home| Entry { home }));
+        self.losses
+            .note_replaced(&stream.config.name, &lost::removals(&others));
+        self.space.store_trace();
+        self.catalog.store_changes();
         stream
     }
 
     /// Erases the records of all removed streams of this name now. The caller must have claimed the name.
     pub(in crate::streams) fn erase_kept(&self, name: &str) -> Outcome<()> {
-        self.check_not_replaced()?;
+        self.lookup.check_not_replaced()?;
         let deleted = self.without_ending(name)?.filter(|it| it.is_deleted());
-        // A stream that was deleted with a damaged configuration may have had this name.
-        let removed = [
-            self.removed_files.named(name),
-            self.removed_files.nameless(),
-        ]
-        .concat();
+        let removed = self.removed_files.erasable(name);
         let deleted = deleted.filter(|it| !it.is_empty.load(SeqCst));
         if deleted.is_none() && removed.is_empty() {
             return Err(not_kept());
         }
-        self.with_space(|| {
-            deleted.map_or(Ok(()), |it| self.erase(&it))?;
-            self.store_trace();
+        self.space.with_space(|| {
+            deleted.map_or(Ok(()), |it| self.remover.erase(&it))?;
+            self.space.store_trace();
             self.removed_files.sync()?;
             removed
                 .into_iter()
@@ -223,6 +293,11 @@ impl Sole {
         })?;
         // The journal may still have the streams' last records.
         Ok(self.journal.iter().try_for_each(|it| it.checkpoint())?)
+    }
+
+    pub(in crate::streams) fn nameless_removals(&self) -> Outcome<Vec<String>> {
+        self.loader.load_forks()?;
+        Ok(self.removed_files.nameless())
     }
 
     /// Returns the stream of this name that was removed last, for a redaction. The caller must have claimed the name.
@@ -234,14 +309,17 @@ impl Sole {
             return Ok(None);
         };
         let home = self.removed_files.home_of(removed);
-        Ok(Config::read(&home)?.map(|it| self.new_stream(it, home, Origin::Files, (None, None))))
+        Ok(Config::read(&home)?
+            .map(|it| self.cache.new_stream(it, home, Origin::Files, (None, None))))
     }
 
     /// Keeps the files of a stream that is not served in place until the result is dropped, and then closes its log.
     /// Fails if the stream was removed or brought back since it was found.
     pub(in crate::streams) fn hold_apart(&self, stream: &Stream) -> Outcome<Apart<'_>> {
-        let held =
-            RemovedStream::in_home(stream.file.home()).and_then(|it| self.removed_files.hold(it));
+        let home = stream.file.home().clone();
+        let held = Entry { home }
+            .removed()
+            .and_then(|it| self.removed_files.hold(it));
         let held = held.ok_or(ServerError::Busy)?;
         held.take_tail()?;
         Ok(Apart {
@@ -253,14 +331,19 @@ impl Sole {
     /// Returns the stream of this name, after removing it if it has expired or its deletion has begun. A stream with
     /// forks stays.
     fn without_ending(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
-        self.load_forks()?;
-        let ending = self.try_to_find(name)?.filter(|it| self.is_ending(it));
-        ending.map_or(Ok(()), |it| self.with_space(|| self.remove(&it)))?;
-        Ok(self.find(name))
+        self.loader.load_forks()?;
+        let ending = self
+            .lookup
+            .try_to_find(name)?
+            .filter(|it| self.lookup.is_ending(it));
+        ending.map_or(Ok(()), |it| {
+            self.space.with_space(|| self.lifecycle.remove(&it))
+        })?;
+        Ok(self.lookup.find(name))
     }
 
     /// Holds the files of a removed stream, and completes its log.
-    fn hold(&self, removed: Option<RemovedStream>) -> Outcome<(Held<'_>, Config)> {
+    fn hold(&self, removed: Option<RemovedName>) -> Outcome<(Held<'_>, Config)> {
         let held = removed
             .and_then(|it| self.removed_files.hold(it))
             .ok_or_else(not_kept)?;
@@ -286,6 +369,13 @@ impl Sole {
             self.removed_files
                 .after_last_removal(&stream.config.name, removed_ms),
         )
+    }
+
+    /// Keeps streams from being brought back until the guard is dropped.
+    pub(in crate::streams) fn pause_undeletion(&self) -> RwLockReadGuard<'_, ()> {
+        self.redacting
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,16 +1,32 @@
 //! Makes room on the disk: deletes the files of removed streams, and keeps spare space for removals.
 
-use std::{cell::Cell, mem, sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{
+    cell::Cell,
+    mem,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
+use super::files::RemovedFiles;
 use crate::{
     ErrorKind, Outcome, Result, ServerError,
     budget::BUDGET,
     home::SPARE_INODES,
     lock,
     reserve::{INODES_PER_STREAM, Space},
-    streams::{clock::HOUR_MS, sole::Sole},
+    served::Journal,
+    streams::{
+        Settings,
+        clock::HOUR_MS,
+        registry::Registry,
+        sole::{Foundation, catalog::OwnCatalog},
+    },
 };
 
+const REMOVED_KEPT_DEFAULT: Duration = Duration::from_secs(24 * 60 * 60);
 /// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
 const SPARE_BYTES_MIN: u64 = 1 << 20;
 /// The files of removed streams are deleted early to keep a margin of free space beyond the reserve. The margin is a
@@ -31,7 +47,7 @@ const AHEAD_MS_MAX: u64 = 24 * HOUR_MS;
 
 /// The disk space that is set aside for removals on a full disk.
 #[derive(Default)]
-pub(in crate::streams) struct Spare {
+struct Spare {
     bytes: u64,
     /// How many removals are running.
     removals: usize,
@@ -41,11 +57,38 @@ pub(in crate::streams) struct Spare {
     is_reserve_stored: bool,
 }
 
-impl Sole {
+/// Decides how long the files of removed streams stay, and lends the spare space to removals.
+pub(crate) struct RemovalSpace {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    journal: Option<Arc<Journal>>,
+    removed_files: Arc<RemovedFiles>,
+    removed_kept: Mutex<Duration>,
+    /// Held while the spare space or `clock.json` is written.
+    spare: Mutex<Spare>,
+    /// Whether [`Self::store_precautions`] has run.
+    has_precautions: AtomicBool,
+}
+
+impl RemovalSpace {
+    pub(in crate::streams) fn new(base: &Foundation) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            journal: base.journal.clone(),
+            removed_files: Arc::clone(&base.removed_files),
+            removed_kept: Mutex::new(REMOVED_KEPT_DEFAULT),
+            spare: Mutex::default(),
+            has_precautions: AtomicBool::default(),
+        })
+    }
+
     /// Deletes the files of streams removed more than `removed_kept` ago, and newer ones while disk space is low. Stops
     /// when `go_on` returns `false`.
     pub(in crate::streams) fn delete_removed(&self, go_on: impl Fn() -> bool) -> Result<()> {
-        let wall_ms = self.wall_ms();
+        let wall_ms = self.settings.clock.wall_ms();
         self.store_trace();
         self.removed_files
             .sort_leftovers(&self.registry.claims, wall_ms, &go_on);
@@ -62,8 +105,8 @@ impl Sole {
     }
 
     /// Returns whether the time is over for which a stream that was removed at `removed_ms` is kept.
-    pub(super) fn is_kept_enough(&self, removed_ms: u64) -> bool {
-        let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
+    pub(in crate::streams) fn is_kept_enough(&self, removed_ms: u64) -> bool {
+        let (clock, wall_ms) = (&self.settings.clock, self.settings.clock.wall_ms());
         let kept = *lock(&self.removed_kept);
         // Without a usable time, measure the files' age from server startup, or from their removal by this server.
         if removed_ms >= wall_ms + AHEAD_MS_MAX {
@@ -79,7 +122,7 @@ impl Sole {
     }
 
     /// Returns whether the records of removed streams must go before their time.
-    pub(super) fn is_disk_low(&self) -> bool {
+    pub(in crate::streams) fn is_disk_low(&self) -> bool {
         let disk = self.settings.reserve.headroom();
         let bytes_max = MARGIN_MAX.bytes + 2 * BUDGET.journal_bytes_max;
         !disk.has(Space {
@@ -144,7 +187,12 @@ impl Sole {
 
     fn set_aside(&self, spare: &mut Spare, bytes: u64) {
         // After an error, record the spare space as 0, so that `tidy` tries to reserve it again.
-        spare.bytes = self.home().backend.set_aside(bytes).map_or(0, |()| bytes);
+        spare.bytes = self
+            .settings
+            .home
+            .backend
+            .set_aside(bytes)
+            .map_or(0, |()| bytes);
     }
 
     /// Stores the trusted time for the next start and the reserve for snapshots, and sets the spare space aside. Ignores
@@ -155,7 +203,7 @@ impl Sole {
             return;
         }
         self.has_precautions.store(true, SeqCst);
-        let _ = self.settings.clock.store(self.home());
+        let _ = self.settings.clock.store(&self.settings.home);
         spare.is_reserve_stored = spare.is_reserve_stored || self.settings.reserve.store().is_ok();
         let wanted = self.spare_bytes_wanted();
         if spare.bytes < wanted && self.has_spare_space(3) {
@@ -171,9 +219,38 @@ impl Sole {
 
     /// Returns whether the disk's free space is at least the spare space multiplied by `times`.
     fn has_spare_space(&self, times: u64) -> bool {
-        self.home().backend.space().free.covers(Space {
+        self.settings.home.backend.space().free.covers(Space {
             bytes: times * self.spare_bytes_wanted(),
             inodes: times * SPARE_INODES,
         })
+    }
+
+    /// Writes the latest removals to `clock.json`. Call this before deleting the [files](super::files) of removed
+    /// streams: until this write, those directories are the only durable evidence of the removals.
+    pub(in crate::streams) fn store_trace(&self) {
+        // Lock first, in order to wait for a write that another thread has begun.
+        let alone = lock(&self.spare);
+        if lock(&self.settings.clock.trace).is_unstored {
+            // Ignore errors: the next call tries again.
+            let _ = self.settings.clock.store(&self.settings.home);
+        }
+        drop(alone);
+        // The trace forgets names, and the row of a forgotten one would look like a loss.
+        if lock(&self.settings.clock.trace).may_lack_names() {
+            self.catalog.store_changes();
+        }
+    }
+
+    pub(in crate::streams) fn set_removed_kept(&self, kept: Duration) {
+        *lock(&self.removed_kept) = kept;
+    }
+
+    pub(in crate::streams) fn has_precautions(&self) -> bool {
+        self.has_precautions.load(SeqCst)
+    }
+
+    /// Waits for a running write of the spare space or of `clock.json`.
+    pub(in crate::streams) fn wait_for_writes(&self) {
+        drop(lock(&self.spare));
     }
 }

@@ -26,7 +26,7 @@ impl TailApart {
     }
 
     pub(super) fn add_time(&self) -> Result<()> {
-        let place = self.streams.disk.as_ref().zip(self.streams.backend.path());
+        let place = self.streams.locate(&self.streams);
         let Some((disk, path)) = place.filter(|_| self.is_saved()) else {
             return Ok(());
         };
