@@ -46,9 +46,9 @@ export const GROUPS = {
     checks: ["shuttle"],
   },
   program: {
-    tools: ["groff", "python"],
+    tools: ["groff", "python", "tars"],
     tests: {
-      cli: /\bnative::|::(abandoned_searches|a_tail_follows_through_silence|groff_has_no_warning|memory_does_not_grow_with_the_log$)/,
+      cli: /\bnative::|::(abandoned_searches|a_tail_follows_through_silence|every_tar_unpacks|groff_has_no_warning|memory_does_not_grow_with_the_log$)/,
       http: /\bnative::/,
     },
   },

@@ -45,8 +45,8 @@ pub use reserve::default_reserve_bytes;
 pub use restore::{Restored, restore};
 #[doc(hidden)]
 pub use restore::{
-    archive::{check_not_unpacking, remove_unpacked, restore_archive},
-    restore_with,
+    restore_archive, restore_with,
+    staging::{check_not_unpacking, remove_unpacked},
 };
 #[doc(hidden)]
 pub use served::first_of_last;

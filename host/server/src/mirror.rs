@@ -29,14 +29,16 @@ use crate::{
     metadata,
     served::{READERS_FILE, Summary},
     streams::{
-        Config, METADATA_FILES,
+        Config, ServerDirectory,
         clock::{self, ClockFile},
         copies::{
             backlog::{Backlog, created_streams},
             snapshot::readers_moved_back,
         },
+        directory::Entry,
         erase_copy, for_full_batches, home_of,
-        metadata::{manifest, summary},
+        metadata::{files, manifest, summary},
+        strays::Strays,
     },
 };
 
@@ -345,7 +347,8 @@ impl Mirror {
     ///
     /// Returns an error if the copy's streams cannot be listed.
     pub fn left_over(&self) -> Result<Vec<String>> {
-        let streams = Config::all(self.to.streams()?)?
+        let entries = ServerDirectory(&self.to).scan()?;
+        let streams = Config::all(entries.into_iter().map(|it| it.home).collect())?
             .into_iter()
             .map(|(it, _)| (it.name, it.id));
         let is_skipped = |name| {
@@ -417,7 +420,7 @@ impl Mirror {
     /// not being copied yet.
     fn skip_damaged(&mut self, homes: &mut Vec<Home>) {
         let open = BTreeSet::from_iter(self.pairs.values().map(|it| &it.name));
-        let mut before = std::mem::take(&mut self.skipped);
+        let (mut before, strays) = (std::mem::take(&mut self.skipped), Strays::of(&self.from));
         homes.retain(|home| {
             let (name, path) = (home.to_string(), home.backend.path());
             // Finding a damaged record again would read the whole stream.
@@ -429,6 +432,9 @@ impl Mirror {
             let Some(path) = path.filter(|_| !open.contains(&name)) else {
                 return true;
             };
+            if strays.contains(&Entry { home: home.clone() }) {
+                return false;
+            }
             let damage = match Config::of_log(home) {
                 Ok(config) if config.as_ref().is_none_or(|it| it.is_erased) => None,
                 read => (metadata::lost_files(path)
@@ -697,9 +703,10 @@ impl Pair {
     fn changed_files(&self) -> Result<ChangedFiles> {
         let mut changed = Vec::new();
         // Put `stream.json` last: on NATS, writing it makes the stream visible.
-        let files = METADATA_FILES.iter().rev();
-        let files =
-            files.filter(|it| it.name != summary::FILE && !(it.is_of_server && self.id.is_some()));
+        let files = files::with(files::COPIED).rev();
+        let files = files.filter(|it| {
+            it.name != summary::FILE && !(it.is(files::OF_SERVER) && self.id.is_some())
+        });
         for file in files.map(|it| it.name) {
             let content = match self.from.backend.read(file)? {
                 Some(it) if file == clock::FILE => {

@@ -3,11 +3,13 @@
 //! The directory is marked as an unfinished copy before anything in it is removed, and until the copy is durable. So an
 //! interruption leaves the old state, the new one, or a directory that all programs refuse until the restore is repeated.
 
-pub(crate) mod archive;
+pub(crate) mod staging;
 mod unpack;
 
 use std::{
+    collections::BTreeSet,
     fs,
+    io::Read,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -19,28 +21,39 @@ use percent_encoding::percent_decode_str;
 use proglog::{CopyOwner, FsBackend, JournalOwner, Options, system::entry_path};
 use proglog_engine::home::STREAMS;
 
-use self::archive::Unpacked;
+use self::staging::Staging;
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result, blocking,
     home::{
         CONFIG_FILE, directory_name,
         disk::{Disk, FileSystem, Guard, failed},
+        is_hashed,
     },
-    metadata::{self, is_metadata_name},
-    served::Unreadable,
+    metadata,
+    served::{TAIL_FILE, Unreadable},
     streams::{
-        Config, DirectoryCopy, Sole, clock,
+        Config, ServerDirectory, Sole, clock,
         copies::{
-            backlog::check_server,
-            snapshot::{can_link, space_freed_by, space_of},
+            backlog::{check_server, written_streams},
+            snapshot::{DirectoryWriter, Source, can_link, space_freed_by, space_of},
         },
+        directory::Entry,
         home_of,
-        metadata::{lost, manifest, seal},
+        metadata::{
+            files::is_replaced,
+            lost,
+            manifest::{self, Outdated, path_in},
+            seal,
+        },
         sole::{catalog, removal::files::RemovedFiles},
+        strays::Strays,
     },
     system,
 };
 
+const DISK: FileSystem = FileSystem(EngineKind::Native);
+/// The prefixes of the server's own names in `streams/`, other than those of streams.
+const INTERNAL: [&str; 3] = [JournalOwner::DIRECTORY, ".tail-", staging::PROBE];
 /// The first word in the mark of an unfinished restore. A stream's name follows, unless all is restored.
 const MARK: &str = "restore";
 const VERIFIED_AT_ONCE: usize = 4;
@@ -61,6 +74,8 @@ pub struct Restored {
 ///
 /// If `stream` is given, or `snapshot` is the copy of one stream, replaces only that stream. The stream that it
 /// replaces is kept like a deleted one.
+///
+/// Skips stray logs, and the streams and outdated files that the snapshot's manifest does not list. Names them with `tracing`.
 ///
 /// Verifies the snapshot first. Calls `progress(done, total)` after each stream's verification, and after its copy.
 ///
@@ -86,84 +101,184 @@ pub fn restore_with(
     may_be_incomplete: bool,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<Restored> {
-    restore_from(snapshot, None, server, stream, may_be_incomplete, progress)
+    let restore = Restore {
+        server,
+        stream,
+        may_be_incomplete,
+        progress,
+    };
+    restore.run(snapshot, None)
 }
 
-/// If the snapshot was `unpacked` from an archive, the caller holds the server's lock.
-fn restore_from(
-    snapshot: &Path,
-    unpacked: Option<&Unpacked>,
+/// Like [`restore_with`], for a tar archive. That must fit beside the server's present data.
+pub fn restore_archive(
+    input: &mut dyn Read,
     server: &Path,
     stream: Option<&str>,
     may_be_incomplete: bool,
     progress: &(dyn Fn(u64, u64) + Sync),
 ) -> Result<Restored> {
-    let disk: Arc<dyn Disk> = Arc::new(FileSystem(EngineKind::Native));
-    let [from, to] = [snapshot, server].map(|it| Home::directory(EngineKind::Native, it));
-    check_places(&*disk, snapshot, server)?;
-    let lock = || {
-        unpacked
-            .is_none()
-            .then(|| lock_server(&*disk, server))
-            .transpose()
+    let restore = Restore {
+        server,
+        stream,
+        may_be_incomplete,
+        progress,
     };
-    let early_lock = server.exists().then(lock).transpose()?;
-    from.check_finished()?;
-    check_server(snapshot)?;
-    let is_whole = check_whole(&from, stream, may_be_incomplete)?;
-    let one = find_stream(&from, stream)?;
-    if one.is_none() {
-        check_is_of_server(&*disk, snapshot, server)?;
-    }
-    let mut logs = match &one {
-        Some((home, _)) => Vec::from_iter(home.backend.path().map(Path::to_owned)),
-        None => metadata::stream_directories(snapshot)?,
-    };
-    let streams = logs.len() as u64;
-    logs.extend(one.is_none().then(|| snapshot.to_owned()));
-    verify(&*disk, snapshot, &logs, &|done| {
-        progress(done.min(streams), 2 * streams)
-    })?;
-    disk.create_root(server)?;
-    let _lock = early_lock.map_or_else(lock, Ok)?;
-    if !snapshot
-        .canonicalize()
-        .is_ok_and(|it| it.iter().any(|name| name == archive::DIRECTORY))
-        && unpacked.is_none()
-    {
-        archive::remove_unpacked(server)?;
-    }
-    let moved = unpacked.filter(|it| one.is_none() && it.can_move_to(server));
-    if moved.is_none() {
-        check_space(&*disk, &logs, server, one.is_none())?;
-    }
-    if one.is_none() {
-        warn_of_discarded(&from, &to, is_whole)?;
-    }
-    let owner = Owner::for_copy(snapshot, server);
-    let own = |path: &Path| owner.as_ref().map_or(Ok(()), |it| it.take(path));
-    match &one {
-        Some((home, config)) => {
-            // Other commands recognize a server's directory by its log at `/`.
-            if lost::has_no_store(&*disk, server) && to.mark()?.is_none() {
-                to.backend.write("0.store", b"")?;
-            }
-            replace_stream(home, config, &to, &own)?;
-        }
-        None if let Some(moved) = moved => {
-            moved.prepare()?;
-            replace_logs(&to, &own, || moved.move_to(server))?;
-        }
-        None => replace_all(&from, &to, &|done, all| progress(all + done, 2 * all), &own)?,
-    }
-    Ok(Restored {
-        streams,
-        stream: one.map(|it| it.1.name),
-    })
+    let (staging, only) = (Staging::create(server)?, stream.and_then(directory_name));
+    let make_room = || restore.make_room();
+    unpack::unpack(&DISK, input, &staging.path, only.as_deref(), &make_room)?;
+    let hint = "; ARCHIVE is what `tar -x` unpacks from the archive";
+    (restore.run(&staging.path, Some(&staging)))
+        .map_err(|it| staging.rename_in(it, "ARCHIVE", hint))
 }
 
-fn lock_server(disk: &dyn Disk, server: &Path) -> Result<Guard> {
-    disk.lock_directory(server)
+/// The arguments of a restore.
+struct Restore<'a> {
+    server: &'a Path,
+    stream: Option<&'a str>,
+    may_be_incomplete: bool,
+    progress: &'a (dyn Fn(u64, u64) + Sync),
+}
+
+impl Restore<'_> {
+    /// If the snapshot is in `staging`, that holds the server's lock.
+    fn run(&self, snapshot: &Path, staging: Option<&Staging>) -> Result<Restored> {
+        let Self { server, stream, .. } = *self;
+        let from = Home::directory(EngineKind::Native, snapshot);
+        manifest::remove_lone_marker(server);
+        check_places(snapshot, server)?;
+        let lock = || staging.is_none().then(|| lock_server(server)).transpose();
+        let early_lock = server.exists().then(lock).transpose()?;
+        from.check_finished()?;
+        check_server(snapshot)?;
+        let is_whole = check_whole(&from, stream, self.may_be_incomplete)?;
+        let outdated = find_outdated(&from, stream)?;
+        let one = find_stream(&from, stream, &outdated)?;
+        for file in outdated.iter().filter(|it| !it.ends_with('/')) {
+            if !staging::contains(server, snapshot) {
+                drop(early_lock);
+                return self.run_without(snapshot, &outdated);
+            }
+            let file = snapshot.join(file);
+            (DISK.remove(&file)).map_err(|it| failed("remove", &file, &it))?;
+        }
+        let selection = match one {
+            Some((home, config)) => Selection {
+                streams: Vec::new(),
+                logs: vec![path_of(&home)?],
+                one: Some((home, config)),
+            },
+            None => {
+                check_is_of_server(snapshot, server)?;
+                Selection::all(&from, &outdated)?
+            }
+        };
+        let streams = selection.logs.len() as u64 - u64::from(selection.one.is_none());
+        let progress = |done: u64| (self.progress)(done.min(streams), 2 * streams);
+        verify(&path_of(&from)?, &selection.logs, &progress)?;
+        DISK.create_root(server)?;
+        let _lock = early_lock.map_or_else(lock, Ok)?;
+        if !staging::contains(server, snapshot) {
+            staging::remove_unpacked(server)?;
+        }
+        self.replace(&from, &selection, staging, is_whole)?;
+        let stream = selection.one.map(|it| it.1.name);
+        Ok(Restored { streams, stream })
+    }
+
+    /// Restores a copy of the snapshot, because a log opens with all files in its directory, and the snapshot must not change.
+    fn run_without(&self, snapshot: &Path, outdated: &Outdated) -> Result<Restored> {
+        let staging = Staging::create(self.server)?;
+        self.make_room()?;
+        staging.copy(snapshot, self.stream.and_then(directory_name), outdated)?;
+        let restored = self.run(&staging.path, Some(&staging));
+        restored.map_err(|it| staging.rename_in(it, &snapshot.to_string_lossy(), ""))
+    }
+
+    /// An interrupted restore has given up the old logs, and its own may take the room for this one.
+    fn make_room(&self) -> Result<()> {
+        let to = Home::directory(EngineKind::Native, self.server);
+        match self.stream.is_none() && to.mark()?.as_deref() == Some(MARK.as_bytes()) {
+            true => remove_logs(&to, &replaced_entries(&to, &[])?, &[]),
+            false => Ok(()),
+        }
+    }
+
+    /// Puts verified logs in their places, if they fit.
+    fn replace(
+        &self,
+        from: &Home,
+        selection: &Selection,
+        staging: Option<&Staging>,
+        is_whole: bool,
+    ) -> Result<()> {
+        let (server, Selection { one, streams, logs }) = (self.server, selection);
+        let to = Home::directory(EngineKind::Native, server);
+        let old = one.is_none().then(|| replaced_entries(&to, streams));
+        let old = old.transpose()?;
+        let moved = staging.filter(|it| one.is_none() && it.can_move_to(server));
+        if moved.is_none() {
+            check_space(logs, server, old.as_deref())?;
+        }
+        if let Some(old) = &old {
+            warn_of_discarded(from, &to, streams, old, is_whole)?;
+        }
+        let owner = Owner::for_copy(&path_of(from)?, server);
+        let own = |path: &Path| owner.as_ref().map_or(Ok(()), |it| it.take(path));
+        if let Some((home, config)) = one {
+            // Other commands recognize a server's directory by its log at `/`.
+            if lost::has_no_store(&DISK, server) && to.mark()?.is_none() {
+                to.backend.write("0.store", b"")?;
+            }
+            replace_stream(home, config, &to, &own)
+        } else if let Some(moved) = moved {
+            moved.prepare(streams)?;
+            replace_logs(&to, streams, &own, || moved.move_to(server, streams))
+        } else {
+            let progress = |done, all| (self.progress)(all + done, 2 * all);
+            replace_all(from, streams, &to, &progress, &own)
+        }
+    }
+}
+
+/// What is restored of a snapshot.
+struct Selection {
+    /// Set if that is only one stream.
+    one: Option<(Home, Config)>,
+    /// Otherwise the directories of all streams, including deleted ones that have forks.
+    streams: Vec<PathBuf>,
+    /// The directories that have records. If all is restored, the last is the top directory.
+    logs: Vec<PathBuf>,
+}
+
+impl Selection {
+    fn all(snapshot: &Home, outdated: &Outdated) -> Result<Self> {
+        let ((homes, unwritten), strays) = (written_streams(snapshot)?, Strays::of(snapshot));
+        unwritten.into_values().next().map_or(Ok(()), Err)?;
+        let (mut streams, mut logs) = (Vec::new(), Vec::new());
+        let entries = homes.into_iter().map(|home| Entry { home });
+        for entry in entries.filter(|it| !outdated.contains(&path_in(&it.directory_name(), ""))) {
+            let (path, name) = (path_of(&entry.home)?, entry.directory_name());
+            if strays.contains(&entry) {
+                tracing::warn!(
+                    "skipping the stray log {STREAMS}/{name}, which has no {CONFIG_FILE}; `proglog export` reads its records"
+                );
+            } else if let Some(config) = Config::of_log(&entry.home).transpose() {
+                logs.extend((!config.is_ok_and(|it| it.is_erased)).then(|| path.clone()));
+                streams.push(path);
+            }
+        }
+        logs.push(path_of(snapshot)?);
+        Ok(Self {
+            one: None,
+            streams,
+            logs,
+        })
+    }
+}
+
+fn lock_server(server: &Path) -> Result<Guard> {
+    DISK.lock_directory(server)
         .map_err(|error| match error.kind() {
             ErrorKind::Locked => Error::new(
                 ErrorKind::Locked,
@@ -188,26 +303,38 @@ fn check_whole(snapshot: &Home, stream: Option<&str>, may_be_incomplete: bool) -
     Ok(is_listed && lacks.is_empty())
 }
 
-/// Names the server's streams that the snapshot does not have.
-fn warn_of_discarded(snapshot: &Home, server: &Home, is_whole: bool) -> Result<()> {
-    let (streams, mut names) = (path_of(snapshot)?.join(STREAMS), Vec::new());
-    for home in server.streams().unwrap_or_default() {
-        let name = path_of(&home)?
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
-        if !home.backend.is_discarded()?
-            && name != "lost+found"
-            && !entry_path(&streams, &name).exists()
-        {
-            names.push(format!(
-                "{:?}",
-                percent_decode_str(&name).decode_utf8_lossy()
-            ));
+/// Returns and names what is outdated in the snapshot, or in its one `stream`.
+fn find_outdated(snapshot: &Home, stream: Option<&str>) -> Result<Outdated> {
+    let mut outdated = manifest::outdated(snapshot)?;
+    if let Some(name) = stream.and_then(directory_name)
+        && !path_of(snapshot)?.join(CONFIG_FILE).exists()
+    {
+        outdated.retain(|it| it.starts_with(&path_in(&name, "")));
+    }
+    // Name the streams separately, because a long list is cut off.
+    let (streams, files): (Vec<_>, Vec<_>) = outdated.iter().partition(|it| it.ends_with('/'));
+    for paths in [streams, files].iter().filter(|it| !it.is_empty()) {
+        let paths = lost::enumerate(paths.iter());
+        tracing::warn!("skipping what the snapshot's manifest does not list: {paths}");
+    }
+    Ok(outdated)
+}
+
+/// Names the streams among the server's `old` entries that the snapshot does not have, and the stray logs in them.
+fn warn_of_discarded(
+    snapshot: &Home,
+    server: &Home,
+    streams: &[PathBuf],
+    old: &[Entry],
+    is_whole: bool,
+) -> Result<()> {
+    let (restored, mut names) = (file_names(streams), BTreeSet::new());
+    for (entry, name) in old.iter().map(|it| (it, it.directory_name())) {
+        if !entry.is_discarded()? && !restored.contains(&name) {
+            let name = percent_decode_str(&name).decode_utf8_lossy();
+            names.insert(format!("{name:?}"));
         }
     }
-    names.sort();
     if !names.is_empty() {
         let names = lost::enumerate(names.iter());
         let doubt = if is_whole {
@@ -217,33 +344,84 @@ fn warn_of_discarded(snapshot: &Home, server: &Home, is_whole: bool) -> Result<(
         };
         tracing::warn!("discarding the streams that are not in {snapshot}{doubt}: {names}");
     }
+    for stray in Strays::of(server).paths()? {
+        if old
+            .iter()
+            .filter_map(Entry::path)
+            .any(|it| stray.starts_with(it))
+        {
+            tracing::warn!("discarding the stray log {}", stray.display());
+        }
+    }
     Ok(())
+}
+
+/// Returns the server's entries that a restore of these `streams` removes. Stray logs and other programs' directories
+/// stay, unless a stream takes their place.
+fn replaced_entries(server: &Home, streams: &[PathBuf]) -> Result<Vec<Entry>> {
+    let (disk, restored) = (place(server)?.0, file_names(streams));
+    // An interrupted restore leaves partial streams, which would pass for strays.
+    let strays = server.mark()?.is_none().then(|| Strays::of(server));
+    let stays = |entry: &Entry| {
+        let (path, name) = (entry.path()?, entry.directory_name());
+        if restored.contains(&name) || entry.is_discarded().ok()? {
+            return None;
+        }
+        let files = disk.names(path).ok()?;
+        let is_own = |it: &String| {
+            is_replaced(it)
+                || it == TAIL_FILE
+                || it.contains(".damaged-")
+                || it.starts_with("proglog.")
+        };
+        let is_foreign = entry.name().is_none() && !is_hashed(&name)
+            || !files.is_empty() && !files.iter().any(is_own)
+            || strays.as_ref().is_some_and(|it| it.contains(entry));
+        Some(is_foreign && !files.iter().any(|it| it == CONFIG_FILE))
+    };
+    let mut entries = ServerDirectory(server).scan()?;
+    entries.retain(|it| stays(it) != Some(true));
+    Ok(entries)
+}
+
+fn file_names(paths: &[PathBuf]) -> BTreeSet<String> {
+    let names = paths.iter().filter_map(|it| it.file_name());
+    names.map(|it| it.to_string_lossy().into_owned()).collect()
 }
 
 /// Gives a restored file or directory, with all that is in it, its owner.
 type Own<'a> = &'a dyn Fn(&Path) -> Result<()>;
 
-/// Replaces all logs in `to`, whose lock the caller holds.
+/// Replaces all logs in `to`, whose lock the caller holds, with the log at `/` and these `streams` of a snapshot.
 pub(crate) fn replace_all(
     from: &Home,
+    streams: &[PathBuf],
     to: &Home,
     progress: &(dyn Fn(u64, u64) + Sync),
     own: Own<'_>,
 ) -> Result<()> {
-    let ((disk, path), (_, source)) = (place(to)?, place(from)?);
-    replace_logs(to, own, || {
-        let mut copy = DirectoryCopy::within(Arc::clone(disk), source, path)?.without_reserve();
-        copy.copy_log()?;
-        copy.copy_streams(progress)?;
-        copy.finish()
+    let (disk, path) = place(to)?;
+    // This writer may use the disk's reserve: a restore must work on a disk that is nearly full.
+    let (from, mut writer) = (Source::on(disk, place(from)?.1), DirectoryWriter::default());
+    replace_logs(to, streams, own, || {
+        let _admission = to.admit();
+        writer.copy_log(&from, path)?;
+        let outcomes = writer.copy_streams(&from, streams, path, progress)?;
+        outcomes.into_iter().try_for_each(|it| it.map(drop))
     })
 }
 
 /// Removes all logs in `to`, and calls `fill` to put the new ones there durably.
-fn replace_logs(to: &Home, own: Own<'_>, fill: impl FnOnce() -> Result<()>) -> Result<()> {
+fn replace_logs(
+    to: &Home,
+    streams: &[PathBuf],
+    own: Own<'_>,
+    fill: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     let (disk, path) = place(to)?;
+    let old = replaced_entries(to, streams)?;
     to.set_mark(MARK)?;
-    remove_logs(&**disk, path)?;
+    remove_logs(to, &old, streams)?;
     fill()?;
     // Ignore errors: the disk may be full, and a server needs no catalog to start.
     let _ = catalog::list_restored(to);
@@ -256,16 +434,18 @@ fn replace_logs(to: &Home, own: Own<'_>, fill: impl FnOnce() -> Result<()>) -> R
     to.remove_mark()
 }
 
-fn remove_logs(disk: &dyn Disk, path: &Path) -> Result<()> {
+/// Removes a server's log at `/`, its `old` entries, and whatever else has the name of one of the new `streams`.
+fn remove_logs(server: &Home, old: &[Entry], streams: &[PathBuf]) -> Result<()> {
+    let ((disk, path), mut names) = (place(server)?, file_names(streams));
+    names.extend(old.iter().map(Entry::directory_name));
     // Keep `streams` itself, which may be a mount point.
-    let streams = path.join(STREAMS);
-    if disk
-        .exists(&streams)
-        .map_err(|it| failed("read", &streams, &it))?
-    {
-        clear(disk, &streams, |it| it != "lost+found")?;
+    let all = path.join(STREAMS);
+    if disk.exists(&all).map_err(|it| failed("read", &all, &it))? {
+        clear(&**disk, &all, |name| {
+            names.contains(name) || INTERNAL.iter().any(|it| name.starts_with(it))
+        })?;
     }
-    clear(disk, path, is_replaced)
+    clear(&**disk, path, is_replaced)
 }
 
 /// Replaces one stream of the server in `to`, whose lock the caller holds, with the one in `from`.
@@ -290,7 +470,8 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
     let unfinished = Home::of(home.backend.begin(config.id)?);
     unfinished.backend.delete()?;
     let built = path_of(&unfinished)?;
-    DirectoryCopy::copy_stream(Arc::clone(disk), source, &built)?;
+    let copied = DirectoryWriter::default().copy_stream(&Source::on(disk, source), &built, true)?;
+    copied.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{from} was removed")))?;
     own(&built)?;
     // Otherwise the server would remove the stream again, if it had expired when the server stopped.
     seal::unlist_expired(to, config.id)?;
@@ -322,27 +503,14 @@ fn refuse(message: String) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Returns whether a restore removes the file with this name from a server's directory.
-fn is_replaced(name: &str) -> bool {
-    let (stem, _) = name.rsplit_once('.').unwrap_or_default();
-    !name.contains(".damaged-")
-        && (lost::is_of_segment(name)
-            || lost::is_of_segment(stem)
-            || is_metadata_name(name)
-            || name.starts_with("streams.spare")
-            || name.starts_with("proglog.outbox"))
-}
-
 /// Durably removes the selected files and directories.
 fn clear(disk: &dyn Disk, directory: &Path, selects: impl Fn(&str) -> bool) -> Result<()> {
     let names = disk
         .names(directory)
         .map_err(|it| failed("read", directory, &it))?;
-    for path in names
-        .iter()
-        .filter(|it| selects(it))
-        .map(|it| entry_path(directory, it))
-    {
+    // The simulator's names of directories end with a slash.
+    for name in names.iter().filter(|it| selects(it.trim_end_matches('/'))) {
+        let path = entry_path(directory, name);
         disk.remove(&path)
             .map_err(|it| failed("remove", &path, &it))?;
     }
@@ -350,12 +518,12 @@ fn clear(disk: &dyn Disk, directory: &Path, selects: impl Fn(&str) -> bool) -> R
 }
 
 /// Refuses directories for which a restore would remove the snapshot, or files of another program.
-fn check_places(disk: &dyn Disk, snapshot: &Path, server: &Path) -> Result<()> {
+fn check_places(snapshot: &Path, server: &Path) -> Result<()> {
     let (from, to) = (snapshot.canonicalize(), server.canonicalize());
     let from = from.map_err(|it| failed("open", snapshot, &it))?;
     let to = to.unwrap_or_else(|_| FsBackend::anchored(server));
     let streams = to.join(STREAMS);
-    let (name, names) = (server.display(), disk.names(&to).unwrap_or_default());
+    let (name, names) = (server.display(), DISK.names(&to).unwrap_or_default());
     let has = |file| names.iter().any(|it| it == file);
     let is_ours =
         has(clock::FILE) || has(CopyOwner::MARK) || names.iter().any(|it| lost::is_of_segment(it));
@@ -365,7 +533,7 @@ fn check_places(disk: &dyn Disk, snapshot: &Path, server: &Path) -> Result<()> {
         "overlaps the snapshot; give the --dir of `proglog serve`, and a snapshot outside its streams"
     } else if has(CONFIG_FILE) {
         "is a stream; give the --dir of `proglog serve`, and the stream's name as --stream"
-    } else if !is_ours && (has_streams(disk, &to) || names.iter().any(|it| is_replaced(it))) {
+    } else if !is_ours && (has_streams(&to) || names.iter().any(|it| is_replaced(it))) {
         "has no log, but files that a restore would replace; give the --dir of `proglog serve`, or an empty directory"
     } else {
         return Ok(());
@@ -373,19 +541,17 @@ fn check_places(disk: &dyn Disk, snapshot: &Path, server: &Path) -> Result<()> {
     Err(refuse(format!("{name} {why}")))
 }
 
-fn has_streams(disk: &dyn Disk, server: &Path) -> bool {
-    let names = disk.names(&server.join(STREAMS)).unwrap_or_default();
-    names
-        .iter()
-        .any(|it| it != "lost+found" && it != JournalOwner::DIRECTORY)
+fn has_streams(server: &Path) -> bool {
+    let home = Home::directory(EngineKind::Native, server);
+    ServerDirectory(&home).scan().is_ok_and(|it| !it.is_empty())
 }
 
 /// Refuses to replace a server's streams by a single log, which is nearly always a wrong argument.
-fn check_is_of_server(disk: &dyn Disk, snapshot: &Path, server: &Path) -> Result<()> {
+fn check_is_of_server(snapshot: &Path, server: &Path) -> Result<()> {
     let is_of_server = [STREAMS, clock::FILE]
         .iter()
         .any(|it| snapshot.join(it).exists());
-    if is_of_server || !has_streams(disk, server) {
+    if is_of_server || !has_streams(server) {
         return Ok(());
     }
     Err(refuse(format!(
@@ -397,13 +563,19 @@ fn check_is_of_server(disk: &dyn Disk, snapshot: &Path, server: &Path) -> Result
 }
 
 /// Returns the one stream to restore, or `None` to restore everything.
-fn find_stream(snapshot: &Home, name: Option<&str>) -> Result<Option<(Home, Config)>> {
+fn find_stream(
+    snapshot: &Home,
+    name: Option<&str>,
+    outdated: &Outdated,
+) -> Result<Option<(Home, Config)>> {
     let (disk, path) = place(snapshot)?;
     let home = match name.filter(|_| !path.join(CONFIG_FILE).exists()) {
         Some(name) => Home::on_disk(Arc::clone(disk), path_of(&home_of(snapshot, name)?)?),
         None => snapshot.clone(),
     };
+    let directory = name.and_then(directory_name).map(|it| path_in(&it, ""));
     let config = match name {
+        Some(_) if directory.is_some_and(|it| outdated.contains(&it)) => None,
         Some(_) => Config::of_log(&home)?,
         None => Config::read(&home)?,
     };
@@ -423,17 +595,12 @@ fn find_stream(snapshot: &Home, name: Option<&str>) -> Result<Option<(Home, Conf
 }
 
 /// Fails if any of these logs is damaged. Calls `progress` with the number of verified logs.
-fn verify(
-    disk: &dyn Disk,
-    snapshot: &Path,
-    logs: &[PathBuf],
-    progress: &(dyn Fn(u64) + Sync),
-) -> Result<()> {
+fn verify(snapshot: &Path, logs: &[PathBuf], progress: &(dyn Fn(u64) + Sync)) -> Result<()> {
     let done = AtomicU64::new(0);
     let is_sound = |log: &Path| {
         let is_stream = log != snapshot || log.join(CONFIG_FILE).exists();
         let is_sound = metadata::verify(log, is_stream)?.is_empty()
-            && disk.inspect_log(log)?.verify()?.is_sound();
+            && DISK.inspect_log(log)?.verify()?.is_sound();
         progress(done.fetch_add(1, SeqCst) + 1);
         Ok::<_, Error>(is_sound)
     };
@@ -467,33 +634,29 @@ fn verify(
     Err(Error::new(ErrorKind::Corrupt, message))
 }
 
-/// Fails unless the logs fit into the server's directory. If they `replace_all`, its present logs count as free.
-fn check_space(disk: &dyn Disk, logs: &[PathBuf], server: &Path, replace_all: bool) -> Result<()> {
-    let (streams, logs) = (
-        server.join("streams/"),
-        Vec::from_iter(logs.iter().map(PathBuf::as_path)),
-    );
-    let old = replace_all.then(|| Home::directory(EngineKind::Native, server).streams());
-    let old = old.transpose()?.unwrap_or_default();
-    let mut old = Vec::from_iter(old.iter().filter_map(|it| it.backend.path()));
+/// Fails unless the logs fit into the server's directory. If they replace all its `old` logs, those count as free.
+fn check_space(logs: &[PathBuf], server: &Path, old: Option<&[Entry]>) -> Result<()> {
+    let (streams, replace_all) = (server.join("streams/"), old.is_some());
+    let logs = Vec::from_iter(logs.iter().map(PathBuf::as_path));
+    let mut old = Vec::from_iter(old.unwrap_or_default().iter().filter_map(Entry::path));
     old.extend(replace_all.then_some(server));
-    let device = |path: &Path| disk.identity(path).map(|it| it.0);
+    let device = |path: &Path| DISK.identity(path).map(|it| it.0);
     if device(&streams).is_none_or(|it| Some(it) == device(server)) {
-        return check_fit(disk, &logs, &old, server);
+        return check_fit(&logs, &old, server);
     }
     // `streams` has its own disk. The log at `/` is the last of each list.
     let [logs, old] = [&logs, &old].map(|it| it.split_at(it.len() - usize::from(replace_all)));
-    check_fit(disk, logs.0, old.0, &streams)?;
-    check_fit(disk, logs.1, old.1, server)
+    check_fit(logs.0, old.0, &streams)?;
+    check_fit(logs.1, old.1, server)
 }
 
 /// Fails unless copies of `logs` fit into `place`, once the logs in `old` are removed.
-fn check_fit(disk: &dyn Disk, logs: &[&Path], old: &[&Path], place: &Path) -> Result<()> {
-    let are_linked = logs.first().is_some_and(|it| can_link(disk, it, place));
-    let needed = space_of(disk, logs.iter().copied(), are_linked);
-    let mut free = disk.space(place).free;
+fn check_fit(logs: &[&Path], old: &[&Path], place: &Path) -> Result<()> {
+    let are_linked = logs.first().is_some_and(|it| can_link(&DISK, it, place));
+    let needed = space_of(&DISK, logs.iter().copied(), are_linked);
+    let mut free = DISK.space(place).free;
     if !free.covers(needed) {
-        let freed = space_freed_by(disk, old.iter().copied());
+        let freed = space_freed_by(&DISK, old.iter().copied());
         free.bytes = free.bytes.saturating_add(freed.bytes);
         free.inodes = free.inodes.saturating_add(freed.inodes);
     }

@@ -95,6 +95,31 @@ fn an_archive_keeps_metadata_and_forks_and_unpacks_to_a_snapshot() {
 }
 
 #[test]
+fn every_tar_unpacks_an_archive_with_shared_stores() {
+    let mut site = Site::new("native", &["--segment-bytes-max", "1K"]);
+    // A long name needs extra headers, also as the target of a link.
+    let source = &"a".repeat(190);
+    site.create(source, &[], "");
+    (0..3).for_each(|_| assert_eq!(site.append(source, &message(900)), 204));
+    site.fork("fork", source);
+    site.stop();
+    let archive = archive_of(&site.dir);
+    let busybox = cfg!(target_os = "linux").then_some("busybox");
+    for program in ["tar", "bsdtar"].into_iter().chain(busybox) {
+        let (unpacked, mut tar) = (site.beside(program), piped(program));
+        fs::create_dir(&unpacked).unwrap();
+        tar.args((program == "busybox").then_some("tar"));
+        tar.args(["-xf", "-"]).current_dir(&unpacked);
+        assert_eq!(failed(tar, &archive), (0, String::new()), "{program}");
+        let store = unpacked.join("streams/fork/0.store").metadata().unwrap();
+        assert!(store.nlink() == 2 && !unpacked.join("PaxHeader").exists());
+        let (code, said) = site.run("restore", &[&unpacked, &"--dir", &site.dir]);
+        assert_eq!(code, 0, "{program}: {said}");
+        assert_eq!(stored(&site.dir, "fork").len(), 3);
+    }
+}
+
+#[test]
 fn a_slow_reader_gets_each_stream_as_it_was_at_one_moment() {
     let site = Site::new("native", &["--segment-bytes-max", "512K"]);
     ["a", "b"].iter().for_each(|it| site.create(it, &[], ""));

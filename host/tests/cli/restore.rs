@@ -6,7 +6,7 @@ use proglog_host::{EngineKind, Home, Streams};
 use rustix::process::Signal;
 
 use crate::{
-    crowd::Crowd,
+    crowd::{Crowd, stored},
     program::{files, flip_a_bit, on_both_engines},
     serve_removal::Mounted,
     served::Site,
@@ -502,4 +502,180 @@ fn an_incomplete_snapshot_is_refused_after_it_was_used() {
             0
         );
     }
+}
+
+/// Runs a script in the directory around the server's.
+#[track_caller]
+fn shell(site: &Site, script: &str) {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]).current_dir(site.beside(""));
+    // Otherwise macOS adds files for extended attributes to an archive.
+    assert!(
+        shell
+            .env("COPYFILE_DISABLE", "1")
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+#[track_caller]
+fn succeed(site: &Site, verb: &str, args: &[&dyn AsRef<std::ffi::OsStr>]) -> String {
+    let (code, said) = site.run(verb, args);
+    assert_eq!(code, 0, "{said}");
+    said
+}
+
+/// Appends with the library, which knows neither streams nor manifests. Each record gets a segment of its own.
+fn append_directly(log: &Path, values: &[&str]) {
+    let options = proglog::Options::new().index_bytes_max(proglog::format::ENTRY_BYTES);
+    let log = proglog::Log::open(log, options).unwrap();
+    for value in values {
+        log.append(*value).unwrap();
+    }
+    log.close().unwrap();
+}
+
+#[test]
+fn an_emptied_snapshot_is_an_empty_directory() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    shell(
+        &site,
+        "for it in again target served; do cp -R snapshot $it; rm -rf $it/*; test -e $it/.in-snapshot; done",
+    );
+    succeed(&site, "snapshot", &[&site.dir, &site.beside("again")]);
+    succeed(
+        &site,
+        "restore",
+        &[&snapshot, &"--dir", &site.beside("target")],
+    );
+    site.dir = site.beside("served");
+    site.start();
+    assert!(site.ok("GET /healthz", "")["conditions"].is_null());
+}
+
+#[test]
+fn a_restore_leaves_other_files_alone() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    fs::create_dir(site.dir.join("streams/notes")).unwrap();
+    let kept = [
+        "0.store.bak",
+        "00.store",
+        "streams.spare.txt",
+        "streams/README",
+        "streams/.gitkeep",
+        "streams/notes/todo",
+    ]
+    .map(|it| site.dir.join(it));
+    kept.iter().for_each(|it| fs::write(it, "kept").unwrap());
+    succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+    kept.iter().for_each(|it| assert!(it.exists(), "{it:?}"));
+}
+
+#[test]
+fn a_restore_skips_what_an_older_snapshot_has_left() {
+    let mut site = Site::new("native", &["--segment-bytes-max", "1K"]);
+    let [far, newer, restored] = ["far", "newer", "restored"].map(|it| site.beside(it));
+    let message = format!("\"{}\"", "x".repeat(900));
+    ["deleted", "events"]
+        .iter()
+        .for_each(|it| site.create(it, &[], &message));
+    succeed(&site, "snapshot", &[&site.dir, &far]);
+    site.ok("DELETE /v1/stream/deleted", "");
+    (0..3).for_each(|_| assert_eq!(site.append("events", &message), 204));
+    site.ok("DELETE /v1/records/events?before=2", "");
+    site.stop();
+    succeed(&site, "snapshot", &[&site.dir, &newer]);
+    shell(&site, "cp -R newer/. far; tar -cf far.tar -C far .");
+    let assert_restores = |from: &Path, records: usize| {
+        let said = succeed(&site, "restore", &[&from, &"--dir", &restored]);
+        for skipped in ["streams/deleted", "streams/events/0.store"] {
+            assert!(said.contains(skipped), "{said}");
+            assert!(far.join(skipped).exists() && !restored.join(skipped).exists());
+        }
+        assert_eq!(stored(&restored, "events").len(), records);
+        succeed(&site, "verify", &[&restored]);
+    };
+    assert_restores(&far, 2);
+    assert_restores(&site.beside("far.tar"), 2);
+    for (stream, expected) in [("events", 0), ("deleted", 4)] {
+        let (code, said) = site.run(
+            "restore",
+            &[&far, &"--dir", &restored, &"--stream", &stream],
+        );
+        assert_eq!(code, expected, "{said}");
+    }
+    // A renewed manifest does not adopt the outdated files, and segments that continue a log are kept.
+    succeed(&site, "create", &[&far.join("streams/created")]);
+    append_directly(&far.join("streams/events"), &["\"a\"", "\"b\""]);
+    assert_restores(&far, 4);
+    assert!(restored.join("streams/created").exists());
+}
+
+#[test]
+fn a_snapshot_that_was_used_while_it_arrived_is_restored_once_it_is_whole() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    shell(&site, "mv snapshot/streams/a late");
+    site.run("list", &[&snapshot]);
+    succeed(&site, "redact", &[&snapshot.join("streams/shop%2fb"), &"0"]);
+    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &site.dir]).0, 1);
+    shell(&site, "mv late snapshot/streams/a");
+    succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+}
+
+#[test]
+fn stray_logs_are_named_and_spoil_no_backup() {
+    let (mut site, _) = with_snapshot("native");
+    site.stop();
+    let strays = ["streams/new", "streams/Chat", "streams/shop/orders"];
+    for stray in strays {
+        append_directly(&site.dir.join(stray), &["1"]);
+    }
+    let [copy, archive] = ["copy", "copy.tar"].map(|it| site.beside(it));
+    let mut command = crate::program::proglog("native", "snapshot", &[&site.dir, &"-"]);
+    let output = command.output().unwrap();
+    assert!(output.status.success());
+    fs::write(&archive, &output.stdout).unwrap();
+    let said = succeed(&site, "snapshot", &[&site.dir, &copy]);
+    for (backup, said) in [(copy, said), (archive, crate::program::stderr(&output))] {
+        succeed(&site, "restore", &[&backup, &"--dir", &site.dir]);
+        for stray in strays {
+            assert!(said.contains(&format!("{stray} is a stray log")), "{said}");
+            assert!(site.dir.join(stray).join("0.store").exists(), "{stray}");
+        }
+    }
+}
+
+#[test]
+fn stray_logs_that_a_manifest_lists_are_skipped() {
+    let (mut site, _) = with_snapshot("native");
+    site.stop();
+    // Version 0.5.0 copied them like damaged streams.
+    let (old, strays) = (site.beside("old"), ["streams/new", "streams/Chat"]);
+    let mut copy = proglog_host::DirectoryCopy::begin(&site.dir, &old).unwrap();
+    copy.add_manifest();
+    copy.copy_log().unwrap();
+    copy.copy_streams(&|_, _| ()).unwrap();
+    for stray in strays {
+        append_directly(&copy.path().join(stray), &["1"]);
+    }
+    copy.finish().unwrap();
+    let said = succeed(&site, "restore", &[&old, &"--dir", &site.dir]);
+    assert!(strays.iter().all(|it| said.contains(it)), "{said}");
+    succeed(&site, "verify", &[&site.dir]);
+}
+
+#[test]
+fn a_stream_that_has_lost_its_settings_is_no_stray_in_a_backup() {
+    let mut site = Site::new("native", &[]);
+    site.create("a", &[], "1");
+    site.stop();
+    shell(&site, "rm data/streams/a/*.json");
+    let copy = site.beside("copy");
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 1);
+    let (code, said) = site.run("restore", &[&copy, &"--dir", &site.dir, &"--incomplete"]);
+    assert!(code == 1 && said.contains("is damaged"), "{said}");
 }

@@ -20,7 +20,10 @@ use crate::{
         disk::{Disk, failed},
     },
     sound::store_bytes,
-    streams::{copies::snapshot::SYNCED_SINGLY_MAX, metadata::summary},
+    streams::{
+        copies::shared_sync::{SYNCED_SINGLY_MAX, SharedSync},
+        metadata::summary,
+    },
 };
 
 /// How many streams share a sync. An interrupted mirror copies these again.
@@ -44,46 +47,14 @@ pub(super) fn create_small(
     if server.backend.path().is_none() {
         return create_in_parallel(streams, progress, go_on);
     }
-
-    fn create_in_parallel(
-        streams: &mut [NewStream<'_>],
-        progress: &mut Mirrored,
-        go_on: &mut GoOn<'_>,
-    ) -> Result<ControlFlow<()>> {
-        let create = |(id, pair, files): &mut NewStream<'_>| {
-            let (mut own, before) = (Mirrored::default(), pair.next()?);
-            if store_bytes(&*pair.source)? <= CREATED_BYTES_MAX {
-                let to_the_end = &mut |_| ControlFlow::Continue(());
-                let fill =
-                    |it: &mut Pair| it.catch_up(std::mem::take(files), None, &mut own, to_the_end);
-                pair.create_whole(*id, fill).map(drop)?;
-            }
-            Ok((own.records, pair.next()?.since(before)))
-        };
-        for batch in streams.chunks_mut(CREATED_PER_REPORT) {
-            if go_on(*progress).is_break() {
-                return Ok(ControlFlow::Break(()));
-            }
-            let created = blocking::map(batch.iter_mut().collect(), CREATED_AT_ONCE, |it| {
-                unless_removed(create(it), &it.1.from, Some(it.0))
-            });
-            for copied in created {
-                let (records, offsets) = copied?.unwrap_or_default();
-                progress.records += records;
-                progress.lag = progress.lag.saturating_sub(offsets);
-            }
-        }
-        Ok(ControlFlow::Continue(()))
-    }
     let place = server.disk.as_deref().zip(server.backend.path());
     let Some((disk, path)) = place.filter(|_| streams.len() > SYNCED_SINGLY_MAX) else {
         return Ok(ControlFlow::Continue(()));
     };
-    let all = path.join(STREAMS);
-    let sync_failed = |error| failed("sync", &all, &error);
+    let (all, count) = (path.join(STREAMS), streams.len());
     (disk.create_directory(&all)).map_err(|error| failed("create", &all, &error))?;
     for batch in streams.chunks_mut(STREAMS_PER_SYNC) {
-        let Some(sync_all) = disk.file_system(&all) else {
+        let Some(sync) = SharedSync::begin(disk, &all, count) else {
             break;
         };
         let (mut written, mut flow) = (Vec::new(), ControlFlow::Continue(()));
@@ -99,11 +70,11 @@ pub(super) fn create_small(
                 _ => drop(disk.remove_directory(&hidden)),
             }
         }
-        sync_all().map_err(sync_failed)?;
+        sync.finish()?;
         written.retain(|((_, pair, _), hidden, _)| {
             (pair.to.backend.path()).is_some_and(|it| disk.rename(hidden, it).is_ok())
         });
-        disk.sync_directory(&all).map_err(sync_failed)?;
+        (disk.sync_directory(&all)).map_err(|error| failed("sync", &all, &error))?;
         for ((_, pair, files), _, records) in written {
             let before = pair.next()?;
             pair.adopt_copy(std::mem::take(files))?;
@@ -112,6 +83,37 @@ pub(super) fn create_small(
         }
         if flow.is_break() {
             return Ok(flow);
+        }
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+fn create_in_parallel(
+    streams: &mut [NewStream<'_>],
+    progress: &mut Mirrored,
+    go_on: &mut GoOn<'_>,
+) -> Result<ControlFlow<()>> {
+    let create = |(id, pair, files): &mut NewStream<'_>| {
+        let (mut own, before) = (Mirrored::default(), pair.next()?);
+        if store_bytes(&*pair.source)? <= CREATED_BYTES_MAX {
+            let to_the_end = &mut |_| ControlFlow::Continue(());
+            let fill =
+                |it: &mut Pair| it.catch_up(std::mem::take(files), None, &mut own, to_the_end);
+            pair.create_whole(*id, fill).map(drop)?;
+        }
+        Ok((own.records, pair.next()?.since(before)))
+    };
+    for batch in streams.chunks_mut(CREATED_PER_REPORT) {
+        if go_on(*progress).is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
+        let created = blocking::map(batch.iter_mut().collect(), CREATED_AT_ONCE, |it| {
+            unless_removed(create(it), &it.1.from, Some(it.0))
+        });
+        for copied in created {
+            let (records, offsets) = copied?.unwrap_or_default();
+            progress.records += records;
+            progress.lag = progress.lag.saturating_sub(offsets);
         }
     }
     Ok(ControlFlow::Continue(()))

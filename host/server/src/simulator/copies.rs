@@ -20,7 +20,7 @@ use crate::{
     home::{CONFIG_FILE, disk::Disk},
     restore::{replace_all, replace_stream},
     served::JournalLimits,
-    streams::{Config, metadata::manifest},
+    streams::{Config, ServerDirectory, copies::snapshot::Source, metadata::manifest},
 };
 
 const SNAPSHOT: &str = "/snapshot";
@@ -119,11 +119,11 @@ impl Simulation {
     }
 
     fn copy_to(&self, path: &str) -> Result<()> {
-        let disk = Arc::new(self.disk.clone());
+        let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         // Enter the simulator's runtime, which makes the copy single-threaded and so deterministic.
         let runtime = self.server().runtime();
         let _entered = runtime.enter();
-        let mut copy = DirectoryCopy::within(disk, DIRECTORY.as_ref(), path.as_ref())?;
+        let mut copy = DirectoryCopy::within(Source::on(&disk, DIRECTORY.as_ref()), path.as_ref())?;
         copy.add_manifest();
         copy.copy_log()?;
         copy.copy_streams(&|_, _| ())?;
@@ -160,7 +160,9 @@ impl Simulation {
             [SNAPSHOT, DIRECTORY].map(|it| home(&self.disk, it)),
         );
         let Some(name) = only else {
-            return replace_all(&from, &to, &|_, _| (), &|_| Ok(()));
+            let streams = ServerDirectory(&from).streams()?;
+            let streams = Vec::from_iter(streams.iter().map(|it| it.path().unwrap().to_owned()));
+            return replace_all(&from, &streams, &to, &|_, _| (), &|_| Ok(()));
         };
         let stream = home(&self.disk, &format!("{SNAPSHOT}/streams/{name}"));
         replace_stream(&stream, &Config::read(&stream)?.unwrap(), &to, &|_| Ok(()))

@@ -2,5 +2,6 @@
 
 pub(crate) mod backlog;
 pub(super) mod effects;
+pub(crate) mod shared_sync;
 pub(crate) mod snapshot;
 pub(super) mod state;

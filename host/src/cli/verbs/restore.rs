@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io::{self, IsTerminal, Read},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
@@ -14,9 +14,9 @@ use serde_json::json;
 use super::serve::log_format::log_to_stderr;
 use crate::cli::{
     failure::{Done, Failure},
-    open::{engine::EngineArgs, require_directory},
     output::{print_result, progress::Progress},
     system::set_file_limit,
+    target::{EngineArgs, directory::require_directory},
     text::{count, visible_line},
 };
 
@@ -30,6 +30,8 @@ use crate::cli::{
 ///
 /// The snapshot is verified first. If it is damaged or incomplete, the command changes nothing and exits with 1. After an interruption,
 /// the server may refuse the directory: run the command again. The restore always runs in native code.
+///
+/// Streams and files that an older snapshot has left in the same directory are skipped and named.
 ///
 /// An archive is unpacked inside the directory before anything is removed, so it must fit beside the present data.
 #[derive(Debug, Args)]
@@ -63,9 +65,10 @@ pub(crate) struct Restore {
 
 impl Restore {
     pub(crate) fn run(&self) -> Done {
-        self.engine.require_files(&self.snapshot)?;
-        self.engine.require_files(&self.dir)?;
-        let archive = self.archive()?;
+        let snapshot = self.engine.files(&self.snapshot)?;
+        let snapshot = snapshot.path();
+        self.engine.files(&self.dir)?;
+        let archive = Self::archive(snapshot)?;
         if self.dir.exists() {
             require_directory(&self.dir)?;
         }
@@ -77,7 +80,7 @@ impl Restore {
                 Some(mut input) => {
                     restore_archive(&mut input, &self.dir, stream, self.incomplete, done)
                 }
-                None => restore_with(&self.snapshot, &self.dir, stream, self.incomplete, done),
+                None => restore_with(snapshot, &self.dir, stream, self.incomplete, done),
             }
         });
         let Restored {
@@ -93,8 +96,7 @@ impl Restore {
     }
 
     /// Opens the archive. Returns `None` if the snapshot is a directory.
-    fn archive(&self) -> Result<Option<Box<dyn Read>>, Failure> {
-        let path = &self.snapshot;
+    fn archive(path: &Path) -> Result<Option<Box<dyn Read>>, Failure> {
         if path.as_os_str() == "-" {
             return match io::stdin().is_terminal() {
                 true => Err(Failure::usage(

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IsTerminal},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
@@ -13,10 +13,13 @@ use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{begin_copy, copy_streams, engine::EngineArgs},
     output::{note, print_result, progress::Progress},
     stderr::print_line,
     system::set_file_limit,
+    target::{
+        EngineArgs,
+        directory::{begin_copy, copy_streams},
+    },
     text::{bytes, count, offsets},
 };
 
@@ -60,18 +63,17 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn run(&self) -> Done {
-        self.engine.require_files(&self.dir)?;
-        self.engine.require_files(&self.dest)?;
-        self.engine.require_log(&self.dir)?;
+        let source = self.engine.files(&self.dir)?;
+        source.require_log()?;
         let is_archive = self.dest.as_os_str() == "-";
         let Archived {
             offsets: range,
             store_bytes: segments,
             copied,
         } = if is_archive {
-            self.write_archive()?
+            Self::write_archive(source.path())?
         } else {
-            self.copy()?
+            self.copy(source.path())?
         };
         let CopiedStreams {
             streams, damaged, ..
@@ -104,14 +106,14 @@ impl Snapshot {
         })
     }
 
-    fn copy(&self) -> Result<Archived, Failure> {
-        let mut copy = begin_copy(&self.dir, &self.dest)?;
+    fn copy(&self, source: &Path) -> Result<Archived, Failure> {
+        let mut copy = begin_copy(source, &self.dest)?;
         copy.leave_out_unwritten();
         copy.add_manifest();
         Progress::of_work(|| copy.copy_log())?;
         let copied = copy_streams(&mut copy)?;
         copy.finish()?;
-        let copy = self.engine.open_to_read(&self.dest)?;
+        let copy = self.engine.directory(&self.dest).open_to_read()?;
         let offsets = copy.lowest_offset()?..copy.next_offset()?;
         let store_bytes = copy.segments()?.iter().map(|it| it.store_bytes).collect();
         copy.close()?;
@@ -122,15 +124,17 @@ impl Snapshot {
         })
     }
 
-    fn write_archive(&self) -> Result<Archived, Failure> {
+    fn write_archive(source: &Path) -> Result<Archived, Failure> {
         if io::stdout().is_terminal() {
             return Err(Failure::usage(
                 "a terminal would garble the archive; redirect the output, and run `docker exec` or `kubectl exec` without -t",
             ));
         }
         set_file_limit(None);
-        Ok(Progress::of_items("streams", |done| {
-            write_archive(&self.dir, &mut io::stdout().lock(), done)
-        })?)
+        let archived = Progress::of_items("streams", |done| {
+            write_archive(source, &mut io::stdout().lock(), done)
+        })?;
+        archived.copied.strays.iter().for_each(|it| note(it));
+        Ok(archived)
     }
 }

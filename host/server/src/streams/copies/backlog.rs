@@ -10,9 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use proglog::format::{INDEX_SUFFIX, base_in_name};
 use proglog_engine::home::STREAMS;
 
-use crate::{Error, ErrorKind, Home, Result, home::directory_name, served::Observer};
+use crate::{
+    Error, ErrorKind, Home, Result,
+    home::directory_name,
+    served::Observer,
+    streams::{ServerDirectory, directory::Entry},
+};
 
 /// How long a reader waits for the checkpoint of a running server.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);
@@ -222,14 +228,11 @@ pub(crate) fn written_streams(server: &Home) -> Result<(Vec<Home>, BTreeMap<Stri
 /// Returns the homes of a server's streams, except those whose files a checkpoint is still creating. After a wait for
 /// the [`Backlog`], this omits only streams that were created later or could not be written.
 pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
-    let mut homes = server.streams()?;
+    let homes = |entries: Vec<Entry>| Vec::from_iter(entries.into_iter().map(|it| it.home));
     let Some(path) = server.backend.path() else {
-        return Ok(homes);
+        return ServerDirectory(server).scan().map(homes);
     };
-    homes.retain(|it| !matches!(it.backend.is_discarded(), Ok(true)));
-    // A listing may have a name twice if its stream is created again meanwhile.
-    homes.sort_by_cached_key(Home::to_string);
-    homes.dedup_by(|a, b| a.backend.path() == b.backend.path());
+    let mut homes = homes(ServerDirectory(server).streams()?);
     // Examine the directories before the journal: a stream leaves the journal only when its files are complete.
     let lacks_index = |home: &mut Home| home.backend.path().is_some_and(|it| !has_index(it));
     let mut doubtful: Vec<_> = homes.extract_if(.., lacks_index).collect();
@@ -254,7 +257,9 @@ pub(crate) fn is_being_created(directory: &Path) -> bool {
 
 /// Returns whether a directory has an index, which is the last file that a new stream gets.
 pub(crate) fn has_index(directory: &Path) -> bool {
-    let is_index = |file: fs::DirEntry| file.path().extension() == Some("index".as_ref());
+    let is_index = |file: fs::DirEntry| {
+        base_in_name(&file.file_name().to_string_lossy(), INDEX_SUFFIX).is_some()
+    };
     directory.join("0.index").exists()
         || fs::read_dir(directory).is_ok_and(|files| files.flatten().any(is_index))
 }

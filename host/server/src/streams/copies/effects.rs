@@ -63,7 +63,9 @@ pub(crate) fn adopt_effects(
         let tip = log.confirm_now(false)?;
         log.mutate(Change::ReplaceState, adopt)?.transpose()?;
         // Retry if another server has appended meanwhile: it may write a later checkpoint without the effects.
-        tip.map_or(Ok(()), |tip| log.mark(Mark::Reload, Some(tip.version)))
+        tip.map_or(Ok(()), |tip| {
+            log.clustered()?.mark(Mark::Reload, Some(tip.version))
+        })
     })?;
     let summary = stream.zip(state.summary.as_ref());
     summary.map_or(Ok(()), |(it, (end, bytes))| it.adopt_summary(*end, bytes))

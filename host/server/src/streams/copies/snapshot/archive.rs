@@ -3,8 +3,7 @@
 //! The manifest's sign comes first, and the manifest last. After a failure, the archive also lacks tar's end mark.
 
 use std::{
-    cell::RefCell,
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     fs,
     io::{self, BufWriter, Read, Write},
     ops::Range,
@@ -12,27 +11,26 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use proglog::{BackendFile, FsFile, Offset};
+use proglog::{
+    Offset,
+    format::{STORE_SUFFIX, base_in_name},
+};
 use proglog_engine::home::STREAMS;
 use tar::{Builder, EntryType, Header};
 
 use super::{
-    CopiedStreams, Selected,
+    Capture, CopiedStreams, Source,
     held::{HeldFile, HeldLog},
-    log::{Full, LogCopy, Target},
 };
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Result,
-    home::{
-        CONFIG_FILE, SharedStores, Version,
-        disk::{FileSystem, failed},
-    },
+    Error, ErrorKind, Result,
+    home::{Version, disk::failed},
     streams::{
         clock,
-        copies::backlog::{check_server, wait_for_stream},
         metadata::{
             checkpoint,
-            manifest::{self, SIGN, archived::Listing},
+            files::OUTBOX_FILE,
+            manifest::{self, SIGN, path_in},
         },
         sole::removal::files::completed_trace,
     },
@@ -40,6 +38,8 @@ use crate::{
 
 /// The pax record of a store to which later entries may link.
 pub(crate) const SHARED: (&str, &[u8]) = ("comment", b"shared");
+/// [`SHARED`] as it is stored, after its length.
+const SHARED_RECORD: &[u8] = b"18 comment=shared\n";
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
 /// The result of [`write_archive`].
@@ -60,100 +60,46 @@ pub fn write_archive(
     out: &mut dyn Write,
     progress: &dyn Fn(u64, u64),
 ) -> Result<Archived> {
-    check_server(from)?;
-    wait_for_stream(from)?;
-    let source = Home::directory(EngineKind::Native, from);
-    let mut lacked =
-        manifest::lacks(&source)?.filter(|it| !it.is_empty() || !from.join(CONFIG_FILE).exists());
-    if [STREAMS, clock::FILE]
-        .iter()
-        .any(|it| from.join(it).exists())
-    {
-        lacked.get_or_insert_default();
-    }
+    let mut capture = Capture::begin(from)?;
+    capture.add_manifest();
+    capture.skips_unwritten = true;
     let mut archive = Archive {
-        tar: Builder::new(Output(Some(BufWriter::with_capacity(BUFFER_BYTES, out)))),
+        tar: Builder::new(Pipe(Some(BufWriter::with_capacity(BUFFER_BYTES, out)))),
         root: from,
-        listing: lacked.is_some().then(Listing::default),
         first_names: HashMap::new(),
+        clock: None,
         damaged: Vec::new(),
     };
-    let ((), mut root) = hold(from, |it| it.copy())?;
-    let stores = root.files.iter().filter(|it| it.0.ends_with(".store"));
-    let store_bytes = Vec::from_iter(stores.map(|it| it.1.bytes()));
+    let mut root = HeldLog::default();
+    capture.source.capture_log(&mut root)?;
     let offsets = root.lowest..root.end.unwrap_or_default();
-    // This file comes after the streams, because it must name those that are removed meanwhile.
-    let clock = root.files.remove(clock::FILE);
-    archive.add_log("", root)?;
-
-    let Selected {
-        streams,
-        damaged,
-        unwritten,
-    } = Selected::of(&source, lacked.as_mut())?;
-    archive.damaged.extend(
-        damaged
-            .into_iter()
-            .chain(unwritten.into_iter().map(super::not_copied)),
-    );
-    if from.join(STREAMS).is_dir() {
-        archive.add_directory("streams/").map_err(unwritable)?;
-    }
-    let mut copied = 0;
-    for (path, done) in streams.iter().filter_map(|it| it.backend.path()).zip(1..) {
-        if let (Some(damage), held) = hold(path, |it| it.copy_stream())? {
-            archive.damaged.extend(damage);
-            archive.add_log(
-                &path.file_name().unwrap_or_default().to_string_lossy(),
-                held,
-            )?;
-            copied += 1;
+    let store_bytes = root.store_bytes.clone();
+    archive.add_log(&mut capture, "", root)?;
+    let (mut copied, _) = capture.streams(|capture, streams| {
+        if from.join(STREAMS).is_dir() {
+            archive.add("streams/", EntryType::Directory, &[])?;
         }
-        progress(done, streams.len() as u64);
-    }
-    if let Some(clock) = completed_trace(&source)?.map(HeldFile::Bytes).or(clock) {
-        archive
-            .listing
-            .iter_mut()
-            .for_each(|it| it.add_to_root(clock::FILE, clock.bytes()));
-        archive.add_file(clock::FILE, clock).map_err(unwritable)?;
-    }
-    if let Some((listing, lacked)) = archive.listing.take().zip(lacked) {
-        let content = HeldFile::Bytes(listing.content(&source, lacked)?);
-        archive
-            .add_file(manifest::FILE, content)
-            .map_err(unwritable)?;
-    }
-    archive
-        .tar
-        .finish()
-        .and_then(|()| archive.tar.get_mut().flush())
-        .map_err(unwritable)?;
-    let copied = CopiedStreams {
-        streams: copied,
-        damaged: std::mem::take(&mut archive.damaged),
-    };
+        let mut outcomes = Vec::new();
+        for (path, done) in streams.iter().zip(1..) {
+            let mut log = HeldLog::default();
+            if let Some(captured) =
+                Source::on(&capture.source.disk, path).capture_stream(&mut log)?
+            {
+                let name = path.file_name().unwrap_or_default().to_string_lossy();
+                archive.add_log(capture, &name, log)?;
+                outcomes.push(Ok(captured));
+            }
+            progress(done, streams.len() as u64);
+        }
+        Ok(outcomes)
+    })?;
+    archive.finish(capture)?;
+    copied.damaged.append(&mut archive.damaged);
     Ok(Archived {
         offsets,
         store_bytes,
         copied,
     })
-}
-
-fn hold<T>(from: &Path, copy: impl FnOnce(&LogCopy<'_>) -> Result<T>) -> Result<(T, HeldLog)> {
-    let held = RefCell::default();
-    let outcome = copy(&LogCopy {
-        disk: &FileSystem(EngineKind::Native),
-        home: Home::directory(EngineKind::Native, from),
-        from,
-        to: Target::Held(&held),
-        syncs: false,
-        has_sign: false,
-        full: &Full::new(),
-        shared: &SharedStores::default(),
-        room: None,
-    })?;
-    Ok((outcome, held.into_inner()))
 }
 
 fn unwritable(error: io::Error) -> Error {
@@ -164,81 +110,86 @@ fn unwritable(error: io::Error) -> Error {
 }
 
 struct Archive<'a> {
-    tar: Builder<Output<'a>>,
+    tar: Builder<Pipe<'a>>,
     root: &'a Path,
-    /// Set if the archive gets a manifest.
-    listing: Option<Listing>,
     /// The path in the archive of each store that forks may share.
     first_names: HashMap<Version, String>,
+    /// `clock.json`, which comes after the streams, because it must name those that are removed meanwhile.
+    clock: Option<Vec<u8>>,
     damaged: Vec<Error>,
 }
 
 impl Archive<'_> {
     /// `name` is that of a directory in `streams/`, or empty for the top directory.
-    fn add_log(&mut self, name: &str, mut log: HeldLog) -> Result<()> {
-        let directory = match name {
-            "" => "./".to_owned(),
-            name => format!("{STREAMS}/{name}/"),
-        };
-        if let Some(listing) = &mut self.listing {
-            let state = match log.files.get(checkpoint::FILE) {
-                Some(HeldFile::Bytes(content)) => Some(&content[..]),
-                _ => None,
-            };
-            listing.add(
-                name,
-                log.files.iter().map(|it| (it.0.clone(), it.1.bytes())),
-                log.end,
-                state,
-            );
-            log.files
-                .insert(SIGN.to_owned(), HeldFile::Bytes(Vec::new()));
+    fn add_log(&mut self, capture: &mut Capture, name: &str, log: HeldLog) -> Result<()> {
+        let path = |file: &str| path_in(name, file);
+        let directory = if name.is_empty() { "./" } else { &path("") };
+        self.add(directory, EntryType::Directory, &[])?;
+        if capture.manifest.is_some() {
+            self.add(&path(SIGN), EntryType::Regular, &[])?;
         }
-        self.add_directory(&directory).map_err(unwritable)?;
-        let mut files = log.files.into_iter();
-        files
-            .try_for_each(|(name, file)| self.add_file(&format!("{directory}{name}"), file))
-            .map_err(unwritable)
-    }
-
-    fn add_directory(&mut self, path: &str) -> io::Result<()> {
-        let mut header = self.header(path, EntryType::Directory, 0);
-        self.tar.append_data(&mut header, path, io::empty())
-    }
-
-    fn add_file(&mut self, path: &str, file: HeldFile) -> io::Result<()> {
-        let mut header = self.header(path, EntryType::Regular, file.bytes());
-        let (file, bytes, shared) = match file {
-            HeldFile::Bytes(content) => {
-                return self.tar.append_data(&mut header, path, &content[..]);
+        let (mut sizes, mut state) = (BTreeMap::new(), None);
+        for (file, mut held) in log.segments {
+            self.add_segment(&path(&file), &mut held)
+                .map_err(unwritable)?;
+            // An index is rebuilt from its store.
+            if let Some(error) = base_in_name(&file, STORE_SUFFIX).and(held.failure) {
+                let message = failed("read", &self.root.join(path(&file)), &error).to_string();
+                self.damaged.push(Error::new(ErrorKind::Corrupt, message));
             }
-            HeldFile::Open {
-                file,
-                bytes,
-                shared,
-            } => (file, bytes, shared),
-        };
-        if let Some(version) = shared {
+            sizes.insert(file, held.bytes);
+        }
+        let outbox = log.outbox.map(|it| (OUTBOX_FILE.to_owned(), it));
+        for (file, content) in log.files.into_iter().flatten().chain(outbox) {
+            if path(&file) == clock::FILE {
+                self.clock = Some(content);
+                continue;
+            }
+            self.add(&path(&file), EntryType::Regular, &content)?;
+            sizes.insert(file.clone(), content.len() as u64);
+            state = state.or((file == checkpoint::FILE).then_some(content));
+        }
+        if let Some(manifest) = &mut capture.manifest {
+            manifest.add(name, sizes, log.end, || state);
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, capture: Capture) -> Result<()> {
+        let (server, mut sizes) = (&capture.source.home, BTreeMap::new());
+        if let Some(clock) = completed_trace(server)?.or(self.clock.take()) {
+            self.add(clock::FILE, EntryType::Regular, &clock)?;
+            sizes.insert(clock::FILE.to_owned(), clock.len() as u64);
+        }
+        if let Some(mut manifest) = capture.manifest {
+            manifest.add("", sizes, None, || None);
+            let content = server.seal(manifest::FILE, &manifest)?;
+            self.add(manifest::FILE, EntryType::Regular, &content)?;
+        }
+        self.tar.finish().map_err(unwritable)?;
+        self.tar.get_mut().flush().map_err(unwritable)
+    }
+
+    fn add(&mut self, path: &str, kind: EntryType, content: &[u8]) -> Result<()> {
+        let mut header = self.header(path, kind, content.len() as u64);
+        (self.tar.append_data(&mut header, path, content)).map_err(unwritable)
+    }
+
+    fn add_segment(&mut self, path: &str, file: &mut HeldFile) -> io::Result<()> {
+        if let Some(version) = file.shared {
             if let Some(first) = self.first_names.get(&version) {
                 let mut header = self.header(path, EntryType::Link, 0);
                 return self.tar.append_link(&mut header, path, first);
             }
             self.first_names.insert(version, path.to_owned());
-            self.tar.append_pax_extensions([SHARED])?;
+            // `append_pax_extensions` writes a header without a name, which BusyBox takes for the archive's end.
+            let mut header = self.header(path, EntryType::XHeader, SHARED_RECORD.len() as u64);
+            self.tar
+                .append_data(&mut header, "PaxHeader", SHARED_RECORD)?;
         }
-        let mut content = Salvaged {
-            file,
-            position: 0,
-            failure: None,
-        };
-        self.tar
-            .append_data(&mut header, path, (&mut content).take(bytes))?;
-        // An index is rebuilt from its store.
-        if let Some(error) = content.failure.filter(|_| !path.ends_with(".index")) {
-            let message = failed("read", &self.root.join(path), &error).to_string();
-            self.damaged.push(Error::new(ErrorKind::Corrupt, message));
-        }
-        Ok(())
+        let bytes = file.bytes;
+        let mut header = self.header(path, EntryType::Regular, bytes);
+        self.tar.append_data(&mut header, path, file.take(bytes))
     }
 
     /// Takes the owner, the mode and the time from the original. If that is missing, takes those of its directory.
@@ -252,8 +203,11 @@ impl Archive<'_> {
             .as_ref()
             .and_then(|it| it.modified().ok()?.duration_since(UNIX_EPOCH).ok());
         let access = found.as_ref().and_then(crate::system::access_of);
-        let (mut header, (user, group, mode)) =
-            (Header::new_gnu(), access.unwrap_or((0, 0, 0o700)));
+        let (user, group, mode) = access.unwrap_or((0, 0, 0o700));
+        let mut header = match kind {
+            EntryType::XHeader => Header::new_ustar(),
+            _ => Header::new_gnu(),
+        };
         header.set_entry_type(kind);
         header.set_size(bytes);
         header.set_mtime(time.unwrap_or_default().as_secs());
@@ -271,9 +225,9 @@ impl Drop for Archive<'_> {
     }
 }
 
-struct Output<'a>(Option<BufWriter<&'a mut dyn Write>>);
+struct Pipe<'a>(Option<BufWriter<&'a mut dyn Write>>);
 
-impl Write for Output<'_> {
+impl Write for Pipe<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0
             .as_mut()
@@ -283,30 +237,5 @@ impl Write for Output<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.0.as_mut().map_or(Ok(()), Write::flush)
-    }
-}
-
-/// Reads a file, with zeros for the blocks that cannot be read, because its size is already in the archive.
-struct Salvaged {
-    file: FsFile,
-    position: u64,
-    failure: Option<io::Error>,
-}
-
-impl Read for Salvaged {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let block = buffer.len().min(4096);
-        let read = self.file.read_at(buffer, self.position);
-        let bytes = match read.or_else(|_| self.file.read_at(&mut buffer[..block], self.position)) {
-            Ok(bytes) if bytes > 0 || block == 0 => bytes,
-            read => {
-                self.failure
-                    .get_or_insert(read.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()));
-                buffer[..block].fill(0);
-                block
-            }
-        };
-        self.position += bytes as u64;
-        Ok(bytes)
     }
 }

@@ -7,71 +7,81 @@ use std::{collections::BTreeMap, fs, io, path::Path, thread, time::Duration};
 
 use proglog::{
     Access, Backend, BackendFile, FsBackend, FsFile, Offset, Options,
-    format::{ENTRY_BYTES, STORE_SUFFIX, lenient_base_in_name},
+    format::{ENTRY_BYTES, STORE_SUFFIX, base_in_name},
     system::{current_names, current_path},
 };
 use proglog_engine::native::{files_to_read, open_to_read};
 
+use super::{
+    log::{Files, Output, Source},
+    times::Times,
+};
 use crate::{
-    Error, ErrorKind, Result,
+    Result,
     home::{Version, disk::failed, shared_version},
+    streams::metadata::files::OUTBOX_FILE,
 };
 
-/// The file with the cursor of an outbox.
-pub(crate) const OUTBOX_FILE: &str = "proglog.outbox";
 /// How often, and after what pause, a log is opened again if a writer has replaced its files meanwhile.
 const ATTEMPTS: usize = 50;
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct HeldLog {
-    pub(super) files: BTreeMap<String, HeldFile>,
+    pub(super) segments: BTreeMap<String, HeldFile>,
+    pub(super) outbox: Option<Vec<u8>>,
+    /// The remaining files.
+    pub(super) files: Option<Files>,
+    pub(super) store_bytes: Vec<u64>,
     pub(super) lowest: Offset,
     /// `None` if the log could not be opened.
     pub(super) end: Option<Offset>,
 }
 
-pub(super) enum HeldFile {
-    Bytes(Vec<u8>),
-    /// The first `bytes` of a file. `shared` is set for a sealed store that has several names.
-    Open {
-        file: FsFile,
-        bytes: u64,
-        shared: Option<Version>,
-    },
+/// A store or an index. It reads as zeros where the disk fails, because its size is already in the archive by then.
+pub(super) struct HeldFile {
+    file: FsFile,
+    /// How much of the file belongs to the copy.
+    pub(super) bytes: u64,
+    /// Set for a sealed store that has several names.
+    pub(super) shared: Option<Version>,
+    position: u64,
+    pub(super) failure: Option<io::Error>,
+}
+
+impl Output for HeldLog {
+    fn add_segments(&mut self, log: &Source) -> Result<Offset> {
+        for _ in 0..ATTEMPTS {
+            *self = Self::attempt(&log.path, &FsBackend::list)?.unwrap_or_default();
+            match self.end {
+                Some(end) => return Ok(end),
+                None => thread::sleep(RETRY_AFTER),
+            }
+        }
+        Err(log.changed())
+    }
+
+    fn complete(&mut self, _: &Source, files: Files, _: Times) -> Result<()> {
+        self.files = Some(files);
+        Ok(())
+    }
+
+    fn clear(&mut self) -> Result<()> {
+        *self = Self::default();
+        Ok(())
+    }
 }
 
 impl HeldLog {
-    /// Holds the segments of a log, which may be in use. Returns its next offset.
-    pub(super) fn hold_segments(&mut self, log: &Path) -> Result<Offset> {
-        for _ in 0..ATTEMPTS {
-            if let Some(held @ Self { end: Some(end), .. }) = Self::attempt(log, &FsBackend::list)?
-            {
-                *self = held;
-                return Ok(end);
-            }
-            thread::sleep(RETRY_AFTER);
-        }
-        let message = format!(
-            "{} was truncated during every attempt to copy it; try again",
-            log.display()
-        );
-        Err(Error::new(ErrorKind::Conflict, message))
-    }
-
-    /// Holds those of a damaged log's files that can be opened.
-    pub(super) fn salvage<'a>(&mut self, log: &Path, names: impl Iterator<Item = &'a String>) {
-        self.files.extend(names.filter_map(|name| {
-            let file = open_current(&files_to_read(log).ok()?, log, name).ok()?;
-            Some((
-                name.clone(),
-                HeldFile::Open {
-                    bytes: file.len().ok()?,
-                    file,
-                    shared: None,
-                },
-            ))
-        }));
+    fn hold(&mut self, name: String, file: FsFile, bytes: u64, shared: Option<Version>) {
+        let held = HeldFile {
+            file,
+            bytes,
+            shared,
+            position: 0,
+            failure: None,
+        };
+        self.segments.insert(name, held);
     }
 
     /// Opens the files, and then asks the log where its records end. Returns `None` if it may have seen other files.
@@ -80,9 +90,7 @@ impl HeldLog {
         list: &dyn Fn(&FsBackend) -> io::Result<Vec<String>>,
     ) -> Result<Option<Self>> {
         let (mut held, unreadable) = (Self::default(), |error| failed("read", log, &error));
-        let cursor = unless_missing(fs::read(log.join(OUTBOX_FILE))).map_err(unreadable)?;
-        held.files
-            .extend(cursor.map(|it| (OUTBOX_FILE.to_owned(), HeldFile::Bytes(it))));
+        held.outbox = unless_missing(fs::read(log.join(OUTBOX_FILE))).map_err(unreadable)?;
         let last_before = open_to_read(log, Options::new())?
             .segments()
             .last()
@@ -132,30 +140,17 @@ impl HeldLog {
                 }
             }
             let bytes = index_bytes.map_err(unreadable)?;
-            held.files.extend(index.map(|file| {
-                (
-                    format!("{base}.index"),
-                    HeldFile::Open {
-                        file,
-                        bytes,
-                        shared: None,
-                    },
-                )
-            }));
+            if let Some(index) = index {
+                held.hold(format!("{base}.index"), index, bytes, None);
+            }
             // The log reports 0 for a sealed segment that it cannot open.
             let bytes = match segment.store_bytes {
                 0 if after.is_some() => found.len(),
                 bytes => bytes,
             };
             let shared = shared_version(&found).filter(|_| after.is_some() && bytes == found.len());
-            held.files.insert(
-                name,
-                HeldFile::Open {
-                    file: store,
-                    bytes,
-                    shared,
-                },
-            );
+            held.hold(name, store, bytes, shared);
+            held.store_bytes.push(bytes);
             held.end.get_or_insert(segment.next);
             (held.lowest, after) = (base, Some(base));
         }
@@ -163,12 +158,21 @@ impl HeldLog {
     }
 }
 
-impl HeldFile {
-    pub(super) fn bytes(&self) -> u64 {
-        match self {
-            Self::Bytes(content) => content.len() as u64,
-            Self::Open { bytes, .. } => *bytes,
-        }
+impl io::Read for HeldFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let block = buffer.len().min(4096);
+        let read = self.file.read_at(buffer, self.position);
+        let bytes = match read.or_else(|_| self.file.read_at(&mut buffer[..block], self.position)) {
+            Ok(bytes) if bytes > 0 || block == 0 => bytes,
+            read => {
+                self.failure
+                    .get_or_insert(read.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()));
+                buffer[..block].fill(0);
+                block
+            }
+        };
+        self.position += bytes as u64;
+        Ok(bytes)
     }
 }
 
@@ -182,7 +186,7 @@ fn open_segments(
     let mut added = Vec::new();
     for base in current_names(names)
         .iter()
-        .filter_map(|it| lenient_base_in_name(it, STORE_SUFFIX))
+        .filter_map(|it| base_in_name(it, STORE_SUFFIX))
     {
         if opened.contains_key(&base) {
             continue;

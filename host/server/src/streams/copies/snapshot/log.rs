@@ -1,39 +1,30 @@
-//! Copies one log together with a consistent set of its metadata files.
+//! Captures one log together with a consistent set of its metadata files, for any [`Output`].
 
 use std::{
-    cell::RefCell,
     collections::BTreeMap,
-    io,
+    iter,
     path::{Path, PathBuf},
-    sync::OnceLock,
-    time::{Duration, UNIX_EPOCH},
+    sync::Arc,
 };
 
-use proglog::Offset;
+use proglog::{FsBackend, Offset};
 use serde::de::IgnoredAny;
 
-use super::{
-    held::{HeldFile, HeldLog},
-    room::Room,
-    space_of,
-    times::Times,
-};
+use super::times::Times;
 use crate::{
-    Error, ErrorKind, Home, Result,
+    EngineKind, Error, ErrorKind, Home, Result,
     home::{
-        CONFIG_FILE, SharedStores,
-        disk::{Disk, failed},
+        CONFIG_FILE,
+        disk::{Disk, FileSystem},
         sealed,
     },
     served::{Position, READERS_FILE, Summary},
     streams::{
-        Config, METADATA_FILES,
+        Config,
         copies::backlog::is_being_created,
         metadata::{
             checkpoint::{self, Checkpoint},
-            lost,
-            manifest::SIGN,
-            summary,
+            files, lost, summary,
         },
     },
 };
@@ -41,28 +32,38 @@ use crate::{
 /// The maximum number of attempts to copy a log that keeps being truncated, summarized or replaced.
 const ATTEMPTS: usize = 10;
 
-/// Holds the first disk-full error of the destination, after which other logs would fail too.
-pub(in crate::streams) type Full = OnceLock<Error>;
+/// The names and contents of files. They may be read on demand, so that only one is in memory at a time.
+pub(super) type Files = Box<dyn Iterator<Item = (String, Vec<u8>)>>;
 
-pub(super) struct LogCopy<'a> {
-    pub(super) disk: &'a dyn Disk,
-    pub(super) home: Home,
-    /// The directory of `home`.
-    pub(super) from: &'a Path,
-    pub(super) to: Target<'a>,
-    /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
-    pub(super) syncs: bool,
-    /// Whether the copy gets the [`SIGN`] of a manifest.
-    pub(super) has_sign: bool,
-    pub(super) full: &'a Full,
-    pub(super) shared: &'a SharedStores,
-    pub(super) room: Option<&'a Room>,
+/// Receives the capture of one log: first its segments, if it has any, and then its other files.
+pub(super) trait Output {
+    /// Takes the segments as they are at one moment, and returns the log's next offset.
+    fn add_segments(&mut self, log: &Source) -> Result<Offset>;
+    /// Takes the remaining files.
+    fn complete(&mut self, log: &Source, files: Files, times: Times) -> Result<()>;
+    /// Takes all files of a log that cannot be opened.
+    fn complete_damaged(&mut self, log: &Source, files: Files) -> Result<()> {
+        self.complete(log, files, Times::default())
+    }
+    /// Discards what an earlier attempt has added.
+    fn clear(&mut self) -> Result<()>;
+    /// Returns the directory in which the copy can be opened, if there is one.
+    fn path(&self) -> Option<&Path> {
+        None
+    }
 }
 
-pub(super) enum Target<'a> {
-    Directory(PathBuf),
-    /// For an archive.
-    Held(&'a RefCell<HeldLog>),
+/// A directory that is being copied. It may be in use.
+#[derive(Clone)]
+pub(crate) struct Source {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) path: PathBuf,
+    pub(super) home: Home,
+}
+
+/// A log that was captured, as far as it could be read.
+pub(crate) struct Captured {
+    pub(super) damage: Option<Error>,
 }
 
 /// The metadata files that are read before the records, so that they refer to no offset beyond the copy's end.
@@ -70,84 +71,68 @@ pub(super) enum Target<'a> {
 pub(super) struct Metadata {
     files: BTreeMap<&'static str, Vec<u8>>,
     summary: Option<Summary>,
-    times: Option<Times>,
+    times: Times,
 }
 
-impl LogCopy<'_> {
-    /// Copies the log to its existing directory.
-    pub(super) fn copy(&self) -> Result<()> {
-        self.write_sign()?;
+impl Source {
+    pub(crate) fn on(disk: &Arc<dyn Disk>, path: &Path) -> Self {
+        let (disk, path) = (Arc::clone(disk), path.to_owned());
+        let home = Home::on_disk(Arc::clone(&disk), path.clone());
+        Self { disk, path, home }
+    }
+
+    pub(super) fn at(path: &Path) -> Self {
+        let disk: Arc<dyn Disk> = Arc::new(FileSystem(EngineKind::Native));
+        Self::on(&disk, &FsBackend::anchored(path))
+    }
+
+    /// Captures the log, which need not be a stream.
+    pub(super) fn capture_log(&self, out: &mut dyn Output) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            if self.attempt(self.metadata()?)?.is_some() {
+            if self.attempt(out, self.metadata(self.times())?)?.is_some() {
                 return Ok(());
             }
         }
         Err(self.changed())
     }
 
-    /// Copies a stream to a new directory, which stays only on success. Returns `None` if the stream is missing or is
-    /// removed meanwhile, and `Some(Some(error))` if it was copied with damage.
-    pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>> {
-        if let Target::Directory(to) = &self.to {
-            let created = self.disk.create_directory(to);
-            created.map_err(|error| self.io_error("create", to, &error))?;
-        }
-        self.write_sign()?;
-        let copied = self.fill_stream().or_else(|error| {
-            let is_deleted =
-                || matches!(Config::read_if_whole(&self.home), Ok(Some(it)) if it.is_deleted);
-            if is_deleted() || !self.disk.exists(self.from).unwrap_or(true) {
-                let is_gone = |_: &_| !self.disk.exists(self.from).unwrap_or(true);
-                return self
-                    .fill_stream()
-                    .or_else(|it| is_gone(&it).then_some(None).ok_or(it));
+    /// Captures a stream, even a damaged one. Returns `None` if it is missing or is removed meanwhile.
+    pub(super) fn capture_stream(&self, out: &mut dyn Output) -> Result<Option<Captured>> {
+        self.capture_readable(out).or_else(|error| {
+            let config = Config::read_if_whole(&self.home);
+            if matches!(config, Ok(Some(it)) if it.is_deleted) || self.is_gone() {
+                let retried = self.capture_readable(out);
+                return retried.or_else(|it| self.is_gone().then_some(None).ok_or(it));
             }
             // Rule out a fault of the destination.
-            let cause = || {
-                lost::missing_store(self.disk, &self.home)
-                    .or_else(|| lost::unreadable_file(self.disk, self.from, usize::MAX))
-            };
-            let damage = cause().filter(|_| self.full.get().is_none()).ok_or(error)?;
-            self.salvage().map(|()| Some(Some(damage)))
-        });
-        if let Target::Directory(to) = &self.to
-            && !matches!(copied, Ok(Some(_)))
-        {
-            let removed = self.disk.remove_directory(to);
-            removed.map_err(|error| self.io_error("remove", to, &error))?;
-        }
-        copied
+            let damage = lost::missing_store(&*self.disk, &self.home)
+                .or_else(|| lost::unreadable_file(&*self.disk, &self.path, usize::MAX));
+            let damage = Some(damage.ok_or(error)?);
+            out.clear()?;
+            out.complete_damaged(self, self.salvage())?;
+            Ok(Some(Captured { damage }))
+        })
     }
 
-    fn write_sign(&self) -> Result<()> {
-        if let Target::Directory(to) = &self.to
-            && self.has_sign
-        {
-            self.write(SIGN, &[])?;
-            let (file, time) = (to.join(SIGN), UNIX_EPOCH + Duration::from_secs(1 << 30));
-            // With a fixed time, a backup program sees no change. Ignore errors: it then copies an empty file.
-            let _ = self
-                .disk
-                .metadata(&file)
-                .map(|_| proglog::system::open_for_metadata(&file)?.set_modified(time));
-        }
-        Ok(())
-    }
-
-    fn fill_stream(&self) -> Result<Option<Option<Error>>> {
-        let missing = || lost::missing_store(self.disk, &self.home);
+    fn capture_readable(&self, out: &mut dyn Output) -> Result<Option<Captured>> {
+        let missing = || lost::missing_store(&*self.disk, &self.home);
         for _ in 0..ATTEMPTS {
             // Skip a stream that was removed since the listing. Any replacement is newer than the snapshot.
-            if !self.disk.exists(self.from).unwrap_or(true) || is_being_created(self.from) {
+            if self.is_gone() || is_being_created(&self.path) {
                 return Ok(None);
             }
-            let metadata = self.metadata()?;
+            let metadata = self.metadata(self.times())?;
             let config = metadata.files.get(CONFIG_FILE);
             let damage = match config.map(|it| Config::parse(it, &self.home)) {
-                Some(Ok(Some(config))) if config.is_deleted => {
-                    return self.copy_name(config, metadata).map(|()| Some(None));
+                // The forks of a deleted stream need only its configuration.
+                Some(Ok(Some(mut config))) if config.is_deleted => {
+                    config.is_erased = true;
+                    let file = (CONFIG_FILE.to_owned(), config.content(&self.home)?.to_vec());
+                    out.clear()?;
+                    out.complete(self, Box::new(iter::once(file)), metadata.times)?;
+                    return Ok(Some(Captured { damage: None }));
                 }
-                // Look twice: the server may have been replacing the last segment.
+                // Check twice: the server may have been replacing the last segment.
                 Some(Ok(Some(_))) => missing().and_then(|_| missing()).map_or(Ok(None), Err)?,
                 _ => match Config::of_log(&self.home) {
                     Ok(None) => return Ok(None),
@@ -156,216 +141,108 @@ impl LogCopy<'_> {
                     Err(error) => return Err(error),
                 },
             };
-            if let Some(found) = self.attempt(metadata)? {
-                return Ok(Some(damage.or(found).or_else(|| self.lost_records())));
+            if let Some(found) = self.attempt(out, metadata)? {
+                let damage = damage.or(found.damage).or_else(|| self.lost_records(out));
+                return Ok(Some(Captured { damage }));
             }
         }
         Err(self.changed())
     }
 
-    /// Returns the damage if the copy lacks the records of a missing or empty store. Reads it only on suspicion.
-    fn lost_records(&self) -> Option<Error> {
-        let store = lost::doubtful_store(self.disk, self.from)?;
-        if self.disk.metadata(&store).is_some_and(|it| !it.is_file()) {
-            return lost::unreadable_file(self.disk, self.from, 1);
-        }
-        let log = match &self.to {
-            Target::Directory(to) => to,
-            Target::Held(_) => self.from,
-        };
-        let report = self.disk.inspect_log(log).and_then(|it| it.verify());
-        (!report.ok()?.is_sound()).then(|| lost::hollow_store(&store))
-    }
-
-    fn metadata(&self) -> Result<Metadata> {
-        let times = Some(Times::of(self.disk, self.from));
-        Metadata::read(&self.home).map(|it| Metadata { times, ..it })
-    }
-
-    /// Copies a deleted stream that has forks. They need only its configuration.
-    fn copy_name(&self, mut config: Config, metadata: Metadata) -> Result<()> {
-        config.is_erased = true;
-        self.clear()?;
-        self.write(CONFIG_FILE, &config.content(&self.home)?)?;
-        self.complete(metadata.times)
-    }
-
-    /// Copies what can be read of a damaged stream, so that the copy has the same damage.
-    fn salvage(&self) -> Result<()> {
-        self.clear()?;
-        let room = self
-            .room
-            .map(|it| it.check(space_of(self.disk, [self.from], false)));
-        (room.transpose()).map_err(|error| self.full.get_or_init(|| error).clone())?;
-        let names = self
-            .disk
-            .names(self.from)
-            .unwrap_or(vec![CONFIG_FILE.to_owned()]);
-        let to = match &self.to {
-            Target::Directory(to) => to,
-            Target::Held(held) => {
-                held.borrow_mut()
-                    .salvage(self.from, names.iter().filter(|it| lost::is_copied(it)));
-                return Ok(());
-            }
-        };
-        let is_sealed = lost::is_sealed_store(&names);
-        for name in names.iter().filter(|it| lost::is_copied(it)) {
-            let file = self.from.join(name);
-            let read = self.disk.read(&file).map_err(|_| self.disk.salvage(&file));
-            match read {
-                // An empty last store could pass for that of an empty log, and a missing first one for retention.
-                Err(content)
-                    if content.is_empty() && lost::is_of_segment(name) && !is_sealed(name) => {}
-                Ok(content) | Err(content) => self.write(name, &content)?,
-            }
-        }
-        let server = self.from.parent().unwrap_or(self.from);
-        let model = if self.disk.names(self.from).is_ok() {
-            self.from
-        } else {
-            server
-        };
-        (self.disk.complete_copy(model, to, self.syncs)).map_err(|it| self.log_error(it))
-    }
-
-    /// Copies the log once, and returns the damage that its metadata shows. Returns `None` if `stream.json` or the
-    /// summary changed meanwhile, so a retry is needed.
-    fn attempt(&self, metadata: Metadata) -> Result<Option<Option<Error>>> {
-        let end = match &self.to {
-            Target::Directory(to) => self
-                .disk
-                .copy_log(self.from, to, self.shared)
-                .map_err(|it| self.log_error(it)),
-            Target::Held(held) => held.borrow_mut().hold_segments(self.from),
-        };
+    /// Captures the log once. Returns `None` if `stream.json` or the summary changed meanwhile, so a retry is needed.
+    fn attempt(&self, out: &mut dyn Output, metadata: Metadata) -> Result<Option<Captured>> {
+        let end = out.add_segments(self);
         let before = (metadata.files.get(CONFIG_FILE).cloned(), metadata.summary);
-        let copied = end.and_then(|end| self.write_metadata(metadata, end));
+        let captured = end.and_then(|end| self.complete(out, metadata, end));
         let config = self.home.backend.read(CONFIG_FILE)?;
         if (config, summary::describe(&self.home)?) == before {
-            return copied.map(Some);
+            return captured.map(Some);
         }
-        self.clear().map(|()| None)
+        out.clear().map(|()| None)
     }
 
-    /// Removes what an earlier attempt has copied.
-    fn clear(&self) -> Result<()> {
-        let to = match &self.to {
-            Target::Directory(to) => to,
-            Target::Held(held) => {
-                held.take();
-                return Ok(());
-            }
-        };
-        let names = self.disk.names(to);
-        let names = names.map_err(|error| self.io_error("read", to, &error))?;
-        for file in names
-            .iter()
-            .filter(|it| lost::is_copied(it))
-            .map(|it| to.join(it))
-        {
-            (self.disk.remove_file(&file))
-                .map_err(|error| self.io_error("remove", &file, &error))?;
-        }
-        Ok(())
-    }
-
-    /// Writes the metadata files beside a copied log whose next offset is `end`, and completes the directory. Returns
-    /// the damage that the files show.
-    pub(super) fn write_metadata(&self, metadata: Metadata, end: Offset) -> Result<Option<Error>> {
-        let Metadata {
-            mut files,
-            summary,
-            mut times,
-        } = metadata;
-        let state = self.home.backend.read(checkpoint::FILE)?;
-        files.extend(state.map(|it| (checkpoint::FILE, it)));
-        let mut damage = self.damage_in(&files);
-        let readers =
-            (files.get(READERS_FILE)).and_then(|it| readers_moved_back(&self.home, it, end));
+    /// Adds the metadata files to a copy whose next offset is `end`.
+    pub(super) fn complete(
+        &self,
+        out: &mut dyn Output,
+        metadata: Metadata,
+        end: Offset,
+    ) -> Result<Captured> {
+        let (home, mut files, mut times) = (&self.home, metadata.files, metadata.times);
+        let state = home.backend.read(checkpoint::FILE)?;
+        files.extend(state.clone().map(|it| (checkpoint::FILE, it)));
+        // Check the files' checksums, without parsing what they mean.
+        let mut damage = files.iter().find_map(|(&file, content)| match file {
+            summary::FILE => summary::parse(home, content).err(),
+            _ => home.parse_json::<IgnoredAny>(file, content).err(),
+        });
+        let readers = (files.get(READERS_FILE)).and_then(|it| readers_moved_back(home, it, end));
         let mut changed = Vec::from_iter(readers.map(|it| (READERS_FILE, it)));
-        let state = files
-            .get(checkpoint::FILE)
-            .filter(|it| Checkpoint::durable_end(&self.home, it) > Some(end));
-        if state.is_some() || summary.and_then(|it| it.offset) > Some(end) {
-            match (lost::lost_end(self.disk, &self.home), state) {
-                (None, Some(state)) => changed.push((
-                    checkpoint::FILE,
-                    Checkpoint::content_ahead(&self.home, state)?,
-                )),
-                (lost, _) => {
-                    damage = damage
-                        .or(lost.map(|it| Error::new(it.kind(), format!("{}: {it}", self.home))))
-                }
+        let state = state.filter(|it| Checkpoint::durable_end(home, it) > Some(end));
+        if state.is_some() || metadata.summary.and_then(|it| it.offset) > Some(end) {
+            if let Some(lost) = lost::lost_end(&*self.disk, home) {
+                damage.get_or_insert(Error::new(lost.kind(), format!("{home}: {lost}")));
+            } else if let Some(state) = state {
+                changed.push((checkpoint::FILE, Checkpoint::content_ahead(home, &state)?));
             }
         }
-        for (file, content) in changed {
-            times.iter_mut().for_each(|it| it.skip(file));
-            files.insert(file, content);
-        }
-        files
-            .iter()
-            .try_for_each(|(file, content)| self.write(file, content))?;
-        self.complete(times).map(|()| damage)
+        changed.iter().for_each(|(file, _)| times.skip(file));
+        files.extend(changed);
+        let files = files.into_iter().map(|it| (it.0.to_owned(), it.1));
+        out.complete(self, Box::new(files), times)?;
+        Ok(Captured { damage })
     }
 
-    /// Checks the files' checksums, without parsing what they mean.
-    fn damage_in(&self, files: &BTreeMap<&'static str, Vec<u8>>) -> Option<Error> {
-        files.iter().find_map(|(&file, content)| match file {
-            summary::FILE => summary::parse(&self.home, content).err(),
-            _ => self.home.parse_json::<IgnoredAny>(file, content).err(),
+    /// Reads the metadata files. Their `times` must have been read before.
+    pub(super) fn metadata(&self, times: Times) -> Result<Metadata> {
+        let (summary, mut files) = (summary::describe(&self.home)?, BTreeMap::new());
+        for file in files::with(files::COPIED).filter(|it| it.name != checkpoint::FILE) {
+            files.extend(self.home.backend.read(file.name)?.map(|it| (file.name, it)));
+        }
+        Ok(Metadata {
+            files,
+            summary,
+            times,
         })
     }
 
-    fn write(&self, name: &str, content: &[u8]) -> Result<()> {
-        let file = match &self.to {
-            Target::Directory(to) => to.join(name),
-            Target::Held(held) => {
-                held.borrow_mut()
-                    .files
-                    .insert(name.to_owned(), HeldFile::Bytes(content.to_vec()));
-                return Ok(());
+    /// Returns what can be read of a damaged stream, so that the copy has the same damage.
+    fn salvage(&self) -> Files {
+        let Self { disk, path, .. } = self.clone();
+        let mut names = disk.names(&path).unwrap_or(vec![CONFIG_FILE.to_owned()]);
+        names.retain(|it| lost::is_copied(it));
+        let is_sealed = lost::is_sealed_store(&names);
+        Box::new(names.into_iter().filter_map(move |name| {
+            let file = path.join(&name);
+            match disk.read(&file).map_err(|_| disk.salvage(&file)) {
+                // An empty last store could pass for that of an empty log, and a missing first one for retention.
+                Err(it) if it.is_empty() && lost::is_of_segment(&name) && !is_sealed(&name) => None,
+                Ok(content) | Err(content) => Some((name, content)),
             }
-        };
-        let written = self.disk.write_unsynced(&file, content);
-        written.map_err(|error| self.io_error("write", &file, &error))
+        }))
     }
 
-    fn complete(&self, times: Option<Times>) -> Result<()> {
-        let Target::Directory(to) = &self.to else {
-            return Ok(());
-        };
-        times
-            .into_iter()
-            .for_each(|it| it.apply(self.disk, self.from, to));
-        (self.disk.complete_copy(self.from, to, self.syncs)).map_err(|it| self.log_error(it))
-    }
-
-    fn io_error(&self, action: &str, path: &Path, error: &io::Error) -> Error {
-        self.note_if_full(error.kind(), failed(action, path, error))
-    }
-
-    fn log_error(&self, error: proglog::Error) -> Error {
-        match &error {
-            proglog::Error::Io { source, .. } => self.note_if_full(source.kind(), error.into()),
-            _ => error.into(),
+    /// Returns the damage if the copy lacks the records of a missing or empty store. Reads it only on suspicion.
+    fn lost_records(&self, out: &dyn Output) -> Option<Error> {
+        let store = lost::doubtful_store(&*self.disk, &self.path)?;
+        if self.disk.metadata(&store).is_some_and(|it| !it.is_file()) {
+            return lost::unreadable_file(&*self.disk, &self.path, 1);
         }
+        let log = self.disk.inspect_log(out.path().unwrap_or(&self.path));
+        (!log.ok()?.verify().ok()?.is_sound()).then(|| lost::hollow_store(&store))
     }
 
-    fn note_if_full(&self, cause: io::ErrorKind, error: Error) -> Error {
-        let (io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) = cause else {
-            return error;
-        };
-        let message = format!("{error}; make room, or copy to another disk");
-        (self.full.get_or_init(|| Error::new(error.kind(), message))).clone()
+    fn times(&self) -> Times {
+        Times::of(&*self.disk, &self.path)
     }
 
-    fn changed(&self) -> Error {
-        let message = format!(
-            "{} was truncated or summarized during every attempt to copy it; try again",
-            self.home
-        );
-        Error::new(ErrorKind::Conflict, message)
+    fn is_gone(&self) -> bool {
+        !self.disk.exists(&self.path).unwrap_or(true)
+    }
+
+    pub(super) fn changed(&self) -> Error {
+        let why = "was truncated or summarized during every attempt to copy it; try again";
+        Error::new(ErrorKind::Conflict, format!("{} {why}", self.home))
     }
 }
 
@@ -376,19 +253,4 @@ pub(crate) fn readers_moved_back(home: &Home, content: &[u8], end: Offset) -> Op
     let beyond = readers.values_mut().filter(|it| it.offset > end);
     let moved = beyond.map(|it| it.offset = end).count();
     sealed(&readers).ok().filter(|_| moved > 0)
-}
-
-impl Metadata {
-    pub(super) fn read(home: &Home) -> Result<Self> {
-        let (summary, mut files) = (summary::describe(home)?, BTreeMap::new());
-        let names = METADATA_FILES.iter().map(|it| it.name);
-        for file in names.filter(|&it| it != checkpoint::FILE) {
-            files.extend(home.backend.read(file)?.map(|content| (file, content)));
-        }
-        Ok(Self {
-            files,
-            summary,
-            times: None,
-        })
-    }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, fs, path::Path};
 
+use proglog::format::{STORE_SUFFIX, base_in_name};
 use proglog_engine::home::STREAMS;
 
 use crate::{
@@ -71,7 +72,7 @@ pub(crate) fn can_link(disk: &dyn Disk, log: &Path, directory: &Path) -> bool {
     let names = disk.names(log).unwrap_or_default();
     let mut files = names.iter().filter(|it| lost::is_copied(it));
     let (file, probe) = (
-        files.find(|it| !it.ends_with(".store")),
+        files.find(|it| base_in_name(it, STORE_SUFFIX).is_none()),
         directory.join("proglog.probe"),
     );
     let is_linked = file.is_some_and(|it| fs::hard_link(log.join(it), &probe).is_ok());

@@ -14,6 +14,7 @@ const TICK: Duration = Duration::from_millis(20);
 const COARSE_TICK: Duration = Duration::from_secs(2);
 
 /// The modification times of a log's files before it was copied.
+#[derive(Default)]
 pub(super) struct Times(Vec<(String, SystemTime)>);
 
 impl Times {

@@ -1,0 +1,88 @@
+//! Updates a snapshot's manifest after a deliberate change, such as a redaction or a repair.
+//!
+//! What was missing before stays missing, and what was outdated stays outdated.
+
+use std::path::Path;
+
+use super::{FILE, Lacks, Manifest, Snapshot};
+use crate::{EngineKind, Home, Result, streams::metadata::files};
+
+/// Renews a snapshot's manifest when it is dropped, after a command has acted as its server.
+pub(crate) struct Relisting(Change);
+
+struct Change {
+    snapshot: Snapshot,
+    manifest: Manifest,
+    /// What the snapshot lacked before the change.
+    lacks: Lacks,
+}
+
+impl Relisting {
+    /// Returns `None` unless the directory is a snapshot.
+    pub(crate) fn begin(home: &Home) -> Result<Option<Self>> {
+        let begin = |(snapshot, manifest)| Change::begin(snapshot, manifest).map(Self);
+        Snapshot::open(home)?.map(begin).transpose()
+    }
+}
+
+impl Drop for Relisting {
+    fn drop(&mut self) {
+        let home = self.0.snapshot.home.backend.clone();
+        let remove = |()| files::with(files::SHOWS_USE).try_for_each(|it| home.remove(it.name));
+        let removed = home.set_aside(0).and_then(remove);
+        if let Err(error) = removed.and_then(|()| self.0.finish()) {
+            tracing::warn!("{FILE} in {home} may be outdated: {error}");
+        }
+    }
+}
+
+/// Runs `change` on a stream's directory or a top directory, and `with_streams` on those below it. If that is in a
+/// snapshot, the manifest then has the new files.
+pub(crate) fn amend<T>(
+    directory: &Path,
+    with_streams: bool,
+    change: impl FnOnce() -> T,
+) -> Result<T> {
+    let home = Home::directory(EngineKind::Native, directory);
+    let is_listed = [".", "../.."]
+        .iter()
+        .any(|it| directory.join(it).join(FILE).exists());
+    let opened = is_listed.then(|| Snapshot::open(&home)).transpose()?;
+    let Some((mut snapshot, manifest)) = opened.flatten().filter(|it| !it.1.logs.is_empty()) else {
+        return Ok(change());
+    };
+    snapshot.only = snapshot.only.or((!with_streams).then(String::new));
+    let (mut begun, changed) = (Change::begin(snapshot, manifest)?, change());
+    begun.finish().map(|()| changed)
+}
+
+impl Change {
+    /// Durably records the losses that the change could hide.
+    fn begin(snapshot: Snapshot, mut manifest: Manifest) -> Result<Self> {
+        manifest.outdated = snapshot.outdated(&manifest)?;
+        let mut change = Self {
+            lacks: snapshot.lacks(&manifest),
+            snapshot,
+            manifest,
+        };
+        if !change.lacks.is_empty() {
+            change.record_lacks();
+            change.snapshot.store(&change.manifest)?;
+        }
+        Ok(change)
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        // The change may have created a stream in the place of a missing one.
+        self.record_lacks();
+        let is_untouched = |it: &str| !self.snapshot.includes(it) || self.lacks.contains_key(it);
+        self.manifest.logs.retain(|it, _| is_untouched(it));
+        self.snapshot.list(&mut self.manifest)
+    }
+
+    /// A missing stream only keeps its entry, so that its transfer can still be completed.
+    fn record_lacks(&mut self) {
+        let present = self.lacks.extract_if(.., |it, _| self.snapshot.has_log(it));
+        self.manifest.lacked.extend(present);
+    }
+}
