@@ -28,7 +28,7 @@ use self::{
     lookup::Lookup,
     redact::Redactions,
     removal::{StreamRemover, files::RemovedFiles, kept::KeptStreams, space::RemovalSpace},
-    replay::Replay,
+    replay::StreamReplay,
 };
 use super::{Settings, accounts::Accounts, registry::Registry};
 use crate::{
@@ -51,7 +51,7 @@ pub(crate) struct Sole {
     pub(super) space: Arc<RemovalSpace>,
     pub(crate) losses: Arc<LossDetector>,
     cache: Arc<StreamCache>,
-    pub(super) replay: Arc<Replay>,
+    pub(super) replay: Arc<StreamReplay>,
     pub(crate) lookup: Arc<Lookup>,
     remover: Arc<StreamRemover>,
     pub(crate) loader: Arc<CatalogLoader>,
@@ -97,7 +97,7 @@ impl Sole {
         let space = RemovalSpace::new(&base);
         let losses = LossDetector::new(&base);
         let cache = StreamCache::new(&base, &losses);
-        let replay = Replay::new(&base, &losses, &cache);
+        let replay = StreamReplay::new(&base, &losses, &cache);
         let lookup = Lookup::new(&base, &losses, &cache, &replay);
         let remover = StreamRemover::new(&base, &space, &cache, &replay, &lookup);
         let loader = CatalogLoader::new(&base, &losses, &cache, &replay, &lookup, &remover);

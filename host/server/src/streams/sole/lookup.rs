@@ -12,7 +12,7 @@ use super::{
     Foundation,
     cache::StreamCache,
     catalog::{LossDetector, OwnCatalog},
-    replay::Replay,
+    replay::StreamReplay,
 };
 use crate::{
     Error, ErrorKind, Home, Outcome, Result, ServerError,
@@ -26,7 +26,7 @@ pub(crate) struct Lookup {
     pub(super) catalog: Arc<OwnCatalog>,
     losses: Arc<LossDetector>,
     cache: Arc<StreamCache>,
-    replay: Arc<Replay>,
+    replay: Arc<StreamReplay>,
     /// Whether the server's directory was found replaced.
     is_replaced: AtomicBool,
 }
@@ -36,7 +36,7 @@ impl Lookup {
         base: &Foundation,
         losses: &Arc<LossDetector>,
         cache: &Arc<StreamCache>,
-        replay: &Arc<Replay>,
+        replay: &Arc<StreamReplay>,
     ) -> Arc<Self> {
         Arc::new(Self {
             settings: Arc::clone(&base.settings),

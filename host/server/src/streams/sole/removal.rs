@@ -23,7 +23,7 @@ use super::{
     cache::StreamCache,
     catalog::{OwnCatalog, Row, Stage},
     lookup::Lookup,
-    replay::Replay,
+    replay::StreamReplay,
 };
 use crate::{
     ErrorKind, Home, Outcome, Result, blocking, lock,
@@ -58,7 +58,7 @@ pub(crate) struct StreamRemover {
     removed_files: Arc<RemovedFiles>,
     space: Arc<RemovalSpace>,
     cache: Arc<StreamCache>,
-    replay: Arc<Replay>,
+    replay: Arc<StreamReplay>,
     lookup: Arc<Lookup>,
     deletions: Queue<Deletion>,
     /// Read-locked during a batch of background removals, and write-locked while closing the streams.
@@ -70,7 +70,7 @@ impl StreamRemover {
         base: &Foundation,
         space: &Arc<RemovalSpace>,
         cache: &Arc<StreamCache>,
-        replay: &Arc<Replay>,
+        replay: &Arc<StreamReplay>,
         lookup: &Arc<Lookup>,
     ) -> Arc<Self> {
         Arc::new(Self {

@@ -47,7 +47,7 @@ pub(super) struct Replayed {
 }
 
 /// The journal's entries from the previous run, until their streams are loaded.
-pub(crate) struct Replay {
+pub(crate) struct StreamReplay {
     settings: Arc<Settings>,
     registry: Arc<Registry>,
     catalog: Arc<OwnCatalog>,
@@ -65,7 +65,7 @@ pub(crate) struct Replay {
     held_back: Mutex<BTreeMap<String, Error>>,
 }
 
-impl Replay {
+impl StreamReplay {
     pub(super) fn new(
         base: &Foundation,
         losses: &Arc<LossDetector>,
@@ -403,7 +403,7 @@ impl Replay {
 }
 
 /// Every component that writes to the journal holds the replay, so this runs after the last of them has ended.
-impl Drop for Replay {
+impl Drop for StreamReplay {
     fn drop(&mut self) {
         self.journal.iter().for_each(|it| it.abandon());
     }

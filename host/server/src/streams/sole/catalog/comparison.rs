@@ -25,7 +25,7 @@ use crate::{
             cache::StreamCache,
             lookup::Lookup,
             removal::{StreamRemover, files::RemovedFiles},
-            replay::Replay,
+            replay::StreamReplay,
         },
     },
 };
@@ -41,7 +41,7 @@ pub(crate) struct CatalogLoader {
     removed_files: Arc<RemovedFiles>,
     pub(super) losses: Arc<LossDetector>,
     cache: Arc<StreamCache>,
-    replay: Arc<Replay>,
+    replay: Arc<StreamReplay>,
     pub(super) lookup: Arc<Lookup>,
     remover: Arc<StreamRemover>,
     /// The names that remain to be compared. Held during a step.
@@ -53,7 +53,7 @@ impl CatalogLoader {
         base: &Foundation,
         losses: &Arc<LossDetector>,
         cache: &Arc<StreamCache>,
-        replay: &Arc<Replay>,
+        replay: &Arc<StreamReplay>,
         lookup: &Arc<Lookup>,
         remover: &Arc<StreamRemover>,
     ) -> Arc<Self> {
