@@ -1,6 +1,6 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
-//! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `options`; `output`;
+//! A module imports only from later groups in this list: `verbs`; `target`, `input`, `exchange`; `options`; `output`;
 //! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`, `offsets`; `stderr`, `text`, `url`, `arguments`;
 //! `secrets`; `variables`; `cluster`.
 
@@ -25,7 +25,7 @@ mod usage;
 mod variables;
 mod verbs;
 
-use std::{env, process::ExitCode};
+use std::{env, path::PathBuf, process::ExitCode};
 
 use clap::{
     Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser,
@@ -34,7 +34,6 @@ use clap::{
 
 use self::{
     cluster::Cluster,
-    target as open,
     usage::{ERRORS, EXAMPLE, EXIT_CODES},
     verbs::Verb,
 };
@@ -85,6 +84,7 @@ fn parse() -> Result<Cli, ExitCode> {
     let matches = command.try_get_matches_from_mut(arguments::prepared(&command));
     matches
         .and_then(refuse_unused_url)
+        .and_then(refuse_url_as_path)
         .inspect(|it| note_unused_engine(it, &args))
         .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches))
         .map_err(|error| usage::report(&error, &command, &args))
@@ -129,6 +129,33 @@ fn refuse_unused_url(matches: ArgMatches) -> Result<ArgMatches, clap::Error> {
             return Err(clap::Error::raw(
                 kind,
                 format!("--{name}-url needs --engine {name}"),
+            ));
+        }
+    }
+    Ok(matches)
+}
+
+/// Refuses a URL in any argument that would take it for a path, such as `s3://bucket/today`, unless that path exists.
+fn refuse_url_as_path(matches: ArgMatches) -> Result<ArgMatches, clap::Error> {
+    let Some((name, verb)) = matches.subcommand() else {
+        return Ok(matches);
+    };
+    for id in verb.ids() {
+        let paths = verb.try_get_many::<PathBuf>(id.as_str());
+        for path in paths.into_iter().flatten().flatten() {
+            let text = path.to_string_lossy();
+            // Omit the URL from the message, because it may contain a password.
+            let message = match id == "dir" && name != "man" {
+                _ if !text.contains("://") || path.exists() => continue,
+                true if url::url_in(path).is_some() || Cluster::of_url(&text).is_some() => continue,
+                true => "the URL's scheme is unknown; give http, https, postgres or nats",
+                false => {
+                    "a URL cannot stand for a file or for a copy's directory; give a local path"
+                }
+            };
+            return Err(clap::Error::raw(
+                clap::error::ErrorKind::ValueValidation,
+                message,
             ));
         }
     }

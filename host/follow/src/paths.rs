@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use proglog::format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name};
 use proglog_server::metadata::is_metadata_name;
 
 use crate::{
@@ -49,16 +50,18 @@ pub(crate) fn path_text(path: &Path) -> String {
 
 /// Returns whether `path` is a segment or metadata file in a log's directory.
 pub fn is_of_log(path: &Path) -> bool {
-    let is_segment_file = |name: &str, kinds: &[&str]| {
-        let mut pieces = name.split('.');
-        pieces.next().is_some_and(|it| it.parse::<u64>().is_ok())
-            && pieces.next().is_some_and(|it| kinds.contains(&it))
+    let is_segment_file = |name: &str, suffix| {
+        // Ignore a further suffix, such as `.cut`.
+        let end = name.match_indices('.').nth(1).map_or(name.len(), |it| it.0);
+        base_in_name(&name[..end], suffix).is_some()
     };
     let is_store =
-        |it: fs::DirEntry| is_segment_file(&it.file_name().to_string_lossy(), &["store"]);
+        |it: fs::DirEntry| is_segment_file(&it.file_name().to_string_lossy(), STORE_SUFFIX);
     let has_store = |it| fs::read_dir(it).is_ok_and(|all| all.flatten().any(is_store));
     let path = real_path(&std::path::absolute(path).unwrap_or_default());
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    (is_segment_file(&name, &["store", "index"]) || is_metadata_name(&name))
+    (is_segment_file(&name, STORE_SUFFIX)
+        || is_segment_file(&name, INDEX_SUFFIX)
+        || is_metadata_name(&name))
         && path.parent().is_some_and(has_store)
 }

@@ -17,19 +17,20 @@ use serde::{
 pub use crate::streams::commands::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
-    access::SIGNING_KEY_FILE,
     home::{
         CONFIG_FILE, corrected, directory_name,
         disk::{FileSystem, failed},
     },
-    journal, reserve,
+    journal,
     served::Observer,
     sound::sound_records,
     streams::{
-        Config, GAPS_FILE, METADATA_FILES,
+        Config, ServerDirectory,
         commands::offline::accept_end,
         copies::backlog::{wait_for_files, wait_for_stream, written_streams},
-        metadata::{lost, manifest, summary},
+        directory::Entry,
+        metadata::{files, lost, manifest, summary},
+        strays::Strays,
     },
 };
 
@@ -38,11 +39,12 @@ pub use crate::streams::{
     commands::{
         direct::DirectStreams,
         offline::{
-            check_not_closed, exchange_positions, export_effects, import_effects, is_left_out,
-            keep_senders, last_sent, stream_home, takes_only_json, would_lose_state,
+            Truncation, check_not_closed, exchange_positions, export_effects, import_effects,
+            last_sent, redact_record, stream_home, stream_name, takes_only_json, unescape,
         },
-        online::Remover,
+        path::StreamPath,
     },
+    metadata::files::is_metadata_name,
     sole::catalog::mark_changed,
 };
 
@@ -63,7 +65,7 @@ const JOURNAL: &str = "streams/.journal";
 /// Stand in [`DamagedFile::file`] for a stream's files that are missing or unreadable, and for the end of its log.
 const FILES: &str = "files";
 const END: &str = "end";
-const DISK: FileSystem = FileSystem(EngineKind::Native);
+pub(crate) const DISK: FileSystem = FileSystem(EngineKind::Native);
 
 impl DamagedFile {
     fn new(file: &'static str, error: &Error, loses: &'static str) -> Self {
@@ -83,22 +85,24 @@ impl DamagedFile {
 ///
 /// [`ErrorKind::Io`] if they cannot be listed, and the errors of [`wait_for_stream`].
 pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
-    let (directories, unwritten) = written_directories(server)?;
+    let (directories, unwritten) = written_directories(server, true)?;
     unwritten.into_iter().next().map_or(Ok(directories), Err)
 }
 
 /// Like [`stream_directories`], but also succeeds if the server cannot write some streams. Returns an error for each.
+/// Leaves out stray logs, except, `for_repair`, those that a repair can turn into streams.
 #[doc(hidden)]
-pub fn written_directories(server: &Path) -> Result<(Vec<PathBuf>, Vec<Error>)> {
+pub fn written_directories(server: &Path, for_repair: bool) -> Result<(Vec<PathBuf>, Vec<Error>)> {
     let (mut directories, mut unwritten) = (Vec::new(), Vec::new());
     if server.join(STREAMS).is_dir() {
-        let (homes, errors) = written_streams(&home_at(server))?;
+        let server = home_at(server);
+        let ((homes, errors), strays) = (written_streams(&server)?, Strays::of(&server));
         unwritten.extend(errors.into_values());
-        for home in homes {
-            let has_log =
-                Config::of_log(&home).map_or(true, |it| it.is_some_and(|it| !it.is_erased));
-            if has_log && !home.backend.is_discarded()? {
-                directories.extend(home.backend.path().map(Path::to_owned));
+        for entry in homes.into_iter().map(|home| Entry { home }) {
+            if (for_repair && entry.name().is_some() || !strays.contains(&entry))
+                && Config::of_log(&entry.home).map_or(true, |it| it.is_some_and(|it| !it.is_erased))
+            {
+                directories.extend(entry.path().map(Path::to_owned));
             }
         }
     }
@@ -109,20 +113,14 @@ pub fn written_directories(server: &Path) -> Result<(Vec<PathBuf>, Vec<Error>)> 
 /// Returns whether a log is the one at `/` of a server that has streams.
 #[doc(hidden)]
 pub fn has_streams(log: &Home) -> bool {
-    let is_stream = |it: std::fs::DirEntry| !it.file_name().as_encoded_bytes().starts_with(b".");
-    match log.backend.path() {
-        Some(path) => path
-            .join(STREAMS)
-            .read_dir()
-            .is_ok_and(|it| it.flatten().any(is_stream)),
-        None => log.streams().is_ok_and(|it| !it.is_empty()),
-    }
+    let entries = ServerDirectory(log).scan().unwrap_or_default();
+    entries.iter().any(|it| it.is_discarded() == Ok(false))
 }
 
-/// Returns whether a directory is that of a stream that takes only JSON. `false` if its settings cannot be read.
+/// Returns a warning for each log below `streams/` that is not a stream. Returns none if that directory cannot be read.
 #[doc(hidden)]
-pub fn is_json_stream(directory: &Path) -> bool {
-    Config::of_log(&home_at(directory)).is_ok_and(|it| it.is_some_and(|it| it.is_json()))
+pub fn stray_warnings(server: &Path) -> Vec<String> {
+    Strays::of(&home_at(server)).warnings().unwrap_or_default()
 }
 
 /// Runs `read` on one of the [`stream_directories`] of a server that may be running. Returns `None` if the server
@@ -172,7 +170,9 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
         home_at(directory),
         is_stream.then(|| lost_files(directory)).flatten(),
     );
-    for file in (METADATA_FILES.iter()).filter(|it| is_stream || directory.join(it.name).exists()) {
+    for file in
+        files::with(files::COPIED).filter(|it| is_stream || directory.join(it.name).exists())
+    {
         match (file.check)(&home, file.name) {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
                 damaged.push(DamagedFile::new(file.name, &error, file.loses));
@@ -208,8 +208,7 @@ pub fn missing_from_server(directory: &Path) -> Result<Vec<String>> {
 /// Gives up what [`missing_from_server`] finds. No server may be using the directory.
 #[doc(hidden)]
 pub fn accept_losses(directory: &Path) -> Result<()> {
-    let streams = DirectStreams::open(home_at(directory))?;
-    streams.accept_losses().and(streams.close())
+    DirectStreams::open(home_at(directory), Mode::Write)?.close_after(DirectStreams::accept_losses)
 }
 
 /// Runs `repair` on a directory. If that is a snapshot, its manifest then has the new files, and still shows what is missing.
@@ -283,7 +282,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
 /// [`ErrorKind::Io`]. If the stream exists only in the journal so far, also the errors of [`wait_for_stream`].
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
     wait_for_files(from)?;
-    (METADATA_FILES.iter()).try_for_each(|it| home_at(from).copy_file(it.name, &home_at(to)))
+    files::with(files::COPIED).try_for_each(|it| home_at(from).copy_file(it.name, &home_at(to)))
 }
 
 /// Returns whether the stream in this directory has a summary.
@@ -292,24 +291,7 @@ pub fn has_summary(directory: &Path) -> bool {
     directory.join(summary::FILE).is_file()
 }
 
-/// Returns whether `name` is that of a server's metadata file, possibly with the suffix `.new` or `.damaged-N`.
-#[doc(hidden)]
-pub fn is_metadata_name(name: &str) -> bool {
-    let copied = METADATA_FILES.iter().map(|it| it.name);
-    let files = copied.chain([
-        GAPS_FILE,
-        SIGNING_KEY_FILE,
-        reserve::FILE,
-        crate::served::JOURNAL_SIGN,
-        manifest::FILE,
-        manifest::SIGN,
-        crate::streams::sole::catalog::FILE,
-    ]);
-    let mut ends = files.filter_map(|file| name.strip_prefix(file));
-    ends.any(|it| matches!(it, "" | ".new") || it.starts_with(".damaged-"))
-}
-
-fn home_at(directory: &Path) -> Home {
+pub(crate) fn home_at(directory: &Path) -> Home {
     Home::directory(EngineKind::Native, directory)
 }
 

@@ -115,9 +115,9 @@ impl Failure {
         self.kind == "not_found"
     }
 
-    /// Returns whether a server has answered that the stream does not exist, or was deleted.
-    pub(crate) fn is_of_missing_stream(&self) -> bool {
-        (self.cause.as_ref()).is_some_and(|it| matches!(it.status(), Some(404 | 410)))
+    /// Returns the HTTP status of the server's response, if there was one.
+    pub(crate) fn status(&self) -> Option<u16> {
+        self.cause.as_ref()?.status()
     }
 
     /// Returns whether the error is temporary, so that retrying the request may succeed.

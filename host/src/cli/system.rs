@@ -5,13 +5,7 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
-use std::{
-    ffi::OsString,
-    path::{Path, is_separator},
-    process::ExitCode,
-    thread,
-    time::Duration,
-};
+use std::{ffi::OsString, path::Path, process::ExitCode, thread, time::Duration};
 
 #[cfg(unix)]
 pub(crate) use self::unix::*;
@@ -53,13 +47,6 @@ pub(crate) fn with_large_stack(main: fn() -> ExitCode) -> ExitCode {
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
         None => main(),
     }
-}
-
-/// Splits `DIR/streams/NAME`, with any of the system's separators.
-pub(crate) fn split_at_streams(path: &str) -> Option<(&str, &str)> {
-    let path = path.trim_end_matches(is_separator);
-    let at = path.replace(is_separator, "/").rfind("/streams/")?;
-    Some((&path[..at], &path[at + "/streams/".len()..]))
 }
 
 /// Changes an argument such as `DIR/streams/con` so that Windows does not take it for a device.

@@ -73,6 +73,7 @@ mod snapshot;
 mod stray;
 mod streams;
 mod systems;
+mod targets;
 mod terminal;
 mod truncate;
 mod upgrade;

@@ -1,5 +1,6 @@
-//! The command line's ways to change streams: in the storage, without a server, or beside running servers.
+//! Lets the command line work on streams in their storage, without a request to a server.
 
 pub(crate) mod direct;
 pub(crate) mod offline;
-pub(crate) mod online;
+pub(crate) mod path;
+mod read_only;

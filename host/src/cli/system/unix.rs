@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 
+use proglog::format::{STORE_SUFFIX, base_in_name};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fs::{Access, access},
@@ -133,8 +134,8 @@ pub(crate) fn owner_advice(directory: &Path) -> Option<String> {
         .flatten()
         .flatten()
         .map(|it| it.path());
-    let files = files
-        .filter(|it| it.ends_with("streams") || it.extension().is_some_and(|it| it == "store"));
+    let base = |it: &Path| base_in_name(it.file_name()?.to_str()?, STORE_SUFFIX);
+    let files = files.filter(|it| it.ends_with("streams") || base(it).is_some());
     let denied = nearest
         .into_iter()
         .chain(files)

@@ -2,15 +2,11 @@
 
 use std::path::Path;
 
-use clap::{Args, ValueEnum};
-use proglog_host::{EngineKind, Home, metadata::Remover};
+use clap::{Arg, Args, ValueEnum};
+use proglog_host::EngineKind;
 
-use crate::cli::{
-    cluster::Cluster,
-    failure::Failure,
-    open::cluster::ClusterArgs,
-    url::{scheme_advice, url_in},
-};
+use super::cluster::ClusterArgs;
+use crate::cli::{cluster::Cluster, failure::Failure, url::url_in};
 
 /// The options that select the engine.
 #[derive(Clone, Debug, Default, Args)]
@@ -65,41 +61,17 @@ impl EngineArgs {
             .or(chosen.filter(|_| url_in(log).is_none()))
     }
 
-    /// Returns whether the argument names a log on NATS or in PostgreSQL.
-    pub(crate) fn is_in_cluster(&self, log: &Path) -> bool {
-        self.cluster(log).is_some()
-    }
-
-    /// Returns whether the log is on a server or in a cluster, and not in a directory.
-    pub(crate) fn is_remote(&self, log: &Path) -> bool {
-        self.is_in_cluster(log) || url_in(log).is_some()
-    }
-
-    /// Returns the home of a log's metadata. On NATS, a stream's metadata is stored with its server's metadata.
-    pub(crate) fn metadata_home(&self, log: &Path) -> Result<Home, Failure> {
-        self.find_home(log, true)
-    }
-
-    /// Returns a `Remover` for a log in PostgreSQL, where servers may write concurrently. `None` for other engines.
-    pub(crate) fn remover(&self, log: &Path) -> Result<Option<Remover>, Failure> {
-        let (Some(cluster @ Cluster::Postgres), Some(name)) = (self.cluster(log), log.to_str())
-        else {
+    /// Returns the database's URL and the name in it, which may be empty. `None` unless `log` is in PostgreSQL.
+    pub(crate) fn in_postgres<'a>(
+        &self,
+        log: &'a str,
+    ) -> Result<Option<(String, &'a str)>, Failure> {
+        if self.cluster(Path::new(log)) != Some(Cluster::Postgres) {
             return Ok(None);
-        };
-        Ok(Some(match self.clusters.server_of(cluster, name)? {
-            Some((server, stream)) => Remover::open(&server, Some(stream))?,
-            None => Remover::open(&self.home(log)?, None)?,
-        }))
-    }
-
-    /// Returns the name of the log's engine.
-    pub(crate) fn name(&self, log: &Path) -> &'static str {
-        match self.cluster(log) {
-            Some(cluster) => cluster.name(),
-            _ if self.is_remote(log) => "chosen by the server",
-            _ if self.engine == EngineArg::Wasm => "wasm",
-            _ => "native",
         }
+        Cluster::Postgres.refuse_password(log)?;
+        let (url, name) = self.clusters.resolve(Cluster::Postgres, log)?;
+        Ok(Some((url, name.trim_matches('/'))))
     }
 
     /// Returns the engine for a log in a directory.
@@ -109,25 +81,18 @@ impl EngineArgs {
             _ => EngineKind::Native,
         }
     }
+}
 
-    /// Returns where the log is stored: in a directory or in a cluster.
-    pub(crate) fn home(&self, log: &Path) -> Result<Home, Failure> {
-        self.find_home(log, false)
-    }
-
-    fn find_home(&self, log: &Path, for_metadata: bool) -> Result<Home, Failure> {
-        match (self.cluster(log), log.to_str()) {
-            (Some(cluster), Some(log)) => self.clusters.finished_home(cluster, log, for_metadata),
-            (Some(_), None) => Err(Failure::usage("the log's name is not UTF-8; give another")),
-            (None, Some(url)) if url.contains("://") && url_in(log).is_none() && !log.exists() => {
-                Err(Failure::usage(
-                    "the URL's scheme is unknown; give http, https, postgres or nats",
-                ))
-            }
-            (None, _) => match scheme_advice(log) {
-                Some(advice) => Err(Failure::usage(format!("a URL needs its scheme; {advice}"))),
-                None => Ok(Home::directory(self.kind(), log)),
-            },
-        }
+/// Hides all engines except PostgreSQL in an option's help.
+pub(crate) fn with_direct_help(option: Arg) -> Arg {
+    let help = "With `postgres`, give names in the database at --postgres-url instead of URLs";
+    match option.get_long() {
+        Some("engine") => option
+            .long_help(help)
+            .hide_short_help(true)
+            .hide_possible_values(true)
+            .hide_default_value(true),
+        Some(name) if Cluster::of_option(name) == Some(Cluster::Nats) => option.hide(true),
+        _ => option,
     }
 }

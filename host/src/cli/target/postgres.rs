@@ -3,7 +3,7 @@
 use std::{num::NonZero, path::PathBuf, time::Duration};
 
 use clap::Args;
-use proglog_host::Home;
+use proglog_host::{Home, metadata::unescape};
 
 use crate::cli::{failure::Failure, options::parse_duration};
 
@@ -106,4 +106,20 @@ pub(crate) fn has_password(url: &str) -> bool {
         || ["password=", "secret=", "_key="]
             .iter()
             .any(|it| url.contains(it))
+}
+
+/// Splits a log's URL before its `?`, and drops final slashes. A plain name has no parameters.
+pub(super) fn split_parameters(log: &str) -> (&str, &str) {
+    let start = split_url(log).and(log.find('?'));
+    let (path, parameters) = log.split_at(start.unwrap_or(log.len()));
+    (path.trim_end_matches('/'), parameters)
+}
+
+/// Splits `SERVER/streams/NAME` into `SERVER`, with any URL parameters, and the unescaped `NAME`.
+pub(super) fn split_stream(log: &str) -> Option<(String, String)> {
+    let (path, parameters) = split_parameters(log);
+    let name = split_url(path).map_or(path, |it| it.1);
+    let (_, stream) = name.trim_start_matches('/').split_once("/streams/")?;
+    let server = path.strip_suffix(stream)?.strip_suffix("/streams/")?;
+    Some((format!("{server}{parameters}"), unescape(stream)?))
 }

@@ -12,27 +12,27 @@ use crate::cli::{
     failure::{Done, Failure},
     input::Input,
     offsets::{Appended, Stretch},
-    open::Rollback,
+    target::{Target, directory::Rollback},
 };
 
 impl Append {
     pub(crate) fn run(&self) -> Done {
+        let target = &*self.engine.target(&self.dir)?;
         if self.follow || self.resume {
-            return following::run(self);
+            return following::run(self, target);
         }
         if self.producer_id.is_some() && self.files.len() > 1 {
             return Err(Failure::usage(
                 "--producer-id numbers the lines of one input; give one file, or use --resume",
             ));
         }
-        let input = Input::open(&self.files, self.decompress, &self.dir)?;
-        let rollback = Rollback::before(&self.dir);
-        let (to, is_json) = self
-            .engine
-            .open_to_append(&self.dir, self.storage.options())?;
+        let input = Input::open(&self.files, self.decompress, target.path())?;
+        let rollback = Rollback::before(target.path());
+        let (to, is_json) = target.open_to_write(self.storage.options())?;
+        target.refuse_closed(&*to.log)?;
         input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
-        let mut appender = Appender::new(self, &*to.log, is_json, &input, &stopped);
+        let mut appender = Appender::new(self, target, &*to.log, is_json, &input, &stopped);
         let done = appender.append_all(&input);
         appender.progress.clear();
         appender.note_skipped();
@@ -41,7 +41,7 @@ impl Append {
         let closed = to.log.close();
         let is_whole = done.is_ok() && closed.is_ok();
         if !is_whole {
-            self.subtract_lost(&mut appended);
+            Self::subtract_lost(target, &mut appended);
         }
         if done.is_err() {
             rollback.restore();
@@ -54,8 +54,8 @@ impl Append {
 
     /// Corrects the summary after a failure, so that it counts only records that reached the log. With
     /// `--durability buffered`, acknowledged records may not have been written.
-    fn subtract_lost(&self, appended: &mut Appended) {
-        let log = self.engine.open_to_read(&self.dir).ok();
+    fn subtract_lost(target: &dyn Target, appended: &mut Appended) {
+        let log = target.open_to_read().ok();
         // If the log cannot be read, leave the summary unchanged. The error message asks the user to check the log.
         if let Some(next) = log.and_then(|log| log.next_offset().ok())
             && let Some(Stretch { first, last }) = appended.offsets

@@ -9,10 +9,10 @@ use proglog_host::journal::{Checkpointed, checkpoint};
 use super::serve::log_format::log_to_stderr;
 use crate::cli::{
     failure::{Done, Failure, exit_code},
-    open::{engine::EngineArgs, require_directory},
     options::SizeArgs,
     output::print_result,
     system::set_file_limit,
+    target::{EngineArgs, directory::require_directory},
     text::count,
 };
 
@@ -50,7 +50,7 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) fn run(&self) -> Done {
-        self.engine.require_files(&self.dir)?;
+        self.engine.files(&self.dir)?;
         require_directory(&self.dir).map_err(|failure| failure.needing_log(&self.dir))?;
         // Fail if the journal's path is inaccessible, instead of treating the journal as absent.
         let journal = self.dir.join("streams").join(JournalOwner::DIRECTORY);

@@ -4,13 +4,12 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
-use proglog_host::metadata::{Removal, has_summary, remove_records};
 
 use crate::cli::{
     failure::{Done, Failure, exit},
-    open::engine::EngineArgs,
     options::{parse_bytes, parse_duration},
     output::{findings::verify_advice, note, print_json, print_report, progress::Progress},
+    target::{EngineArgs, Target},
     text::{bytes, count},
 };
 
@@ -63,46 +62,28 @@ pub(crate) struct Compact {
 
 impl Compact {
     pub(crate) fn run(&self) -> Done {
-        self.engine.noting_streams(&self.dir, self.compact())
-    }
-
-    fn compact(&self) -> Done {
-        self.engine.require_log(&self.dir)?;
-        let mut compaction = Compaction::new()
+        let target = &*self.engine.target(&self.dir)?;
+        let segments = target.require_log()?.segments()?.len();
+        let compaction = Compaction::new()
             .tombstones_kept(self.tombstones_kept)
             .memory_bytes_max(self.memory_bytes_max);
-        if let Some(remover) = self.engine.remover(&self.dir)? {
-            let compacted = Progress::of_work(|| remover.compact(&compaction))?;
-            self.print(&compacted, 1)?;
-            return Ok(exit_code(&compacted.left_alone));
-        }
-        let log = match self.engine.is_remote(&self.dir) {
-            true => self.engine.open_to_remove(&self.dir)?,
-            false => EngineArgs::native().open_to_remove(&self.dir)?,
-        };
-        // Keep all tombstones if the stream has a summary: its readers need them to delete keys that it contains.
-        if has_summary(&self.dir) {
-            compaction.tombstones_kept = Duration::MAX;
-        }
-        let segments = log.segments()?.len();
-        let compacted = Progress::of_work(|| {
-            remove_records(&self.dir, &*log, Removal::Outdated, || {
-                log.compact(&compaction)
-            })
-        });
-        let closed = log.close();
-        let compacted = compacted?;
-        self.print(&compacted, segments)?;
-        closed?;
+        let compacted = Progress::of_work(|| target.compact(&compaction))?;
+        self.print(target, &compacted, segments)?;
+        target.note_streams();
         Ok(exit_code(&compacted.left_alone))
     }
 
-    fn print(&self, compacted: &Compacted, segments: usize) -> Result<(), Failure> {
+    fn print(
+        &self,
+        target: &dyn Target,
+        compacted: &Compacted,
+        segments: usize,
+    ) -> Result<(), Failure> {
         for LeftAlone { base, reason, .. } in &compacted.left_alone {
             note(&match reason {
                 LeftAloneReason::Damaged => format!(
                     "segment {base} is damaged and was left as it is; {}",
-                    verify_advice(&self.dir)
+                    verify_advice(target.path())
                 ),
                 LeftAloneReason::Failed(what) => {
                     format!("segment {base} could not be rewritten: {what}")
@@ -122,7 +103,7 @@ impl Compact {
             report += &format!("segment {base}: removed {records}; {after} of {before} left\n");
         }
         let removed = match compacted.segments.len() as u64 {
-            0 if self.engine.is_in_cluster(&self.dir) => {
+            0 if target.capabilities().has_blocks => {
                 "nothing: no record is outdated by a later one with its key, and no tombstone is old enough"
             }
             0 if segments < 2 => {

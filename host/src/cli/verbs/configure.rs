@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use super::create::{parse_future, parse_seconds, parse_size};
 use crate::cli::{
     failure::{Done, Failure},
-    open::{engine::EngineArgs, streams::with_direct_help},
     output::print_result,
+    target::{EngineArgs, Request, with_direct_help},
     text::{bytes, count, visible_line},
 };
 
@@ -70,17 +70,15 @@ impl Configure {
         let given = given
             .into_iter()
             .filter_map(|(name, value)| Some((name.to_owned(), value.clone()?)));
-        let (engine, patch) = (&self.engine, Map::from_iter(given));
-        engine.for_each_stream(&self.urls, "configure", |stream, session| {
-            let settings = stream.either(
-                engine,
-                session,
-                |it| it.configure(&patch),
-                |it, name| it.configure(name, &patch),
-            )?;
-            let done = if self.dry_run { "dry run for " } else { "" };
-            print_settings(done, &stream.name(), settings, self.json)
-        })
+        let patch = Map::from_iter(given);
+        let done = if self.dry_run { "dry run for " } else { "" };
+        let print = |name: &str, settings| print_settings(done, name, settings, self.json);
+        (self.engine).for_each_stream(
+            &self.urls,
+            "configure",
+            || Request::Configure(&patch),
+            print,
+        )
     }
 }
 

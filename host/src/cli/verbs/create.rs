@@ -13,9 +13,9 @@ use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{engine::EngineArgs, streams::with_direct_help},
     options::{parse_bytes, parse_duration, parse_number, parse_offset},
-    output::{print_json, print_report},
+    output::print_result,
+    target::{EngineArgs, Request, Session, with_direct_help},
     text::{time, visible_line},
 };
 
@@ -32,7 +32,7 @@ Examples:
   proglog create http://localhost:8080/v1/stream/prices --compact
   proglog create http://localhost:8080/v1/stream/trial --fork orders --ttl 1h")]
 pub(crate) struct Create {
-    /// URL of the stream, on a server or in PostgreSQL
+    /// URL of the stream, on a server or in PostgreSQL, or DIR/streams/NAME for a stopped server
     #[arg(value_hint = clap::ValueHint::Url)]
     url: String,
     /// Content type of the messages [default: application/octet-stream, or that of a fork's source]
@@ -79,7 +79,8 @@ pub(crate) struct Create {
 
 impl Create {
     pub(crate) fn run(&self) -> Done {
-        let stream = self.engine.stream(&self.url)?;
+        let target = self.engine.target(&self.url)?;
+        let name = target.stream_name()?;
         let settings = StreamSettings {
             content_type: self.content_type.clone(),
             ttl_seconds: self.ttl,
@@ -93,14 +94,14 @@ impl Create {
             fork_sub_offset: self.sub_offset,
             is_closed: self.closed,
         };
-        let created = (self.engine).in_session(|it| stream.create(&self.engine, it, settings));
+        let created = Session::run(|it| target.manage(Request::Create(settings), it));
         let is_new = created.map_err(|error| self.failure(error))?;
-        let name = visible_line(&stream.name());
-        match (self.json, is_new) {
-            (true, _) => print_json(&json!({ "name": stream.name(), "created": is_new }))?,
-            (_, true) => print_report(&format!("created {name}\n"))?,
-            _ => print_report(&format!("{name} already exists with these settings\n"))?,
-        }
+        let text = match is_new == true {
+            true => format!("created {}", visible_line(&name)),
+            false => format!("{} already exists with these settings", visible_line(&name)),
+        };
+        let summary = json!({ "name": name, "created": is_new });
+        print_result(self.json, &summary, &text)?;
         Ok(ExitCode::SUCCESS)
     }
 

@@ -3,14 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use proglog_engine::remote::RemoteStream;
-use proglog_host::metadata::DirectStreams;
 use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{engine::EngineArgs, streams::with_direct_help},
     output::print_result,
+    target::{EngineArgs, Request, with_direct_help},
     text::visible_line,
 };
 
@@ -35,7 +33,8 @@ pub(crate) struct Delete {
     urls: Vec<String>,
     /// Erase the deleted and expired streams of these names now, for good
     ///
-    /// A stream that has the name at present stays.
+    /// A stream that has the name at present stays. So does a removed stream whose name is unknown because of damage:
+    /// the command prints its directory.
     #[arg(long)]
     removed: bool,
     /// Erase stopped servers from PostgreSQL, with all their streams, for good
@@ -57,25 +56,12 @@ impl Delete {
         if self.server {
             return self.erase_servers();
         }
-        let (action, done) = if self.removed {
-            ("erase", "erased")
-        } else {
-            ("delete", "deleted")
+        let (action, done, request): (_, _, fn() -> _) = match self.removed {
+            true => ("erase", "erased", || Request::EraseRemoved),
+            false => ("delete", "deleted", || Request::Delete),
         };
-        let engine = &self.engine;
-        engine.for_each_stream(&self.urls, action, |stream, session| {
-            match self.removed {
-                true => stream.either(
-                    engine,
-                    session,
-                    RemoteStream::erase_removed,
-                    DirectStreams::erase_removed,
-                )?,
-                false => {
-                    stream.either(engine, session, RemoteStream::delete, DirectStreams::delete)?
-                }
-            }
-            self.print(done, &stream.name())
+        (self.engine).for_each_stream(&self.urls, action, request, |name, _| {
+            self.print(done, name)
         })
     }
 

@@ -16,12 +16,12 @@ use serde::Serialize;
 use self::index_file::{Entry, IndexFile, IndexSummary};
 use crate::cli::{
     failure::{Done, Failure, exit_code},
-    open::engine::EngineArgs,
     options::{parse_number, parse_offset},
     output::{
         findings::{damage_note, tail_note},
         write_json,
     },
+    target::{EngineArgs, Target},
     text::{count, offsets, preview, time},
 };
 
@@ -101,14 +101,14 @@ enum Item<'a> {
 
 impl Dump {
     pub(crate) fn run(&self) -> Done {
-        let done = self.engine.while_in_place(&self.dir, || self.dump());
-        self.engine.noting_streams(&self.dir, done)
+        let target = &*self.engine.files(&self.dir)?;
+        let done = target.while_in_place(&|| self.dump(target));
+        done.inspect(|_| target.note_streams())
     }
 
-    fn dump(&self) -> Done {
-        self.engine.require_files(&self.dir)?;
-        let log = self.engine.open_without_waiting(&self.dir)?;
-        let index = self.segment.map(|base| self.index_of(&*log, base));
+    fn dump(&self, target: &dyn Target) -> Done {
+        let log = target.open_without_waiting()?;
+        let index = self.segment.map(|base| self.index_of(target, &*log, base));
         let index = index.transpose()?;
         let from = self.from.or(self.segment);
         let from = from.unwrap_or(log.lowest_offset()?);
@@ -136,7 +136,12 @@ impl Dump {
     }
 
     /// Opens the index file of the segment given by `--segment`.
-    fn index_of(&self, log: &dyn Engine, base: Offset) -> Result<IndexFile, Failure> {
+    fn index_of(
+        &self,
+        target: &dyn Target,
+        log: &dyn Engine,
+        base: Offset,
+    ) -> Result<IndexFile, Failure> {
         let segments = log.segments()?;
         let Some(segment) = segments.iter().find(|segment| segment.base == base) else {
             let name = self.dir.display();
@@ -156,7 +161,7 @@ impl Dump {
                 "--from {from} is not in segment {base}, which holds {held}; give an offset in that segment"
             )));
         }
-        IndexFile::open(&self.dir, base)
+        IndexFile::open(target.path(), base)
     }
 }
 

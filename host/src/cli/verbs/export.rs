@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use proglog::{Gap, Location, Offset, Report};
-use proglog_host::{Engine, ErrorKind, metadata::export_effects};
+use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 
 use self::output::Output;
@@ -18,13 +18,12 @@ use crate::cli::{
     exchange::{Encoder, Format, Marker},
     failure::{Done, Failure},
     offsets::Stretch,
-    open::engine::EngineArgs,
     options::parse_offset,
     output::{note, progress::Progress, records::with_advice},
     read_ahead::ReadAhead,
     signals::Stopped,
+    target::{EngineArgs, Target},
     text::count,
-    url::url_in,
 };
 
 /// Write the records of a log to a file or to standard output, for `proglog import`
@@ -94,37 +93,17 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(&self) -> Done {
-        let done = self.engine.while_in_place(&self.dir, || self.export());
+        let target = &*self.engine.target(&self.dir)?;
+        let done = target.while_in_place(&|| self.export(target));
         // A script may parse standard error as the summary.
         if self.json {
             return done;
         }
-        self.engine.noting_streams(&self.dir, done)
+        done.inspect(|_| target.note_streams())
     }
 
-    /// Returns the JSON for the export's `removed_effects`.
-    fn effects(&self, log: &dyn Engine, from: Offset) -> Result<Option<String>, Failure> {
-        let copied = from..self.to.map_or(Offset(u64::MAX), Offset::next);
-        if url_in(&self.dir).is_some() {
-            return Ok(log.effects_for(copied)?);
-        }
-        let home = self.engine.metadata_home(&self.dir)?;
-        let found = export_effects(&home, log, copied, |error| {
-            note(&format!("the export lacks the summary: {error}"));
-        });
-        if found
-            .as_ref()
-            .is_err_and(|it| it.kind() == ErrorKind::Unavailable)
-        {
-            return Ok(found?);
-        }
-        // Only warn about unreadable metadata, so that the records can still be exported.
-        let warn = |it: &_| note(&format!("the export has only the records: {it}"));
-        Ok(found.inspect_err(warn).unwrap_or_default())
-    }
-
-    fn export(&self) -> Done {
-        let log = self.engine.open_without_waiting(&self.dir)?;
+    fn export(&self, target: &dyn Target) -> Done {
+        let log = target.open_without_waiting()?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let from = self.from.unwrap_or(lowest);
         // Read the missing offset to get the log's error message.
@@ -141,7 +120,8 @@ impl Export {
                 log.read(to)?;
             }
         }
-        let effects = self.effects(&*log, from)?;
+        let copied = from..self.to.map_or(Offset(u64::MAX), Offset::next);
+        let effects = target.export_effects(&*log, copied)?;
         // Read the end again, so that the export includes every record that `effects` reflects.
         let next = next.max(log.next_offset()?);
         let end = self.to.map_or(next, Offset::next);
@@ -157,6 +137,7 @@ impl Export {
         let stopped = out.is_file.then(|| Stopped::listen(|| ())).transpose()?;
         let mut exporter = Exporter {
             export: self,
+            target,
             log: &*log,
             progress: Progress::of_log(out.names.is_none(), || frame_bytes(&*log, from, end)),
             out,
@@ -178,7 +159,7 @@ impl Export {
         let done = done.map(|()| exporter.signal().unwrap_or(ExitCode::SUCCESS));
         exporter.progress.clear();
 
-        let exit = done.map_err(|failure| with_advice(failure, &self.dir));
+        let exit = done.map_err(|failure| with_advice(failure, target.path()));
         if !exit.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS) {
             // Ignore errors: the export has already failed. Dropping the output removes its temporary file.
             let _ = exporter.encoder.break_off(&mut exporter.out.writer);
@@ -206,6 +187,7 @@ impl Export {
 
 struct Exporter<'a> {
     export: &'a Export,
+    target: &'a dyn Target,
     log: &'a dyn Engine,
     progress: Progress,
     out: Output<'a>,
@@ -324,9 +306,9 @@ impl Exporter<'_> {
             return Err(failure.context(&advice));
         }
         let (next, limit) = (self.next, Offset(end.0 - 1));
-        let (last, reason) = match self.export.engine.is_remote(&self.export.dir) {
-            true => (self.probe_damage(limit), failure.message),
-            false => self.verify_damage(limit)?,
+        let (last, reason) = match self.target.capabilities().has_files {
+            false => (self.probe_damage(limit), failure.message),
+            true => self.verify_damage(limit)?,
         };
         let skipped = Stretch { first: next, last };
         self.progress.note(&format!("left out {skipped}: {reason}"));

@@ -10,7 +10,7 @@ use std::{collections::HashMap, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
 use proglog_engine::wire::{CLOSED_HEADER, check_json};
-use proglog_host::{Engine, Error, ErrorKind, Streams, metadata::import_effects};
+use proglog_host::{Engine, Error, ErrorKind, Streams};
 
 pub(super) use self::args::Import;
 use self::{
@@ -22,11 +22,10 @@ use crate::cli::{
     failure::{Done, Failure},
     input::{Input, Piece},
     offsets::Stretch,
-    open::Rollback,
     output::note,
     signals::Stopped,
+    target::directory::Rollback,
     text::count,
-    url::url_in,
 };
 
 /// How many bytes are appended between two syncs.
@@ -43,12 +42,14 @@ impl Import {
         // Check the options before reading anything, because the decoder uses the limit on the size of records.
         let options = self.options(Offset(0)).validate();
         options.map_err(|error| Failure::of_options(error.into()))?;
-        let input = Input::open(self.file.as_slice(), true, &self.dir)?;
+        let target = &*self.engine.target(&self.dir)?;
+        let input = Input::open(self.file.as_slice(), true, target.path())?;
         input.prompt("type lines as `proglog export` writes them; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
-        let rollback = Rollback::before(&self.dir);
+        let rollback = Rollback::before(target.path());
         let mut importer = Importer {
             import: self,
+            target,
             input: &input,
             sequences: HashMap::new(),
             decoder: Decoder::new(self.format, self.sizes.record_bytes_max),
@@ -143,8 +144,7 @@ impl Importer<'_> {
         if self.import.renumber {
             return self.take_renumbered(item);
         }
-        let is_wasm = || self.import.engine.name(&self.import.dir) == "wasm";
-        if last.0 > WASM_OFFSET_LAST && is_wasm() {
+        if last.0 > WASM_OFFSET_LAST && self.target.engine_name() == "wasm" {
             let what = format!(
                 "has the offset {last}, but the wasm engine supports offsets up to {WASM_OFFSET_LAST}; use --engine native"
             );
@@ -309,7 +309,9 @@ impl Importer<'_> {
             .headers
             .iter()
             .any(|it| it.name == CLOSED_HEADER);
-        if std::mem::replace(&mut self.is_after_closure, closes) && self.is_stream_without_server()
+        if std::mem::replace(&mut self.is_after_closure, closes)
+            && self.target.is_stream()
+            && !self.target.capabilities().has_server
         {
             self.progress.note(&format!(
                 "record {} follows one that closed its stream, as in a fork, so this stream is open again",
@@ -333,15 +335,10 @@ impl Importer<'_> {
         Ok(())
     }
 
-    fn is_stream_without_server(&self) -> bool {
-        let Import { dir, engine, .. } = self.import;
-        dir.join("stream.json").exists() || engine.is_stream_in_cluster(dir)
-    }
-
     /// Refuses invalid JSON for a JSON stream, as its server would.
     fn check_value(&mut self, value: &[u8]) -> Result<(), Failure> {
         if self.is_json.is_none() {
-            self.is_json = Some(self.import.engine.takes_only_json(&self.import.dir)?);
+            self.is_json = Some(self.target.must_check_json()?);
         }
         if self.is_json == Some(true)
             && let Err(why) = check_json(value)
@@ -436,23 +433,14 @@ impl Importer<'_> {
         self.end_gap()?;
         self.sync()?;
         let (effects, is_adopted) = (&self.decoder.effects, !self.import.renumber);
-        let Import { dir, engine, .. } = self.import;
-        let mut is_kept = is_adopted && url_in(dir).is_some();
+        let mut is_kept = false;
         if let (Some(log), true) = (&self.log, is_adopted && !effects.is_empty()) {
             let json = serde_json::json!(effects).to_string();
-            if url_in(dir).is_some() {
-                log.adopt_effects(&json)?;
-            } else if let Some(remover) = engine.remover(dir)? {
-                remover.adopt_effects(&json)?;
-                is_kept = true;
-            } else {
-                is_kept = import_effects(&engine.metadata_home(dir)?, &**log, &json)?;
-            }
+            is_kept = self.target.import_effects(&**log, &json)?;
         }
-        let is_stream = dir.to_string_lossy().contains("/v1/stream/")
-            || dir.join("stream.json").exists()
-            || is_kept && engine.is_stream_in_cluster(dir);
-        if !(is_adopted && is_stream) && effects.iter().any(|it| it.get("summary").is_some()) {
+        if !(is_kept && self.target.is_stream())
+            && effects.iter().any(|it| it.get("summary").is_some())
+        {
             note(
                 "the export's summary was left out; to keep it, import to a stream, without --renumber",
             );
@@ -514,13 +502,12 @@ impl Importer<'_> {
     fn prepare_write(&mut self) -> Result<(), Failure> {
         self.pass(|overlap, _| overlap.finish())?;
         self.create_log()?;
-        let Import { dir, engine, .. } = self.import;
         // Refuse a closed stream only at the first write, so that `--resume` succeeds if there is nothing left to add.
         let is_first = self.summary.imported.records == 0 && self.summary.absent == 0;
         if let Some(log) = &self.log
             && is_first
         {
-            engine.refuse_closed(dir, &**log)?;
+            self.target.refuse_closed(&**log)?;
         }
         if self.unsynced_bytes == 0 {
             self.synced = (self.summary, self.next);
@@ -531,7 +518,7 @@ impl Importer<'_> {
     /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at
     /// the last sync, and adds the later records found in the log.
     fn recount(&mut self) -> Result<(), Failure> {
-        let log = self.import.engine.open_to_read(&self.import.dir)?;
+        let log = self.target.open_to_read()?;
         let (next, buffered_next) = (log.next_offset()?, self.next);
         if next >= buffered_next {
             return Ok(());

@@ -15,8 +15,8 @@ use serde::Serialize;
 use crate::cli::{
     failure::Done,
     offsets::Stretch,
-    open::engine::EngineArgs,
     output::{findings::print_findings, write_json},
+    target::{EngineArgs, Target},
     text::{bytes, offsets, visible, without_secrets},
 };
 
@@ -68,20 +68,21 @@ struct Summary<'a> {
 
 impl Info {
     pub(crate) fn run(&self) -> Done {
-        let done = self.engine.while_in_place(&self.dir, || self.summarize());
-        self.engine.noting_streams(&self.dir, done)
+        let target = &*self.engine.target(&self.dir)?;
+        let done = target.while_in_place(&|| self.summarize(target));
+        done.inspect(|_| target.note_streams())
     }
 
-    fn summarize(&self) -> Done {
-        let log = self.engine.open_without_waiting(&self.dir)?;
+    fn summarize(&self, target: &dyn Target) -> Done {
+        let log = target.open_without_waiting()?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let (segments, scanned) = (log.segments()?, log.recovery_report()?);
         let missing = missing(&*log, &segments);
         log.close()?;
-        let is_remote = self.engine.is_remote(&self.dir);
+        let is_remote = !target.capabilities().has_files;
         let summary = Summary {
-            directory: without_secrets(&self.dir.display().to_string()),
-            engine: self.engine.name(&self.dir).to_owned(),
+            directory: without_secrets(&target.path().display().to_string()),
+            engine: target.engine_name().to_owned(),
             lowest_offset: lowest,
             next_offset: next,
             records: is_verified(&segments, &scanned).then(|| scanned.records()),
@@ -91,7 +92,7 @@ impl Info {
             index_bytes: segments
                 .iter()
                 .filter(|_| !is_remote)
-                .map(|segment| index_bytes(&self.dir, segment))
+                .map(|segment| index_bytes(target.path(), segment))
                 .sum(),
             needs_recovery: !scanned.segments.is_empty(),
             scanned: &scanned,

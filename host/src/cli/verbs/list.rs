@@ -14,13 +14,10 @@ use serde_json::{Value, json};
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{
-        engine::EngineArgs,
-        streams::{StreamPages, with_direct_help},
-    },
     options::parse_number,
     output::{json_line, note, print_result},
     signals::Stopped,
+    target::{EngineArgs, Pages, with_direct_help},
     text::{count, time, visible_line},
     variables::typed,
 };
@@ -96,8 +93,9 @@ enum Order {
 
 impl List {
     pub(crate) fn run(&self) -> Done {
+        let target = self.engine.target(&self.url)?;
         if self.follow {
-            return self.follow(&self.engine.remote_list(&self.url)?);
+            return self.follow(&target.change_feed()?);
         } else if let Some((database, "")) = self.engine.in_postgres(&self.url)? {
             return self.print_servers(&database);
         }
@@ -106,10 +104,7 @@ impl List {
                 "a URL does not name its schema; export PROGLOG_POSTGRES_SCHEMA instead, so that the next command has it too",
             ));
         }
-        let pages = self.engine.pages(&self.url)?;
-        let listed = self.print_all(&pages);
-        pages.close()?;
-        let damaged = listed?;
+        let damaged = self.print_all(&target.pages()?)?;
         if damaged > 0 {
             note(&format!(
                 "the server leaves out {} that it cannot read; its log has the names",
@@ -181,7 +176,7 @@ impl List {
     }
 
     /// Returns the number of damaged streams.
-    fn print_all(&self, pages: &StreamPages<'_>) -> Result<u64, Failure> {
+    fn print_all(&self, pages: &Pages) -> Result<u64, Failure> {
         let listing = match self.sort {
             _ if self.removed => Listing::Removed,
             Order::Size => Listing::Sizes,
@@ -197,7 +192,7 @@ impl List {
             } else {
                 left.clamp(1, PAGE_STREAMS)
             };
-            let page = pages.page(listing, prefix, &after, wanted)?;
+            let page = pages(listing, prefix, &after, wanted)?;
             streams.extend(page.streams);
             if self.urls {
                 // Several removed streams may have one name.

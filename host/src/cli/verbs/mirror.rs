@@ -12,11 +12,11 @@ use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
 
 use crate::cli::{
     failure::{Done, Failure, exit_code},
-    open::{cluster::ClusterArgs, engine::EngineArgs},
     options::SizeArgs,
     output::{note, print_result},
     signals::Stopped,
     system::set_file_limit,
+    target::{EngineArgs, cluster::ClusterArgs},
     text::count,
 };
 
@@ -138,11 +138,12 @@ impl Mirror {
                  postgres://HOST/DATABASE/NAME, or a name with either --nats-url or --postgres-url",
             )
         })?;
-        EngineArgs::native().require_files(&self.dir)?;
+        let (target, mut dir) = (EngineArgs::native().files(&self.dir)?, &*self.dir);
         if self.to.is_some() {
-            EngineArgs::native().require_log(&self.dir)?;
+            target.require_log()?.close()?;
+            dir = target.path();
         }
-        let here = Home::directory(EngineKind::Native, &self.dir);
+        let here = Home::directory(EngineKind::Native, dir);
         let there = self.clusters.home(cluster, log)?;
         let (from, to) = match self.to {
             Some(_) => (here, there),

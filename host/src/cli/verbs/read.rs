@@ -8,9 +8,9 @@ use proglog_host::ErrorKind;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::engine::EngineArgs,
     options::{parse_number, parse_offset, parse_time},
     output::records::{OutputArgs, RecordWriter, with_advice},
+    target::{EngineArgs, Target},
 };
 
 /// Print the record at an offset, or several records starting there
@@ -48,20 +48,21 @@ pub(crate) struct Read {
 
 impl Read {
     pub(crate) fn run(&self) -> Done {
-        let done = self.engine.while_in_place(&self.dir, || self.print());
+        let target = &*self.engine.target(&self.dir)?;
+        let done = target.while_in_place(&|| self.print(target));
         // The record may be missing because it is in a stream.
         if !self.output.json
             && done
                 .as_ref()
                 .is_err_and(|it| it.kind == "offset_out_of_range")
         {
-            self.engine.note_streams(&self.dir);
+            target.note_streams();
         }
         done
     }
 
-    fn print(&self) -> Done {
-        let log = self.engine.open_without_waiting(&self.dir)?;
+    fn print(&self, target: &dyn Target) -> Done {
+        let log = target.open_without_waiting()?;
         let mut next = match (self.offset, self.since) {
             (Some(offset), _) => offset,
             (None, since) => log.first_since(since.unwrap_or_default())?,
@@ -83,7 +84,7 @@ impl Read {
         }
         RecordWriter::new(self.output)
             .copy(&*log, &mut next, self.count)
-            .map_err(|failure| with_advice(failure, &self.dir))?;
+            .map_err(|failure| with_advice(failure, target.path()))?;
         log.close()?;
         Ok(ExitCode::SUCCESS)
     }

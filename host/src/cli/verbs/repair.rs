@@ -13,8 +13,11 @@ use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure, exit_code},
-    open::{begin_copy, copy_streams, engine::EngineArgs},
     output::{note, print_json, print_report, progress::Progress},
+    target::{
+        EngineArgs,
+        directory::{begin_copy, copy_streams},
+    },
     text::{count, visible},
 };
 
@@ -90,30 +93,31 @@ struct Outcome {
 
 impl Repair {
     pub(crate) fn run(&self) -> Done {
-        self.engine.require_files(&self.dir)?;
-        self.engine.require_log(&self.dir)?;
+        let target = self.engine.files(&self.dir)?;
+        target.require_log()?.close()?;
+        let source = target.path();
         let code = match self.dry_run || self.to.is_some() {
-            true => self.repair_all()?,
-            false => metadata::with_manifest(&self.dir, || self.repair_all())??,
+            true => self.repair_all(source)?,
+            false => metadata::with_manifest(source, || self.repair_all(source))??,
         };
-        let missing = metadata::missing_from_snapshot(&self.dir)?;
+        let missing = metadata::missing_from_snapshot(source)?;
         missing.iter().for_each(|it| note(it));
         missing.is_empty().then_some(code).ok_or_else(|| {
             Failure::damaged("the snapshot stays incomplete; copy it again, use an older one, or accept the loss with `proglog restore --incomplete`")
         })
     }
 
-    fn repair_all(&self) -> Done {
-        let dir = self.to.as_ref().unwrap_or(&self.dir);
+    fn repair_all(&self, source: &Path) -> Done {
+        let dir = self.to.as_deref().unwrap_or(source);
         let copy = self
             .to
             .as_ref()
-            .map(|to| copy_all(&self.dir, to))
+            .map(|to| copy_all(source, to))
             .transpose()?;
         let mut root = self.repair(dir, false)?;
         // Report what was done even if a stream fails, and go on with the others.
         let mut failures = Vec::new();
-        root.missing = metadata::missing_from_server(&self.dir).unwrap_or_default();
+        root.missing = metadata::missing_from_server(source).unwrap_or_default();
         let streams = metadata::stream_directories(dir).map_err(|it| failures.push(it.into()));
         for directory in streams.unwrap_or_default() {
             match self.repair(&directory, true) {
@@ -126,7 +130,7 @@ impl Repair {
         if !root.streams.is_empty() {
             // A stream's other losses show only once it has a store and a configuration again.
             root.missing
-                .extend(metadata::missing_from_server(&self.dir).unwrap_or_default());
+                .extend(metadata::missing_from_server(source).unwrap_or_default());
             root.missing.sort();
             root.missing.dedup();
         }
@@ -151,7 +155,7 @@ impl Repair {
             return Err(last);
         }
         for outcome in logs().filter(|_| !self.dry_run) {
-            let log = self.engine.open_to_read(&outcome.dir)?;
+            let log = self.engine.directory(&outcome.dir).open_to_read()?;
             let report = Progress::of_work(|| log.verify())?;
             log.close()?;
             if !report.is_sound() {

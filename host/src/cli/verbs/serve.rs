@@ -10,7 +10,7 @@ mod unused;
 mod write_rules;
 
 use std::{
-    io::{self, Write},
+    io::{self, IsTerminal, Write},
     net::SocketAddr,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -28,7 +28,7 @@ use proglog_host::{
     http::{App, GRACE, Guards, HttpOptions},
     limit_memory,
 };
-use proglog_server::{check_not_unpacking, default_reserve_bytes, remove_unpacked};
+use proglog_server::default_reserve_bytes;
 use tokio::{
     net::{TcpListener, TcpSocket, lookup_host},
     runtime::Builder,
@@ -48,12 +48,12 @@ use self::{
 };
 use crate::cli::{
     failure::{Done, Failure, exit},
-    open::{engine::EngineArgs, open_to_serve},
     options::{StorageArgs, parse_bytes, parse_duration},
     output::note,
     signals::{Hangups, Signals, build_runtime},
     stderr,
     system::{REUSES_ADDRESSES, set_file_limit},
+    target::{EngineArgs, directory::note_if_new},
     text::visible,
 };
 
@@ -254,16 +254,11 @@ impl Serve {
         let rules = rules.map_err(|error| Failure::new("invalid_argument", error))?;
         let tls = self.tls()?;
         let engine = self.engine.with_cache(memory_max / 16);
-        if !engine.is_in_cluster(&self.dir) {
-            check_not_unpacking(&self.dir)?;
+        let (log, home) = engine.open_to_serve(&self.dir, self.storage.options(), self.join)?;
+        if io::stderr().is_terminal() {
+            note_if_new(&*log, &self.dir);
         }
-        let (log, home) = open_to_serve(&engine, &self.dir, self.storage.options(), self.join)?;
         let log = Arc::new(log);
-        if !engine.is_in_cluster(&self.dir)
-            && let Err(error) = remove_unpacked(&self.dir)
-        {
-            note(&error.to_string());
-        }
         let limits = StreamLimits {
             bytes_max: Some(self.stream_bytes_max),
             disk_reserve_bytes: self
@@ -308,7 +303,7 @@ impl Serve {
         let reload = move || reload(tokens.as_deref(), certificate.as_deref());
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
-        let app = app.with_engine_name(self.engine.name(&self.dir));
+        let app = app.with_engine_name(self.engine.directory(&self.dir).engine_name());
         let app = app.with_cache_seconds(self.cache_seconds);
         let app =
             app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
@@ -390,7 +385,7 @@ impl Serve {
         let line = format!(
             "proglog serves {} at {scheme}://{address} with the {} engine",
             visible(self.dir.display().to_string().as_bytes()),
-            self.engine.name(&self.dir),
+            self.engine.directory(&self.dir).engine_name(),
         );
         let print = spawn_blocking(move || {
             // Flush first, so that all startup messages are written before this line appears.

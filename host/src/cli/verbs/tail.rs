@@ -16,7 +16,6 @@ use proglog_host::{Engine, ErrorKind, journal::ask_for_checkpoint};
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{engine::EngineArgs, removed},
     options::{parse_number, parse_offset, parse_time},
     output::{
         note,
@@ -24,7 +23,7 @@ use crate::cli::{
     },
     signals::Stopped,
     system::is_closed,
-    url::url_in,
+    target::{EngineArgs, Target, directory::removed},
 };
 
 /// How often `--follow` asks a stream's server for a checkpoint.
@@ -94,12 +93,13 @@ pub(crate) struct Tail {
 
 impl Tail {
     pub(crate) fn run(&self) -> Done {
-        self.engine.while_in_place(&self.dir, || self.print())
+        let target = &*self.engine.target(&self.dir)?;
+        target.while_in_place(&|| self.print(target))
     }
 
-    fn print(&self) -> Done {
-        let directory = fs::metadata(&self.dir).ok().as_ref().map(identity);
-        let log = self.engine.open_without_waiting(&self.dir)?;
+    fn print(&self, target: &dyn Target) -> Done {
+        let directory = fs::metadata(target.path()).ok().as_ref().map(identity);
+        let log = target.open_without_waiting()?;
         let from = match (self.from, self.since) {
             (Some(offset), _) => offset,
             (None, Some(time_ms)) => log.first_since(time_ms)?,
@@ -107,7 +107,7 @@ impl Tail {
         };
         let mut writer = RecordWriter::new(self.output);
         let mut next = from;
-        if self.follow && url_in(&self.dir).is_some() {
+        if self.follow && target.capabilities().has_server {
             // Let the subscription catch up too, because it only notices a cut of records that it has read itself.
             // It handles every failure except a wrong start, which it would mistake for a truncation.
             if let Err(error) = log.read_batch(from, 1)
@@ -117,14 +117,14 @@ impl Tail {
             }
         } else {
             let copied = writer.copy(&*log, &mut next, u64::MAX);
-            copied.map_err(|failure| with_advice(failure, &self.dir))?;
+            copied.map_err(|failure| with_advice(failure, target.path()))?;
         }
         // Spare a script that gets records the note and its request.
         if io::stderr().is_terminal() || next == Offset(0) {
-            self.engine.note_streams(&self.dir);
+            target.note_streams();
         }
         if self.follow {
-            self.follow(&*log, next, &mut writer, directory)?;
+            self.follow(target, &*log, next, &mut writer, directory)?;
         }
         log.close()?;
         Ok(ExitCode::SUCCESS)
@@ -133,6 +133,7 @@ impl Tail {
     /// Prints new records until a signal arrives, the output is closed or the log is gone.
     fn follow(
         &self,
+        target: &dyn Target,
         log: &dyn Engine,
         next: Offset,
         writer: &mut RecordWriter,
@@ -141,17 +142,17 @@ impl Tail {
         // No wake-up callback is needed, because the loop below polls `stopped`.
         let stopped = Stopped::listen(|| ())?;
         let check_directory = || {
-            if self.engine.is_remote(&self.dir)
-                || fs::metadata(&self.dir).ok().as_ref().map(identity) == directory
+            if !target.capabilities().has_files
+                || fs::metadata(target.path()).ok().as_ref().map(identity) == directory
             {
                 return Ok(());
             }
-            Err(removed(&self.dir))
+            Err(removed(target.path()))
         };
         let (mut subscription, mut asked) = (log.subscribe(next), Instant::now());
         while stopped.exit().is_none() && !is_closed(&io::stdout()) {
-            if asked.elapsed() > ASK_INTERVAL && !self.engine.is_remote(&self.dir) {
-                ask_for_checkpoint(&self.dir);
+            if asked.elapsed() > ASK_INTERVAL && directory.is_some() {
+                ask_for_checkpoint(target.path());
                 asked = Instant::now();
             }
             let mut found = subscription.next_timeout(POLL_INTERVAL);
@@ -180,12 +181,12 @@ impl Tail {
                         continue;
                     }
                     if e.kind() != ErrorKind::OffsetOutOfRange {
-                        return Err(with_advice(e.into(), &self.dir));
+                        return Err(with_advice(e.into(), target.path()));
                     }
                     let next = resume_offset(log, subscription.offset());
                     check_directory()?;
                     let next = next?;
-                    if next == subscription.offset() && url_in(&self.dir).is_some() {
+                    if next == subscription.offset() && target.capabilities().has_server {
                         note(&format!(
                             "the log was truncated and has grown again; continuing at {next}, so read the earlier records again"
                         ));

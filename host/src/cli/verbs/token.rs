@@ -10,9 +10,9 @@ use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::remote_access,
     options::parse_duration,
     output::{note, print_report},
+    target::remote::remote_access,
 };
 
 /// Create a token for `proglog serve --tokens`

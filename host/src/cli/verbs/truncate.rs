@@ -4,17 +4,14 @@ use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Offset, Retention, SegmentSummary};
-use proglog_host::{
-    Engine, ErrorKind,
-    metadata::{Removal, keep_senders, remove_records},
-};
+use proglog_host::{Engine, ErrorKind, metadata::Truncation};
 
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Stretch,
-    open::engine::EngineArgs,
     options::{parse_bytes, parse_duration, parse_offset},
     output::print_result,
+    target::{EngineArgs, Target},
     text::{count, offsets},
 };
 
@@ -81,79 +78,31 @@ struct Limit {
     older_than: Option<Duration>,
 }
 
-/// Where to truncate a log.
-#[derive(Clone, Copy)]
-enum Cut {
-    Before(Offset),
-    After(Offset),
-}
-
 impl Truncate {
     pub(crate) fn run(&self) -> Done {
-        self.engine.noting_streams(&self.dir, self.truncate())
-    }
-
-    fn truncate(&self) -> Done {
-        self.engine.require_log(&self.dir)?;
-        if self.dry_run {
-            let read = self.engine.open_to_read(&self.dir)?;
-            let (before, segments) = (bounds(&*read)?, read.segments()?);
-            let cut = self.limit.cut(&*read)?;
-            let mut after = bounds_after(&*read, cut, &before, &segments)?;
-            // Adjust the prediction for a cluster, where a log has one segment and truncation removes whole blocks.
-            match cut {
-                _ if !self.engine.is_in_cluster(&self.dir) => {}
-                Cut::Before(offset) if before.contains(&offset) => {
-                    after.start = read.locate(offset)?.segment
-                }
-                // Attempt the truncation on the read-only log, only to learn whether the engine refuses it.
-                Cut::After(offset) => match read.truncate_after(offset) {
-                    Err(error) if error.kind() == ErrorKind::Unsupported => {
-                        return Err(error.into());
-                    }
-                    _ => {}
-                },
-                _ => {}
-            }
-            read.close()?;
-            return self.print(before, after, &segments);
-        }
-        let log = self.engine.open_to_remove(&self.dir)?;
+        let target = &*self.engine.target(&self.dir)?;
+        let log = target.require_log()?;
         let (before, segments) = (bounds(&*log)?, log.segments()?);
-        let cut = self.limit.cut(&*log)?;
-        match cut {
-            _ if let Some(remover) = self.engine.remover(&self.dir)? => {
-                match cut {
-                    Cut::Before(offset) => remover.truncate_before(offset)?,
-                    Cut::After(offset) => remover.truncate_after(offset)?,
-                }
-                log.refresh()?;
-            }
-            Cut::Before(offset) if self.engine.is_in_cluster(&self.dir) => {
-                keep_senders(&self.engine.metadata_home(&self.dir)?, &*log, offset)?;
-                log.truncate_before(offset)?;
-            }
-            Cut::Before(offset) => {
-                remove_records(&self.dir, &*log, Removal::Before(offset), || {
-                    log.truncate_before(offset)
-                })?
-            }
-            Cut::After(offset) => remove_records(&self.dir, &*log, Removal::After(offset), || {
-                log.truncate_after(offset)
-            })?,
-        }
-        let mut after = bounds(&*log)?;
-        // Exclude any records that servers have appended in the meantime.
-        after.end = after.end.min(match cut {
-            Cut::Before(_) => before.end.max(after.start),
-            Cut::After(offset) => offset.next().min(before.end),
-        });
-        log.close()?;
-        self.print(before, after, &segments)
+        let truncation = self.limit.truncation(&*log)?;
+        let after = if self.dry_run {
+            predict(target, &*log, truncation, &before, &segments)?
+        } else {
+            log.close()?;
+            target.truncate(truncation)?;
+            let after = bounds(&*target.open_without_waiting()?)?;
+            // Exclude any records that other writers have appended in the meantime.
+            after.start..after.end.min(match truncation {
+                Truncation::Before(_) => before.end.max(after.start),
+                Truncation::After(offset) => offset.next().min(before.end),
+            })
+        };
+        self.print(target, before, after, &segments)
+            .inspect(|_| target.note_streams())
     }
 
     fn print(
         &self,
+        target: &dyn Target,
         before: Range<Offset>,
         after: Range<Offset>,
         segments: &[SegmentSummary],
@@ -178,13 +127,13 @@ impl Truncate {
             true => "would remove",
             false => "removed",
         };
-        let is_in_cluster = self.engine.is_in_cluster(&self.dir);
+        let has_blocks = target.capabilities().has_blocks;
         let removed = match removed {
-            None if is_in_cluster && self.limit.after.is_none() && before.start < before.end => {
+            None if has_blocks && self.limit.after.is_none() && before.start < before.end => {
                 "nothing: only whole blocks of up to 64 KiB are removed, and the first is still needed"
                     .to_owned()
             }
-            Some(Stretch { first, last }) if is_in_cluster => {
+            Some(Stretch { first, last }) if has_blocks => {
                 format!("{first}..={last} ({})", count(records, "record"))
             }
             None => format!("nothing: {}", self.limit.why_nothing(&before, second)),
@@ -231,30 +180,35 @@ impl Limit {
         }
     }
 
-    fn cut(self, log: &dyn Engine) -> Result<Cut, Failure> {
+    fn truncation(self, log: &dyn Engine) -> Result<Truncation, Failure> {
         if let Some(offset) = self.after {
-            return Ok(Cut::After(offset));
+            return Ok(Truncation::After(offset));
         }
         if let Some(offset) = self.before {
-            return Ok(Cut::Before(offset));
+            return Ok(Truncation::Before(offset));
         }
         let mut retention = Retention::new();
         retention.bytes_max = self.bytes_max;
         retention.age_max = self.older_than;
-        Ok(Cut::Before(log.retained_from(&retention, None)?))
+        Ok(Truncation::Before(log.retained_from(&retention, None)?))
     }
 }
 
 /// Returns the range of offsets that the log would have after truncation. Follows the same rules as the library.
-fn bounds_after(
+fn predict(
+    target: &dyn Target,
     log: &dyn Engine,
-    cut: Cut,
+    truncation: Truncation,
     held: &Range<Offset>,
     segments: &[SegmentSummary],
 ) -> Result<Range<Offset>, Failure> {
     let (lowest, next) = (held.start, held.end);
-    match cut {
-        Cut::Before(offset) => {
+    let has_blocks = target.capabilities().has_blocks;
+    match truncation {
+        Truncation::Before(offset) if has_blocks && held.contains(&offset) => {
+            Ok(log.locate(offset)?.segment..next)
+        }
+        Truncation::Before(offset) => {
             if offset > next {
                 // Read the out-of-range offset to get the log's error message.
                 log.read(offset)?;
@@ -266,12 +220,16 @@ fn bounds_after(
             };
             Ok(lowest..next)
         }
-        Cut::After(offset) => {
+        Truncation::After(offset) => {
             let end = offset.next();
             if end < lowest {
                 log.read(Offset(end.0 - 1))?;
             }
-            Ok(lowest..next.min(end))
+            // Attempt the truncation on the read-only log, only to learn whether a cluster's engine refuses it.
+            match has_blocks.then(|| log.truncate_after(offset)) {
+                Some(Err(error)) if error.kind() == ErrorKind::Unsupported => Err(error.into()),
+                _ => Ok(lowest..next.min(end)),
+            }
         }
     }
 }

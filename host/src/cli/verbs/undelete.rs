@@ -5,8 +5,8 @@ use clap::Args;
 use super::configure::print_settings;
 use crate::cli::{
     failure::Done,
-    open::{engine::EngineArgs, streams::with_direct_help},
     options::parse_time,
+    target::{EngineArgs, Request, with_direct_help},
 };
 
 /// Bring back deleted or expired streams
@@ -40,15 +40,8 @@ pub(crate) struct Undelete {
 
 impl Undelete {
     pub(crate) fn run(&self) -> Done {
-        let (engine, at) = (&self.engine, self.removed_at);
-        engine.for_each_stream(&self.urls, "bring back", |stream, session| {
-            let settings = stream.either(
-                engine,
-                session,
-                |it| it.undelete(at),
-                |it, name| it.undelete(name, at),
-            )?;
-            print_settings("brought back ", &stream.name(), settings, self.json)
-        })
+        let request = || Request::Undelete(self.removed_at);
+        let print = |name: &str, it| print_settings("brought back ", name, it, self.json);
+        (self.engine).for_each_stream(&self.urls, "bring back", request, print)
     }
 }

@@ -18,9 +18,12 @@ use self::book::{BookLog, FoundIndex, Missing, Orphan};
 use crate::cli::{
     exchange::{CopiedRecord, continues_batch, is_whole_batch},
     failure::{Done, Failure, exit_code},
-    open::{begin_copy, copy_streams, engine::EngineArgs},
     output::{findings::damage_note, note, print_json, print_report, progress::Progress},
     signals::Stopped,
+    target::{
+        EngineArgs,
+        directory::{begin_copy, copy_streams},
+    },
     text::{count, offsets},
 };
 
@@ -103,11 +106,11 @@ impl Outcome<'_> {
 
 impl Upgrade {
     pub(crate) fn run(&self) -> Done {
-        self.engine.require_files(&self.dir)?;
-        proglog_host::journal::wait_for_stream(&self.dir)?;
-        let source = BookLog::open(&self.dir)?;
+        let target = self.engine.files(&self.dir)?;
+        proglog_host::journal::wait_for_stream(target.path())?;
+        let source = BookLog::open(target.path())?;
         let found = &source.found;
-        let mut copy = begin_copy(&self.dir, &self.dest)?;
+        let mut copy = begin_copy(target.path(), &self.dest)?;
         let stopped = Stopped::listen(|| {})?;
         let store_bytes = found.segments.iter().map(|segment| segment.store_bytes);
         // The stores are read twice: once to copy them, once to compare the copy.
@@ -163,7 +166,7 @@ impl Upgrade {
 
     /// Verifies the copy with the chosen engine, and checks that all records have a checksum.
     fn check(&self, copy: &DirectoryCopy) -> Result<(), Failure> {
-        let log = self.engine.open_to_read(copy.path())?;
+        let log = self.engine.directory(copy.path()).open_to_read()?;
         let report = log.verify()?;
         log.close()?;
         if report.segments.iter().any(|it| it.unchecked_records > 0) {

@@ -14,20 +14,20 @@ use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure, exit_code},
-    open::{engine::EngineArgs, indexes_without_store},
     output::{
         findings::{print_findings, tail_note},
         note,
         progress::Progress,
         unless_closed, write_json,
     },
+    target::{EngineArgs, directory::indexes_without_store},
     text::{bytes, count, visible},
 };
 
 /// Check every byte of a log; exit with 1 if it is damaged
 ///
 /// In a server's directory, this also checks all streams and the metadata files. It leaves out a stream that the server
-/// removes meanwhile.
+/// removes meanwhile, and warns of stray logs: those below streams/ that are not streams.
 ///
 /// The log is never changed. A torn tail or a bad index is reported as a note, not as damage: no acknowledged record is
 /// lost, and the next append repairs the file.
@@ -86,13 +86,14 @@ struct Verdict {
 
 impl Verify {
     pub(crate) fn run(&self) -> Done {
-        self.engine.require_files(&self.dir)?;
-        self.engine.while_in_place(&self.dir, || self.verify_all())
+        let target = &*self.engine.files(&self.dir)?;
+        target.while_in_place(&|| self.verify_all(target.path()))
     }
 
-    fn verify_all(&self) -> Done {
-        let mut verdict = self.verify(&self.dir, false)?;
-        let (directories, unwritten) = metadata::written_directories(&self.dir)?;
+    fn verify_all(&self, dir: &Path) -> Done {
+        let mut verdict = self.verify(dir, false)?;
+        let (directories, unwritten) = metadata::written_directories(dir, false)?;
+        metadata::stray_warnings(dir).iter().for_each(|it| note(it));
         unwritten.iter().for_each(|it| note(&it.to_string()));
         verdict.sound &= unwritten.is_empty();
         for directory in directories {
@@ -102,10 +103,8 @@ impl Verify {
                 verdict.streams.push(stream);
             }
         }
-        verdict.missing = metadata::missing_from_snapshot(&self.dir)?;
-        verdict
-            .missing
-            .extend(metadata::missing_from_server(&self.dir)?);
+        verdict.missing = metadata::missing_from_snapshot(dir)?;
+        verdict.missing.extend(metadata::missing_from_server(dir)?);
         verdict.sound &= verdict.missing.is_empty();
         let mut out = Vec::new();
         if self.json {
@@ -123,7 +122,7 @@ impl Verify {
     }
 
     fn verify(&self, dir: &Path, is_stream: bool) -> Result<Verdict, Failure> {
-        let log = match self.engine.open_without_waiting(dir) {
+        let log = match self.engine.directory(dir).open_without_waiting() {
             Err(failure) if indexes_without_store(dir).is_empty() => {
                 return Err(failure.needing_log(dir));
             }

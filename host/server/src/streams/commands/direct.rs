@@ -3,26 +3,39 @@
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
-use percent_encoding::{percent_decode_str, utf8_percent_encode};
-use proglog::Options;
-use proglog_engine::remote::{ESCAPED, ListedStream, Listing, StreamPage, StreamSettings};
+use percent_encoding::utf8_percent_encode;
+use proglog::{Compacted, Compaction, Offset, Options};
+use proglog_engine::{
+    home::STREAMS,
+    remote::{ESCAPED, ListedStream, Listing, StreamPage, StreamSettings},
+};
 use serde_json::{Map, Value, json};
 
+use super::{offline::Truncation, read_only::ReadOnlyDisk};
 use crate::{
-    Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, StreamLimits, Streams,
-    home::disk::Guard,
+    Copies, Engine, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, StreamLimits,
+    Streams,
+    home::{directory_name, disk::Guard, is_hashed, until_won},
+    metadata::DISK,
     reserve::Reserve,
-    served::Need,
+    served::{Change, Need, Observer, ServedLog},
     streams::{
-        Changeable, Create, Expiry, ForkFrom, Listed, Ownership, Selection, SettingsChange,
-        StreamRetention, is_reserved, joined::Joined, metadata::manifest,
+        Changeable, CopiedState, Create, Expiry, ForkFrom, Listed, Ownership, Selection,
+        SettingsChange, Stream, StreamRetention, adopt_effects, is_reserved,
+        joined::Joined,
+        metadata::{files::CATALOG_FILE, manifest},
     },
 };
 
 /// The streams of joined servers, none of which need be running, or of a stopped server's directory.
+///
+/// Each method takes the same steps as a request. Where a name is optional, `None` is the log at `/` of joined servers.
 pub struct DirectStreams {
     server: Home,
+    mode: Mode,
     streams: Streams,
+    /// Whether the directory had streams but no catalog, like the destination of a mirror.
+    is_copy: bool,
     /// Set for a snapshot. Dropped after `streams`.
     _snapshot: Option<manifest::Relisting>,
     /// The lock of a directory.
@@ -30,58 +43,71 @@ pub struct DirectStreams {
 }
 
 impl DirectStreams {
-    /// Connects to the storage. Fails if the log at `/` does not exist, to catch a mistyped location.
-    pub fn open(server: Home) -> Result<Self> {
-        server.open(Mode::Read, Options::new())?.close()?;
-        let Some((disk, path)) = server.disk.as_ref().zip(server.backend.path()) else {
-            let streams = Streams::new(Ownership::Joined(join_servers(&server)?));
-            return Ok(Self {
-                server,
-                streams,
-                _snapshot: None,
-                _lock: None,
-            });
-        };
-        let lock = disk
-            .lock_directory(path)
-            .map_err(|error| match error.kind() {
-                ErrorKind::Locked => Error::new(
-                    ErrorKind::Locked,
-                    format!("{server} is in use; give its server's URL"),
-                ),
+    /// Connects to the storage. With [`Mode::Read`], no file of a directory is changed.
+    pub fn open(server: Home, mode: Mode) -> Result<Self> {
+        server.check_finished()?;
+        let (mut lock, mut snapshot, mut is_copy) = (None, None, false);
+        let streams = if let Some((disk, path)) = server.disk.as_ref().zip(server.backend.path()) {
+            let refuse = |why: &str| {
+                let message = format!("{server} {why} run `proglog checkpoint {server}`");
+                Error::new(ErrorKind::Locked, message)
+            };
+            let in_use = |error: Error| match error.kind() {
+                ErrorKind::Locked => {
+                    refuse("is in use; give its server's URL, or stop the server and")
+                }
                 _ => error,
-            })?;
-        let snapshot = manifest::lacks(&server)?.map(|it| manifest::Relisting(server.clone(), it));
-        // Keep the reserve that the server has stored, instead of replacing it.
-        let limits = StreamLimits {
-            bytes_max: None,
-            disk_reserve_bytes: Reserve::stored_bytes(&server),
+            };
+            lock = Some(disk.lock_directory(path).map_err(in_use)?);
+            let all = path.join(STREAMS);
+            is_copy = all.exists() && !path.join(CATALOG_FILE).exists();
+            if mode == Mode::Write {
+                snapshot = manifest::Relisting::begin(&server)?;
+                open_directory(server.clone())?
+            } else {
+                let streams =
+                    open_directory(Home::on_disk(Arc::new(ReadOnlyDisk(DISK)), path.to_owned()))?;
+                // Creations and appends are replayed in memory, but a deletion has to move a directory.
+                if !streams.unreadable().is_empty() && Observer::new(&all).exists() {
+                    return Err(refuse("has unfinished changes; start its server, or"));
+                }
+                streams
+            }
+        } else {
+            // Unlike a real server, do not take over the home, so that a mirror can keep writing to it.
+            let joined =
+                Joined::join(server.to_joined()?, Options::new(), StreamLimits::default())?;
+            Streams::new(Ownership::Joined(Arc::new(joined)))
         };
-        let streams = Streams::open_in(server.clone(), Options::new(), limits)?;
-        if let Ownership::Sole(sole) = &streams.ownership {
-            sole.catalog.is_command.store(true, SeqCst);
-            sole.load_forks()?;
-        }
         Ok(Self {
             server,
+            mode,
             streams,
+            is_copy,
             _snapshot: snapshot,
-            _lock: Some(lock),
+            _lock: lock,
         })
     }
 
     /// Makes the changes complete. In a directory, empties the journal.
     pub fn close(self) -> Result<()> {
         match self.streams.ownership {
+            _ if self.mode == Mode::Read => Ok(()),
             // Open and close a writer, to flush the notifications for live readers before the program exits.
             Ownership::Joined(_) => self.server.open(Mode::Write, Options::new())?.close(),
+            // A mirror does not update a catalog, so its later removals would look like losses.
+            _ if self.is_copy => self
+                .streams
+                .close()
+                .and(self.server.backend.remove(CATALOG_FILE)),
             Ownership::Sole(_) => self.streams.close(),
         }
     }
 
-    /// Percent-decodes a stream's name. Returns `None` if the result is not UTF-8.
-    pub fn unescape(name: &str) -> Option<String> {
-        Some(percent_decode_str(name).decode_utf8().ok()?.into_owned())
+    /// Runs `work`, and then closes the streams, even if it has failed.
+    pub fn close_after<T>(self, work: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
+        let (done, closed) = (work(&self), self.close());
+        done.and_then(|done| closed.map(|()| done))
     }
 
     /// Returns a page like that of `GET /v1/streams`. `url_of` turns a percent-encoded stream name into its URL.
@@ -97,11 +123,18 @@ impl DirectStreams {
         let listed = |name: &str, details: Value| {
             // Escape `/` and `.` too, because empty and `.` components are dropped from a log's name.
             let escaped = utf8_percent_encode(name, const { &ESCAPED.add(b'/').add(b'.') });
+            // Prefer the directory's real name: a stray log may be at any other spelling.
+            let real = self
+                .server
+                .backend
+                .path()
+                .and(directory_name(name))
+                .filter(|it| !is_hashed(it));
             let mut details = details.as_object().cloned().unwrap_or_default();
             details.remove("name");
             ListedStream {
                 name: name.to_owned(),
-                url: url_of(&escaped.to_string()),
+                url: url_of(&real.unwrap_or_else(|| escaped.to_string())),
                 details,
             }
         };
@@ -180,7 +213,7 @@ impl DirectStreams {
     /// Deletes a stream with its records.
     pub fn delete(&self, name: &str) -> Result<()> {
         plain(match &self.streams.ownership {
-            Ownership::Sole(sole) => sole.delete_alone(name),
+            Ownership::Sole(sole) => sole.lifecycle.delete_alone(name),
             Ownership::Joined(joined) => joined.delete(name, None),
         })
     }
@@ -188,10 +221,7 @@ impl DirectStreams {
     /// Changes a stream's settings by a JSON merge patch, and returns them.
     pub fn configure(&self, name: &str, patch: &Map<String, Value>) -> Result<Value> {
         let settings = plain(match patch.is_empty() {
-            true => self
-                .streams
-                .get_confirmed(name, Need::end())
-                .map(|it| Changeable::of(&it)),
+            true => self.get(name).map(|it| Changeable::of(&it)),
             false => SettingsChange::parse(patch).and_then(|it| self.streams.configure(name, &it)),
         })?;
         Ok(json!(settings))
@@ -204,9 +234,9 @@ impl DirectStreams {
     }
 
     /// Gives up the streams and files that have vanished from a directory.
-    pub fn accept_losses(&self) -> Result<()> {
+    pub(crate) fn accept_losses(&self) -> Result<()> {
         match &self.streams.ownership {
-            Ownership::Sole(sole) => plain(sole.accept_losses()),
+            Ownership::Sole(sole) => plain(sole.loader.accept_losses()),
             Ownership::Joined(_) => Ok(()),
         }
     }
@@ -215,17 +245,121 @@ impl DirectStreams {
     pub fn erase_removed(&self, name: &str) -> Result<()> {
         plain(self.streams.erase_kept(name))
     }
+
+    /// Returns the directories of the removed streams whose names are unknown.
+    pub fn nameless_removals(&self) -> Result<Vec<String>> {
+        plain(self.streams.nameless_removals())
+    }
+
+    /// Removes records from the beginning or the end of a log.
+    pub fn truncate(&self, name: Option<&str>, truncation: Truncation) -> Result<()> {
+        let truncate = |change| self.mutate(name, change, |it| truncation.apply(it));
+        plain(match truncation {
+            Truncation::Before(offset) => self
+                .streams
+                .with_space(|| truncate(Change::RemoveBefore(offset))),
+            Truncation::After(offset) => truncate(Change::CutAfter(offset)),
+        })
+    }
+
+    /// Keeps only the latest record of each key.
+    pub fn compact(&self, name: Option<&str>, compaction: &Compaction) -> Result<Compacted> {
+        plain(match name {
+            Some(name) => plain(self.get(name))?
+                .compact(compaction)
+                .map(Option::unwrap_or_default),
+            None => self.mutate(None, Change::Compact, |it| it.compact(compaction)),
+        })
+    }
+
+    /// Erases a record from a stream, which may be removed, and from its forks. With `keeps_state`, fails with
+    /// [`ErrorKind::Conflict`] rather than withdraw a summary whose records are gone.
+    pub fn redact(&self, name: Option<&str>, offset: Offset, keeps_state: bool) -> Result<Copies> {
+        let Some(name) = name else {
+            return plain(self.mutate(None, Change::Redact(offset), |it| {
+                it.redact_and_list(offset)
+            }));
+        };
+        let stream = plain(self.get(name).or_else(
+            |error| match self.streams.registry.cached(name) {
+                _ if !is_absence(&error) => Err(error),
+                // Leave an expired stream in its place: this may be an old snapshot.
+                Some(ended) => Ok(ended),
+                None => self.streams.last_kept(name)?.ok_or(error),
+            },
+        ))?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build();
+        let runtime = runtime.map_err(|it| Error::new(ErrorKind::Io, it.to_string()))?;
+        let redacted = runtime.block_on(self.streams.redact(stream, offset, keeps_state, |_| true));
+        plain(redacted).map_err(|error| match error.kind() {
+            ErrorKind::Refused if keeps_state => Error::new(ErrorKind::Conflict, error.to_string()),
+            _ => error,
+        })
+    }
+
+    /// Like [`Engine::adopt_effects`].
+    pub fn adopt_effects(&self, name: Option<&str>, json: &str) -> Result<()> {
+        let (state, (log, stream)) = (CopiedState::parse(json.as_bytes())?, plain(self.log(name))?);
+        plain(adopt_effects(&log, stream.as_deref(), &state))
+    }
+
+    /// Loads a log. If a database has lost commits, this starts a new incarnation of the stream, so that clients can
+    /// detect that offsets are reused.
+    pub fn load(&self, name: Option<&str>) -> Result<()> {
+        plain(self.log(name)).map(drop)
+    }
+
+    /// Returns whether a stream is missing, deleted or expired.
+    pub(super) fn lacks(&self, name: &str) -> bool {
+        self.get(name).is_err_and(|it| is_absence(&it))
+    }
+
+    fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
+        self.streams.get_confirmed(name, Need::end())
+    }
+
+    fn log(&self, name: Option<&str>) -> Outcome<(Arc<ServedLog>, Option<Arc<Stream>>)> {
+        if let Some(name) = name {
+            return self.get(name).map(|it| (it.log(), Some(it)));
+        }
+        let root = self.streams.home().open(Mode::Write, Options::new())?;
+        Ok((self.streams.serve_root(Arc::new(root)), None))
+    }
+
+    fn mutate<T: Default>(
+        &self,
+        name: Option<&str>,
+        change: Change,
+        apply: impl Fn(&dyn Engine) -> Result<T>,
+    ) -> Outcome<T> {
+        let (log, _stream) = self.log(name)?;
+        until_won(|| log.mutate(change, &apply)).map(Option::unwrap_or_default)
+    }
 }
 
-/// Joins the servers. Unlike a real server, does not take over the home, so a mirror can keep writing to it.
-pub(super) fn join_servers(server: &Home) -> Result<Arc<Joined>> {
-    let server = server.to_joined()?;
-    server.check_finished()?;
-    Joined::join(server, Options::new(), StreamLimits::default()).map(Arc::new)
+/// Starts the server of a directory that the caller has locked.
+fn open_directory(server: Home) -> Result<Streams> {
+    // Keep the reserve that the server has stored, instead of replacing it.
+    let limits = StreamLimits {
+        bytes_max: None,
+        disk_reserve_bytes: Reserve::stored_bytes(&server),
+    };
+    let streams = Streams::open_in(server, Options::new(), limits)?;
+    if let Ownership::Sole(sole) = &streams.ownership {
+        sole.catalog.is_command.store(true, SeqCst);
+        sole.loader.load_forks()?;
+    }
+    Ok(streams)
+}
+
+fn is_absence(error: &ServerError) -> bool {
+    matches!(error, ServerError::NoSuchStream | ServerError::Deleted)
 }
 
 /// Converts a [`ServerError`] to an [`Error`] for the command line.
-pub(super) fn plain<T>(outcome: Outcome<T>) -> Result<T> {
+fn plain<T>(outcome: Outcome<T>) -> Result<T> {
     outcome.map_err(|error| {
         let kind = match error {
             ServerError::Log(error)

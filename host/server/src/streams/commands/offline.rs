@@ -2,12 +2,14 @@
 
 use std::{ops::Range, path::Path};
 
+use percent_encoding::percent_decode_str;
 use proglog::{Clock, Offset, Options, ProducerLast};
 use proglog_engine::home::closed_stream;
 
 use crate::{
-    Engine, EngineKind, ErrorKind, Home, Mode, Result,
-    home::encoded_name,
+    Copies, Engine, Error, ErrorKind, Home, Mode, Result,
+    home::{encoded_name, is_hashed},
+    metadata::home_at,
     positions,
     served::{Change, Readers},
     sound::check_segment,
@@ -34,6 +36,36 @@ pub enum Removal {
     At(Offset),
     /// The records that a compaction drops.
     Outdated,
+}
+
+/// Where to truncate a log.
+#[derive(Clone, Copy)]
+pub enum Truncation {
+    /// Removes the segments below this offset.
+    Before(Offset),
+    /// Removes the records above this offset.
+    After(Offset),
+}
+
+impl Truncation {
+    /// Truncates a log, without regard to a server's metadata.
+    pub fn apply(self, log: &dyn Engine) -> Result<()> {
+        match self {
+            Self::Before(offset) => log.truncate_before(offset),
+            Self::After(offset) => log.truncate_after(offset),
+        }
+    }
+
+    /// Truncates a log, and updates the metadata in `home`.
+    pub fn apply_in(self, home: &Home, log: &dyn Engine) -> Result<()> {
+        let apply = || self.apply(log);
+        match (home.backend.path(), self) {
+            (Some(path), Self::Before(it)) => remove_records(path, log, Removal::Before(it), apply),
+            (Some(path), Self::After(it)) => remove_records(path, log, Removal::After(it), apply),
+            (None, Self::Before(it)) => keep_senders(home, log, it).and_then(|()| apply()),
+            (None, Self::After(_)) => apply(),
+        }
+    }
 }
 
 /// Calls `remove` to remove records from `log`, which is the open log in `directory`. If the directory belongs to a
@@ -63,7 +95,7 @@ fn remove_in<T>(
     removal: Removal,
     remove: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let home = Home::directory(EngineKind::Native, directory);
+    let home = home_at(directory);
     let end = log.next_offset()?;
     if let Some(mut checkpoint) = load(&home, log)? {
         let change = match removal {
@@ -123,16 +155,42 @@ fn remove_in<T>(
 }
 
 /// Returns whether the summary in this directory was corrected for the redaction of this record.
-pub fn is_left_out(directory: &Path, offset: Offset) -> Result<bool> {
-    let summary = summary::describe(&Home::directory(EngineKind::Native, directory))?;
+fn is_left_out(directory: &Path, offset: Offset) -> Result<bool> {
+    let summary = summary::describe(&home_at(directory))?;
     Ok(summary.is_some_and(|it| it.without == Some(offset) && it.covers(offset)))
 }
 
-/// Returns whether a redaction in this directory would withdraw a summary whose records are gone.
-pub fn would_lose_state(directory: &Path, log: &dyn Engine, offset: Offset) -> Result<bool> {
-    let home = Home::directory(EngineKind::Native, directory);
-    Ok(log.lowest_offset()? > Offset(0)
-        && summary::describe(&home)?.is_some_and(|it| summary::may_contain(&it, log, offset)))
+/// Like [`DirectStreams::redact`](super::direct::DirectStreams::redact), but only for `log`, the open log in `directory`.
+pub fn redact_record(
+    directory: &Path,
+    log: &dyn Engine,
+    offset: Offset,
+    keeps_state: bool,
+) -> Result<Copies> {
+    let has_summary = || crate::metadata::has_summary(directory);
+    let (had_summary, is_history_gone) = (has_summary(), log.lowest_offset()? > Offset(0));
+    if keeps_state
+        && had_summary
+        && is_history_gone
+        && summary::describe(&home_at(directory))?
+            .is_some_and(|it| summary::may_contain(&it, log, offset))
+    {
+        let message = "this would delete the stream's summary, the only copy of the removed records' state; first store a corrected one";
+        return Err(Error::new(ErrorKind::Conflict, message));
+    }
+    remove_records(directory, log, Removal::At(offset), || {
+        let is_withdrawn = had_summary && !has_summary();
+        let is_summary_clean = is_withdrawn || had_summary && is_left_out(directory, offset)?;
+        let is_gone = |kind| matches!(kind, ErrorKind::Gap | ErrorKind::OffsetOutOfRange);
+        let mut copies = match log.redact_and_list(offset) {
+            // The record was already removed from the log, so only the summary could have it.
+            Err(error) if is_summary_clean && is_gone(error.kind()) => Copies::default(),
+            copies => copies?,
+        };
+        copies.is_summary_withdrawn |= is_withdrawn;
+        copies.is_history_gone |= is_withdrawn && is_history_gone;
+        Ok(copies)
+    })
 }
 
 /// Updates the metadata of a log that has become shorter, and begins a new life.
@@ -152,7 +210,7 @@ pub(in crate::streams) fn note_cut(home: &Home, log: &dyn Engine) -> Result<()> 
 
 /// Saves the senders' state before the records below `offset` are removed. For server logs that are not stored in a
 /// directory.
-pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()> {
+fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()> {
     let Some(mut checkpoint) = load(home, log)? else {
         return Ok(());
     };
@@ -194,7 +252,7 @@ pub fn export_effects(
     home: &Home,
     log: &dyn Engine,
     copied: Range<Offset>,
-    report: impl FnOnce(&crate::Error),
+    report: impl FnOnce(&Error),
 ) -> Result<Option<String>> {
     let Some(loaded) = load(home, log)? else {
         return Ok(None);
@@ -250,6 +308,23 @@ pub fn takes_only_json(home: &Home) -> Result<bool> {
 /// Returns the home of a server's stream. `stream` is its directory name or its percent-encoded name.
 pub fn stream_home(server: &Home, stream: &str) -> Home {
     Home::of(server.backend.stream(&encoded_name(stream)))
+}
+
+/// Returns the name of the stream in a [`stream_home`].
+pub fn stream_name(server: &Home, stream: &str) -> Result<String> {
+    if is_hashed(stream)
+        && let Some(config) = Config::read(&stream_home(server, stream))?
+    {
+        return Ok(config.name);
+    }
+    let message =
+        "the argument names no stream, because its escapes are not UTF-8; write %25 for %";
+    unescape(stream).ok_or_else(|| Error::new(ErrorKind::InvalidArgument, message))
+}
+
+/// Percent-decodes a stream's name. Returns `None` if the result is not UTF-8.
+pub fn unescape(name: &str) -> Option<String> {
+    Some(percent_decode_str(name).decode_utf8().ok()?.into_owned())
 }
 
 /// Loads a log's state. Returns `None` if the log belongs to no server.

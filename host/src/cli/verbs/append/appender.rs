@@ -4,7 +4,7 @@ use std::{ops::Range, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, NewRecord, Offset};
 use proglog_engine::wire::{check_json, without_bom};
-use proglog_host::{Engine, Error, ErrorKind, metadata::last_sent};
+use proglog_host::{Engine, Error, ErrorKind};
 
 use super::{
     args::Append,
@@ -17,8 +17,8 @@ use crate::cli::{
     offsets::Appended,
     output::{note, progress::Progress},
     signals::Stopped,
+    target::Target,
     text::{count, preview},
-    url::url_in,
 };
 
 /// How many characters of a line or value an error message shows.
@@ -27,6 +27,7 @@ const SHOWN_CHARS: usize = 60;
 /// The state of a running append.
 pub(super) struct Appender<'a> {
     append: &'a Append,
+    target: &'a dyn Target,
     log: &'a dyn Engine,
     /// Whether the log is a stream that takes only JSON.
     is_json: bool,
@@ -54,15 +55,18 @@ pub(super) struct Appender<'a> {
 impl<'a> Appender<'a> {
     pub(super) fn new(
         append: &'a Append,
+        target: &'a dyn Target,
         log: &'a dyn Engine,
         is_json: bool,
         input: &Input,
         stopped: &'a Stopped,
     ) -> Self {
         // Do not retry buffered appends: a server's restart may lose acknowledged records, which this command cannot resend.
-        let may_retry = url_in(&append.dir).is_some() && log.durability() != Durability::Buffered;
+        let may_retry =
+            target.capabilities().has_server && log.durability() != Durability::Buffered;
         Self {
             append,
+            target,
             log,
             is_json,
             stopped,
@@ -159,11 +163,8 @@ impl<'a> Appender<'a> {
     pub(super) fn append_all(&mut self, input: &Input) -> Done {
         if let Some(id) = &self.append.producer_id {
             let sequence = self.append.producer_sequence;
-            let (id, dir) = (id.as_bytes(), &self.append.dir);
-            let sent = match url_in(dir) {
-                Some(_) => None,
-                None => last_sent(&self.append.engine.metadata_home(dir)?, self.log, id)?,
-            };
+            let id = id.as_bytes();
+            let sent = self.target.last_sent(self.log, id)?;
             self.history = ProducerHistory::find(self.log, id, sent, sequence, self.stopped)?;
         }
         loop {
@@ -297,7 +298,7 @@ impl<'a> Appender<'a> {
         let offsets = match &not_json {
             _ if batch.is_empty() => Ok(None),
             // A local or cluster log does not validate JSON, so refuse the batch here, as a server would.
-            Some(_) if url_in(&self.append.dir).is_none() => {
+            Some(_) if !self.target.capabilities().has_server => {
                 Err(Error::new(ErrorKind::Refused, ""))
             }
             _ => self.check_found().map(|()| self.send(&batch).map(Some))?,

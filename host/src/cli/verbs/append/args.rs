@@ -12,9 +12,9 @@ use serde_json::json;
 use crate::cli::{
     failure::Failure,
     offsets::Appended,
-    open::engine::EngineArgs,
     options::{StorageArgs, parse_number},
     output::{print_report, unless_closed},
+    target::EngineArgs,
 };
 
 /// Limits of a batch. Each batch is appended as a whole or not at all.

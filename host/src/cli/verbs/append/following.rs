@@ -10,17 +10,20 @@ use super::args::Append;
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Appended,
-    open::{Rollback, note_if_new},
     output::{files::printed_files, note},
     signals::Stopped,
     system,
+    target::{
+        Target,
+        directory::{Rollback, note_if_new},
+    },
 };
 
 /// How long to wait before trying again after a failure of the log.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Appends the files' lines. Stops at the end of the files or, with `--follow`, when a signal arrives.
-pub(super) fn run(append: &Append) -> Done {
+pub(super) fn run(append: &Append, target: &dyn Target) -> Done {
     if append.files.iter().any(|file| file.as_os_str() == "-") {
         return Err(Failure::usage(
             "--follow and --resume need files; omit these options to read standard input",
@@ -31,10 +34,11 @@ pub(super) fn run(append: &Append) -> Done {
             "--follow and --resume do not work on Windows; omit them to append the files as they are now",
         ));
     }
-    let (rollback, settings) = (Rollback::before(&append.dir), settings(append)?);
+    let (rollback, settings) = (Rollback::before(target.path()), settings(append, target)?);
     let (mut session, waker) = Session::new(&settings).map_err(Failure::of_options)?;
     let mut run = Run {
         append,
+        target,
         stopped: Stopped::listen(move || drop(waker))?,
         appended: Appended::default(),
         has_begun: settings.is_remote,
@@ -68,12 +72,12 @@ pub(super) fn run(append: &Append) -> Done {
     done.map(|()| interrupted.unwrap_or(ExitCode::SUCCESS))
 }
 
-fn settings(append: &Append) -> Result<Settings<'_>, Failure> {
+fn settings<'a>(append: &'a Append, target: &dyn Target) -> Result<Settings<'a>, Failure> {
     Ok(Settings {
         files: &append.files,
         is_following: append.follow,
         origin: append.origin.as_deref(),
-        is_remote: append.engine.is_remote(&append.dir),
+        is_remote: !target.capabilities().has_files,
         initial_offset: append.storage.initial_offset,
         descriptors: descriptors(),
         outputs: printed_files(),
@@ -81,7 +85,7 @@ fn settings(append: &Append) -> Result<Settings<'_>, Failure> {
         path_header: append.path_header.as_deref(),
         delimiter: append.delimiter(),
         keeps_delimiter: append.keep_newline,
-        is_json: append.engine.takes_only_json(&append.dir)?,
+        is_json: target.must_check_json()?,
         overhead_bytes: append.overhead_bytes(),
         record_bytes_max: append.storage.sizes.record_bytes_max,
         batch_max: append.batch_max(),
@@ -109,6 +113,7 @@ fn descriptors() -> usize {
 /// The state that is kept across retries.
 struct Run<'a> {
     append: &'a Append,
+    target: &'a dyn Target,
     stopped: Stopped,
     appended: Appended,
     /// Whether to retry failures. True once the log was opened, and always for a remote log, whose server may start
@@ -120,11 +125,11 @@ struct Run<'a> {
 
 impl Run<'_> {
     fn open(&mut self) -> Result<Destination, Failure> {
-        let Append { engine, dir, .. } = self.append;
-        let (to, _) = engine.open_to_append(dir, self.append.storage.options())?;
+        let (to, _) = self.target.open_to_write(self.append.storage.options())?;
+        self.target.refuse_closed(&*to.log)?;
         self.has_begun = true;
         if self.append.follow && !self.is_failing {
-            note_if_new(&*to.log, dir);
+            note_if_new(&*to.log, self.target.path());
         }
         Ok(to)
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use proglog::{Durability, Offset, Options};
 
-use crate::cli::{exchange::Format, open::engine::EngineArgs, options::SizeArgs};
+use crate::cli::{exchange::Format, options::SizeArgs, target::EngineArgs};
 
 /// Create a log from an export, with the same records at the same offsets
 ///

@@ -1,10 +1,9 @@
 //! Opens or creates the target log of an import.
 
 use proglog::{GapCause, Offset};
-use proglog_engine::remote::check_import;
 
 use super::{overlap::Overlap, state::Importer};
-use crate::cli::{failure::Failure, open::remote_access, url::url_in};
+use crate::cli::failure::Failure;
 
 impl Importer<'_> {
     /// Opens the target log if it exists. Fails if that log cannot take an input that starts at offset `first`. Later
@@ -25,9 +24,7 @@ impl Importer<'_> {
             let message = format!("there is already a log in {dir}; {advice}");
             return Err(Failure::new("exists", message));
         }
-        let log = import
-            .engine
-            .open_to_write(&import.dir, import.options(first))?;
+        let log = self.target.open_to_write(import.options(first))?.0.log;
         // If the target is empty, such as a newly created stream, advance it to the input's first offset.
         if import.keep_gaps && first > Offset(0) && log.next_offset()? == Offset(0) {
             log.skip_to_because(first, GapCause::Skipped)?;
@@ -53,13 +50,10 @@ impl Importer<'_> {
     /// Creates the log if it does not exist yet. Called just before each write.
     pub(super) fn create_log(&mut self) -> Result<(), Failure> {
         if self.log.is_none() {
-            let import = self.import;
-            if let Some(url) = url_in(&import.dir) {
-                // Check the import permission first, or a token that can create but not import leaves an empty stream.
-                check_import(url, &remote_access()?)?;
-            }
-            let options = import.options(self.next);
-            let log = import.engine.open_to_write(&import.dir, options)?;
+            // Check the import permission first, or a token that can create but not import leaves an empty stream.
+            self.target.check_import()?;
+            let options = self.import.options(self.next);
+            let log = self.target.open_to_write(options)?.0.log;
             let next = log.next_offset()?;
             if next != self.next {
                 let expected = self.next;
@@ -75,7 +69,7 @@ impl Importer<'_> {
 
     /// Returns the log's next offset, or `None` if there is no log yet.
     pub(super) fn next_of_log(&self) -> Result<Option<Offset>, Failure> {
-        match self.import.engine.open_to_read(&self.import.dir) {
+        match self.target.open_to_read() {
             Ok(log) => Ok(Some(log.next_offset()?)),
             Err(failure) if failure.is_not_found() => Ok(None),
             Err(failure) => Err(failure),

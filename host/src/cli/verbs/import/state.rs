@@ -11,10 +11,12 @@ use crate::cli::{
     input::Input,
     offsets::{Appended, Stretch},
     output::progress::Progress,
+    target::Target,
 };
 
 pub(super) struct Importer<'a> {
     pub(super) import: &'a Import,
+    pub(super) target: &'a dyn Target,
     pub(super) input: &'a Input,
     pub(super) decoder: Decoder,
     /// The target log. An existing log is opened when the first offset of the input is known. A new log is created just

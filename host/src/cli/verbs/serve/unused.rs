@@ -36,7 +36,7 @@ impl Serve {
     pub(super) fn database_unused(&self) -> Option<String> {
         let mut names = Cluster::ALL
             .into_iter()
-            .filter(|_| !self.engine.is_in_cluster(&self.dir))
+            .filter(|_| self.engine.cluster(&self.dir).is_none())
             .map(Cluster::name)
             .filter(|it| !variables::is_empty(&format!("{it}-url")));
         let (setting, name) = names.find_map(|it| Some((given(&format!("{it}-url"))?, it)))?;

@@ -18,7 +18,7 @@ use proglog_engine::native::files_to_read;
 use proglog_host::ErrorKind;
 use serde::Serialize;
 
-use crate::cli::{failure::Failure, input::read_at, open::require_directory};
+use crate::cli::{failure::Failure, input::read_at, target::directory::require_directory};
 
 /// A read-only backend that hides the files named in `hidden`.
 #[derive(Debug)]
