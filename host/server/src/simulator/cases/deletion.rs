@@ -348,3 +348,32 @@ fn erasing_a_name_spares_the_unreadable_streams_of_other_names() {
         );
     }
 }
+
+#[test]
+fn a_retry_finishes_an_erasure_that_was_killed() {
+    let prepare = || {
+        let simulation = Simulation::scripted(|_| ());
+        assert_eq!(simulation.call("PUT", "private").0, 201);
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation
+    };
+    let erase = |simulation: &mut Simulation| {
+        let call = Call::new("DELETE", "/v1/removed/a".to_owned());
+        simulation.ask(&call).status
+    };
+    at_each_operation(DiskFault::Crash, prepare, erase, |simulation, _| {
+        simulation.end_process();
+        simulation.disk.volume().heal();
+        simulation.start().unwrap();
+        let list = Call::new("GET", "/v1/removed".to_owned());
+        let page = simulation.ask(&list).json();
+        assert!(page["nameless"].is_null(), "{page}");
+        let status = erase(simulation);
+        let all = simulation.disk.subdirectories("/server/streams".as_ref());
+        for path in all.unwrap().iter().filter(|it| !it.ends_with(".journal")) {
+            let names = simulation.disk.names(path).unwrap();
+            assert!(names.is_empty(), "{names:?}");
+        }
+        page["streams"][0].is_null() && status == 204
+    });
+}

@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     mem,
     ops::Bound::{Excluded, Included, Unbounded},
+    path::Path,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -22,7 +23,8 @@ use super::tail_apart::TailApart;
 use crate::{
     ErrorKind, Home, Result, blocking, hash,
     home::{
-        CONFIG_FILE, RemovedName, WITHDRAWN_CONFIG_FILE, corrected, directory_name, disk::failed,
+        CONFIG_FILE, RemovedName, WITHDRAWN_CONFIG_FILE, corrected, directory_name,
+        disk::{Disk, failed},
     },
     lock,
     streams::{
@@ -255,15 +257,20 @@ impl RemovedFiles {
         .concat()
     }
 
-    /// Returns the directories of the unreadable streams that have files left.
+    /// Returns the directories of the unreadable streams that have files left, and no withdrawn settings to name them.
     pub(super) fn nameless(&self) -> Vec<String> {
+        let is_withdrawn = |it: &RemovedName| {
+            let home = self.home_of(*it);
+            let content = home.backend.read(WITHDRAWN_CONFIG_FILE).ok().flatten();
+            content.is_some_and(|it| matches!(Config::parse(&it, &home), Ok(Some(_))))
+        };
         let has_files = |it: &RemovedName| {
             let home = self.home_of(*it);
             let place = self.server.locate(&home);
             place.is_some_and(|(disk, path)| disk.names(path).is_ok_and(|it| !it.is_empty()))
         };
         self.unreadable()
-            .filter(has_files)
+            .filter(|it| !is_withdrawn(it) && has_files(it))
             .map(|it| it.to_string())
             .collect()
     }
@@ -394,18 +401,25 @@ impl RemovedFiles {
 
     /// Deletes the files of a removed stream. Call [`RemovedFiles::sync`] first.
     pub(super) fn delete(&self, removed: RemovedName) -> Result<()> {
-        let home = self.home_of(removed).backend;
-        if let Some((disk, path)) = self.server.disk.as_ref().zip(home.path()) {
-            // Remove the configuration first, so that an interruption leaves nothing that could be brought back.
-            // Ignore errors: the next step meets them too.
-            let _ = disk.remove_file(&path.join(CONFIG_FILE));
+        let home = self.home_of(removed);
+        let place = self.server.locate(&home);
+        if let Some((disk, path)) = place {
+            // Withdraw the configuration first, so that an interruption leaves nothing that could be brought back. Unlike
+            // `Home::withdraw_config`, this costs no sync. Ignore errors: the next step meets them too.
+            let config = path.join(CONFIG_FILE);
+            let renamed = disk.rename(&config, &path.join(WITHDRAWN_CONFIG_FILE));
+            let _ = renamed.or_else(|_| disk.remove_file(&config));
         }
         // Keep the tail for as long as the stream can be brought back.
-        if !matches!(home.read_start(CONFIG_FILE, 0), Ok(None)) {
-            home.delete()?;
+        if !matches!(home.backend.read_start(CONFIG_FILE, 0), Ok(None)) {
+            home.backend.delete()?;
         }
         self.tail_of(removed).map_or(Ok(()), |it| it.remove())?;
-        home.delete()?;
+        // The target of a symbolic link may hold other programs' files.
+        if let Some((disk, path)) = place.filter(|(disk, path)| !disk.is_mounted_apart(path)) {
+            delete_records(disk, path)?;
+        }
+        home.backend.delete()?;
         self.forget(removed);
         Ok(())
     }
@@ -503,6 +517,22 @@ pub(in crate::streams) fn completed_trace(server: &Home) -> Result<Option<Vec<u8
         };
     }
     Ok(None)
+}
+
+/// Empties a removed stream's directory except for its withdrawn settings. A retry finds it by the name in those.
+fn delete_records(disk: &dyn Disk, directory: &Path) -> Result<()> {
+    // Ignore errors: the directory is gone, or its deletion meets them too.
+    let names = disk.names(directory).unwrap_or_default();
+    for name in names.iter().filter(|it| *it != WITHDRAWN_CONFIG_FILE) {
+        let file = directory.join(name);
+        // Fail only if the file remains: another thread may have deleted it concurrently.
+        if let Err(error) = disk.remove(&file)
+            && disk.exists(&file).unwrap_or(true)
+        {
+            return Err(failed("delete", directory, &error));
+        }
+    }
+    Ok(())
 }
 
 fn first_at(removed_ms: u64) -> RemovedName {
