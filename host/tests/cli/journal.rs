@@ -194,6 +194,32 @@ fn readers_wait_for_a_running_server(engine: &str) {
     assert_eq!(follower.line(), "\"later\"\n");
 }
 
+#[test]
+fn list_and_configure_include_the_journal_of_a_killed_server() {
+    let Frozen { mut site, new, .. } = Frozen::new("native");
+    site.end(Signal::KILL);
+    let copy = site.beside("copy");
+    let stream = copy.join("streams").join(&new);
+    let commands: [(&str, &[&dyn AsRef<OsStr>]); 3] = [
+        ("list", &[&copy, &"--sort=size"]),
+        ("configure", &[&stream]),
+        ("configure", &[&stream, &"--retain-bytes=1", &"--dry-run"]),
+    ];
+    for (verb, args) in commands {
+        let copied = Command::new("cp")
+            .arg("-a")
+            .args([&site.dir, &copy])
+            .status();
+        assert!(copied.unwrap().success());
+        let (code, printed) = site.run(verb, args);
+        assert!(code == 0 && printed.contains(&new), "{verb}: {printed}");
+        assert_eq!(site.run("checkpoint", &[&copy]).0, 0);
+        assert_eq!(site.run(verb, args), (0, printed));
+        assert_eq!(stored(&copy, &new), ["fresh"]);
+        fs::remove_dir_all(&copy).unwrap();
+    }
+}
+
 fn commands_name_the_checkpoint_after_a_kill(engine: &str) {
     let Frozen { mut site, old, new } = Frozen::new(engine);
     assert_writers_are_refused(engine, &site, &["absent"]);

@@ -44,26 +44,21 @@ const WRITING: [&str; 10] = [
 ];
 /// The intended differences: stream, verbs, result by URL, result by path. All of these failures have exit code 4.
 const INTENDED: [(&str, &str, &str, &str); 4] = [
-    // A log can be read for as long as its directory is in place.
+    // A log can be opened for as long as its directory is in place.
     (
         "expired",
-        "read tail info export truncate",
+        "read tail info export truncate compact",
         "not_found",
         "ok",
     ),
     (
         "deleted-source",
-        "read tail info export truncate",
+        "read tail info export truncate compact",
         "refused",
         "ok",
     ),
     // Scripts may rely on these kinds of error.
-    (
-        "deleted-source",
-        "configure compact truncate delete",
-        "refused",
-        "not_found",
-    ),
+    ("deleted-source", "configure delete", "refused", "not_found"),
     ("closed", "append import", "closed", "refused"),
 ];
 /// The keys with which `info` describes the argument and its files.
@@ -246,13 +241,13 @@ fn appends_by_path_reach_the_stream_and_its_backup() {
 }
 
 #[test]
-fn an_append_by_path_does_not_vanish_with_an_expired_stream() {
+fn an_append_by_path_warns_of_an_expired_stream() {
     let mut site = site_with(&[]);
     site.create("s", &[("stream-ttl", "0")], "1");
     site.stop();
     // The server may or may not have moved the directory yet.
     if site.file("s", "").exists() {
-        assert!(run(&site, "append data/streams/s", 4).contains("expired"));
+        assert!(run(&site, "append data/streams/s", 0).contains("expired"));
         run(&site, "create data/streams/s", 0);
     }
     run(&site, "append data/streams/s", 0);
@@ -368,6 +363,33 @@ fn a_redaction_by_path_erases_or_reports_each_copy() {
             files.any(|it| String::from_utf8_lossy(&it).contains(&format!("secret-{name}")));
         assert_eq!(has_it, is_left, "{name}");
     }
+}
+
+#[test]
+fn removals_by_path_leave_the_other_streams_and_the_servers_files_alone() {
+    let mut site = site_with(&["plain", "source"]);
+    site.fork("fork", "source");
+    site.stop();
+    run(&site, "snapshot data backup", 0);
+    for (server, name, has_forks) in [("data", "plain", false), ("backup", "source", true)] {
+        let stream = format!("{server}/streams/{name}");
+        let others = || {
+            let mut all = stamps(&site.beside(server));
+            // The stream's mark in `streams.changed/` has its name too.
+            let is_own = |path: &Path| path.iter().any(|it| it == name || it == "streams.manifest");
+            all.retain(|path, _| path.is_file() && !is_own(path));
+            all
+        };
+        let before = others();
+        let printed = run(&site, &format!("redact {stream} 0"), 0);
+        assert_eq!(printed.contains("forks"), has_forks, "{printed}");
+        run(&site, &format!("compact {stream}"), 0);
+        run(&site, &format!("truncate {stream} --after 1"), 0);
+        assert_eq!(run(&site, &format!("tail {stream}"), 0), "2\n");
+        assert_eq!(others(), before, "{server}");
+    }
+    run(&site, "redact backup/streams/missing 0", 4);
+    run(&site, "restore backup --dir restored", 0);
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! A target in its storage: a directory, PostgreSQL or NATS.
 //!
-//! Records are read and appended with the log's own engine. For all other work on a stream, the command takes the place
-//! of a server, through [`DirectStreams`]. Where it cannot, it removes records with the log's engine too: on NATS, in a
-//! directory that is not a stream's, and beside a running server.
+//! Records are read, appended and removed with the log's own engine, which touches no other stream. The command takes the
+//! place of a server, through [`DirectStreams`], to manage streams, to redact forks, and to remove records in PostgreSQL.
 
 use std::{
     io::{self, IsTerminal},
@@ -137,18 +136,14 @@ impl Storage {
         Ok(Some((DirectStreams::open(server, Mode::Write)?, name)))
     }
 
-    /// Removes records `as_server` if possible, and otherwise from the log `alone`.
+    /// Removes records `as_server` in PostgreSQL, and otherwise from the log `alone`.
     fn remove<T>(
         &self,
         kind: EngineKind,
         as_server: impl FnOnce(&DirectStreams, Option<&str>) -> proglog_host::Result<T>,
         alone: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Result<T> {
-        if let Some(stream) = &self.stream
-            && let Some(streams) = stream.open_server(kind, Mode::Write)?
-        {
-            return Ok(streams.close_after(|it| as_server(it, Some(&stream.name)))?);
-        } else if let Some((streams, name)) = self.join()? {
+        if let Some((streams, name)) = self.join()? {
             return Ok(streams.close_after(|it| as_server(it, name.as_deref()))?);
         }
         // A removal must also work on a NATS cluster that does not sync writes.
@@ -161,6 +156,16 @@ impl Storage {
         done.and_then(|done| Ok(closed.map(|()| done)?))
     }
 
+    /// In a directory, leaves the stream's forks as they are.
+    fn redact_log(&self, offset: Offset, keeps_state: bool) -> Result<Copies> {
+        self.require_log()?.close()?;
+        self.remove(
+            self.engine.kind(),
+            |streams, name| streams.redact(name, offset, keeps_state),
+            |log| self.redact_alone(log, offset, keeps_state),
+        )
+    }
+
     fn redact_alone(&self, log: &dyn Engine, offset: Offset, keeps_state: bool) -> Result<Copies> {
         let record = log.read(offset).ok();
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
@@ -171,7 +176,12 @@ impl Storage {
                 "this was the producer's last record, so the producer may append it again; also remove it at the source",
             );
         }
-        if self.is_stream() && self.stream.as_ref().is_some_and(StreamPath::may_have_forks) {
+        if self.is_stream()
+            && self
+                .stream
+                .as_ref()
+                .is_some_and(StreamPath::may_have_relatives)
+        {
             note("if this stream has forks or a source, they keep the record; redact it in each");
             copies.are_left = true;
         }
@@ -292,7 +302,7 @@ impl Target for Storage {
         if let Some(stream) = &self.stream {
             let valid = options.validate().map_err(Into::into);
             is_new = valid
-                .and_then(|()| stream.prepare_append())
+                .and_then(|()| stream.prepare_append(note))
                 .map_err(Failure::of_options)?;
             if stream.is_unserved && !self.is_stream() {
                 let server = stream.server.display();
@@ -383,14 +393,20 @@ impl Target for Storage {
 
     fn redact(&self, offset: Offset, keeps_state: bool) -> Result<Copies> {
         // A removed stream has no directory here, but its server may still keep it.
-        if self.stream.is_none() || self.path.exists() {
-            self.require_log()?.close()?;
+        if let Some(stream) = &self.stream
+            && let Some(streams) = stream.open_to_redact(self.engine.kind())?
+        {
+            let name = Some(stream.name.as_str());
+            let redacted = streams.close_after(|it| it.redact(name, offset, keeps_state));
+            return redacted.or_else(|error| match error.kind() {
+                // The cause may be in another stream, so redact at least this one.
+                ErrorKind::Io | ErrorKind::Full | ErrorKind::Corrupt => self
+                    .redact_log(offset, keeps_state)
+                    .map_err(|_| Failure::from(error)),
+                _ => Err(Failure::from(error)),
+            });
         }
-        self.remove(
-            self.engine.kind(),
-            |streams, name| streams.redact(name, offset, keeps_state),
-            |log| self.redact_alone(log, offset, keeps_state),
-        )
+        self.redact_log(offset, keeps_state)
     }
 
     fn stream_name(&self) -> Result<String> {
@@ -403,10 +419,7 @@ impl Target for Storage {
             Request::Create(settings) if let Some(source) = settings.forked_from.clone() => {
                 settings.forked_from = Some(self.source_name(&server, source)?);
             }
-            Request::Configure(patch) if patch.is_empty() => mode = Mode::Read,
-            Request::Configure(patch) if patch.contains_key("dry_run") => {
-                // The forecast reads the stream's files, so they must have all records.
-                self.directory().map(wait_for_stream).transpose()?;
+            Request::Configure(patch) if patch.is_empty() || patch.contains_key("dry_run") => {
                 mode = Mode::Read;
             }
             _ => {}

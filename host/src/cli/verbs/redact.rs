@@ -28,8 +28,8 @@ use crate::cli::{
 /// To find the offset, use `proglog tail --offsets`.
 ///
 /// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. Redact it in
-/// every snapshot, even if the command warns of none. A stream's forks are redacted too, and a removed stream can be
-/// redacted while it is kept. While the server runs, both need the stream's URL.
+/// every snapshot, fork by fork, even if the command warns of none. On a server, a stream's forks are redacted too, and a
+/// removed stream can be redacted while it is kept. While the server runs, both need the stream's URL.
 /// The bytes may stay on the disk until the file system reuses the space.
 #[derive(Debug, Args)]
 #[command(after_help = "\

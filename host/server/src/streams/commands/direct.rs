@@ -16,12 +16,13 @@ use crate::{
     Copies, Engine, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, StreamLimits,
     Streams,
     home::{directory_name, disk::Guard, is_hashed, until_won},
+    journal::check_server,
     metadata::DISK,
     reserve::Reserve,
-    served::{Change, Need, Observer, ServedLog},
+    served::{Change, Need, ServedLog, Unreadable},
     streams::{
         Changeable, CopiedState, Create, Expiry, ForkFrom, Listed, Ownership, Selection,
-        SettingsChange, Stream, StreamRetention, adopt_effects, is_reserved,
+        SettingsChange, Sole, Stream, StreamRetention, adopt_effects, is_reserved,
         joined::Joined,
         metadata::{files::CATALOG_FILE, manifest},
     },
@@ -43,35 +44,32 @@ pub struct DirectStreams {
 }
 
 impl DirectStreams {
-    /// Connects to the storage. With [`Mode::Read`], no file of a directory is changed.
+    /// Connects to the storage. With [`Mode::Read`], no file of a directory is changed, unless a killed server has
+    /// left entries in its journal. Those are first written to their streams.
     pub fn open(server: Home, mode: Mode) -> Result<Self> {
         server.check_finished()?;
         let (mut lock, mut snapshot, mut is_copy) = (None, None, false);
         let streams = if let Some((disk, path)) = server.disk.as_ref().zip(server.backend.path()) {
-            let refuse = |why: &str| {
-                let message = format!("{server} {why} run `proglog checkpoint {server}`");
-                Error::new(ErrorKind::Locked, message)
-            };
             let in_use = |error: Error| match error.kind() {
                 ErrorKind::Locked => {
-                    refuse("is in use; give its server's URL, or stop the server and")
+                    let message = format!(
+                        "{server} is in use; give its server's URL, or stop the server and run `proglog checkpoint {server}`"
+                    );
+                    Error::new(ErrorKind::Locked, message)
                 }
                 _ => error,
             };
             lock = Some(disk.lock_directory(path).map_err(in_use)?);
-            let all = path.join(STREAMS);
-            is_copy = all.exists() && !path.join(CATALOG_FILE).exists();
+            is_copy = path.join(STREAMS).exists() && !path.join(CATALOG_FILE).exists();
             if mode == Mode::Write {
                 snapshot = manifest::Relisting::begin(&server)?;
                 open_directory(server.clone())?
             } else {
-                let streams =
-                    open_directory(Home::on_disk(Arc::new(ReadOnlyDisk(DISK)), path.to_owned()))?;
-                // Creations and appends are replayed in memory, but a deletion has to move a directory.
-                if !streams.unreadable().is_empty() && Observer::new(&all).exists() {
-                    return Err(refuse("has unfinished changes; start its server, or"));
+                if check_server(path).is_err() {
+                    // Deletions and forecasts need current files. Ignore errors: the entries are then replayed in memory.
+                    let _ = Sole::empty_journal(server.clone(), Options::new(), Unreadable::Refuse);
                 }
-                streams
+                open_directory(Home::on_disk(Arc::new(ReadOnlyDisk(DISK)), path.to_owned()))?
             }
         } else {
             // Unlike a real server, do not take over the home, so that a mirror can keep writing to it.
@@ -253,13 +251,11 @@ impl DirectStreams {
 
     /// Removes records from the beginning or the end of a log.
     pub fn truncate(&self, name: Option<&str>, truncation: Truncation) -> Result<()> {
-        let truncate = |change| self.mutate(name, change, |it| truncation.apply(it));
-        plain(match truncation {
-            Truncation::Before(offset) => self
-                .streams
-                .with_space(|| truncate(Change::RemoveBefore(offset))),
-            Truncation::After(offset) => truncate(Change::CutAfter(offset)),
-        })
+        let change = match truncation {
+            Truncation::Before(offset) => Change::RemoveBefore(offset),
+            Truncation::After(offset) => Change::CutAfter(offset),
+        };
+        plain(self.mutate(name, change, |it| truncation.apply(it)))
     }
 
     /// Keeps only the latest record of each key.
@@ -283,7 +279,6 @@ impl DirectStreams {
         let stream = plain(self.get(name).or_else(
             |error| match self.streams.registry.cached(name) {
                 _ if !is_absence(&error) => Err(error),
-                // Leave an expired stream in its place: this may be an old snapshot.
                 Some(ended) => Ok(ended),
                 None => self.streams.last_kept(name)?.ok_or(error),
             },

@@ -1,6 +1,9 @@
 //! Decides which stream and which directory the argument `DIR/streams/NAME` means.
 
-use std::path::{self, Path, PathBuf, is_separator};
+use std::{
+    collections::HashSet,
+    path::{self, Path, PathBuf, is_separator},
+};
 
 use proglog_engine::remote::StreamSettings;
 
@@ -13,7 +16,11 @@ use crate::{
     home::{CONFIG_FILE, disk::Disk},
     journal::check_server,
     metadata::{DISK, home_at},
-    streams::{Config, Expiry, ServerDirectory, metadata::lost, sole::catalog::listed_names},
+    streams::{
+        Config, Expiry, ServerDirectory,
+        metadata::{files::CATALOG_FILE, lost},
+        sole::catalog::listed_names,
+    },
 };
 
 /// A path below a server's `streams/`. The stream need not exist.
@@ -78,8 +85,9 @@ impl StreamPath {
 
     /// Takes the place of the stream's server. Returns `None` if that is impossible, for example because the server is
     /// running, but there is a log that can be opened by itself.
-    pub fn open_server(&self, kind: EngineKind, mode: Mode) -> Result<Option<DirectStreams>> {
-        if self.is_unserved {
+    fn open_server(&self, kind: EngineKind, mode: Mode) -> Result<Option<DirectStreams>> {
+        // Probe the lock, because opening would wait for it.
+        if self.is_unserved || has_log(&self.directory) && DISK.lock_log(&self.server).is_none() {
             return Ok(None);
         }
         let open = |()| DirectStreams::open(Home::directory(kind, &self.server), mode);
@@ -89,30 +97,59 @@ impl StreamPath {
         }
     }
 
-    /// Creates the stream if it is missing, and returns whether it did. Fails if the stream is deleted or has expired,
-    /// because its server would discard the appended records.
-    pub fn prepare_append(&self) -> Result<bool> {
+    /// Takes the place of the server if a redaction needs it to reach forks or a removed stream. Never does so in a
+    /// snapshot or a mirror, where a server could expire streams. Those have no catalog.
+    pub fn open_to_redact(&self, kind: EngineKind) -> Result<Option<DirectStreams>> {
+        match self.server.join(CATALOG_FILE).exists() && self.may_have_relatives() {
+            true => self.open_server(kind, Mode::Write),
+            false => Ok(None),
+        }
+    }
+
+    /// Creates the stream if it is missing, and returns whether it did. Fails if the stream is deleted or its fixed expiry
+    /// time has passed, because no server would serve the appended records.
+    pub fn prepare_append(&self, warn: fn(&str)) -> Result<bool> {
         let open = |mode| self.open_server(EngineKind::Native, mode);
         let Ok(Some(config)) = Config::read_if_whole(&home_at(&self.directory)) else {
             let create = |it: &DirectStreams| it.create(&self.name, StreamSettings::default());
             return open(Mode::Write)?.map_or(Ok(false), |it| it.close_after(create));
         };
         let may_expire = config.expiry != Expiry::NEVER;
-        if config.is_deleted
-            || may_expire && open(Mode::Read)?.is_some_and(|it| it.lacks(&self.name))
-        {
+        let has_expired = may_expire && open(Mode::Read)?.is_some_and(|it| it.lacks(&self.name));
+        if config.is_deleted || has_expired && config.expiry.ttl_seconds.is_none() {
             let message = "the stream was deleted or has expired; run `proglog undelete` or `proglog create` first";
             return Err(Error::new(ErrorKind::Refused, message));
+        } else if has_expired {
+            // A change to the files renews a time to live, unless the server has already recorded the expiry.
+            warn(
+                "the stream's time to live has expired, so its server may remove it with these records",
+            );
         }
         Ok(false)
     }
 
-    /// Returns whether any stream of the server, even a removed one, may be a fork.
-    pub fn may_have_forks(&self) -> bool {
-        let is_plain =
-            |it: &Home| matches!(Config::read_if_whole(it), Ok(Some(it)) if it.fork.is_none());
-        let entries = ServerDirectory(&home_at(&self.server)).scan();
-        !entries.is_ok_and(|all| all.iter().all(|it| is_plain(&it.home)))
+    /// Returns `false` if the stream is in place and certainly has neither a source nor a fork, not even a removed one.
+    pub fn may_have_relatives(&self) -> bool {
+        self.has_relatives().unwrap_or(true)
+    }
+
+    fn has_relatives(&self) -> Option<bool> {
+        // A repair may have lost the link between a fork and its source.
+        let read = |home: &Home| {
+            Config::read_if_whole(home)
+                .ok()?
+                .filter(|it| !it.was_repaired)
+        };
+        let own = read(&home_at(&self.directory))?;
+        let (mut others, mut sources) = (HashSet::new(), HashSet::new());
+        for entry in ServerDirectory(&home_at(&self.server)).scan().ok()? {
+            let config = read(&entry.home)?;
+            others.insert(config.id);
+            sources.extend(config.fork.as_ref().map(|it| it.id));
+        }
+        others.remove(&own.id);
+        // A source that is gone may have been a fork of this stream.
+        Some(own.fork.is_some() || !sources.is_subset(&others))
     }
 }
 
