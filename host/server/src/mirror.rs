@@ -35,10 +35,8 @@ use crate::{
             backlog::{Backlog, created_streams},
             snapshot::readers_moved_back,
         },
-        directory::Entry,
         erase_copy, for_full_batches, home_of,
         metadata::{files, manifest, summary},
-        strays::Strays,
     },
 };
 
@@ -420,7 +418,7 @@ impl Mirror {
     /// not being copied yet.
     fn skip_damaged(&mut self, homes: &mut Vec<Home>) {
         let open = BTreeSet::from_iter(self.pairs.values().map(|it| &it.name));
-        let (mut before, strays) = (std::mem::take(&mut self.skipped), Strays::of(&self.from));
+        let mut before = std::mem::take(&mut self.skipped);
         homes.retain(|home| {
             let (name, path) = (home.to_string(), home.backend.path());
             // Finding a damaged record again would read the whole stream.
@@ -432,9 +430,6 @@ impl Mirror {
             let Some(path) = path.filter(|_| !open.contains(&name)) else {
                 return true;
             };
-            if strays.contains(&Entry { home: home.clone() }) {
-                return false;
-            }
             let damage = match Config::of_log(home) {
                 Ok(config) if config.as_ref().is_none_or(|it| it.is_erased) => None,
                 read => (metadata::lost_files(path)

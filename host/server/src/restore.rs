@@ -18,7 +18,7 @@ use std::{
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{CopyOwner, FsBackend, JournalOwner, Options, system::entry_path};
+use proglog::{CopyOwner, FsBackend, Options, system::entry_path};
 use proglog_engine::home::STREAMS;
 
 use self::staging::Staging;
@@ -30,7 +30,7 @@ use crate::{
         is_hashed,
     },
     metadata,
-    served::{TAIL_FILE, Unreadable},
+    served::Unreadable,
     streams::{
         Config, ServerDirectory, Sole, clock,
         copies::{
@@ -40,7 +40,7 @@ use crate::{
         directory::Entry,
         home_of,
         metadata::{
-            files::is_replaced,
+            files::{is_of_log, is_replaced, remove_lone_marker},
             lost,
             manifest::{self, Outdated, path_in},
             seal,
@@ -52,9 +52,8 @@ use crate::{
 };
 
 const DISK: FileSystem = FileSystem(EngineKind::Native);
-/// The prefixes of the server's own names in `streams/`, other than those of streams.
-const INTERNAL: [&str; 3] = [JournalOwner::DIRECTORY, ".tail-", staging::PROBE];
-/// The first word in the mark of an unfinished restore. A stream's name follows, unless all is restored.
+/// The first word in the mark of an unfinished restore. If one stream is restored, its name follows. Otherwise a line follows
+/// for each stray log that stays.
 const MARK: &str = "restore";
 const VERIFIED_AT_ONCE: usize = 4;
 
@@ -75,7 +74,7 @@ pub struct Restored {
 /// If `stream` is given, or `snapshot` is the copy of one stream, replaces only that stream. The stream that it
 /// replaces is kept like a deleted one.
 ///
-/// Skips stray logs, and the streams and outdated files that the snapshot's manifest does not list. Names them with `tracing`.
+/// Skips the streams and outdated files that the snapshot's manifest does not list. Names them with `tracing`.
 ///
 /// Verifies the snapshot first. Calls `progress(done, total)` after each stream's verification, and after its copy.
 ///
@@ -145,7 +144,7 @@ impl Restore<'_> {
     fn run(&self, snapshot: &Path, staging: Option<&Staging>) -> Result<Restored> {
         let Self { server, stream, .. } = *self;
         let from = Home::directory(EngineKind::Native, snapshot);
-        manifest::remove_lone_marker(server);
+        remove_lone_marker(server);
         check_places(snapshot, server)?;
         let lock = || staging.is_none().then(|| lock_server(server)).transpose();
         let early_lock = server.exists().then(lock).transpose()?;
@@ -198,7 +197,7 @@ impl Restore<'_> {
     /// An interrupted restore has given up the old logs, and its own may take the room for this one.
     fn make_room(&self) -> Result<()> {
         let to = Home::directory(EngineKind::Native, self.server);
-        match self.stream.is_none() && to.mark()?.as_deref() == Some(MARK.as_bytes()) {
+        match self.stream.is_none() && strays_in_mark(&to)?.is_some() {
             true => remove_logs(&to, &replaced_entries(&to, &[])?, &[]),
             false => Ok(()),
         }
@@ -218,7 +217,8 @@ impl Restore<'_> {
         let old = old.transpose()?;
         let moved = staging.filter(|it| one.is_none() && it.can_move_to(server));
         if moved.is_none() {
-            check_space(logs, server, old.as_deref())?;
+            let copied = Vec::from_iter(streams.iter().chain(logs.last()).cloned());
+            check_space(&copied, server, old.as_deref())?;
         }
         if let Some(old) = &old {
             warn_of_discarded(from, &to, streams, old, is_whole)?;
@@ -245,9 +245,9 @@ impl Restore<'_> {
 struct Selection {
     /// Set if that is only one stream.
     one: Option<(Home, Config)>,
-    /// Otherwise the directories of all streams, including deleted ones that have forks.
+    /// Otherwise the directories of all streams, including deleted ones that have forks, and stray logs that may be streams.
     streams: Vec<PathBuf>,
-    /// The directories that have records. If all is restored, the last is the top directory.
+    /// The directories that are verified. If all is restored, the last is the top directory.
     logs: Vec<PathBuf>,
 }
 
@@ -260,9 +260,11 @@ impl Selection {
         for entry in entries.filter(|it| !outdated.contains(&path_in(&it.directory_name(), ""))) {
             let (path, name) = (path_of(&entry.home)?, entry.directory_name());
             if strays.contains(&entry) {
+                let action = entry.name().map_or("skipping", |_| "copying");
                 tracing::warn!(
-                    "skipping the stray log {STREAMS}/{name}, which has no {CONFIG_FILE}; `proglog export` reads its records"
+                    "{action} the stray log {STREAMS}/{name}, which has no {CONFIG_FILE} and is not served; `proglog export` reads its records"
                 );
+                streams.extend(entry.name().map(|_| path));
             } else if let Some(config) = Config::of_log(&entry.home).transpose() {
                 logs.extend((!config.is_ok_and(|it| it.is_erased)).then(|| path.clone()));
                 streams.push(path);
@@ -320,7 +322,7 @@ fn find_outdated(snapshot: &Home, stream: Option<&str>) -> Result<Outdated> {
     Ok(outdated)
 }
 
-/// Names the streams among the server's `old` entries that the snapshot does not have, and the stray logs in them.
+/// Names the streams among the server's `old` entries that the snapshot does not have, and the stray logs that it replaces.
 fn warn_of_discarded(
     snapshot: &Home,
     server: &Home,
@@ -344,14 +346,8 @@ fn warn_of_discarded(
         };
         tracing::warn!("discarding the streams that are not in {snapshot}{doubt}: {names}");
     }
-    for stray in Strays::of(server).paths()? {
-        if old
-            .iter()
-            .filter_map(Entry::path)
-            .any(|it| stray.starts_with(it))
-        {
-            tracing::warn!("discarding the stray log {}", stray.display());
-        }
+    for name in stray_names(server)?.intersection(&restored) {
+        tracing::warn!("replacing the stray log {STREAMS}/{name}");
     }
     Ok(())
 }
@@ -360,28 +356,41 @@ fn warn_of_discarded(
 /// stay, unless a stream takes their place.
 fn replaced_entries(server: &Home, streams: &[PathBuf]) -> Result<Vec<Entry>> {
     let (disk, restored) = (place(server)?.0, file_names(streams));
-    // An interrupted restore leaves partial streams, which would pass for strays.
-    let strays = server.mark()?.is_none().then(|| Strays::of(server));
+    let strays = stray_names(server)?;
     let stays = |entry: &Entry| {
         let (path, name) = (entry.path()?, entry.directory_name());
         if restored.contains(&name) || entry.is_discarded().ok()? {
             return None;
         }
         let files = disk.names(path).ok()?;
-        let is_own = |it: &String| {
-            is_replaced(it)
-                || it == TAIL_FILE
-                || it.contains(".damaged-")
-                || it.starts_with("proglog.")
-        };
         let is_foreign = entry.name().is_none() && !is_hashed(&name)
-            || !files.is_empty() && !files.iter().any(is_own)
-            || strays.as_ref().is_some_and(|it| it.contains(entry));
+            || !files.is_empty() && !files.iter().any(|it| is_of_log(it))
+            || strays.contains(&name);
         Some(is_foreign && !files.iter().any(|it| it == CONFIG_FILE))
     };
     let mut entries = ServerDirectory(server).scan()?;
     entries.retain(|it| stays(it) != Some(true));
     Ok(entries)
+}
+
+/// Returns the directory names of the server's stray logs that are named like streams.
+fn stray_names(server: &Home) -> Result<BTreeSet<String>> {
+    // An interrupted restore leaves partial streams, which look the same.
+    if let Some(names) = strays_in_mark(server)? {
+        return Ok(names);
+    }
+    let (_admission, strays) = (server.admit(), Strays::of(server));
+    let mut entries = ServerDirectory(server).streams()?;
+    entries.retain(|it| it.name().is_some() && strays.contains(it));
+    Ok(entries.iter().map(Entry::directory_name).collect())
+}
+
+/// Returns `None` unless a restore of all streams was interrupted.
+fn strays_in_mark(server: &Home) -> Result<Option<BTreeSet<String>>> {
+    let mark = server.mark()?.unwrap_or_default();
+    let mark = String::from_utf8_lossy(&mark);
+    let mut lines = mark.lines();
+    Ok((lines.next() == Some(MARK)).then(|| lines.map(str::to_owned).collect()))
 }
 
 fn file_names(paths: &[PathBuf]) -> BTreeSet<String> {
@@ -420,7 +429,9 @@ fn replace_logs(
 ) -> Result<()> {
     let (disk, path) = place(to)?;
     let old = replaced_entries(to, streams)?;
-    to.set_mark(MARK)?;
+    let kept = &stray_names(to)? - &file_names(streams);
+    let lines = Vec::from_iter([MARK.to_owned()].into_iter().chain(kept));
+    to.set_mark(&lines.join("\n"))?;
     remove_logs(to, &old, streams)?;
     fill()?;
     // Ignore errors: the disk may be full, and a server needs no catalog to start.
@@ -438,14 +449,17 @@ fn replace_logs(
 fn remove_logs(server: &Home, old: &[Entry], streams: &[PathBuf]) -> Result<()> {
     let ((disk, path), mut names) = (place(server)?, file_names(streams));
     names.extend(old.iter().map(Entry::directory_name));
-    // Keep `streams` itself, which may be a mount point.
-    let all = path.join(STREAMS);
-    if disk.exists(&all).map_err(|it| failed("read", &all, &it))? {
-        clear(&**disk, &all, |name| {
-            names.contains(name) || INTERNAL.iter().any(|it| name.starts_with(it))
-        })?;
+    ServerDirectory(server).clear(&names)?;
+    let files = disk.names(path).map_err(|it| failed("read", path, &it))?;
+    // The simulator's names of directories end with a slash.
+    for name in files
+        .iter()
+        .filter(|it| is_replaced(it.trim_end_matches('/')))
+    {
+        let file = entry_path(path, name);
+        (disk.remove(&file)).map_err(|it| failed("remove", &file, &it))?;
     }
-    clear(&**disk, path, is_replaced)
+    (disk.sync_directory(path)).map_err(|it| failed("sync", path, &it))
 }
 
 /// Replaces one stream of the server in `to`, whose lock the caller holds, with the one in `from`.
@@ -486,6 +500,7 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
     }
     removed_files.sync()?;
     home.backend.finish(config.id)?;
+    manifest::add_stream(&home)?;
     to.remove_mark()
 }
 
@@ -501,20 +516,6 @@ fn place(home: &Home) -> Result<(&Arc<dyn Disk>, &Path)> {
 
 fn refuse(message: String) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
-}
-
-/// Durably removes the selected files and directories.
-fn clear(disk: &dyn Disk, directory: &Path, selects: impl Fn(&str) -> bool) -> Result<()> {
-    let names = disk
-        .names(directory)
-        .map_err(|it| failed("read", directory, &it))?;
-    // The simulator's names of directories end with a slash.
-    for name in names.iter().filter(|it| selects(it.trim_end_matches('/'))) {
-        let path = entry_path(directory, name);
-        disk.remove(&path)
-            .map_err(|it| failed("remove", &path, &it))?;
-    }
-    (disk.sync_directory(directory)).map_err(|it| failed("sync", directory, &it))
 }
 
 /// Refuses directories for which a restore would remove the snapshot, or files of another program.

@@ -630,7 +630,12 @@ fn a_snapshot_that_was_used_while_it_arrived_is_restored_once_it_is_whole() {
 fn stray_logs_are_named_and_spoil_no_backup() {
     let (mut site, _) = with_snapshot("native");
     site.stop();
-    let strays = ["streams/new", "streams/Chat", "streams/shop/orders"];
+    let strays = [
+        "streams/new",
+        "streams/Chat",
+        "streams/shop/orders",
+        "streams/a/inner",
+    ];
     for stray in strays {
         append_directly(&site.dir.join(stray), &["1"]);
     }
@@ -640,6 +645,8 @@ fn stray_logs_are_named_and_spoil_no_backup() {
     assert!(output.status.success());
     fs::write(&archive, &output.stdout).unwrap();
     let said = succeed(&site, "snapshot", &[&site.dir, &copy]);
+    // This one may be a stream that has lost its settings.
+    assert!(copy.join("streams/new/0.store").exists());
     for (backup, said) in [(copy, said), (archive, crate::program::stderr(&output))] {
         succeed(&site, "restore", &[&backup, &"--dir", &site.dir]);
         for stray in strays {
@@ -650,7 +657,7 @@ fn stray_logs_are_named_and_spoil_no_backup() {
 }
 
 #[test]
-fn stray_logs_that_a_manifest_lists_are_skipped() {
+fn stray_logs_that_a_manifest_lists_are_named() {
     let (mut site, _) = with_snapshot("native");
     site.stop();
     // Version 0.5.0 copied them like damaged streams.
@@ -665,7 +672,22 @@ fn stray_logs_that_a_manifest_lists_are_skipped() {
     copy.finish().unwrap();
     let said = succeed(&site, "restore", &[&old, &"--dir", &site.dir]);
     assert!(strays.iter().all(|it| said.contains(it)), "{said}");
+    assert_eq!(strays.map(|it| site.dir.join(it).exists()), [true, false]);
     succeed(&site, "verify", &[&site.dir]);
+}
+
+#[test]
+fn a_repeated_restore_keeps_stray_logs_but_no_partial_streams() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.stop();
+    let logs = ["stray", "partial", "partial/inner"].map(|it| site.dir.join("streams").join(it));
+    logs.iter().for_each(|it| append_directly(it, &["1"]));
+    fs::write(site.dir.join(proglog::CopyOwner::MARK), "restore\nstray").unwrap();
+    succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+    assert_eq!(
+        logs.map(|it| it.join("0.store").exists()),
+        [true, false, true]
+    );
 }
 
 #[test]
@@ -678,4 +700,16 @@ fn a_stream_that_has_lost_its_settings_is_no_stray_in_a_backup() {
     assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 1);
     let (code, said) = site.run("restore", &[&copy, &"--dir", &site.dir, &"--incomplete"]);
     assert!(code == 1 && said.contains("is damaged"), "{said}");
+}
+
+#[test]
+fn a_stream_that_was_restored_into_a_snapshot_is_not_outdated() {
+    let (mut site, snapshot) = with_snapshot("native");
+    site.create("added", &[], "1");
+    site.stop();
+    let copy = site.beside("copy");
+    succeed(&site, "snapshot", &[&site.file("added", ""), &copy]);
+    succeed(&site, "restore", &[&copy, &"--dir", &snapshot]);
+    succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
+    assert_eq!(stored(&site.dir, "added").len(), 1);
 }

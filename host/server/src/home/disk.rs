@@ -22,7 +22,7 @@ use super::SharedStores;
 pub(crate) use crate::system::{Identity, SyncAll};
 use crate::{
     Engine, EngineKind, Mode, Result, hash,
-    streams::metadata::manifest::remove_lone_marker,
+    streams::metadata::files::remove_lone_marker,
     system::{file_system_sync, inode_of, open_to_change},
 };
 

@@ -9,7 +9,7 @@ use proglog_engine::{
 };
 use proglog_sandbox::{Limits, WasmLog};
 
-use crate::{Engine, Mode, Result, streams::metadata::manifest::remove_lone_marker};
+use crate::{Engine, Mode, Result, streams::metadata::files::remove_lone_marker};
 
 /// The engine that runs a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

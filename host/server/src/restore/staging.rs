@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::system::{MOVES_OPEN_FILES, current_path, entry_path};
+use proglog::system::{MOVES_OPEN_FILES, current_path, entry_path, open_for_metadata, sync_data};
 use proglog_engine::home::STREAMS;
 
 use super::{DISK, check_places, lock_server};
@@ -20,6 +20,7 @@ use crate::{
     streams::{
         ServerDirectory,
         copies::shared_sync::{SYNCED_SINGLY_MAX, SharedSync},
+        directory::PROBE,
         metadata::{
             files::OUTBOX_FILE,
             lost,
@@ -29,7 +30,6 @@ use crate::{
 };
 
 const DIRECTORY: &str = "streams.restoring";
-pub(super) const PROBE: &str = ".probe";
 
 /// Fails if a restore into a directory without logs has not ended, because a server would then start empty.
 pub fn check_not_unpacking(server: &Path) -> Result<()> {
@@ -70,6 +70,14 @@ pub(super) fn contains(server: &Path, snapshot: &Path) -> bool {
 
 fn is_restored(name: &str) -> bool {
     lost::is_copied(name) || name == OUTBOX_FILE
+}
+
+fn move_files(from: &Path, to: &Path) -> io::Result<()> {
+    for name in DISK.names(from)?.iter().filter(|it| *it != STREAMS) {
+        DISK.rename(&from.join(name), &to.join(name))?;
+    }
+    DISK.sync_directory(to)?;
+    DISK.sync_directory(from)
 }
 
 /// The staging directory, which is removed when this value is dropped.
@@ -171,7 +179,9 @@ impl Staging {
                     if !is_restored(name) {
                         DISK.remove(&log.join(name))?;
                     } else if sync.is_none() {
-                        DISK.sync(&log.join(name))?;
+                        // A store that is linked from a snapshot may be read-only.
+                        let file = log.join(name);
+                        sync_data(&open_for_metadata(&file)?, &file)?;
                     }
                 }
                 sync.map_or_else(|| DISK.sync_directory(log), |_| Ok(()))
@@ -188,17 +198,17 @@ impl Staging {
             if !streams.is_empty() {
                 DISK.create_directory(&to)?;
                 for stream in streams {
-                    let name = stream.file_name().unwrap_or_default();
-                    DISK.rename(stream, &entry_path(&to, name))?;
+                    let place = entry_path(&to, stream.file_name().unwrap_or_default());
+                    // A directory stays if it has stray logs in it.
+                    match place.exists() {
+                        true => move_files(stream, &place)?,
+                        false => DISK.rename(stream, &place)?,
+                    }
                 }
                 DISK.sync_directory(&to)?;
                 DISK.sync_directory(&self.path.join(STREAMS))?;
             }
-            for name in DISK.names(&self.path)?.iter().filter(|it| *it != STREAMS) {
-                DISK.rename(&self.path.join(name), &server.join(name))?;
-            }
-            DISK.sync_directory(server)
-                .and_then(|()| DISK.sync_directory(&self.path))
+            move_files(&self.path, server)
         };
         move_all().map_err(|it| failed("write to", server, &it))
     }

@@ -1,15 +1,25 @@
 //! Lists what a server has in `streams/`. All listings go through [`ServerDirectory`], so that the server and the
 //! commands agree on what is a stream.
 
-use std::path::Path;
+use std::{collections::BTreeSet, io, path::Path};
 
 use percent_encoding::percent_decode_str;
+use proglog::{JournalOwner, system::entry_path};
+use proglog_engine::home::STREAMS;
 
-use super::metadata::config::Config;
+use super::metadata::{config::Config, files::is_of_log};
 use crate::{
     Error, ErrorKind, Home, Result,
-    home::{RemovedName, UNFINISHED, directory_name},
+    home::{
+        RemovedName, UNFINISHED, directory_name,
+        disk::{Disk, failed},
+    },
 };
+
+/// The file with which a restore tests whether it can move files into `streams/`.
+pub(crate) const PROBE: &str = ".probe";
+/// The prefixes of proglog's own names in `streams/` that are not entries.
+const INTERNAL: [&str; 3] = [JournalOwner::DIRECTORY, ".tail-", PROBE];
 
 /// The storage of a server or of its snapshot. In a cluster, the entries are names instead of directories.
 #[derive(Clone, Copy)]
@@ -55,6 +65,52 @@ impl ServerDirectory<'_> {
         entries.dedup_by(|a, b| a.path().is_some() && a.path() == b.path());
         Ok(entries)
     }
+
+    /// Durably removes the logs with these names, and the server's own files among them, such as the journal. Keeps
+    /// `streams/` itself, which may be a mount point. Does nothing in a cluster.
+    pub(crate) fn clear(self, logs: &BTreeSet<String>) -> Result<()> {
+        let Some((disk, server)) = self.0.disk.as_deref().zip(self.0.backend.path()) else {
+            return Ok(());
+        };
+        let all = server.join(STREAMS);
+        if !disk.exists(&all).map_err(|it| failed("read", &all, &it))? {
+            return Ok(());
+        }
+        for name in disk.names(&all).map_err(|it| failed("read", &all, &it))? {
+            // The simulator's names of directories end with a slash.
+            let name = name.trim_end_matches('/');
+            if logs.contains(name) || INTERNAL.iter().any(|it| name.starts_with(it)) {
+                let path = entry_path(&all, name);
+                // No stream's directory begins with a dot.
+                let removed = match name.starts_with('.') {
+                    true => disk.remove(&path),
+                    false => remove_log(disk, &path),
+                };
+                removed.map_err(|it| failed("remove", &path, &it))?;
+            }
+        }
+        (disk.sync_directory(&all)).map_err(|it| failed("sync", &all, &it))
+    }
+}
+
+/// Removes a log's directory. If that contains other directories, such as stray logs, durably removes only its files.
+pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    let mut kept = match disk.metadata(path) {
+        // Ignore errors: the removal reports them.
+        Some(found) if found.is_dir() => disk.subdirectories(path).unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    kept.retain(|it| !is_of_log(&it.file_name().unwrap_or_default().to_string_lossy()));
+    if kept.is_empty() {
+        return disk.remove(path);
+    }
+    for name in disk.names(path)? {
+        let file = entry_path(path, &name);
+        if !kept.contains(&file) {
+            disk.remove(&file)?;
+        }
+    }
+    disk.sync_directory(path)
 }
 
 impl Entry {

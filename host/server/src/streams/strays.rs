@@ -1,6 +1,9 @@
 //! Finds stray logs: logs below `streams/` that no server has created, and that it therefore does not serve.
 //!
 //! Version 0.5.0 made one when a command appended to a path such as `streams/shop/orders` or `streams/Chat`.
+//!
+//! One that has a stream's name may also be a stream that has lost both its `stream.json` and its row in the catalog. So
+//! snapshots and restores copy it as it is.
 
 use std::{
     collections::HashSet,
@@ -11,13 +14,14 @@ use std::{
 use proglog::Offset;
 
 use super::{
+    copies::backlog::has_index,
     directory::{Entry, ServerDirectory},
     metadata::{checkpoint, files::CATALOG_FILE, lost, manifest, summary},
     sole::catalog::listed_names,
 };
 use crate::{
     Home, Result,
-    home::{CONFIG_FILE, disk::Disk, is_hashed},
+    home::{CONFIG_FILE, WITHDRAWN_CONFIG_FILE, disk::Disk, is_hashed},
 };
 
 /// Tells a server's stray logs from streams that have lost their `stream.json`. In doubt, a log counts as a stream.
@@ -39,11 +43,12 @@ impl<'a> Strays<'a> {
             return false;
         };
         let lacks = |file| matches!(disk.exists(&path.join(file)), Ok(false));
-        let read = || listed_names(self.server).or_else(|| manifest::stream_names(self.server));
-        let listed = || self.listed.get_or_init(read);
-        [CONFIG_FILE, checkpoint::FILE, summary::FILE]
+        [CONFIG_FILE, WITHDRAWN_CONFIG_FILE, checkpoint::FILE, summary::FILE]
             .into_iter()
             .all(lacks)
+            // A checkpoint may be creating the stream: it writes `stream.json` first, and the index last.
+            && has_index(path)
+            && lacks(CONFIG_FILE)
             && has_records(disk, path)
             && match entry.name() {
                 // A server that began with a snapshot has never listed that snapshot's damaged streams.
@@ -56,9 +61,15 @@ impl<'a> Strays<'a> {
                 {
                     false
                 }
-                Some(name) => listed().as_ref().is_some_and(|it| !it.contains(&name)),
+                Some(name) => self.is_listed(&name) == Some(false),
                 None => !is_hashed(&entry.directory_name()),
             }
+    }
+
+    /// Returns whether the catalog or the manifest has this stream, or `None` if neither is reliable.
+    pub(crate) fn is_listed(&self, name: &str) -> Option<bool> {
+        let read = || listed_names(self.server).or_else(|| manifest::stream_names(self.server));
+        Some(self.listed.get_or_init(read).as_ref()?.contains(name))
     }
 
     /// Returns a warning for each stray log, which says how to recover its records.
@@ -67,7 +78,7 @@ impl<'a> Strays<'a> {
     }
 
     /// Returns the directories of all stray logs, sorted, including those inside other directories.
-    pub(crate) fn paths(&self) -> Result<Vec<PathBuf>> {
+    fn paths(&self) -> Result<Vec<PathBuf>> {
         let Some(disk) = self.server.disk.as_deref() else {
             return Ok(Vec::new());
         };
@@ -100,8 +111,9 @@ fn has_records(disk: &dyn Disk, path: &Path) -> bool {
 
 fn warning(log: &Path) -> String {
     format!(
-        "{} is a stray log, not a stream, so it is neither served nor backed up; to recover its records, move it out of \
-         the server's directory, and copy them to a stream with `proglog export` and `proglog import --renumber`",
+        "{} is a stray log: it has no {CONFIG_FILE}, so it is not served, and copies may omit it; if it was a stream, run \
+         `proglog repair`; otherwise move it out of the server's directory, and copy its records to a stream with \
+         `proglog export` and `proglog import --renumber`",
         log.display()
     )
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
-use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
+use proglog_host::{EngineKind, ErrorKind, Home, Mirrored, metadata::stray_warnings};
 
 use crate::cli::{
     failure::{Done, Failure, exit_code},
@@ -142,6 +142,7 @@ impl Mirror {
         if self.to.is_some() {
             target.require_log()?.close()?;
             dir = target.path();
+            stray_warnings(dir).iter().for_each(|it| note(it));
         }
         let here = Home::directory(EngineKind::Native, dir);
         let there = self.clusters.home(cluster, log)?;

@@ -28,10 +28,7 @@ use super::backlog::check_server;
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
     served::READERS_FILE,
-    streams::{
-        ServerDirectory,
-        metadata::{files, manifest},
-    },
+    streams::{ServerDirectory, metadata::files},
 };
 
 /// The content of the file that marks a copy as unfinished, if the destination already had files.
@@ -104,7 +101,7 @@ impl DirectoryCopy {
     /// [`ErrorKind::InvalidArgument`] if the destination is refused; the errors of [`wait_for_stream`](crate::journal::wait_for_stream).
     pub fn begin(from: &Path, to: &Path) -> Result<Self> {
         let capture = Capture::begin(from)?;
-        manifest::remove_lone_marker(to);
+        files::remove_lone_marker(to);
         let unfinished = Unfinished::begin(from, to)?;
         let to = unfinished.path().to_owned();
         Ok(Self::new(capture, to, Some(unfinished)))

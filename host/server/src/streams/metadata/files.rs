@@ -4,17 +4,18 @@
 //! It omits `forks.json` and `removed.json`, which only joined servers use. The first to start on a copy rebuilds them,
 //! from the forks' configurations and the server's clock.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs, path::Path};
 
+use proglog_engine::home::STREAMS;
 use serde::de::DeserializeOwned;
 
 use super::{checkpoint, gaps, lost::is_of_segment, manifest, seal, summary};
 use crate::{
     Home, Result,
     access::SIGNING_KEY_FILE,
-    home::{CONFIG_FILE, SPARE_DIRECTORY, SPARE_FILE},
+    home::{CONFIG_FILE, SPARE_DIRECTORY, SPARE_FILE, WITHDRAWN_CONFIG_FILE},
     positions, reserve,
-    served::{JOURNAL_SIGN, Position, READERS_FILE},
+    served::{JOURNAL_SIGN, Position, READERS_FILE, TAIL_FILE},
     streams::{Config, clock},
 };
 
@@ -141,14 +142,34 @@ pub(crate) fn is_replaced(name: &str) -> bool {
     is_of_segment(original.unwrap_or(name)) || is_metadata_name(name) && !name.contains(".damaged-")
 }
 
+/// Returns whether proglog may have written a file with this name to a stream's directory.
+pub(crate) fn is_of_log(name: &str) -> bool {
+    is_replaced(name)
+        || [TAIL_FILE, WITHDRAWN_CONFIG_FILE].contains(&name)
+        || name.contains(".damaged-")
+        || name.starts_with("proglog.")
+}
+
+/// Removes the hidden [`manifest::SIGN`] if it is all that is left of a snapshot, as after `rm -rf DIR/*`. Call this before writing to
+/// the directory, or its new files would look like a part of that snapshot.
+pub(crate) fn remove_lone_marker(directory: &Path) {
+    let is_of_snapshot = |entry: fs::DirEntry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        is_segment_or(COPIED, &name) || name == STREAMS || name == manifest::FILE
+    };
+    let is_emptied = || fs::read_dir(directory).is_ok_and(|it| !it.flatten().any(is_of_snapshot));
+    if directory.join(manifest::SIGN).exists() && is_emptied() {
+        // Ignore errors: the caller's first write reports them.
+        let _ = fs::remove_file(directory.join(manifest::SIGN));
+    }
+}
+
 fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
     home.read_json::<T>(file).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use proglog::{CopyOwner, Unfinished};
 
     use super::*;

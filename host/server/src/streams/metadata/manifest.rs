@@ -6,18 +6,14 @@
 mod relisting;
 mod snapshot;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
-    fs,
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use percent_encoding::percent_decode_str;
 use proglog::Offset;
 use proglog_engine::home::STREAMS;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::relisting::{Relisting, amend};
+pub(crate) use self::relisting::{Relisting, add_stream, amend};
 use self::snapshot::Snapshot;
 use super::{lost, summary};
 use crate::{Error, ErrorKind, Home, Result, hash, home::CONFIG_FILE, metrics::METRICS};
@@ -134,20 +130,6 @@ pub(crate) fn stream_names(home: &Home) -> Option<HashSet<String>> {
         .filter(|it| it.1.files.contains_key(CONFIG_FILE));
     let names = streams.map(|it| percent_decode_str(it.0).decode_utf8_lossy().into_owned());
     (!logs.is_empty()).then(|| names.chain(unconfigured).collect())
-}
-
-/// Removes the hidden [`SIGN`] if it is all that is left of a snapshot, as after `rm -rf DIR/*`. Call this before writing to
-/// the directory, or its new files would look like a part of that snapshot.
-pub(crate) fn remove_lone_marker(directory: &Path) {
-    let is_of_snapshot = |entry: fs::DirEntry| {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        lost::is_copied(&name) || name == STREAMS || name == FILE
-    };
-    let is_emptied = || fs::read_dir(directory).is_ok_and(|it| !it.flatten().any(is_of_snapshot));
-    if directory.join(SIGN).exists() && is_emptied() {
-        // Ignore errors: the caller's first write reports them.
-        let _ = fs::remove_file(directory.join(SIGN));
-    }
 }
 
 /// Fails if anything is lacking.

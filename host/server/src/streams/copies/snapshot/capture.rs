@@ -1,7 +1,7 @@
 //! Decides what the copy of a directory holds: which streams, and whether it has a manifest.
 
 use std::{
-    cell::LazyCell,
+    collections::HashSet,
     path::{Path, PathBuf},
 };
 
@@ -19,7 +19,7 @@ use crate::{
             lost,
             manifest::{self, Manifest},
         },
-        sole::catalog::{find_losses, listed_names},
+        sole::catalog::find_losses,
         strays::Strays,
     },
 };
@@ -42,7 +42,7 @@ pub struct CopiedStreams {
     /// An error for each stream that has a damaged, missing or unreadable file. These streams are copied as far as they can
     /// be read, without repair.
     pub damaged: Vec<Error>,
-    /// A warning for each log below `streams/` that is not a stream, and so was not copied.
+    /// A warning for each log below `streams/` that is not a stream. Only those with a stream's name were copied.
     #[doc(hidden)]
     pub strays: Vec<String>,
 }
@@ -107,28 +107,29 @@ impl Capture {
         }
         let strays = Strays::of(server);
         copied.strays = strays.warnings()?;
-        let known = LazyCell::new(|| {
-            listed_names(server)
-                .or_else(|| manifest::stream_names(server))
-                .unwrap_or_default()
-        });
-        let entries = homes.into_iter().map(|home| Entry { home });
-        let mut streams = Vec::new();
-        for entry in entries.filter(|it| !strays.contains(it)) {
+        let (mut streams, mut copied_strays) = (Vec::new(), HashSet::new());
+        for entry in homes.into_iter().map(|home| Entry { home }) {
             let Some(path) = entry.path() else { continue };
-            if let Some(manifest) = &mut self.manifest
+            if strays.contains(&entry) {
+                if entry.name().is_none() {
+                    continue;
+                }
+                copied_strays.insert(path.to_owned());
+            } else if let Some(manifest) = &mut self.manifest
                 && self.source.disk.identity(&path.join(CONFIG_FILE)).is_none()
             {
-                manifest
-                    .unconfigured
-                    .extend(entry.name().filter(|it| known.contains(it)));
+                let name = entry.name().filter(|it| strays.is_listed(it) == Some(true));
+                manifest.unconfigured.extend(name);
             }
             streams.push(path.to_owned());
         }
         for outcome in copy(self, &streams)? {
-            copied.streams += u64::from(outcome.is_ok());
             match outcome {
-                Ok(captured) => copied.damaged.extend(captured.damage),
+                Ok(captured) if copied_strays.contains(&captured.source) => {}
+                Ok(captured) => {
+                    copied.streams += 1;
+                    copied.damaged.extend(captured.damage);
+                }
                 Err(error) => failures.push(error),
             }
         }

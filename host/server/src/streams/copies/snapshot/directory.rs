@@ -34,6 +34,7 @@ use crate::{
     streams::{
         clock,
         copies::shared_sync::SharedSync,
+        directory::remove_log,
         metadata::{lost, manifest::SIGN},
         sole::removal::files::completed_trace,
     },
@@ -90,7 +91,7 @@ impl DirectoryWriter {
         out.write_marker()?;
         let captured = from.capture_stream(&mut out);
         if !matches!(captured, Ok(Some(_))) {
-            (from.disk.remove_directory(to)).map_err(|it| self.io_error("remove", to, &it))?;
+            remove_log(&*from.disk, to).map_err(|it| self.io_error("remove", to, &it))?;
         }
         captured
     }

@@ -63,6 +63,7 @@ pub(crate) struct Source {
 
 /// A log that was captured, as far as it could be read.
 pub(crate) struct Captured {
+    pub(super) source: PathBuf,
     pub(super) damage: Option<Error>,
 }
 
@@ -110,7 +111,7 @@ impl Source {
             let damage = Some(damage.ok_or(error)?);
             out.clear()?;
             out.complete_damaged(self, self.salvage())?;
-            Ok(Some(Captured { damage }))
+            Ok(Some(self.captured(damage)))
         })
     }
 
@@ -130,7 +131,7 @@ impl Source {
                     let file = (CONFIG_FILE.to_owned(), config.content(&self.home)?.to_vec());
                     out.clear()?;
                     out.complete(self, Box::new(iter::once(file)), metadata.times)?;
-                    return Ok(Some(Captured { damage: None }));
+                    return Ok(Some(self.captured(None)));
                 }
                 // Check twice: the server may have been replacing the last segment.
                 Some(Ok(Some(_))) => missing().and_then(|_| missing()).map_or(Ok(None), Err)?,
@@ -143,7 +144,7 @@ impl Source {
             };
             if let Some(found) = self.attempt(out, metadata)? {
                 let damage = damage.or(found.damage).or_else(|| self.lost_records(out));
-                return Ok(Some(Captured { damage }));
+                return Ok(Some(self.captured(damage)));
             }
         }
         Err(self.changed())
@@ -190,7 +191,7 @@ impl Source {
         files.extend(changed);
         let files = files.into_iter().map(|it| (it.0.to_owned(), it.1));
         out.complete(self, Box::new(files), times)?;
-        Ok(Captured { damage })
+        Ok(self.captured(damage))
     }
 
     /// Reads the metadata files. Their `times` must have been read before.
@@ -230,6 +231,11 @@ impl Source {
         }
         let log = self.disk.inspect_log(out.path().unwrap_or(&self.path));
         (!log.ok()?.verify().ok()?.is_sound()).then(|| lost::hollow_store(&store))
+    }
+
+    fn captured(&self, damage: Option<Error>) -> Captured {
+        let source = self.path.clone();
+        Captured { source, damage }
     }
 
     fn times(&self) -> Times {

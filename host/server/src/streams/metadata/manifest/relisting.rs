@@ -1,10 +1,10 @@
 //! Updates a snapshot's manifest after a deliberate change, such as a redaction or a repair.
 //!
-//! What was missing before stays missing, and what was outdated stays outdated.
+//! What was missing before stays missing, and what was outdated stays outdated unless the change writes records to it.
 
 use std::path::Path;
 
-use super::{FILE, Lacks, Manifest, Snapshot};
+use super::{FILE, Lacks, Manifest, Snapshot, path_in, snapshot::Stores};
 use crate::{EngineKind, Home, Result, streams::metadata::files};
 
 /// Renews a snapshot's manifest when it is dropped, after a command has acted as its server.
@@ -15,6 +15,7 @@ struct Change {
     manifest: Manifest,
     /// What the snapshot lacked before the change.
     lacks: Lacks,
+    outdated_stores: Stores,
 }
 
 impl Relisting {
@@ -56,12 +57,21 @@ pub(crate) fn amend<T>(
     begun.finish().map(|()| changed)
 }
 
+/// Lists a stream that was put into a snapshot. Does nothing in any other directory.
+pub(crate) fn add_stream(stream: &Home) -> Result<()> {
+    match Snapshot::open(stream)? {
+        Some((snapshot, mut manifest)) if !manifest.logs.is_empty() => snapshot.list(&mut manifest),
+        _ => Ok(()),
+    }
+}
+
 impl Change {
     /// Durably records the losses that the change could hide.
     fn begin(snapshot: Snapshot, mut manifest: Manifest) -> Result<Self> {
         manifest.outdated = snapshot.outdated(&manifest)?;
         let mut change = Self {
             lacks: snapshot.lacks(&manifest),
+            outdated_stores: snapshot.stores_among(&manifest.outdated)?,
             snapshot,
             manifest,
         };
@@ -75,6 +85,12 @@ impl Change {
     fn finish(&mut self) -> Result<()> {
         // The change may have created a stream in the place of a missing one.
         self.record_lacks();
+        // A compaction may have merged current records into an outdated store. All of that log then counts as current.
+        let stores = self.snapshot.stores_among(&self.manifest.outdated)?;
+        for (log, ..) in stores.difference(&self.outdated_stores) {
+            let directory = path_in(log, "");
+            (self.manifest.outdated).retain(|it| it.trim_end_matches(|it| it != '/') != directory);
+        }
         let is_untouched = |it: &str| !self.snapshot.includes(it) || self.lacks.contains_key(it);
         self.manifest.logs.retain(|it, _| is_untouched(it));
         self.snapshot.list(&mut self.manifest)
@@ -84,5 +100,26 @@ impl Change {
     fn record_lacks(&mut self) {
         let present = self.lacks.extract_if(.., |it, _| self.snapshot.has_log(it));
         self.manifest.lacked.extend(present);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{super::outdated, *};
+
+    #[test]
+    fn an_outdated_store_becomes_current_if_a_change_writes_to_it() {
+        let root = tempfile::tempdir().unwrap();
+        let home = Home::directory(EngineKind::Native, root.path());
+        let write = |name: &str, content: &str| fs::write(root.path().join(name), content).unwrap();
+        write("2.store", "");
+        Manifest::default().write_to(&home).unwrap();
+        write("0.store", "");
+        for (changed, is_outdated) in [("2.store", true), ("0.store", false)] {
+            amend(root.path(), false, || write(changed, "records")).unwrap();
+            assert_eq!(outdated(&home).unwrap().contains("0.store"), is_outdated);
+        }
     }
 }

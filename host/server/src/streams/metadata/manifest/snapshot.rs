@@ -28,6 +28,8 @@ use crate::{
 
 const READ_AT_ONCE: usize = 4;
 
+pub(super) type Stores = BTreeSet<(String, String, u64)>;
+
 /// A directory that may be the snapshot of a server. Its logs go by the keys of [`Lacks`].
 pub(super) struct Snapshot {
     pub(super) home: Home,
@@ -148,6 +150,22 @@ impl Snapshot {
         Ok(outdated)
     }
 
+    /// Returns the log, the name and the size of each store that is `outdated`, or whose stream is.
+    pub(super) fn stores_among(&self, outdated: &Outdated) -> Result<Stores> {
+        let mut stores = Stores::new();
+        for log in self.logs()?.iter().filter(|_| !outdated.is_empty()) {
+            let is_outdated = |file: &str| outdated.contains(&path_in(log, file));
+            for (name, bytes) in self.sizes(log).unwrap_or_default() {
+                if base_in_name(&name, STORE_SUFFIX).is_some()
+                    && (is_outdated(&name) || is_outdated(""))
+                {
+                    stores.insert((log.clone(), name, bytes));
+                }
+            }
+        }
+        Ok(stores)
+    }
+
     pub(super) fn includes(&self, log: &str) -> bool {
         self.only.as_ref().is_none_or(|it| it == log)
     }
@@ -199,8 +217,8 @@ impl Snapshot {
 impl ListedLog {
     /// Returns the outdated files among those `found` in the log's directory, which come with their sizes.
     ///
-    /// An append to a snapshot also adds files that are not listed. It either changes the last listed store, or begins a
-    /// segment at the listed end. It never adds a summary.
+    /// An append to a snapshot also adds files that are not listed. It either changes a listed store (the last, unless the
+    /// log was truncated), or begins a segment at the listed end. It never adds a summary.
     fn outdated_among(&self, found: &BTreeMap<String, u64>) -> Vec<String> {
         let base_of =
             |name: &str| base_in_name(name, STORE_SUFFIX).or(base_in_name(name, INDEX_SUFFIX));
@@ -209,11 +227,11 @@ impl ListedLog {
             let store = format!("{base}{STORE_SUFFIX}");
             found.get(&store) != self.files.get(&store)
         };
-        let is_continued =
-            (bases.last()).is_some_and(|&it| has_changed(it) || self.end.is_none_or(has_changed));
+        let changed = bases.iter().find(|&&it| has_changed(it));
+        let continued = changed.or(bases.last().filter(|_| self.end.is_none_or(has_changed)));
         let is_kept = |name: &str| match base_of(name) {
-            Some(base) => bases.contains(&base) || is_continued && Some(&base) > bases.last(),
-            None => name == CONFIG_FILE || is_continued && name != summary::FILE,
+            Some(base) => bases.contains(&base) || continued.is_some_and(|&it| base > it),
+            None => name == CONFIG_FILE || continued.is_some() && name != summary::FILE,
         };
         let unlisted = found.keys().filter(|it| !self.files.contains_key(*it));
         unlisted.filter(|it| !is_kept(it)).cloned().collect()
@@ -255,6 +273,7 @@ mod tests {
                 "0.store summary",
             ),
             ("3.store 4.store 7.index 7.store", "3.store"),
+            ("0.store 2.store 3.store", "0.store"),
         ] {
             let mut found = listed.files.clone();
             found.extend(sized(added, 200));
