@@ -75,7 +75,7 @@ test-platforms: ## test for Windows under Wine, for ARM under qemu, for Android,
 	@exec tests/platforms/run $(STEPS)
 
 setup: setup-rust setup-node ## install the tools of all tests: also Firefox, WebKitGTK, nats-server, PostgreSQL, proxies, Python's packages
-	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime generators groff openssl ps strace xfs zip rust wasm32-wasip2
+	@.ci/setup chromium firefox webkit nats postgres proxies python ruff schemathesis curl faketime generators groff openssl ps strace tars xfs zip rust wasm32-wasip2
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)

@@ -61,6 +61,7 @@ impl Home {
 
     /// Keeps a removed stream from being brought back. Its name stays readable, so that it can still be erased by name.
     pub(crate) fn withdraw_config(&self, disk: &dyn Disk) -> Result<()> {
+        self.backend.check_in_charge()?;
         if let Some(path) = self.backend.path() {
             // Ignore errors: the file is then removed.
             let _ = disk.rename(&path.join(CONFIG_FILE), &path.join(WITHDRAWN_CONFIG_FILE));
