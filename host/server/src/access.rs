@@ -16,6 +16,7 @@ mod short_lived;
 mod signing_key;
 mod source;
 mod verifier;
+pub(crate) mod write_rules;
 
 use std::{
     panic::{RefUnwindSafe, UnwindSafe},

@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Weak};
 
 use proglog::Offset;
 
-use crate::{Error, ErrorKind, Home, home::Racing, lives::Cursor};
+use crate::{Error, ErrorKind, Home, metadata::lives::Cursor, storage::home::Racing};
 
 /// The result of a request.
 pub(crate) type Outcome<T> = Result<T, ServerError>;

@@ -10,6 +10,7 @@ mod app;
 mod book;
 mod call;
 mod checks;
+mod clustered;
 mod compress;
 mod conditions;
 mod cors;
@@ -23,7 +24,6 @@ mod headers;
 mod health;
 mod http1;
 mod http2;
-mod joined;
 mod openapi;
 mod page;
 mod poll;
@@ -65,10 +65,12 @@ pub use self::{
 use crate::{
     Engine, Outcome, Quotas, ServerError, Streams, Tokens,
     access::Verifier,
-    budget::{BUDGET, Charged},
-    served::{NoPolicy, ServedLog},
+    limits::{
+        budget::{BUDGET, Charged},
+        tenant::Tenants,
+    },
+    log::{NoPolicy, ServedLog},
     streams::Ownership,
-    tenant::Tenants,
 };
 
 #[doc(inline)]

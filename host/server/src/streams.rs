@@ -1,27 +1,24 @@
 //! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 //!
-//! [`Streams`] passes each operation to its [`Ownership`]. What only a single server does is in [`sole`], and what only joined
-//! servers do is in [`joined`]. The other modules serve both, but for the files named `joined.rs` in the policy and
+//! [`Streams`] passes each operation to its [`Ownership`]. What only a single server does is in [`standalone`], and what only joined
+//! servers do is in [`clustered`]. The other modules serve both, but for the files named `clustered.rs` in the policy and
 //! the metadata of a single log.
 
 mod accounts;
 mod changes;
 mod checks;
 pub(crate) mod clock;
-pub(crate) mod commands;
+pub(crate) mod clustered;
 mod compact;
 mod conditions;
 mod config_file;
 mod configure;
 pub(crate) mod copies;
 mod create;
-pub(crate) mod directory;
 mod erasure;
 mod expiry;
 mod followers;
-pub(crate) mod joined;
 mod list;
-pub(crate) mod metadata;
 mod ownership;
 mod policy;
 mod redact;
@@ -29,8 +26,7 @@ mod registry;
 mod review;
 mod root;
 mod settings;
-pub(crate) mod sole;
-pub(crate) mod strays;
+pub(crate) mod standalone;
 mod stream;
 mod summarize;
 
@@ -43,9 +39,11 @@ use std::{
 use proglog::{Options, Retention};
 use tokio::{sync::watch, time::Instant};
 
+pub use self::settings::StreamLimits;
 pub(crate) use self::{
     changes::{ChangePage, Changed},
     clock::trace::Absence,
+    clustered::{Joined, cache::Pin},
     conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     configure::{Changeable, SettingsChange},
     copies::{
@@ -53,31 +51,21 @@ pub(crate) use self::{
         state::CopiedState,
     },
     create::{Create, ForkFrom, without_state},
-    directory::ServerDirectory,
     erasure::erase_copy,
     followers::Follower,
-    joined::{Joined, cache::Pin},
     list::{Listed, Selection, readable},
-    metadata::{
-        config::{Config, Expiry, OwnerKey, StreamRetention, home_of, is_reserved, media_type},
-        gaps::Gap,
-    },
     ownership::Ownership,
     settings::for_full_batches,
-    sole::{Sole, removal::kept::KeptStream},
+    standalone::{Sole, removal::kept::KeptStream},
     stream::Stream,
     summarize::Summarize,
-};
-pub use self::{
-    copies::snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
-    settings::StreamLimits,
 };
 use self::{registry::Registry, settings::Settings};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::{
     EngineKind, Home, Result, WriteRules,
-    served::{JournalLimits, ServedLog},
+    log::{JournalLimits, ServedLog},
 };
 
 /// The streams of a server. Each is a log with a name, in a directory of its own below `streams/` in the server's
@@ -163,7 +151,7 @@ impl Streams {
         self
     }
 
-    fn new(ownership: Ownership) -> Self {
+    pub(crate) fn new(ownership: Ownership) -> Self {
         let (settings, registry) = match &ownership {
             Ownership::Sole(sole) => (&sole.settings, &sole.registry),
             Ownership::Joined(joined) => (&joined.settings, &joined.registry),
@@ -191,7 +179,7 @@ impl Streams {
     /// Remove such headers before appending a record to another stream.
     #[must_use]
     pub fn is_state_header(name: &str) -> bool {
-        crate::state::HEADERS.contains(&name)
+        crate::metadata::state::HEADERS.contains(&name)
     }
 
     /// Returns an error message for each stream that could not be read at startup. The other streams still work.

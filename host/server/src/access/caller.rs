@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::{sync::Notify, time::timeout};
 
 use super::{LogName, Right, Rights, rules::UnmetRule};
-use crate::{Outcome, ServerError, quota::is_token};
+use crate::{Outcome, ServerError, limits::quota::is_token};
 
 /// The longest single sleep while waiting for an expiry, because timers ignore changes to the system clock.
 const SLEEP_MAX: Duration = Duration::from_secs(30);

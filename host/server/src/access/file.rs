@@ -17,7 +17,7 @@ use super::{
     caller::Anchor,
     source::{Address, Parsed, Reloaded, read_file},
 };
-use crate::{quota::TENANT_PREFIX, sha256};
+use crate::{limits::quota::TENANT_PREFIX, sha256};
 
 /// One line of a tokens file: a token's hash and, for each right, the logs that the right applies to.
 ///

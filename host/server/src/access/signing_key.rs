@@ -13,9 +13,8 @@ use ring::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, ErrorKind, Home, Result,
-    home::{Content, MetadataFile},
-    lock,
+    Error, ErrorKind, Home, Result, lock,
+    storage::home::{Content, MetadataFile},
 };
 
 /// Snapshots and mirrors leave this file out, so that a backup cannot sign tokens.

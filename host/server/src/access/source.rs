@@ -18,7 +18,7 @@ use proglog_engine::{RemoteAccess, remote, secret};
 use tokio::time::sleep;
 
 use super::fingerprint;
-use crate::{Outcome, ServerError, blocking, lock};
+use crate::{Outcome, ServerError, limits::blocking, lock};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The minimum interval between file checks triggered by unknown tokens.

@@ -17,7 +17,10 @@ use super::{
     signing_key::SigningKey,
     source::Reloaded,
 };
-use crate::{Home, Outcome, ServerError, blocking, quota::is_token};
+use crate::{
+    Home, Outcome, ServerError,
+    limits::{blocking, quota::is_token},
+};
 
 /// Longer tokens are not parsed.
 const JWT_BYTES_MAX: usize = 32 << 10;

@@ -20,9 +20,11 @@ use super::{
     upload::discard,
 };
 use crate::{
-    budget::BUDGET,
+    limits::{
+        budget::BUDGET,
+        tenant::{self, Room},
+    },
     metrics::METRICS,
-    tenant::{self, Room},
 };
 
 /// After a body frame of at least this size, a response pauses if its tenant is over its rate limit.

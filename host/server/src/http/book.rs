@@ -14,10 +14,11 @@ use self::request::{AppendRequest, parse_offset};
 use super::{RecordJson, call::Call, json, json_line, json_response};
 use crate::{
     Engine, Outcome, Result, ServerError,
-    blocking::{self, Abandoned},
-    served::{Bounds, Format, Posted, Read, Scope, Start},
-    sound::walk,
-    tenant::Work,
+    limits::{
+        blocking::{self, Abandoned},
+        tenant::Work,
+    },
+    log::{Bounds, Format, Posted, Read, Scope, Start, intact::walk},
 };
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {

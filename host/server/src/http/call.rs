@@ -14,9 +14,11 @@ use super::{Server, headers::elements, query::Query, socket::Lender, upload::Upl
 use crate::{
     Outcome, ServerError, Streams, WriteRules,
     access::{Caller, LogName, Owner, Right},
-    blocking,
-    budget::{BUDGET, Charged, Share},
-    served::ServedLog,
+    limits::{
+        blocking,
+        budget::{BUDGET, Charged, Share},
+    },
+    log::ServedLog,
     streams::Stream,
 };
 

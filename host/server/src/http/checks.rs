@@ -11,8 +11,8 @@ use self::question::{Question, parse_verdict};
 use super::call::{Call, RECORD_OVERHEAD_BYTES, append_memory};
 use crate::{
     Outcome, ServerError,
-    budget::{BUDGET, Share},
-    served::{Appended, Judged, Messages, ServedLog, Verdict},
+    limits::budget::{BUDGET, Share},
+    log::{Appended, Judged, Messages, ServedLog, Verdict},
 };
 
 /// The maximum number of checks for one request, when concurrent appends keep invalidating the verdict.

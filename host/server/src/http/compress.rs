@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::headers::{add_vary, elements};
 pub(super) use super::unpack::Coding;
-use crate::{
+use crate::limits::{
     blocking,
     budget::{BUDGET, Charged},
     tenant::{self, Work},

@@ -33,13 +33,14 @@ pub(super) use self::{
     read::read,
     request::{cursor_text, parse_cursor},
 };
-use super::{call::Call, conditions, forwarded, headers::set, joined};
+use super::{call::Call, clustered, conditions, forwarded, headers::set};
 use crate::{
     ErrorKind, Outcome, ServerError,
     access::{LogName, Right},
-    served::{Bounds, Chunk, Cursor, Need},
-    streams::{OwnerKey, Stream, is_reserved, media_type},
-    tenant,
+    limits::tenant,
+    log::{Bounds, Chunk, Cursor, Need},
+    metadata::config::{OwnerKey, is_reserved, media_type},
+    streams::Stream,
 };
 
 /// Whether a header occurs in requests, responses or both.
@@ -115,7 +116,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         (Some(given), _) => media_type(given) == "application/json",
         (None, Some(source)) => {
             let _pin = call.server.streams()?.pin(source);
-            joined::confirm(&call.server, source, Need::end()).await?;
+            clustered::confirm(&call.server, source, Need::end()).await?;
             (call.server.streams()?.get(source)).is_ok_and(|it| it.is_json)
         }
         (None, None) => false,
@@ -177,7 +178,7 @@ pub(super) async fn delete(call: Call) -> Outcome<Response> {
     let ends = expected_ends(&call.head.headers);
     // A deletion confirms its stream itself. Only these two checks need that earlier.
     if ends.is_err() || is_reserved(call.name()) {
-        match super::joined::confirm(&call.server, call.name(), Need::end()).await {
+        match super::clustered::confirm(&call.server, call.name(), Need::end()).await {
             Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {}
             confirmed => confirmed?,
         }

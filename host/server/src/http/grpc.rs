@@ -31,12 +31,14 @@ use tonic_health::pb::{
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use self::framing::{Incoming, outgoing};
-use self::messages::{
-    ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ListedServer,
-    ProduceRequest, ProduceResponse, Record,
+use self::{
+    framing::{Incoming, outgoing},
+    messages::{
+        ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ListedServer,
+        ProduceRequest, ProduceResponse, Record,
+    },
+    pipeline::Pipeline,
 };
-use self::pipeline::Pipeline;
 use super::{
     Server,
     book::one_record,
@@ -47,8 +49,8 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
-    served::{Posted, Read, Scope, Start},
-    tenant,
+    limits::tenant,
+    log::{Posted, Read, Scope, Start},
 };
 
 /// The compiled descriptors of `log.proto`. A test checks that they match that file.

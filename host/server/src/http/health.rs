@@ -14,9 +14,9 @@ use super::{Server, call::Call, json, json_line, json_response};
 use crate::{
     Outcome, ServerError,
     access::{LogName, Right},
-    blocking,
+    limits::blocking,
+    log::ServedLog,
     metrics::METRICS,
-    served::ServedLog,
     streams::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
 };
 

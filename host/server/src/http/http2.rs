@@ -39,7 +39,10 @@ use super::{
     http1::Connection,
     socket::{HEAD_WAIT, WRITE_WAIT},
 };
-use crate::{ServerError, budget::BUDGET, tenant};
+use crate::{
+    ServerError,
+    limits::{budget::BUDGET, tenant},
+};
 
 /// The maximum number of concurrent requests per connection. Matches Chromium's limit.
 const REQUESTS_MAX: u32 = 256;

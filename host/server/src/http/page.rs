@@ -17,7 +17,7 @@ use super::{
     compress::Coding,
     headers::{add_vary, set},
 };
-use crate::blocking;
+use crate::limits::blocking;
 
 /// Allows scripts, workers, styles, images and requests only from this origin. Forbids inline code and embedding in
 /// frames. `wasm-unsafe-eval` allows the page to compile the wasm module, and nothing more.

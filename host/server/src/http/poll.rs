@@ -9,7 +9,7 @@ use tokio::{sync::watch, time::timeout};
 use crate::{
     Outcome,
     access::Caller,
-    served::{Chunk, Format, Read, ServedLog},
+    log::{Chunk, Format, Read, ServedLog},
 };
 
 /// Reads like `Reading::read`, but returns an empty chunk if the token expires or is revoked during the wait.

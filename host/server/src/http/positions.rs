@@ -4,7 +4,9 @@ use axum::response::Response;
 use proglog_engine::{numbers::FilesVersion, wire::without_bom};
 
 use super::{call::Call, json};
-use crate::{Home, Outcome, ServerError, home::until_won, positions, served::ServedLog};
+use crate::{
+    Home, Outcome, ServerError, log::ServedLog, metadata::positions, storage::home::until_won,
+};
 
 pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let (log, stream) = call.log()?;

@@ -3,7 +3,7 @@
 use proglog::{Durability, Offset};
 
 use super::parse_since;
-use crate::{Outcome, ServerError, access::Owner, posted::WHOLE_NUMBER, served::Start};
+use crate::{Outcome, ServerError, access::Owner, log::Start, posted::WHOLE_NUMBER};
 
 /// The query parameters that the handler has not consumed yet.
 pub(super) struct Query {

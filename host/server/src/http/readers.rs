@@ -15,9 +15,9 @@ use super::{book::parse_producer_id, call::Call, durable::parse_cursor, json};
 use crate::{
     ErrorKind, Outcome, ServerError,
     access::Owner,
+    limits::tenant,
+    log::{Bounds, Position, ReaderQuota, ServedLog, store_position},
     posted::{Fields, Object, WholeNumber},
-    served::{Bounds, Position, ReaderQuota, ServedLog, store_position},
-    tenant,
 };
 
 #[derive(Serialize)]

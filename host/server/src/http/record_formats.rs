@@ -5,7 +5,7 @@ use proglog::{Gap, Record};
 use super::RecordJson;
 use crate::{
     Outcome, ServerError,
-    served::{Bounds, Format, Stored},
+    log::{Bounds, Format, Stored},
     streams::without_state,
 };
 

@@ -22,13 +22,12 @@ use super::{
 use crate::{
     Copies, Engine, Outcome, ServerError, Streams,
     access::{Owner, Right},
-    blocking,
-    home::until_won,
+    limits::{blocking, tenant},
+    log::{Change, Posted, Read, Scope, ServedLog, Start},
+    metadata::state::is_reserved,
     posted::PostedRecord,
-    served::{Change, Posted, Read, Scope, ServedLog, Start},
-    state::is_reserved,
+    storage::home::until_won,
     streams::{CopiedState, adopt_effects, removed_effects},
-    tenant,
 };
 
 /// The offset at which the next read begins.

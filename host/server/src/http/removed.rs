@@ -12,9 +12,8 @@ use super::{call::Call, json, query::Query};
 use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
-    blocking,
+    limits::{blocking, tenant::Work},
     streams::{Changeable, KeptStream},
-    tenant::Work,
 };
 
 /// The most streams in a page. The server opens each one's log to measure it.

@@ -13,10 +13,10 @@ use percent_encoding::percent_decode_str;
 use super::{
     access, admission, book,
     call::{Answer, Call, Params},
+    clustered::{self, Fresh},
     durable::{self, summaries},
-    health,
-    joined::{self, Fresh},
-    json_response, openapi, page, positions, readers, records, removed, settings, ship, tokens,
+    health, json_response, openapi, page, positions, readers, records, removed, settings, ship,
+    tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -277,7 +277,7 @@ impl Route {
     fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
         Ok(admission::admit(call, |call| {
-            joined::answer(call, self.fresh, self.handler)
+            clustered::answer(call, self.fresh, self.handler)
         }))
     }
 

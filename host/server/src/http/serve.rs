@@ -19,10 +19,9 @@ use super::{
     socket::{HEAD_WAIT, Lender, Socket, WRITE_WAIT},
 };
 use crate::{
-    budget::BUDGET,
+    limits::{budget::BUDGET, tenant},
+    log::descriptor_for_connection,
     metrics::{Counted, METRICS},
-    served::descriptor_for_connection,
-    tenant,
 };
 
 /// The first bytes that an HTTP/2 client sends.
@@ -236,7 +235,7 @@ mod tests {
     };
 
     use super::{App, Limits, serve_within};
-    use crate::budget::Charged;
+    use crate::limits::budget::Charged;
 
     const CONNECTIONS: u32 = 3;
 

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     Outcome, ServerError, Streams,
-    served::Messages,
+    log::Messages,
     streams::{Changeable, SettingsChange},
 };
 

@@ -26,7 +26,6 @@ use self::{
 use crate::{
     Outcome, ServerError,
     access::Owner,
-    budget::Charged,
     http::{
         call::{Call, append_memory},
         checks::{Batch, Checkable, batch_of},
@@ -34,8 +33,9 @@ use crate::{
         json,
         records::check_record,
     },
-    served::{Append, Appended, Commit, Cursor, Request},
-    state::source_headers,
+    limits::budget::Charged,
+    log::{Append, Appended, Commit, Cursor, Request},
+    metadata::state::source_headers,
 };
 
 /// The size of the smallest frames.

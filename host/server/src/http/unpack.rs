@@ -15,9 +15,11 @@ use tokio::sync::Semaphore;
 
 use crate::{
     Outcome, ServerError,
-    blocking::{self, Abandoned},
-    budget::Charged,
-    tenant::Work,
+    limits::{
+        blocking::{self, Abandoned},
+        budget::Charged,
+        tenant::Work,
+    },
 };
 
 /// The codings of bodies, for the header `Accept-Encoding`.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::{headers::ascii, unpack::Coding};
 use crate::{
     Outcome, ServerError,
-    budget::{Charged, Pool},
+    limits::budget::{Charged, Pool},
 };
 
 /// A body up to this size is accepted even if its pool is exhausted. The connection's buffer is about as large.

@@ -28,7 +28,7 @@ use super::{
     simulation::Simulation,
     volume::DiskFault,
 };
-use crate::{home::disk::Disk, served::JournalLimits};
+use crate::{log::JournalLimits, storage::home::disk::Disk};
 
 const A: Name = 1;
 const B: Name = 2;

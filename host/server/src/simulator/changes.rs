@@ -17,8 +17,8 @@ use super::{
     simulation::{Checked, Simulation, violation},
 };
 use crate::{
-    home::disk::Disk,
-    streams::{metadata::seal::FILE as SEAL_FILE, sole::catalog::FILE},
+    metadata::seal::FILE as SEAL_FILE, storage::home::disk::Disk,
+    streams::standalone::catalog::FILE,
 };
 
 /// Enough pages to be up to date.

@@ -17,10 +17,16 @@ use super::{
 };
 use crate::{
     DirectoryCopy, Result,
-    home::{CONFIG_FILE, disk::Disk},
-    restore::{replace_all, replace_stream},
-    served::JournalLimits,
-    streams::{Config, ServerDirectory, copies::snapshot::Source, metadata::manifest},
+    log::JournalLimits,
+    metadata::{config::Config, manifest},
+    storage::{
+        directory::ServerDirectory,
+        home::{CONFIG_FILE, disk::Disk},
+    },
+    tools::backup::{
+        restore::{replace_all, replace_stream},
+        snapshot::Source,
+    },
 };
 
 const SNAPSHOT: &str = "/snapshot";

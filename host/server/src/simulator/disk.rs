@@ -20,12 +20,12 @@ use super::{
 };
 use crate::{
     Engine, Error, ErrorKind, Mode, Result,
-    home::{
+    limits::reserve::DiskSpace,
+    lock,
+    storage::home::{
         SharedStores,
         disk::{Disk, Guard, Identity, SyncAll},
     },
-    lock,
-    reserve::DiskSpace,
 };
 
 /// How many bytes the engine writes to test the disk.

@@ -18,7 +18,7 @@ use super::{
     simulation::{Checked, Simulation, violation},
     volume::DiskFault,
 };
-use crate::home::disk::Disk;
+use crate::storage::home::disk::Disk;
 
 const MOVED: &str = "/moved";
 /// `send_meanwhile` stops above this many models, because each request after a fault multiplies their number.

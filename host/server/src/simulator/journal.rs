@@ -16,7 +16,7 @@ use super::{
     volume::DiskFault,
     warnings::warnings,
 };
-use crate::{Result, home::disk::Disk};
+use crate::{Result, storage::home::disk::Disk};
 
 pub(super) const JOURNAL: &str = "/server/streams/.journal";
 /// The request limit during one checkpoint. It bounds the number of possible model states.

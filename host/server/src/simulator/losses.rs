@@ -17,7 +17,7 @@ use super::{
     server::Server,
     simulation::{Checked, Simulation, add_new, violation},
 };
-use crate::home::disk::Disk;
+use crate::storage::home::disk::Disk;
 
 /// A record of the journal, and its place.
 #[derive(Clone)]

@@ -6,7 +6,7 @@ use fastrand::Rng;
 use proglog::Options;
 
 use super::{model::NAMES, request::Format};
-use crate::served::JournalLimits;
+use crate::log::JournalLimits;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Action {

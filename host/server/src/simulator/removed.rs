@@ -12,7 +12,7 @@ use super::{
     simulation::{Checked, Simulation, violation},
     volume::DiskFault,
 };
-use crate::home::{REMOVED, disk::Disk};
+use crate::storage::home::{REMOVED, disk::Disk};
 
 /// How long the simulated server keeps the files of removed streams.
 pub(super) const KEPT_MS: u64 = HOUR_MS;

@@ -22,9 +22,9 @@ use super::{
 use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams, WriteRules,
     http::{App, Guards, HttpOptions},
-    served::{Journal, JournalLimits, Unreadable},
-    streams::{Ownership, Sole, sole::catalog::Stage},
-    tenant::{self, tests::admitted},
+    limits::tenant::{self, tests::admitted},
+    log::{Journal, JournalLimits, Unreadable},
+    streams::{Ownership, Sole, standalone::catalog::Stage},
 };
 
 pub(super) const DIRECTORY: &str = "/server";

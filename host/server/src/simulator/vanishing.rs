@@ -13,8 +13,9 @@ use super::{
     simulation::{Checked, Simulation, violation},
 };
 use crate::{
-    home::{CONFIG_FILE, disk::Disk},
-    streams::{metadata::lost::is_copied, sole::catalog::find_losses},
+    metadata::lost::is_copied,
+    storage::home::{CONFIG_FILE, disk::Disk},
+    streams::standalone::catalog::find_losses,
 };
 
 impl Simulation {
@@ -180,7 +181,7 @@ fn a_damaged_catalog_does_not_bring_back_a_loss_that_has_ended() {
         simulation.server().tidy();
         assert!(simulation.ask(&summary("DELETE", "")).is_success());
         simulation.shut_down(None).unwrap();
-        let path = Path::new(DIRECTORY).join(crate::streams::sole::catalog::FILE);
+        let path = Path::new(DIRECTORY).join(crate::streams::standalone::catalog::FILE);
         let content = simulation.disk.read(&path).unwrap();
         let cut = &content[..content.len() * tenths / 10];
         simulation.disk.write(&path, cut).unwrap();

@@ -14,7 +14,7 @@ use std::{
 use proglog::{Access, Backend, BackendFile, Fault, FaultBackend, FaultFile};
 use proglog_engine::reopening::PAUSE;
 
-use crate::reserve::DiskSpace;
+use crate::limits::reserve::DiskSpace;
 
 /// To save time, one stored byte of the spare-space file counts as this many bytes. The server never reads that file.
 pub(super) const RESERVE_SCALE: usize = 1 << 16;

@@ -16,11 +16,15 @@ use proglog::Options;
 use proglog_engine::catalog::{Catalog, Totals};
 use tokio::{sync::Mutex as AsyncMutex, time::Instant};
 
-use super::{Config, OwnerKey, metadata::summary};
 use crate::{
-    Home, Mode, Outcome, Quota, Quotas, Result, lock,
-    quota::{exceeded, noun, raise},
-    sound::store_bytes,
+    Home, Mode, Outcome, Quota, Quotas, Result,
+    limits::quota::{exceeded, noun, raise},
+    lock,
+    log::intact::store_bytes,
+    metadata::{
+        config::{Config, OwnerKey},
+        summary,
+    },
 };
 
 /// An append accepts copied totals up to `remaining quota / BYTES_PER_SECOND` seconds old, clamped to `AGE_SECONDS`.

@@ -4,8 +4,10 @@ use std::{ops::Range, time::Instant};
 
 use proglog_engine::catalog::{Change, Changes, End, Entry, Removal, Since};
 
-use super::{Ownership, Streams, followers::Follower, joined::changes::with_end, stream::end_of};
-use crate::{ErrorKind, Outcome, ServerError, blocking, sha256};
+use super::{
+    Ownership, Streams, clustered::changes::with_end, followers::Follower, stream::end_of,
+};
+use crate::{ErrorKind, Outcome, ServerError, limits::blocking, sha256};
 
 /// How many logs are read in parallel, if the catalog lacks their ends.
 const READ_AT_ONCE: usize = 8;

@@ -12,11 +12,12 @@ use proglog_engine::catalog::{
 
 use super::registry::Registry;
 use crate::{
-    Engine, ErrorKind, Outcome, ServerError, blocking,
-    home::Racing,
-    served::{ServedLog, limit_senders},
-    sound::past_gaps,
-    streams::{Config, Stream},
+    Engine, ErrorKind, Outcome, ServerError,
+    limits::blocking,
+    log::{ServedLog, intact::past_gaps, limit_senders},
+    metadata::config::Config,
+    storage::home::Racing,
+    streams::Stream,
 };
 
 /// How many logs are opened in parallel.

@@ -27,7 +27,7 @@ const SMALL_LEAP_MAX: u64 = 1000;
 
 /// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the
 /// [`Trace`] of removed streams across restarts.
-pub(super) struct ServerClock {
+pub(crate) struct ServerClock {
     wall: proglog::Clock,
     started: Instant,
     is_joined: bool,
@@ -89,7 +89,7 @@ struct Times {
 }
 
 impl ServerClock {
-    pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
+    pub(crate) fn load(server: &Home, wall: proglog::Clock) -> Self {
         // Without the file, trust the current wall time. The caller may override it with `resume_from`.
         let wall_ms = wall.now_ms().unwrap_or_default();
         let (stored, mut trace) = match server.read_json::<ClockFile>(FILE) {
@@ -193,7 +193,7 @@ impl ServerClock {
     }
 
     /// Returns a new life number that is higher than both `after` and every number returned so far.
-    pub(super) fn next_life(&self, after: Life) -> Life {
+    pub(crate) fn next_life(&self, after: Life) -> Life {
         let by_time = life_at(self.wall_ms());
         let readings = &mut *lock(&self.readings);
         let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));

@@ -5,12 +5,12 @@ use std::time::Duration;
 use proglog::{Compacted, Compaction, Offset};
 use proglog_engine::joined::lost_race;
 
-use super::{Stream, metadata::summary, policy::FOR_EVER_MS};
+use super::{Stream, policy::FOR_EVER_MS};
 use crate::{
     Engine, Outcome, Result, ServerError,
-    home::until_won,
-    served::{Change, rewritable},
-    sound::past_gaps,
+    log::{Change, intact::past_gaps, rewritable},
+    metadata::summary,
+    storage::home::until_won,
 };
 
 /// How many empty segments are kept at a stream's start, so that a lagging reader's offset stays valid.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Ownership, Settings, registry::Registry};
-use crate::{Home, lock, metrics::METRICS, reserve::INODES_PER_STREAM, streams::Streams};
+use crate::{Home, limits::reserve::INODES_PER_STREAM, lock, metrics::METRICS, streams::Streams};
 
 /// `storage_failing` ends after this time without a failure.
 const FAILURE_LASTS: Duration = Duration::from_secs(30);

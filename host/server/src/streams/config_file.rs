@@ -11,20 +11,19 @@ use std::{
 
 use proglog_engine::numbers::FilesVersion;
 
-use super::{
-    Config,
-    accounts::{UNMEASURED, Usage},
-    metadata::lost::{STORE, last_base, lost_store},
-};
+use super::accounts::{UNMEASURED, Usage};
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Result,
-    home::{
+    EngineKind, Error, ErrorKind, Home, Result, lock,
+    log::TAIL_FILE,
+    metadata::{
+        config::Config,
+        lost::{STORE, last_base, lost_store},
+    },
+    metrics::METRICS,
+    storage::home::{
         CONFIG_FILE, Content, MetadataFile,
         disk::{Disk, FileSystem, failed},
     },
-    lock,
-    metrics::METRICS,
-    served::TAIL_FILE,
 };
 
 /// The `stream.json` of a stream that is being served.

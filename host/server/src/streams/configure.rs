@@ -4,13 +4,12 @@ use proglog_engine::{joined::Mark, wire::time_of};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{
-    Config, Expiry, Ownership, Stream, StreamRetention, Streams, policy::retention::Forecast,
-};
+use super::{Ownership, Stream, Streams, policy::retention::Forecast};
 use crate::{
     Engine, Outcome, ServerError,
-    home::until_won,
-    served::{Change, Need},
+    log::{Change, Need},
+    metadata::config::{Config, Expiry, StreamRetention},
+    storage::home::until_won,
 };
 
 /// The settings of a stream that can be changed. `None` means no limit.

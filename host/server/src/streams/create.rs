@@ -16,20 +16,17 @@ use proglog_engine::{
     wire::{USER_HEADER, user_of},
 };
 
-use super::{
-    Config, Expiry, OwnerKey, Settings, Stream, StreamRetention,
-    accounts::Usage,
-    metadata::{
-        checkpoint::Checkpoint,
-        config::{Fork, media_type},
-    },
-};
+use super::{Settings, Stream, accounts::Usage};
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
     copy::copy_portion,
+    log::{Bounds, Cursor, Messages, Read, Scope, Start, Stored, check_edition, read_chunk},
+    metadata::{
+        checkpoint::Checkpoint,
+        config::{Config, Expiry, Fork, OwnerKey, StreamRetention, media_type},
+        state::{Effect, HEADERS},
+    },
     metrics::METRICS,
-    served::{Bounds, Cursor, Messages, Read, Scope, Start, Stored, check_edition, read_chunk},
-    state::{Effect, HEADERS},
 };
 
 const ANY_BYTES: &str = "application/octet-stream";

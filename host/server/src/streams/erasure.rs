@@ -5,13 +5,13 @@
 
 use proglog::Options;
 
-use super::{
-    Config,
-    metadata::files::{FILES, LOCAL, OF_SERVER},
-};
 use crate::{
     Engine, Home, Mode, Result,
-    home::{CONFIG_FILE, disk::failed},
+    metadata::config::Config,
+    storage::{
+        files::{FILES, LOCAL, OF_SERVER},
+        home::{CONFIG_FILE, disk::failed},
+    },
 };
 
 /// Makes `home`, on the server in `server`, a copy of the erased stream with this configuration.

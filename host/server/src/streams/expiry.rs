@@ -1,4 +1,4 @@
-//! The rule for when a stream expires, on all engines. `sole/expiry.rs` and `joined/expiry.rs` apply it, and
+//! The rule for when a stream expires, on all engines. `standalone/expiry.rs` and `clustered/expiry.rs` apply it, and
 //! `checks.rs` finds the streams that are due.
 //!
 //! A time to live also counts while no server runs. After such an outage, a stream has *grace*: it lasts as long again as
@@ -9,7 +9,7 @@ use std::time::Duration;
 use proglog_engine::catalog::Catalog;
 
 use super::clock::ServerClock;
-use crate::streams::{Expiry, policy::use_step};
+use crate::{metadata::config::Expiry, streams::policy::use_step};
 
 pub(super) const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 

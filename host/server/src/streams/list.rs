@@ -6,15 +6,15 @@ use proglog::Offset;
 use proglog_engine::catalog::{End, Entry};
 
 use super::{
-    Config, Expiry, Ownership, Stream, Streams, accounts::stored_bytes, checks::Checker,
-    sole::catalog::Stage, stream::Details,
+    Ownership, Stream, Streams, accounts::stored_bytes, checks::Checker,
+    standalone::catalog::Stage, stream::Details,
 };
 use crate::{
     Outcome, ServerError,
     access::Caller,
     lock,
-    served::{Bounds, Need, limit_engine_memory},
-    sound::store_bytes,
+    log::{Bounds, Need, intact::store_bytes, limit_engine_memory},
+    metadata::config::{Config, Expiry},
 };
 
 /// Bounds on the entries per read. With a delimiter, reads are small, because most entries may collapse into one group.

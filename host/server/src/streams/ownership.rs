@@ -9,15 +9,18 @@ use super::{
     Create, KeptStream, Pin, Stream, Streams,
     checks::Checker,
     clock::trace::Absence,
+    clustered::Joined,
     create::Created,
-    joined::Joined,
-    sole::{Sole, removal::kept::not_kept},
+    standalone::{Sole, removal::kept::not_kept},
 };
 use crate::{
-    Copies, Error, ErrorKind, Outcome, Result, ServerError, blocking,
-    budget::Share,
-    served::{Cursor, Need},
-    tenant::{self, Work},
+    Copies, Error, ErrorKind, Outcome, Result, ServerError,
+    limits::{
+        blocking,
+        budget::Share,
+        tenant::{self, Work},
+    },
+    log::{Cursor, Need},
 };
 
 /// Whether a server has its streams to itself.

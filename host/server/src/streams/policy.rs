@@ -1,7 +1,7 @@
 //! The [`Policy`] of a stream: tracks its state, and enforces its limits and retention.
 
 pub(super) mod binding;
-mod joined;
+mod clustered;
 pub(super) mod retention;
 mod verdict;
 
@@ -15,31 +15,30 @@ use std::{
 use proglog::{GapCause, NewRecord, Offset, Options, Retention};
 use proglog_engine::numbers::{Revision, Rewrite};
 
-pub(super) use self::joined::{as_race, use_step};
+pub(super) use self::clustered::{as_race, use_step};
 use self::{
-    joined::Following,
+    clustered::Following,
     retention::{first_spared, has_earlier_segment, oversized, retain},
 };
 use super::{
     Settings,
     config_file::{ConfigFile, Unreported},
-    metadata::{
-        checkpoint::Checkpoint,
-        config::{Config, Intent},
-        lost, summary,
-    },
 };
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    metrics::METRICS,
-    positions,
-    reserve::{INODES_PER_STREAM, Space},
-    served::{
+    limits::reserve::{INODES_PER_STREAM, Space},
+    log::{
         Append, Appended, Bounds, Change, Cursor, Lives, Policy, StreamFiles, Summary, Tail,
-        Verdict, flush,
+        Verdict, flush, intact::fingerprint,
     },
-    sound::fingerprint,
-    state::{Effect, State},
+    metadata::{
+        checkpoint::Checkpoint,
+        config::{Config, Intent},
+        lost, positions,
+        state::{Effect, State},
+        summary,
+    },
+    metrics::METRICS,
 };
 
 /// The minimum growth between automatic compactions. It scales with the number of segments, because each compaction

@@ -11,9 +11,11 @@ use self::{
     family::Family,
     intent::{is_unreadable, of_another_stream, warn_of_copy},
 };
-use super::{Stream, metadata::summary, summarize::SummaryKeeper};
+use super::{Stream, summarize::SummaryKeeper};
 use crate::{
-    Copies, Engine, ErrorKind, Outcome, Result, ServerError, served::Change, sound::is_damaged,
+    Copies, Engine, ErrorKind, Outcome, Result, ServerError,
+    log::{Change, intact::is_damaged},
+    metadata::summary,
 };
 
 /// How a server reads and redacts a record in one stream.

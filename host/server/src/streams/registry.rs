@@ -15,8 +15,11 @@ use std::{
 use tokio::{sync::watch, time::Instant};
 
 use self::{claims::Claims, named::Named};
-use super::{Stream, home_of};
-use crate::{Error, ErrorKind, Home, Outcome, Result, ServerError, blocking, lock};
+use super::Stream;
+use crate::{
+    Error, ErrorKind, Home, Outcome, Result, ServerError, limits::blocking, lock,
+    metadata::config::home_of,
+};
 
 /// How many streams are closed in parallel when the server stops, so that their syncs can share disk flushes.
 const CLOSED_AT_ONCE: usize = 32;

@@ -8,11 +8,11 @@ use tokio::{
 };
 
 use super::{
-    OwnerKey, Stream, Streams,
+    Stream, Streams,
     accounts::{Account, GROWTH_MAX, Usage, Wanted},
     checks::check_due,
 };
-use crate::{Outcome, Quota, Quotas, blocking, lock};
+use crate::{Outcome, Quota, Quotas, limits::blocking, lock, metadata::config::OwnerKey};
 
 /// The least time between two searches for the expired streams of an account that is at a limit.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);

@@ -16,14 +16,19 @@ use tokio::time::Instant;
 
 use super::{
     Ownership, Settings, Streams,
-    metadata::checkpoint::{self, Checkpoint},
     policy::retention::{first_spared, retain},
 };
 use crate::{
-    Engine, Outcome, lock, positions,
-    served::{Append, Appended, Change, Policy, ServedLog, Verdict, edition_of, rewritable},
-    sound::fingerprint_before,
-    state::{Effect, NO_HEADERS, State},
+    Engine, Outcome, lock,
+    log::{
+        Append, Appended, Change, Policy, ServedLog, Verdict, edition_of,
+        intact::fingerprint_before, rewritable,
+    },
+    metadata::{
+        checkpoint::{self, Checkpoint},
+        positions,
+        state::{Effect, NO_HEADERS, State},
+    },
 };
 
 /// The longest time between two runs of retention by age while a joined server rests.

@@ -10,12 +10,12 @@ use std::{
 
 use proglog::{Offset, Options, format::ENTRY_BYTES};
 
-use super::{
-    accounts::Accounts, clock::ServerClock, followers::Followers, metadata::config::Config,
-};
+use super::{accounts::Accounts, clock::ServerClock, followers::Followers};
 use crate::{
-    Engine, ErrorKind, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, lock,
-    reserve::Reserve,
+    Engine, ErrorKind, Home, Mode, Outcome, Result, ServerError,
+    limits::{budget::RECORDS_MAX, reserve::Reserve},
+    lock,
+    metadata::config::Config,
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention

@@ -21,17 +21,16 @@ use super::{
     Settings,
     accounts::Usage,
     config_file::ConfigFile,
+    policy::{StreamPolicy, use_step},
+};
+use crate::{
+    Engine, Home, Outcome, ServerError, lock,
+    log::{Bounds, CommitGroups, Journal, Peers, Resting, ServedLog, Sharing},
     metadata::{
         config::Config,
         gaps::{self, Gaps},
     },
-    policy::{StreamPolicy, use_step},
-};
-use crate::{
-    Engine, Home, Outcome, ServerError,
-    home::directory_name,
-    lock,
-    served::{Bounds, CommitGroups, Journal, Peers, Resting, ServedLog, Sharing},
+    storage::home::directory_name,
 };
 
 /// A stream leaves memory after this time without use.

@@ -1,4 +1,4 @@
-//! Stores, reads and withdraws the [summary](super::metadata::summary) of a served stream.
+//! Stores, reads and withdraws the [summary](crate::metadata::summary) of a served stream.
 
 use std::sync::{Arc, MutexGuard, atomic::Ordering::SeqCst};
 
@@ -8,16 +8,12 @@ use proglog_engine::{
     numbers::{FilesVersion, Revision},
 };
 
-use super::{
-    Stream,
-    metadata::summary::{FILE, encode, parse, read},
-    policy::begin_segment,
-};
+use super::{Stream, policy::begin_segment};
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
-    home::until_won,
-    served::{Bounds, Change, Cursor, ServedLog, Summary},
-    sound::store_bytes,
+    log::{Bounds, Change, Cursor, ServedLog, Summary, intact::store_bytes},
+    metadata::summary::{FILE, encode, parse, read},
+    storage::home::until_won,
 };
 
 /// A request to store a summary.

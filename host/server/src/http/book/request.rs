@@ -16,8 +16,8 @@ use serde::{Deserialize, de::DeserializeOwned};
 use crate::{
     Outcome, ServerError,
     http::query::Query,
+    log::Posted,
     posted::{Fields, Object, PostedRecord, WholeNumber},
-    served::Posted,
 };
 
 /// The body of an append.

@@ -9,8 +9,8 @@ use serde_json::value::{RawValue, Value, to_raw_value};
 use crate::{
     Outcome, ServerError,
     http::durable::parse_cursor,
-    served::{Messages, Posted, Request, Verdict},
-    state::is_reserved,
+    log::{Messages, Posted, Request, Verdict},
+    metadata::state::is_reserved,
 };
 
 /// The backend's reason for a refusal is truncated to this length, because the stream stores it.

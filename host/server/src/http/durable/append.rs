@@ -21,16 +21,19 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    budget::Charged,
     http::{
         LINES,
         call::{Call, check_record_count},
-        joined,
+        clustered,
         query::{Query, whole_number},
     },
-    served::{Messages, Need},
-    state::{Effect, ProducerSeq},
-    streams::{Joined, Ownership, Stream, media_type},
+    limits::budget::Charged,
+    log::{Messages, Need},
+    metadata::{
+        config::media_type,
+        state::{Effect, ProducerSeq},
+    },
+    streams::{Joined, Ownership, Stream},
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
@@ -57,7 +60,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
                 is_use,
                 ..Need::end()
             };
-            Box::pin(joined::confirm(&call.server, call.name(), need)).await?;
+            Box::pin(clustered::confirm(&call.server, call.name(), need)).await?;
             stream_of(&call)?
         }
     };
@@ -86,7 +89,7 @@ async fn append_joined(streams: Arc<Joined>, mut call: Call, body: Charged) -> O
             answer => return answer,
         }
     }
-    joined::confirm(&call.server, call.name(), need).await?;
+    clustered::confirm(&call.server, call.name(), need).await?;
     let stream = stream_of(&call)?;
     append_body(&mut call, stream, body).await
 }
@@ -283,7 +286,7 @@ fn producer(call: &Call) -> Outcome<Option<ProducerSeq>> {
 #[cfg(test)]
 mod tests {
     use super::values;
-    use crate::budget::BUDGET;
+    use crate::limits::budget::BUDGET;
 
     #[test]
     fn an_array_is_taken_apart_once_and_values_keep_their_bytes() {

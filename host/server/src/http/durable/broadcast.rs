@@ -25,7 +25,7 @@ use crate::{
         socket::{Lender, Loan, Sent, chunk_of},
     },
     lock,
-    served::{Chunk, Cursor, Read, Scope, ServedLog, Start},
+    log::{Chunk, Cursor, Read, Scope, ServedLog, Start},
 };
 
 /// How long a stream may be idle before the client is sent a keep-alive `control` event.

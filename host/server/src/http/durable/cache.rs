@@ -12,7 +12,7 @@ use crate::{
         call::Call,
         headers::{add_vary, elements, set},
     },
-    served::{Bounds, Cursor},
+    log::{Bounds, Cursor},
 };
 
 /// A cache cursor is the number of intervals of this length since 9 October 2024.

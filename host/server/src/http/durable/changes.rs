@@ -22,12 +22,14 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
-    blocking,
-    budget::{BUDGET, Charged},
     http::{Server, access::is_bearer, call::Call, json, json_line, query::Query},
-    served::Cursor,
+    limits::{
+        blocking,
+        budget::{BUDGET, Charged},
+        tenant,
+    },
+    log::Cursor,
     streams::{ChangePage, Changed, Follower, readable},
-    tenant,
 };
 
 const PAGE_MAX: u64 = 1000;

@@ -23,9 +23,9 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
-    budget::BUDGET,
     http::{access::is_bearer, call::Call, headers::ascii, socket::Lender},
-    served::{Chunk, InUse, Read, Start},
+    limits::budget::BUDGET,
+    log::{Chunk, InUse, Read, Start},
     streams::Stream,
 };
 

@@ -43,11 +43,10 @@ use super::{
 use crate::{
     ErrorKind, Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
-    blocking,
-    budget::memory_bytes,
-    http::{Server, call::Call, joined, socket::Lender},
-    served::{Chunk, Cursor, InUse, Need, ServedLog, Start},
-    streams, tenant,
+    http::{Server, call::Call, clustered, socket::Lender},
+    limits::{blocking, budget::memory_bytes, tenant},
+    log::{Chunk, Cursor, InUse, Need, ServedLog, Start},
+    streams,
 };
 
 /// The stream limit for GET. An event id holds every stream's offset, and must fit within proxies' header size limits.
@@ -346,7 +345,7 @@ async fn confirm_all(
         let (name, caller) = (&followed.name, followed.caller.as_deref().or(caller));
         if caller.is_none_or(|it| it.require(Right::Read, LogName::Stream(name)).is_ok()) {
             followed.pin = server.streams()?.pin(name);
-            waiting.push(joined::confirm(server, name, need));
+            waiting.push(clustered::confirm(server, name, need));
         }
     }
     let mut confirmed = stream::iter(waiting).buffer_unordered(CONFIRMED_AT_ONCE);

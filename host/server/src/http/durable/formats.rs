@@ -12,8 +12,9 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    served::{Bounds, Chunk, Format},
-    streams::{Stream, media_type},
+    log::{Bounds, Chunk, Format},
+    metadata::config::media_type,
+    streams::Stream,
 };
 
 /// Buffer space to reserve per chunk for event names, event ids and the `control` event.

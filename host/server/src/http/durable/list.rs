@@ -14,11 +14,12 @@ use proglog_engine::catalog::End;
 use serde::Serialize;
 
 use crate::{
-    ErrorKind, Outcome, ServerError, Streams, blocking,
+    ErrorKind, Outcome, ServerError, Streams,
     http::{call::Call, json, query::Query},
-    served::Need,
-    streams::{Config, Expiry, Selection},
-    tenant::Work,
+    limits::{blocking, tenant::Work},
+    log::Need,
+    metadata::config::{Config, Expiry},
+    streams::Selection,
 };
 
 /// The maximum page size with `details=true`, which reads each listed log.

@@ -9,7 +9,7 @@ use super::{cursor_text, formats::Events};
 use crate::{
     Outcome, ServerError,
     http::record_formats::Records,
-    served::{Bounds, Chunk, Format, Read, Scope, Start},
+    log::{Bounds, Chunk, Format, Read, Scope, Start},
 };
 
 /// The chunk size while catching up. After each chunk, the request's other streams get a turn.

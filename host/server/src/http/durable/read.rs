@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    budget::BUDGET,
     http::{LINES, call::Call, compress::Coding, conditions, headers::set, poll, query::Query},
-    served::{Read, Scope, Start},
+    limits::budget::BUDGET,
+    log::{Read, Scope, Start},
 };
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
@@ -42,7 +42,7 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         ));
     }
     if live.is_some() {
-        crate::tenant::follow(1)?;
+        crate::limits::tenant::follow(1)?;
     }
     let is_now = start == Some(Start::End);
     // Only fixed starts can be cached. A read without a start may be a HEAD that a cache has turned into a GET.

@@ -12,8 +12,9 @@ use super::{
 use crate::{
     Outcome, ServerError,
     http::{call::STREAM_PATH, forwarded, headers::rare, query::whole_number},
-    served::{Cursor, Messages, Start},
-    streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
+    log::{Cursor, Messages, Start},
+    metadata::config::{Expiry, StreamRetention, media_type},
+    streams::{Create, ForkFrom},
 };
 
 /// An offset is written as two groups of this many digits, so that offsets compare as text.

@@ -16,7 +16,6 @@ use super::{add_next, cursor_text, parse_cursor};
 use crate::{
     Outcome, ServerError,
     access::Right,
-    budget::{BUDGET, Charged},
     http::{
         BYTES,
         call::{Call, append_memory},
@@ -24,8 +23,10 @@ use crate::{
         headers::set,
         json,
     },
-    served::{Bounds, Cursor, Messages, Redacted, Start, Summary},
-    streams::{Gap, Stream, Summarize},
+    limits::budget::{BUDGET, Charged},
+    log::{Bounds, Cursor, Messages, Redacted, Start, Summary},
+    metadata::gaps::Gap,
+    streams::{Stream, Summarize},
 };
 
 /// The most gaps in one answer.

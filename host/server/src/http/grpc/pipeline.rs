@@ -12,7 +12,7 @@ use proglog_engine::joined::lost_race;
 
 use crate::{
     Outcome, ServerError,
-    served::{Appended, Commit, Posted, Request},
+    log::{Appended, Commit, Posted, Request},
 };
 
 /// The progress of one call's appends, which are numbered from 0.

@@ -8,8 +8,8 @@ use crate::{
     Engine, ErrorKind, Outcome, ServerError,
     access::LogName,
     http::{book::parse_producer_id, call::Call},
-    served::Commit,
-    state::{Effect, record_sender, source_sender},
+    log::Commit,
+    metadata::state::{Effect, record_sender, source_sender},
 };
 
 /// A log that ships its records.

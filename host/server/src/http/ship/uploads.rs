@@ -14,9 +14,12 @@ use tokio::time::{Instant, sleep_until};
 use super::{Source, fields};
 use crate::{
     Outcome, ServerError,
-    budget::{BUDGET, Charged, Share},
     http::call::Call,
-    lock, tenant,
+    limits::{
+        budget::{BUDGET, Charged, Share},
+        tenant,
+    },
+    lock,
 };
 
 /// Parts are dropped if the next one does not arrive within this time.

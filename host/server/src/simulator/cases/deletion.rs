@@ -2,7 +2,6 @@
 
 use super::{A, B, ERROR, FULL, at_each_operation, text_call};
 use crate::{
-    home::{CONFIG_FILE, REMOVED, disk::Disk},
     simulator::{
         client::Call,
         clock::{DAY_MS, SECOND_MS},
@@ -15,6 +14,7 @@ use crate::{
         simulation::Simulation,
         volume::DiskFault,
     },
+    storage::home::{CONFIG_FILE, REMOVED, disk::Disk},
 };
 
 impl Simulation {

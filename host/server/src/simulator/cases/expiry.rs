@@ -3,15 +3,16 @@
 use std::path::Path;
 
 use crate::{
-    home::disk::Disk,
-    served::JournalLimits,
+    log::JournalLimits,
+    metadata::seal::FILE as SEAL_FILE,
     simulator::{
         client::Call,
         clock::{DAY_MS, HOUR_MS},
         server::DIRECTORY,
         simulation::Simulation,
     },
-    streams::{metadata::seal::FILE as SEAL_FILE, sole::catalog::FILE},
+    storage::home::disk::Disk,
+    streams::standalone::catalog::FILE,
 };
 
 const WEEK_SECONDS: u64 = 7 * 24 * 60 * 60;

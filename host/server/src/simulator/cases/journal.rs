@@ -4,7 +4,6 @@ use proglog::Fault;
 
 use super::{A, B, ERROR, at_each_operation, text_call};
 use crate::{
-    home::disk::Disk,
     simulator::{
         client::Call,
         clock::SECOND_MS,
@@ -14,6 +13,7 @@ use crate::{
         simulation::Simulation,
         volume::DiskFault,
     },
+    storage::home::disk::Disk,
 };
 
 const STREAM: &str = "/server/streams/a";

@@ -4,7 +4,6 @@ use proglog::Durability;
 
 use super::{A, B, ERROR, at_each_operation, text_call};
 use crate::{
-    home::{CONFIG_FILE, disk::Disk},
     simulator::{
         client::Call,
         damage::directory,
@@ -13,6 +12,7 @@ use crate::{
         simulation::Simulation,
         volume::DiskFault,
     },
+    storage::home::{CONFIG_FILE, disk::Disk},
 };
 
 const C: Name = 3;

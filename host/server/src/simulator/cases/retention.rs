@@ -7,12 +7,12 @@ use proglog::{Options, Retention};
 use super::{A, produced};
 use crate::{
     EngineKind, Mode, StreamLimits, Streams,
-    home::disk::Disk,
-    served::JournalLimits,
+    log::JournalLimits,
     simulator::{
         client::Call, damage::directory, request::Change, simulation::Simulation,
         warnings::warnings,
     },
+    storage::home::disk::Disk,
 };
 
 #[test]

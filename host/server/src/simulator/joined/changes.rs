@@ -15,7 +15,7 @@ use super::{
     database::{Bug, Database, Row},
     home::MemoryHome,
 };
-use crate::streams::metadata::checkpoint;
+use crate::metadata::checkpoint;
 
 /// For each stream, the values whose changes PostgreSQL records.
 pub(super) type Fingerprints = BTreeMap<String, [u64; 8]>;

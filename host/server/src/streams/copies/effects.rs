@@ -7,11 +7,16 @@ use proglog_engine::joined::{Mark, lost_race};
 
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
-    home::until_won,
-    served::{Change, OffsetRange, ServedLog},
-    sound::{is_absent, store_bytes},
-    state::{Effect, NO_HEADERS, Refusal, drop_overridden, replay},
-    streams::{CopiedState, Stream, metadata::checkpoint::Checkpoint, policy::as_race},
+    log::{
+        Change, OffsetRange, ServedLog,
+        intact::{is_absent, store_bytes},
+    },
+    metadata::{
+        checkpoint::Checkpoint,
+        state::{Effect, NO_HEADERS, Refusal, drop_overridden, replay},
+    },
+    storage::home::until_won,
+    streams::{CopiedState, Stream, policy::as_race},
 };
 
 /// Returns the state that a copy of the offsets in `copied` needs. `stream` is `None` for the log at `/`.
@@ -74,7 +79,7 @@ pub(crate) fn adopt_effects(
 impl CopiedState {
     /// Returns the refusals, and the effects of the records that are removed, damaged or below `copied`. `latest` has the
     /// effects that reproduce the log's present state.
-    pub(in crate::streams) fn find(
+    pub(crate) fn find(
         engine: &dyn Engine,
         home: &Home,
         own: Offset,
@@ -120,7 +125,7 @@ impl CopiedState {
     }
 
     /// Returns the state that the copy in `engine` needs in its checkpoint. Omits offsets where it has a record.
-    pub(in crate::streams) fn wanted_by(&self, engine: &dyn Engine, own: Offset) -> Result<Self> {
+    pub(crate) fn wanted_by(&self, engine: &dyn Engine, own: Offset) -> Result<Self> {
         let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
         let is_wanted = |it: &&Effect| {
             let counts = it.offset >= own && !it.is_none() || it.is_of_record_producer();
@@ -137,12 +142,7 @@ impl CopiedState {
     }
 
     /// Adds all but the summary to a copy's checkpoint.
-    pub(in crate::streams) fn store(
-        &self,
-        engine: &dyn Engine,
-        home: &Home,
-        own: Offset,
-    ) -> Result<()> {
+    pub(crate) fn store(&self, engine: &dyn Engine, home: &Home, own: Offset) -> Result<()> {
         let lowest = engine.lowest_offset()?;
         let loaded = Checkpoint::load(engine, home, own, &self.effects);
         // Retry if another server has removed records during the replay.
@@ -172,5 +172,5 @@ impl Stream {
 
 /// Returns whether all offsets of a range are below `lowest` or in gaps.
 fn has_no_record(engine: &dyn Engine, lowest: Offset, (first, last): OffsetRange) -> bool {
-    crate::sound::past_gaps(engine, Offset(first).max(lowest)).0 > last
+    crate::log::intact::past_gaps(engine, Offset(first).max(lowest)).0 > last
 }

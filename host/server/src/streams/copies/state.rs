@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Error, ErrorKind, Result,
-    served::Redacted,
-    state::{Effect, Refusal},
+    log::Redacted,
+    metadata::state::{Effect, Refusal},
 };
 
 #[derive(Default)]

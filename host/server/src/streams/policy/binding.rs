@@ -7,8 +7,8 @@ use proglog_engine::{
 
 use crate::{
     Engine, ErrorKind, Home, Result,
-    home::CONFIG_FILE,
-    served::check_edition,
+    log::check_edition,
+    storage::home::CONFIG_FILE,
     streams::{clock::ServerClock, config_file::ConfigFile},
 };
 

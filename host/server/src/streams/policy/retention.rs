@@ -6,11 +6,12 @@
 use proglog::{Offset, Retention, SegmentSummary};
 use serde::Serialize;
 
-use super::joined::as_race;
+use super::clustered::as_race;
 use crate::{
     Engine, Outcome, Result,
-    served::{Bounds, Change, Policy},
-    streams::{Config, Settings, settings::segment_bytes_for},
+    log::{Bounds, Change, Policy},
+    metadata::config::Config,
+    streams::{Settings, settings::segment_bytes_for},
 };
 
 /// The records that a new retention removes.

@@ -3,8 +3,8 @@
 use super::{StreamPolicy, last_effect};
 use crate::{
     Engine, Error, Outcome, ServerError,
-    served::{Append, Verdict},
-    state::{ProducerSeq, Refusal},
+    log::{Append, Verdict},
+    metadata::state::{ProducerSeq, Refusal},
 };
 
 impl StreamPolicy {

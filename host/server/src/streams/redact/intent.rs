@@ -11,14 +11,11 @@ use proglog_engine::numbers::StreamId;
 use super::{family::Family, may_have_value};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, ServerError,
-    home::Racing,
-    served::Bounds,
+    log::{Bounds, intact::fingerprint},
+    metadata::{config::Intent, summary},
     sha256,
-    sound::fingerprint,
-    streams::{
-        Stream,
-        metadata::{config::Intent, summary},
-    },
+    storage::home::Racing,
+    streams::Stream,
 };
 
 /// Begins [`Intent::record`] if only the summary had the record.

@@ -8,7 +8,9 @@ use std::{
 
 use tokio::{sync::Notify, time::timeout};
 
-use crate::{Home, Outcome, ServerError, blocking::WAIT_MAX, home::directory_name, lock};
+use crate::{
+    Home, Outcome, ServerError, limits::blocking::WAIT_MAX, lock, storage::home::directory_name,
+};
 
 #[derive(Default)]
 pub(in crate::streams) struct Claims {

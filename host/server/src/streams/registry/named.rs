@@ -64,7 +64,7 @@ impl Named {
     pub(in crate::streams) fn is_building(&self, home: &Home) -> bool {
         let place = home.to_string();
         (self.building.values())
-            .any(|id| place.ends_with(&format!("{}{id:016x}", crate::home::UNFINISHED)))
+            .any(|id| place.ends_with(&format!("{}{id:016x}", crate::storage::home::UNFINISHED)))
     }
 
     /// Returns a number that changes when a stream of this name is built, inserted or removed.

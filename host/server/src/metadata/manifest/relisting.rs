@@ -1,0 +1,125 @@
+//! Updates a snapshot's manifest after a deliberate change, such as a redaction or a repair.
+//!
+//! What was missing before stays missing, and what was outdated stays outdated unless the change writes records to it.
+
+use std::path::Path;
+
+use super::{FILE, Lacks, Manifest, Snapshot, path_in, snapshot::Stores};
+use crate::{EngineKind, Home, Result, storage::files};
+
+/// Renews a snapshot's manifest when it is dropped, after a command has acted as its server.
+pub(crate) struct Relisting(Change);
+
+struct Change {
+    snapshot: Snapshot,
+    manifest: Manifest,
+    /// What the snapshot lacked before the change.
+    lacks: Lacks,
+    outdated_stores: Stores,
+}
+
+impl Relisting {
+    /// Returns `None` unless the directory is a snapshot.
+    pub(crate) fn begin(home: &Home) -> Result<Option<Self>> {
+        let begin = |(snapshot, manifest)| Change::begin(snapshot, manifest).map(Self);
+        Snapshot::open(home)?.map(begin).transpose()
+    }
+}
+
+impl Drop for Relisting {
+    fn drop(&mut self) {
+        let home = self.0.snapshot.home.backend.clone();
+        let remove = |()| files::with(files::SHOWS_USE).try_for_each(|it| home.remove(it.name));
+        let removed = home.set_aside(0).and_then(remove);
+        if let Err(error) = removed.and_then(|()| self.0.finish()) {
+            tracing::warn!("{FILE} in {home} may be outdated: {error}");
+        }
+    }
+}
+
+/// Runs `change` on a stream's directory or a top directory, and `with_streams` on those below it. If that is in a
+/// snapshot, the manifest then has the new files.
+pub(crate) fn amend<T>(
+    directory: &Path,
+    with_streams: bool,
+    change: impl FnOnce() -> T,
+) -> Result<T> {
+    let home = Home::directory(EngineKind::Native, directory);
+    let is_listed = [".", "../.."]
+        .iter()
+        .any(|it| directory.join(it).join(FILE).exists());
+    let opened = is_listed.then(|| Snapshot::open(&home)).transpose()?;
+    let Some((mut snapshot, manifest)) = opened.flatten().filter(|it| !it.1.logs.is_empty()) else {
+        return Ok(change());
+    };
+    snapshot.only = snapshot.only.or((!with_streams).then(String::new));
+    let (mut begun, changed) = (Change::begin(snapshot, manifest)?, change());
+    begun.finish().map(|()| changed)
+}
+
+/// Lists a stream that was put into a snapshot. Does nothing in any other directory.
+pub(crate) fn add_stream(stream: &Home) -> Result<()> {
+    match Snapshot::open(stream)? {
+        Some((snapshot, mut manifest)) if !manifest.logs.is_empty() => snapshot.list(&mut manifest),
+        _ => Ok(()),
+    }
+}
+
+impl Change {
+    /// Durably records the losses that the change could hide.
+    fn begin(snapshot: Snapshot, mut manifest: Manifest) -> Result<Self> {
+        manifest.outdated = snapshot.outdated(&manifest)?;
+        let mut change = Self {
+            lacks: snapshot.lacks(&manifest),
+            outdated_stores: snapshot.stores_among(&manifest.outdated)?,
+            snapshot,
+            manifest,
+        };
+        if !change.lacks.is_empty() {
+            change.record_lacks();
+            change.snapshot.store(&change.manifest)?;
+        }
+        Ok(change)
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        // The change may have created a stream in the place of a missing one.
+        self.record_lacks();
+        // A compaction may have merged current records into an outdated store. All of that log then counts as current.
+        let stores = self.snapshot.stores_among(&self.manifest.outdated)?;
+        for (log, ..) in stores.difference(&self.outdated_stores) {
+            let directory = path_in(log, "");
+            (self.manifest.outdated).retain(|it| it.trim_end_matches(|it| it != '/') != directory);
+        }
+        let is_untouched = |it: &str| !self.snapshot.includes(it) || self.lacks.contains_key(it);
+        self.manifest.logs.retain(|it, _| is_untouched(it));
+        self.snapshot.list(&mut self.manifest)
+    }
+
+    /// A missing stream only keeps its entry, so that its transfer can still be completed.
+    fn record_lacks(&mut self) {
+        let present = self.lacks.extract_if(.., |it, _| self.snapshot.has_log(it));
+        self.manifest.lacked.extend(present);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{super::outdated, *};
+
+    #[test]
+    fn an_outdated_store_becomes_current_if_a_change_writes_to_it() {
+        let root = tempfile::tempdir().unwrap();
+        let home = Home::directory(EngineKind::Native, root.path());
+        let write = |name: &str, content: &str| fs::write(root.path().join(name), content).unwrap();
+        write("2.store", "");
+        Manifest::default().write_to(&home).unwrap();
+        write("0.store", "");
+        for (changed, is_outdated) in [("2.store", true), ("0.store", false)] {
+            amend(root.path(), false, || write(changed, "records")).unwrap();
+            assert_eq!(outdated(&home).unwrap().contains("0.store"), is_outdated);
+        }
+    }
+}

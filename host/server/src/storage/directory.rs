@@ -1,0 +1,177 @@
+//! Lists what a server has in `streams/`. All listings go through [`ServerDirectory`], so that the server and the
+//! commands agree on what is a stream.
+
+use std::{collections::BTreeSet, io, path::Path};
+
+use percent_encoding::percent_decode_str;
+use proglog::{JournalOwner, system::entry_path};
+use proglog_engine::home::STREAMS;
+
+use super::files::is_of_log;
+use crate::{
+    Error, ErrorKind, Home, Result,
+    metadata::config::Config,
+    storage::home::{
+        RemovedName, UNFINISHED, directory_name,
+        disk::{Disk, failed},
+    },
+};
+
+/// The file with which a restore tests whether it can move files into `streams/`.
+pub(crate) const PROBE: &str = ".probe";
+/// The prefixes of proglog's own names in `streams/` that are not entries.
+const INTERNAL: [&str; 3] = [JournalOwner::DIRECTORY, ".tail-", PROBE];
+
+/// The storage of a server or of its snapshot. In a cluster, the entries are names instead of directories.
+#[derive(Clone, Copy)]
+pub(crate) struct ServerDirectory<'a>(pub(crate) &'a Home);
+
+/// A subdirectory of `streams/`. Its files are read only on demand, because a server may have millions.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub(crate) home: Home,
+}
+
+/// What an [`Entry`] holds.
+pub(crate) enum Kind {
+    /// A stream at the place that its name leads to. It may be deleted, and kept for its forks.
+    Live(Config),
+    /// A stream whose directory was renamed or copied by hand.
+    Misplaced(Config),
+    /// A deleted or expired stream. In a cluster, also an interrupted creation.
+    Removed,
+    /// A creation that is running or was interrupted.
+    Unfinished,
+    /// A log whose `stream.json` is invalid or missing. It may be a [stray](crate::tools::strays).
+    Damaged(Error),
+    /// Neither settings nor records.
+    Empty,
+}
+
+impl ServerDirectory<'_> {
+    /// Returns all entries, in any order. The journal and `lost+found` are not entries.
+    pub(crate) fn scan(self) -> Result<Vec<Entry>> {
+        let homes = self.0.backend.streams()?.into_iter().map(Home::of);
+        Ok(homes.map(|home| Entry { home }).collect())
+    }
+
+    /// Returns the entries that are neither removed nor unfinished, sorted by their directories' names.
+    pub(crate) fn streams(self) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        for entry in self.scan()? {
+            entries.extend((!entry.is_discarded()?).then_some(entry));
+        }
+        // A listing may have a name twice if its stream is created again meanwhile.
+        entries.sort_by_cached_key(Entry::directory_name);
+        entries.dedup_by(|a, b| a.path().is_some() && a.path() == b.path());
+        Ok(entries)
+    }
+
+    /// Durably removes the logs with these names, and the server's own files among them, such as the journal. Keeps
+    /// `streams/` itself, which may be a mount point. Does nothing in a cluster.
+    pub(crate) fn clear(self, logs: &BTreeSet<String>) -> Result<()> {
+        let Some((disk, server)) = self.0.disk.as_deref().zip(self.0.backend.path()) else {
+            return Ok(());
+        };
+        let all = server.join(STREAMS);
+        if !disk.exists(&all).map_err(|it| failed("read", &all, &it))? {
+            return Ok(());
+        }
+        for name in disk.names(&all).map_err(|it| failed("read", &all, &it))? {
+            // The simulator's names of directories end with a slash.
+            let name = name.trim_end_matches('/');
+            if logs.contains(name) || INTERNAL.iter().any(|it| name.starts_with(it)) {
+                let path = entry_path(&all, name);
+                // No stream's directory begins with a dot.
+                let removed = match name.starts_with('.') {
+                    true => disk.remove(&path),
+                    false => remove_log(disk, &path),
+                };
+                removed.map_err(|it| failed("remove", &path, &it))?;
+            }
+        }
+        (disk.sync_directory(&all)).map_err(|it| failed("sync", &all, &it))
+    }
+}
+
+/// Removes a log's directory. If that contains other directories, such as stray logs, durably removes only its files.
+pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    let mut kept = match disk.metadata(path) {
+        // Ignore errors: the removal reports them.
+        Some(found) if found.is_dir() => disk.subdirectories(path).unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    kept.retain(|it| !is_of_log(&it.file_name().unwrap_or_default().to_string_lossy()));
+    if kept.is_empty() {
+        return disk.remove(path);
+    }
+    for name in disk.names(path)? {
+        let file = entry_path(path, &name);
+        if !kept.contains(&file) {
+            disk.remove(&file)?;
+        }
+    }
+    disk.sync_directory(path)
+}
+
+impl Entry {
+    /// Returns `None` in a cluster.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        self.home.backend.path()
+    }
+
+    pub(crate) fn directory_name(&self) -> String {
+        match self.path().and_then(Path::file_name) {
+            Some(name) => name.to_string_lossy().into_owned(),
+            None => self.home.to_string().rsplit('/').take(1).collect(),
+        }
+    }
+
+    /// Returns the stream name that leads here. `None` if there is none, or if a hash has replaced its end.
+    pub(crate) fn name(&self) -> Option<String> {
+        let encoded = self.directory_name();
+        let name = percent_decode_str(&encoded).decode_utf8().ok()?;
+        (directory_name(&name)? == encoded).then(|| name.into_owned())
+    }
+
+    /// Returns whether the entry is removed or unfinished. Only a cluster needs a request for that.
+    pub(crate) fn is_discarded(&self) -> Result<bool> {
+        self.home.backend.is_discarded()
+    }
+
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.directory_name().starts_with(UNFINISHED)
+    }
+
+    /// Returns `None` unless this is a removed stream whose directory has a complete [`RemovedName`].
+    pub(crate) fn removed(&self) -> Option<RemovedName> {
+        let name = self.path()?.file_name()?.to_str()?;
+        RemovedName::parse(name).filter(|it| it.to_string() == name)
+    }
+
+    /// Reads the entry's settings, unless it is discarded. Damage is also logged.
+    pub(crate) fn kind(&self) -> Result<Kind> {
+        if self.is_unfinished() {
+            return Ok(Kind::Unfinished);
+        } else if self.is_discarded()? {
+            return Ok(Kind::Removed);
+        }
+        match Config::of_log(&self.home) {
+            Ok(Some(config)) if self.is_place_of(&config) => Ok(Kind::Live(config)),
+            Ok(Some(config)) => Ok(Kind::Misplaced(config)),
+            Ok(None) => Ok(Kind::Empty),
+            Err(error) if error.kind() == ErrorKind::Corrupt => Ok(Kind::Damaged(error)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the settings of a [misplaced](Kind::Misplaced) stream. Logs no damage, and opens no log.
+    pub(crate) fn misplaced(&self) -> Option<Config> {
+        let read = (!self.is_discarded().ok()?).then(|| Config::read_if_whole(&self.home))?;
+        read.ok()?.filter(|it| !self.is_place_of(it))
+    }
+
+    fn is_place_of(&self, config: &Config) -> bool {
+        directory_name(&config.name) == Some(self.directory_name())
+    }
+}

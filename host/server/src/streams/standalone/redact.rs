@@ -1,0 +1,432 @@
+//! Redacts a record while a claim on the whole family keeps forks and removals out. Also reaches the journal, and the
+//! kept files of removed relatives.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    fs, iter,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering::SeqCst},
+};
+
+use proglog::{Offset, Record};
+use proglog_engine::numbers::StreamId;
+use tokio::time::Instant;
+
+use super::{
+    Foundation,
+    catalog::{CatalogLoader, OwnCatalog, Stage},
+    lookup::Lookup,
+    removal::{files::RemovedFiles, kept::KeptStreams, space::RemovalSpace},
+};
+use crate::{
+    Copies, Engine, ErrorKind, Home, Outcome, Result, ServerError,
+    limits::blocking::WAIT_MAX,
+    log::{
+        Change, Journal,
+        intact::{check_segment, read_if_present},
+    },
+    metadata::{config::Intent, summary},
+    sha256,
+    streams::{
+        Settings, Stream,
+        redact::{
+            Redaction, Redactor,
+            family::Family,
+            intent::{current_intent, of_another_stream},
+            is_summarized, withdraw_summary,
+        },
+        registry::{Registry, claims::Claim},
+    },
+};
+
+/// How often a redaction looks whether a damaged fork was repaired.
+const RETRY_SECONDS: u64 = 60;
+
+/// Runs and resumes redactions. Their state is in the streams' `stream.json`.
+pub(crate) struct Redactions {
+    settings: Arc<Settings>,
+    registry: Arc<Registry>,
+    catalog: Arc<OwnCatalog>,
+    journal: Option<Arc<Journal>>,
+    removed_files: Arc<RemovedFiles>,
+    space: Arc<RemovalSpace>,
+    lookup: Arc<Lookup>,
+    loader: Arc<CatalogLoader>,
+    kept: Arc<KeptStreams>,
+}
+
+impl Redactions {
+    pub(super) fn new(
+        base: &Foundation,
+        space: &Arc<RemovalSpace>,
+        lookup: &Arc<Lookup>,
+        loader: &Arc<CatalogLoader>,
+        kept: &Arc<KeptStreams>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(&base.settings),
+            registry: Arc::clone(&base.registry),
+            catalog: Arc::clone(&base.catalog),
+            journal: base.journal.clone(),
+            removed_files: Arc::clone(&base.removed_files),
+            space: Arc::clone(space),
+            lookup: Arc::clone(lookup),
+            loader: Arc::clone(loader),
+            kept: Arc::clone(kept),
+        })
+    }
+
+    pub(in crate::streams) async fn redact(
+        self: Arc<Self>,
+        stream: Arc<Stream>,
+        offset: Offset,
+        keeps_state: bool,
+        visible: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) -> Outcome<Copies> {
+        let (log, visible) = (stream.log(), Arc::new(visible));
+        let (mut names, began) = (vec![stream.config.name.clone()], Instant::now());
+        while began.elapsed() < WAIT_MAX {
+            let mut claim = self.registry.claims.claim(&names).await?;
+            let (this, stream, visible) = (self.clone(), stream.clone(), visible.clone());
+            let redact = move |_: &_| {
+                // Wait for the whole comparison: a restore may have put a fork in the place of another stream.
+                this.loader.load_catalog(Stage::Compared)?;
+                let _none_returns = this.kept.pause_undeletion();
+                let family = match this
+                    .claim_family(&stream, &mut claim)
+                    .map_err(of_another_stream)?
+                {
+                    Ok(family) => family,
+                    Err(names) => return Ok(Err(names)),
+                };
+                let _apart = (!this.registry.is_named(&stream))
+                    .then(|| this.kept.hold_apart(&stream))
+                    .transpose()?;
+                // Finish any other pending redaction first: a stream can store only one.
+                if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
+                    this.finish_in_family(&family).map_err(of_another_stream)?;
+                }
+                this.redact_in_family(&family, offset, keeps_state, &*visible)
+                    .map(Ok)
+            };
+            match log.call(redact).await? {
+                Ok(copies) => return Ok(copies),
+                Err(all) => names = all,
+            }
+        }
+        Err(ServerError::Busy)
+    }
+
+    /// Extends `claim` to the stream's *family* (its relatives through forks), so that none is forked or removed, and
+    /// returns the family. If one is already claimed, returns the names to wait for.
+    fn claim_family(
+        &self,
+        stream: &Arc<Stream>,
+        claim: &mut Claim,
+    ) -> Outcome<Result<Vec<Arc<Stream>>, Vec<String>>> {
+        let mut family = self.family(stream)?;
+        while !family.iter().all(|it| claim.has(&it.config.name)) {
+            let names = Vec::from_iter(family.iter().map(|it| it.config.name.clone()));
+            if !claim.try_extend(&names) {
+                return Ok(Err(names));
+            }
+            // Search again for streams created meanwhile. Among those, only forks can have the record.
+            family = self.family(stream)?;
+            family.retain(|it| it.config.fork.is_some() || claim.has(&it.config.name));
+        }
+        Ok(Ok(family))
+    }
+
+    /// Returns a stream, followed by all streams that may share records with it through forks.
+    fn family(&self, stream: &Arc<Stream>) -> Outcome<Vec<Arc<Stream>>> {
+        let mut family = Vec::from_iter(stream.lineage(|name| self.lookup.find(name)));
+        // A repair may have lost the link between a fork and its source. Treat a repaired stream, or a fork whose
+        // source is missing and whose ancestor is unknown, as related to every stream.
+        let ancestor = family.last().and_then(|it| it.config.ancestor);
+        let may_be_any = family.iter().any(|it| it.config.was_repaired)
+            || ancestor.is_none() && family.last().is_some_and(|it| it.config.fork.is_some());
+        let mut names = self.catalog.select(|row, index| {
+            let lacks = |(name, id): &(String, StreamId)| {
+                index
+                    .get(name)
+                    .is_none_or(|it| it.id != *id || it.is_damaged)
+            };
+            may_be_any
+                || Some(row.id) == ancestor
+                || row.facts.was_repaired
+                || row.facts.source.as_ref().is_some_and(lacks)
+        });
+        let (mut ids, mut at) = (
+            HashSet::<StreamId>::from_iter(family.iter().map(|it| it.config.id)),
+            0,
+        );
+        while let Some(member) = family.get(at) {
+            names.extend(self.catalog.forks_of(member.config.id));
+            for name in names.drain(..) {
+                match self.lookup.try_to_find(&name) {
+                    // The damage is noted, so the answer will say that copies may be left.
+                    Err(error) if error.kind() == ErrorKind::Corrupt => {}
+                    found => family.extend(found?.filter(|it| ids.insert(it.config.id))),
+                }
+            }
+            at += 1;
+        }
+        Ok(family)
+    }
+
+    /// Redacts a record of `members[0]`.
+    fn redact_in_family(
+        &self,
+        members: &[Arc<Stream>],
+        offset: Offset,
+        keeps_state: bool,
+        visible: &dyn Fn(&str) -> bool,
+    ) -> Outcome<Copies> {
+        let (stream, family) = (&members[0], Family::new(self, members));
+        let mut redaction = Redaction::begin(family, offset, visible)?;
+        // Empty the journal first, so that no crash can leave the record there. The checkpoint cannot carry the record
+        // forward, because reading it has stored the stream's tail.
+        self.journal.iter().try_for_each(|it| it.checkpoint())?;
+        // Any unreadable stream may be a fork that still has a copy.
+        let mut are_left =
+            self.registry.damaged_count() > 0 || !self.unreadable_forks(stream).is_empty();
+        let is_resumed = redaction.is_resumed;
+        let has_dependents = redaction.find_copies(|it| is_resumed && family.is_dependent(it))?;
+        if keeps_state {
+            redaction.check_state_stays()?;
+        }
+        if has_dependents {
+            if redaction.record.is_some() && self.settings.home.disk.is_some() {
+                (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
+            }
+            set_intent(stream, Some(current_intent(stream, offset)?))?;
+        }
+        redaction.redact_dependents()?;
+        let record = redaction.record.as_ref();
+        are_left |= !self.delete_removed_relatives(members, offset, record);
+        are_left |= members.iter().any(|it| has_set_aside(it, record));
+        let copies = redaction.finish(are_left)?;
+        if is_resumed && copies.are_left {
+            // Ignore errors: the background work tries again.
+            let _ = self.finish_in_family(members);
+        } else if stream.file.get().redacting.is_some() {
+            // Ignore errors: a leftover intent is harmless, because its record is gone.
+            let _ = set_intent(stream, None);
+        }
+        Ok(copies)
+    }
+
+    /// Deletes the kept files of those removed relatives of `family` that may have the record. Returns `true` if all
+    /// are gone.
+    fn delete_removed_relatives(
+        &self,
+        family: &[Arc<Stream>],
+        offset: Offset,
+        record: Option<&Record>,
+    ) -> bool {
+        let links = family.iter().map(|it| (it.config.id, &it.config.fork));
+        let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
+        (self.removed_files).sort_leftovers(
+            &self.registry.claims,
+            self.settings.clock.wall_ms(),
+            || true,
+        );
+        self.space.store_trace();
+        let own = family[0].file.home().backend.path();
+        let selects = |it: &Home| {
+            it.backend.path() != own
+                && lacks_record(&self.settings.home, it, offset, record) != Some(true)
+        };
+        self.removed_files.delete_related(ids.collect(), selects)
+    }
+
+    /// Finishes a redaction that has reached only some of the streams. Does nothing while a request has claimed one of them.
+    pub(super) fn try_to_finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
+        let (config, now_seconds) = (stream.current(), self.settings.clock.uptime().as_secs());
+        let is_due = config.redacting.is_some()
+            || !config.waiting_redactions.is_empty()
+                && stream.retry_seconds.load(SeqCst) <= now_seconds;
+        if !is_due || self.catalog.stage() < Stage::Compared {
+            return Ok(());
+        }
+        let _none_returns = self.kept.pause_undeletion();
+        let mut claim = self.registry.claims.try_claim(&[&stream.config.name]);
+        let claimed = claim.as_mut().filter(|_| self.registry.is_named(stream));
+        match claimed
+            .map(|it| self.claim_family(stream, it))
+            .transpose()?
+        {
+            Some(Ok(family)) => {
+                stream
+                    .retry_seconds
+                    .store(now_seconds + RETRY_SECONDS, SeqCst);
+                self.retry_waiting(&family)
+                    .and(self.finish_in_family(&family))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Finishes the redaction that `family[0]` has pending.
+    fn finish_in_family(&self, family: &[Arc<Stream>]) -> Outcome<()> {
+        let stream = &family[0];
+        let Some(intent) = stream.file.get().redacting.clone() else {
+            return Ok(());
+        };
+        let offset = intent.offset;
+        if self.registry.damaged_count() > 0 {
+            tracing::warn!(
+                "stream {:?}: the resumed redaction of record {offset} cannot reach unreadable streams; if one is a \
+                 fork, repair it, and check that the record is gone there",
+                stream.config.name
+            );
+        }
+        let record = self.record_at(stream, offset).ok().flatten();
+        let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
+        self.delete_removed_relatives(family, offset, record.as_ref());
+        let mut damaged = self.unreadable_forks(stream);
+        Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
+        let waiting = (!damaged.is_empty()).then_some((*intent, damaged));
+        Ok(stream.file.update(|it| {
+            it.redacting = None;
+            it.waiting_redactions.extend(waiting.clone());
+        })?)
+    }
+
+    /// Continues the redactions of `family[0]` in the forks that were damaged. Leaves the other streams alone, because their
+    /// summaries are newer than the redaction.
+    fn retry_waiting(&self, family: &[Arc<Stream>]) -> Outcome<()> {
+        let (before, mut waiting) = (family[0].current(), Vec::new());
+        for (intent, forks) in &before.waiting_redactions {
+            let is_awaited = |it: &Arc<Stream>| forks.contains(&it.config.id);
+            // A damaged fork can still be forked.
+            let has_inherited = |it: &Arc<Stream>| {
+                it.lineage(|name| self.lookup.find(name))
+                    .any(|it| is_awaited(&it))
+                    && !matches!(self.record_at(it, intent.offset), Ok(None))
+            };
+            let others = family
+                .iter()
+                .filter(|it| !is_awaited(it) && !has_inherited(it));
+            let mut done = others.map(|it| it.config.id).collect();
+            let mut damaged = forks & &self.unreadable_forks(&family[0]);
+            Family::new(self, family).redact_copies(intent, &mut done, &mut damaged)?;
+            waiting.extend((!damaged.is_empty()).then(|| (intent.clone(), damaged)));
+        }
+        if waiting != before.waiting_redactions {
+            family[0]
+                .file
+                .update(|it| it.waiting_redactions.clone_from(&waiting))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the descendants of a stream whose configurations cannot be read, and all that descend from those.
+    fn unreadable_forks(&self, stream: &Stream) -> BTreeSet<StreamId> {
+        let first = stream.config.id;
+        let (mut sources, mut seen, mut found) =
+            (vec![first], HashSet::from([first]), BTreeSet::new());
+        while let Some(source) = sources.pop() {
+            for name in self.catalog.forks_of(source) {
+                let row = self.catalog.with_row(&name, |it| (it.id, it.is_damaged));
+                if let Some((id, is_damaged)) = row.filter(|it| seen.insert(it.0)) {
+                    sources.push(id);
+                    if is_damaged || found.contains(&source) {
+                        found.insert(id);
+                    }
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Redactor for Redactions {
+    fn relative(&self, name: &str) -> Option<Arc<Stream>> {
+        self.lookup.find(name)
+    }
+
+    /// Damage is an error, because a damaged segment cannot be rewritten.
+    fn read(&self, engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
+        read_if_present(engine, offset)
+    }
+
+    fn redact_in(
+        &self,
+        stream: &Stream,
+        offset: Offset,
+        record: Option<&Record>,
+        copies: &mut Copies,
+    ) -> Outcome<bool> {
+        if stream.is_erased() {
+            return Ok(false);
+        }
+        let (log, home) = (stream.log(), stream.file.home());
+        let alone = log.pause_maintenance();
+        // Keep the summary if the record cannot be redacted: on NATS, or in a damaged segment.
+        if is_summarized(stream, offset)? && (record.is_none() || home.backend.can_rewrite()) {
+            if record.is_some() {
+                log.inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
+            }
+            withdraw_summary(stream, &alone, offset, record, copies)?;
+        }
+        summary::remove_leftover(home)?;
+        // Compare the record again: a cut may have reused its offset since it was read.
+        let redact = |engine: &dyn Engine| match record {
+            Some(it)
+                if read_if_present(engine, offset)?
+                    .is_some_and(|now| it.frame() == now.frame()) =>
+            {
+                engine.redact(offset)
+            }
+            _ => Ok(false),
+        };
+        Ok(log.mutate_alone(&alone, Change::Redact(offset), redact)? == Some(true))
+    }
+}
+
+/// The caller's claim keeps other redactions out.
+fn set_intent(stream: &Stream, intent: Option<Intent>) -> Outcome<()> {
+    Ok((stream.file).update(|it| it.redacting = intent.clone().map(Box::new))?)
+}
+
+/// Returns whether no file of a removed stream has a copy or a part of the record. `None` if that cannot be told.
+fn lacks_record(
+    server: &Home,
+    home: &Home,
+    offset: Offset,
+    record: Option<&Record>,
+) -> Option<bool> {
+    let (disk, path) = server.locate(home)?;
+    let is_leftover = |it: &String| {
+        it.contains(".damaged-")
+            || [".new", ".next", ".deleted"]
+                .iter()
+                .any(|end| it.ends_with(end))
+    };
+    if disk.names(path).ok()?.iter().any(is_leftover) {
+        return None;
+    }
+    let (log, summary) = (disk.inspect_log(path).ok()?, summary::describe(home).ok()?);
+    let may_share = |a: &Record, b: &Record| a.value().starts_with(b.value());
+    Some(match read_if_present(&*log, offset).ok()? {
+        Some(copy) => record.is_some_and(|it| !may_share(it, &copy) && !may_share(&copy, it)),
+        None => summary.is_none_or(|it| it.offset.is_some_and(|end| end <= offset)),
+    })
+}
+
+/// Returns whether a record may remain in a damaged store or summary that a repair has kept.
+fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {
+    let Some(Ok(files)) = stream.file.home().backend.path().map(fs::read_dir) else {
+        return false;
+    };
+    let has_it = |store: &PathBuf| {
+        let both = record.and_then(|it| Some((it, fs::read(store).ok()?)));
+        both.is_none_or(|(record, bytes)| memchr::memmem::find(&bytes, record.value()).is_some())
+    };
+    files.flatten().any(|file| {
+        let name = file.file_name().to_string_lossy().into_owned();
+        name.contains("summary.damaged-")
+            || name.contains(".store.damaged-") && has_it(&file.path())
+    })
+}

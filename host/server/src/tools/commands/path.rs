@@ -1,0 +1,182 @@
+//! Decides which stream and which directory the argument `DIR/streams/NAME` means.
+
+use std::{
+    collections::HashSet,
+    path::{self, Path, PathBuf, is_separator},
+};
+
+use proglog_engine::remote::StreamSettings;
+
+use super::{
+    direct::DirectStreams,
+    offline::{stream_home, stream_name},
+};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Mode, Result,
+    metadata::{
+        config::{Config, Expiry},
+        lost,
+    },
+    storage::{
+        directory::ServerDirectory,
+        files::CATALOG_FILE,
+        home::{CONFIG_FILE, disk::Disk},
+    },
+    streams::standalone::catalog::listed_names,
+    tools::{
+        journal::check_server,
+        verify::{DISK, home_at},
+    },
+};
+
+/// A path below a server's `streams/`. The stream need not exist.
+///
+/// `streams/shop/orders` and `streams/shop%2forders` both name the stream `shop/orders`. However, a path that has a log
+/// always leads to that log, even if the server does not serve it.
+pub struct StreamPath {
+    /// The server's directory.
+    pub server: PathBuf,
+    /// The stream's name, not percent-encoded.
+    pub name: String,
+    /// The directory of the log.
+    pub directory: PathBuf,
+    /// Whether `directory` has a log that the server does not serve under this name, such as a stray log.
+    pub is_unserved: bool,
+}
+
+impl StreamPath {
+    /// Returns `None` if the path is not below a server's `streams/`.
+    pub fn parse(path: &Path) -> Result<Option<Self>> {
+        let real = |path: &Path| path.canonicalize().ok();
+        let absolute = path::absolute(path).unwrap_or_default();
+        // The working directory or a symbolic link may hide the server's part of the path.
+        let resolved = |above: &Path| Some(real(above)?.join(absolute.strip_prefix(above).ok()?));
+        let parts = split(path)
+            .or_else(|| split(&absolute))
+            .or_else(|| split(&absolute.ancestors().find_map(resolved)?));
+        let Some((server, encoded)) = parts else {
+            return Ok(None);
+        };
+        let (top, is_log) = (home_at(&server), has_log(path));
+        let name = match stream_name(&top, &encoded) {
+            Err(_) if is_log => return Ok(None),
+            name => name?,
+        };
+        let home = stream_home(&top, &encoded);
+        let own = home.backend.path().unwrap_or(path);
+        let directory = if is_log { path } else { own }.to_owned();
+        let is_served = real(&directory) == real(own)
+            && matches!(Config::read_if_whole(&home), Ok(Some(it)) if it.name == name);
+        Ok(Some(Self {
+            is_unserved: !is_served && has_log(&directory),
+            server,
+            name,
+            directory,
+        }))
+    }
+
+    /// Finds the stream's directory if it was renamed by hand, as the server does. May read every stream's settings.
+    pub fn find_renamed(&mut self) -> Option<()> {
+        let server = home_at(&self.server);
+        if self.directory.exists()
+            || listed_names(&server).is_some_and(|it| !it.contains(&self.name))
+        {
+            return None;
+        }
+        let mut entries = ServerDirectory(&server).streams().ok()?.into_iter();
+        let entry = entries.find(|it| it.misplaced().is_some_and(|it| it.name == self.name))?;
+        self.directory = entry.path()?.to_owned();
+        Some(())
+    }
+
+    /// Takes the place of the stream's server. Returns `None` if that is impossible, for example because the server is
+    /// running, but there is a log that can be opened by itself.
+    fn open_server(&self, kind: EngineKind, mode: Mode) -> Result<Option<DirectStreams>> {
+        // Probe the lock, because opening would wait for it.
+        if self.is_unserved || has_log(&self.directory) && DISK.lock_log(&self.server).is_none() {
+            return Ok(None);
+        }
+        let open = |()| DirectStreams::open(Home::directory(kind, &self.server), mode);
+        match check_server(&self.server).and_then(open) {
+            Err(_) if has_log(&self.directory) => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Takes the place of the server if a redaction needs it to reach forks or a removed stream. Never does so in a
+    /// snapshot or a mirror, where a server could expire streams. Those have no catalog.
+    pub fn open_to_redact(&self, kind: EngineKind) -> Result<Option<DirectStreams>> {
+        match self.server.join(CATALOG_FILE).exists() && self.may_have_relatives() {
+            true => self.open_server(kind, Mode::Write),
+            false => Ok(None),
+        }
+    }
+
+    /// Creates the stream if it is missing, and returns whether it did. Fails if the stream is deleted or its fixed expiry
+    /// time has passed, because no server would serve the appended records.
+    pub fn prepare_append(&self, warn: fn(&str)) -> Result<bool> {
+        let open = |mode| self.open_server(EngineKind::Native, mode);
+        let Ok(Some(config)) = Config::read_if_whole(&home_at(&self.directory)) else {
+            let create = |it: &DirectStreams| it.create(&self.name, StreamSettings::default());
+            return open(Mode::Write)?.map_or(Ok(false), |it| it.close_after(create));
+        };
+        let may_expire = config.expiry != Expiry::NEVER;
+        let has_expired = may_expire && open(Mode::Read)?.is_some_and(|it| it.lacks(&self.name));
+        if config.is_deleted || has_expired && config.expiry.ttl_seconds.is_none() {
+            let message = "the stream was deleted or has expired; run `proglog undelete` or `proglog create` first";
+            return Err(Error::new(ErrorKind::Refused, message));
+        } else if has_expired {
+            // A change to the files renews a time to live, unless the server has already recorded the expiry.
+            warn(
+                "the stream's time to live has expired, so its server may remove it with these records",
+            );
+        }
+        Ok(false)
+    }
+
+    /// Returns `false` if the stream is in place and certainly has neither a source nor a fork, not even a removed one.
+    pub fn may_have_relatives(&self) -> bool {
+        self.has_relatives().unwrap_or(true)
+    }
+
+    fn has_relatives(&self) -> Option<bool> {
+        // A repair may have lost the link between a fork and its source.
+        let read = |home: &Home| {
+            Config::read_if_whole(home)
+                .ok()?
+                .filter(|it| !it.was_repaired)
+        };
+        let own = read(&home_at(&self.directory))?;
+        let (mut others, mut sources) = (HashSet::new(), HashSet::new());
+        for entry in ServerDirectory(&home_at(&self.server)).scan().ok()? {
+            let config = read(&entry.home)?;
+            others.insert(config.id);
+            sources.extend(config.fork.as_ref().map(|it| it.id));
+        }
+        others.remove(&own.id);
+        // A source that is gone may have been a fork of this stream.
+        Some(own.fork.is_some() || !sources.is_subset(&others))
+    }
+}
+
+/// Splits `DIR/streams/NAME`, where `DIR` has a log and is not itself a stream. `NAME` may contain `/streams/` too.
+fn split(path: &Path) -> Option<(PathBuf, String)> {
+    let given = path.to_str()?.trim_end_matches(is_separator);
+    let text = given.replace(is_separator, "/");
+    text.rmatch_indices("/streams").find_map(|(at, word)| {
+        let (server, name) = (
+            Path::new(&given[..at]),
+            text[at + word.len()..].strip_prefix('/')?,
+        );
+        let is_name = !name.starts_with('/') && name.split('/').all(|it| it != "." && it != "..");
+        (is_name && has_log(server) && !server.join(CONFIG_FILE).exists())
+            .then(|| (server.to_owned(), name.to_owned()))
+    })
+}
+
+fn has_log(directory: &Path) -> bool {
+    let names = DISK.names(directory).unwrap_or_default();
+    names
+        .iter()
+        .any(|it| it == CONFIG_FILE || lost::is_of_segment(it))
+}

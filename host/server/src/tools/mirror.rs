@@ -1,0 +1,768 @@
+//! Maintains an exact copy of a log, including a server's streams and readers, in another home (storage location).
+
+mod batch;
+mod changes;
+mod losses;
+mod mark;
+mod redactions;
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    ops::ControlFlow,
+    time::{Duration, Instant, SystemTime},
+};
+
+use proglog::{Frames, GapCause, Offset, Options};
+use proglog_engine::numbers::StreamId;
+use serde::Serialize;
+
+use self::{
+    changes::{Changes, Due},
+    mark::UnfinishedMark,
+};
+use crate::{
+    Engine, Error, ErrorKind, Home, Mode, Result,
+    copy::{copy_portion, joined, read_portion},
+    log::{READERS_FILE, Summary},
+    metadata::{
+        config::{Config, home_of},
+        manifest, summary,
+    },
+    storage::{directory::ServerDirectory, files, home::CONFIG_FILE},
+    streams::{
+        clock::{self, ClockFile},
+        erase_copy, for_full_batches,
+    },
+    tools::{
+        backlog::{Backlog, created_streams},
+        backup::snapshot::readers_moved_back,
+        verify,
+    },
+};
+
+/// The pause between two rounds of copying, while a mirror waits for a server's checkpoint.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
+/// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
+///
+/// A new copy is marked as unfinished, so servers and commands refuse it, until the mirror has caught up once. It then
+/// stays usable, because each log only grows, and a new stream appears with all its records. It is marked again only
+/// while the mirror skips uncopied records that a summary has replaced.
+///
+/// ```
+/// use std::ops::ControlFlow;
+///
+/// use proglog::{NewRecord, Options};
+/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
+/// use proglog_host::{EngineKind, Home, Mirror, Mode};
+///
+/// # let directory = tempfile::tempdir()?;
+/// let [from, to] = ["a", "b"].map(|name| Home::directory(EngineKind::Native, directory.path().join(name)));
+/// from.open(Mode::Write, Options::new())?.append_batch(&[NewRecord::new("paid")])?;
+/// let mut mirror = Mirror::new(from, to, Options::new());
+/// mirror.catch_up(&mut |_| ControlFlow::Continue(()))?;
+/// assert_eq!(mirror.progress().records, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Mirror {
+    from: Home,
+    to: Home,
+    options: Options,
+    /// The open logs, keyed by stream name and id. The key `None` is the top-level log, which is not a stream.
+    pairs: BTreeMap<Option<(String, StreamId)>, Pair>,
+    /// The ids of mirrored streams that were removed from the source, keyed by name. If a new stream reuses one of
+    /// these names, its copy replaces the old copy.
+    removed: BTreeMap<String, StreamId>,
+    /// The names of the streams that have vanished from the original. Their copies stay.
+    lost: BTreeSet<String>,
+    progress: Mirrored,
+    /// Set while [`Mirror::follow`] is subscribed to the original's change notifications.
+    changes: Option<Changes>,
+    /// Whether the copy is marked as unfinished. `None` before the first call, and after an error.
+    is_marked: Option<bool>,
+    /// Whether the mirror has caught up at least once.
+    has_caught_up: bool,
+    /// The erased streams by their ids, each with its configuration until its copy is erased too.
+    erased: BTreeMap<StreamId, Option<Config>>,
+    /// The error of each stream whose files cannot be used, keyed by the display name of its home.
+    skipped: BTreeMap<String, Error>,
+    /// For the skipped streams with damaged records: when their directory was last modified, as by a repair.
+    damaged_since: BTreeMap<String, Option<SystemTime>>,
+}
+
+/// The progress of a [`Mirror`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Mirrored {
+    /// The number of logs, including streams.
+    pub logs: u64,
+    /// The number of records that this mirror has copied.
+    pub records: u64,
+    /// The total number of offsets by which the copies trail the originals, as of the last poll.
+    pub lag: u64,
+}
+
+/// A callback that receives the progress, and decides whether copying continues.
+type GoOn<'a> = dyn FnMut(Mirrored) -> ControlFlow<()> + 'a;
+
+/// The names and contents of metadata files. A withdrawn summary has no content.
+type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
+
+/// A log and its copy.
+struct Pair {
+    /// The display name of `from`, which identifies it in change notifications.
+    name: String,
+    /// The id of the stream, or `None` for the top-level log.
+    id: Option<StreamId>,
+    from: Home,
+    to: Home,
+    source: Box<dyn Engine>,
+    /// `None` until the copy exists.
+    target: Option<Box<dyn Engine>>,
+    /// The options of the copy.
+    options: Options,
+    /// Whether `target` is open for reading only.
+    is_read_only: bool,
+    /// The metadata files as they were last copied.
+    files: BTreeMap<&'static str, Vec<u8>>,
+    /// The copy's summary.
+    summary: Option<Summary>,
+    /// Whether the original was reported to have lost that summary.
+    is_summary_lost: bool,
+    /// The base and size of each sealed segment whose redactions have been applied to the copy.
+    searched: BTreeSet<(Offset, u64)>,
+    /// The modification time of the original's directory when `source` was opened.
+    modified: Option<SystemTime>,
+}
+
+impl Mirror {
+    /// Creates a mirror that opens the copies with these options.
+    #[must_use]
+    pub fn new(from: Home, to: Home, options: Options) -> Self {
+        Self {
+            from,
+            to,
+            options,
+            pairs: BTreeMap::new(),
+            removed: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            progress: Mirrored::default(),
+            changes: None,
+            is_marked: None,
+            has_caught_up: false,
+            erased: BTreeMap::new(),
+            skipped: BTreeMap::new(),
+            damaged_since: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the progress so far.
+    #[must_use]
+    pub fn progress(&self) -> Mirrored {
+        self.progress
+    }
+
+    /// Returns an error for each stream that the last call has left out, because one of its files is missing, damaged or
+    /// unreadable.
+    pub fn skipped(&self) -> impl Iterator<Item = &Error> {
+        self.skipped.values()
+    }
+
+    /// Copies the originals' new records. Calls `go_on` after each megabyte, and stops if it returns `Break`. On
+    /// return, the copied records are on stable storage. The logs stay open for the next call.
+    ///
+    /// The copies get all records that were acknowledged before this call. If some are in a server's
+    /// [journal](crate::journal), the call waits for the server's next checkpoint, and copies the others meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Conflict`] if a copy is not a prefix of its original, and any error from reading or
+    /// appending. An original in a directory is checked first, so an oversized record, or a damaged one outside a
+    /// stream, fails the call before anything is copied. Returns [`ErrorKind::Unavailable`] if records stay in a server's journal. Returns the first
+    /// error of [`Mirror::skipped`] after copying all other streams.
+    pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        let _ = self.with_mark(|this, mark| this.copy_acknowledged(mark, go_on))?;
+        self.skipped().next().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Runs one round of copying. If the round completes, removes the copy's "unfinished" marker.
+    fn with_mark(
+        &mut self,
+        round: impl FnOnce(&mut Self, &mut UnfinishedMark) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        self.to.backend.check_may_mirror()?;
+        let mut mark = match self.is_marked.take() {
+            Some(is_set) => UnfinishedMark::known(&self.to, is_set),
+            None => (self.from.check_finished()).and_then(|()| UnfinishedMark::read(&self.to))?,
+        };
+        let flow = round(self, &mut mark)?;
+        if !self.has_caught_up {
+            // The copy may have begun as a snapshot.
+            manifest::retire(&self.to)?;
+        }
+        if flow.is_continue() {
+            mark.remove()?;
+            self.has_caught_up = true;
+        }
+        self.is_marked = Some(mark.is_set());
+        Ok(flow)
+    }
+
+    fn copy_acknowledged(
+        &mut self,
+        mark: &mut UnfinishedMark,
+        go_on: &mut GoOn<'_>,
+    ) -> Result<ControlFlow<()>> {
+        let Some(backlog) = self.backlog()? else {
+            return self.copy_all(mark, go_on);
+        };
+        let (mut copied, mut due) = (Ok(ControlFlow::Continue(())), Instant::now());
+        let mut is_stopped = false;
+        let waited = backlog.wait_for_checkpoint(|| {
+            // After an error, pause until the checkpoint ends: it may be the cause. The final `copy_all` tries again.
+            if copied.is_ok() && Instant::now() >= due {
+                copied = self.copy_all(mark, go_on);
+                due = Instant::now() + PAUSE;
+            }
+            is_stopped = copied == Ok(ControlFlow::Break(())) || go_on(self.progress).is_break();
+            !is_stopped
+        });
+        let unavailable = |error: Error| Error::new(ErrorKind::Unavailable, error.to_string());
+        waited.map_err(unavailable)?;
+        if is_stopped {
+            return Ok(ControlFlow::Break(()));
+        }
+        let written = backlog.check_none_carried().map_err(unavailable);
+        written.and(self.copy_all(mark, go_on))
+    }
+
+    /// Like [`Mirror::catch_up`], for calls in a loop. On NATS, examines only the logs that have announced a change,
+    /// plus one other log per second. So it may return before the copies have all acknowledged records.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Mirror::catch_up`].
+    pub fn follow(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        let Some(mut changes) = self.changes.take().or_else(|| Changes::watch(&self.from)) else {
+            return self.catch_up(go_on);
+        };
+        let (records, due) = (
+            self.progress.records,
+            changes.begin(self.pairs.values().map(|it| &it.from)),
+        );
+        let copied = self.with_mark(|this, mark| match due {
+            Some(due) => {
+                this.find_logs(Some(&due), mark)?;
+                this.copy(Some(&due), mark, go_on)
+            }
+            None => this.copy_all(mark, go_on),
+        });
+        if copied == Ok(ControlFlow::Continue(())) {
+            changes.end(self.progress.records > records);
+        }
+        self.changes = Some(changes);
+        copied.map(drop)
+    }
+
+    /// Returns the originals' current backlog in a server's journal, if any.
+    fn backlog(&self) -> Result<Option<Backlog>> {
+        let Some(path) = self.from.backend.path() else {
+            return Ok(None);
+        };
+        Backlog::of_server(path)?.map_or_else(|| Backlog::of_stream(path), |it| Ok(Some(it)))
+    }
+
+    /// Copies all logs, except for records that are still only in a server's journal.
+    fn copy_all(
+        &mut self,
+        mark: &mut UnfinishedMark,
+        go_on: &mut GoOn<'_>,
+    ) -> Result<ControlFlow<()>> {
+        self.find_logs(None, mark)?;
+        if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
+            mark.set()?;
+            if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_none()) {
+                // Remove the mark if the cluster has definitely refused to create the log.
+                own.open_copy().inspect_err(|error| {
+                    let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove());
+                })?;
+            }
+        }
+        self.copy(None, mark, go_on)
+    }
+
+    /// Copies the logs in `due`, or all open logs if that is `None`.
+    fn copy(
+        &mut self,
+        due: Option<&Due>,
+        mark: &mut UnfinishedMark,
+        go_on: &mut GoOn<'_>,
+    ) -> Result<ControlFlow<()>> {
+        for due in self.erased.values_mut() {
+            due.iter()
+                .try_for_each(|it| erase_copy(&self.to, &home_of(&self.to, &it.name)?, it))?;
+            *due = None;
+        }
+        let (mut polled, mut lag) = (Vec::new(), 0_u64);
+        for pair in self.pairs.values_mut() {
+            if let Some(&with_files) = due.map_or(Some(&true), |due| due.get(&pair.name)) {
+                let found = unless_removed(pair.poll(with_files), &pair.from, pair.id)?;
+                let Some((files, behind)) = found else {
+                    continue;
+                };
+                polled.push((pair, files));
+                lag = lag.saturating_add(behind);
+            }
+        }
+        self.progress.lag = lag;
+        let new = polled.iter_mut().filter(|it| it.0.target.is_none());
+        let new = new.filter_map(|(pair, files)| Some((pair.id?, &mut **pair, files)));
+        let mut new: Vec<_> = new.collect();
+        if batch::create_small(&self.to, &mut new, &mut self.progress, go_on)?.is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
+        for (pair, files) in polled {
+            let progress = &mut self.progress;
+            let fill = |pair: &mut Pair, mark: Option<&mut UnfinishedMark>| {
+                pair.catch_up(files, mark, progress, go_on)
+            };
+            let copied = match (pair.id, &pair.target) {
+                (_, Some(_)) => fill(pair, Some(mark)),
+                (Some(id), None) if !mark.is_set() => pair.create_whole(id, |it| fill(it, None)),
+                (_, None) => pair.create().and_then(|()| fill(pair, Some(mark))),
+            };
+            if unless_removed(copied, &pair.from, pair.id)? == Some(ControlFlow::Break(())) {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Returns the names of the streams that only the copy has.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the copy's streams cannot be listed.
+    pub fn left_over(&self) -> Result<Vec<String>> {
+        let entries = ServerDirectory(&self.to).scan()?;
+        let streams = Config::all(entries.into_iter().map(|it| it.home).collect())?
+            .into_iter()
+            .map(|(it, _)| (it.name, it.id));
+        let is_skipped = |name| {
+            home_of(&self.from, name).is_ok_and(|it| self.skipped.contains_key(&it.to_string()))
+        };
+        let streams = Vec::from_iter(streams);
+        let alone = streams.iter().filter(|it| {
+            !self.pairs.contains_key(&Some((*it).clone()))
+                && !self.erased.contains_key(&it.1)
+                && !is_skipped(&it.0)
+        });
+        Ok(alone.map(|it| it.0.clone()).collect())
+    }
+
+    /// Opens new logs and closes removed ones. Considers the logs in `due`, or all logs if that is `None`.
+    fn find_logs(&mut self, due: Option<&Due>, mark: &mut UnfinishedMark) -> Result<()> {
+        let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
+        let mut homes = match due {
+            Some(due) => changes::reconfigured_streams(due, &self.from),
+            None => created_streams(&self.from)?,
+        };
+        self.skip_damaged(&mut homes);
+        for (config, from) in Config::all(homes)? {
+            let to = home_of(&self.to, &config.name)?;
+            if !config.is_erased {
+                found.insert(Some((config.name, config.id)), (from, to));
+            } else {
+                self.pairs.remove(&Some((config.name.clone(), config.id)));
+                self.erased.entry(config.id).or_insert(Some(config));
+            }
+        }
+        let gone = self.pairs.iter().filter(|(stream, pair)| {
+            found.remove(*stream).is_none()
+                && due.is_none_or(|it| it.get(&pair.name) == Some(&true))
+        });
+        let gone = gone.filter_map(|it| it.0.clone()).collect();
+        self.note_gone(&gone)?;
+        for stream in gone {
+            self.pairs.remove(&Some(stream));
+        }
+        for (stream, (from, to)) in found {
+            if let Some((name, id)) = &stream
+                && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
+                && stored_id(&to)? == Some(old)
+            {
+                to.backend.discard(old)?;
+            }
+            let id = stream.as_ref().map(|(_, id)| *id);
+            let modified = modified(&from);
+            let opened = Pair::open(from.clone(), to, id, &self.options, mark);
+            let was_lost = stream.as_ref().is_some_and(|it| self.lost.contains(&it.0));
+            match unless_removed(opened, &from, id) {
+                // A new stream has taken the name. That must not stop the others.
+                Err(error) if error.kind() == ErrorKind::Conflict && was_lost => {
+                    self.skipped.insert(from.to_string(), error);
+                }
+                Err(error) if error.kind() == ErrorKind::Corrupt && id.and(modified).is_some() => {
+                    self.damaged_since.insert(from.to_string(), modified);
+                    self.skipped.insert(from.to_string(), error);
+                }
+                opened => self.pairs.extend(opened?.map(|pair| (stream, pair))),
+            }
+        }
+        self.progress.logs = self.pairs.len() as u64;
+        Ok(())
+    }
+
+    /// Moves the streams in a directory whose files cannot be used from `homes` to `skipped`. Checks only those that are
+    /// not being copied yet.
+    fn skip_damaged(&mut self, homes: &mut Vec<Home>) {
+        let open = BTreeSet::from_iter(self.pairs.values().map(|it| &it.name));
+        let mut before = std::mem::take(&mut self.skipped);
+        homes.retain(|home| {
+            let (name, path) = (home.to_string(), home.backend.path());
+            // Finding a damaged record again would read the whole stream.
+            if let Some(error) = before.remove(&name)
+                && self.damaged_since.get(&name) == Some(&modified(home))
+            {
+                return self.skipped.insert(name, error).is_some();
+            }
+            let Some(path) = path.filter(|_| !open.contains(&name)) else {
+                return true;
+            };
+            let damage = match Config::of_log(home) {
+                Ok(config) if config.as_ref().is_none_or(|it| it.is_erased) => None,
+                read => (verify::lost_files(path)
+                    .map(|it| Error::new(ErrorKind::Corrupt, it.reason)))
+                .or(read.err().filter(|it| it.kind() == ErrorKind::Corrupt)),
+            };
+            damage.map(|it| self.skipped.insert(name, it)).is_none()
+        });
+    }
+}
+
+/// Returns when a log's directory was last modified.
+fn modified(home: &Home) -> Option<SystemTime> {
+    home.backend.path()?.metadata().ok()?.modified().ok()
+}
+
+/// Returns the id of the stream that is in a home now.
+fn stored_id(home: &Home) -> Result<Option<StreamId>> {
+    Ok(Config::read(home)?.map(|it| it.id))
+}
+
+/// Turns an error into `None` if the stream with this id was removed meanwhile.
+fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<StreamId>) -> Result<Option<T>> {
+    let is_removed = || stored_id(home).is_ok_and(|it| it != id);
+    match result {
+        Err(error) if id.is_some() && error.kind() != ErrorKind::Unavailable && is_removed() => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+impl Pair {
+    fn open(
+        from: Home,
+        to: Home,
+        id: Option<StreamId>,
+        options: &Options,
+        mark: &mut UnfinishedMark,
+    ) -> Result<Self> {
+        let source = from.open(Mode::Read, Options::new())?;
+        let mut pair = Self {
+            name: from.to_string(),
+            id,
+            from,
+            to,
+            source,
+            target: None,
+            options: for_full_batches(options),
+            is_read_only: false,
+            files: BTreeMap::new(),
+            summary: None,
+            is_summary_lost: false,
+            searched: BTreeSet::new(),
+            modified: None,
+        };
+        let exists = match (id, pair.to.backend.path()) {
+            (Some(id), _) => match stored_id(&pair.to)? {
+                Some(copy) if copy != id => return Err(pair.differs("it holds a different stream")),
+                copy => copy.is_some(),
+            },
+            (None, Some(directory)) if !directory.exists() => false,
+            (None, directory) => match pair.to.open(Mode::Read, Options::new()) {
+                Err(error) if error.kind() == ErrorKind::NotFound => false,
+                Err(error) if error.kind() == ErrorKind::InvalidArgument && directory.is_some() => {
+                    false
+                }
+                opened => opened.map(|_| true)?,
+            },
+        };
+        if exists {
+            pair.open_copy()?;
+            pair.summary = summary::describe(&pair.to)?;
+            pair.pass_summarized(Some(mark))?;
+            pair.check_is_copy()?;
+        }
+        // Validate a local original up front, because reading local records twice is cheap.
+        if pair.from.backend.path().is_some()
+            && let Err(error) = pair.check_fits()
+        {
+            let message = format!("{} cannot be copied: {error}", pair.from);
+            return Err(Error::new(error.kind(), message));
+        }
+        Ok(pair)
+    }
+
+    /// Returns whether the copy of this log is missing. An empty top-level log counts as missing.
+    fn is_new(&self) -> bool {
+        let is_empty = |log: &dyn Engine| log.next_offset() == log.lowest_offset();
+        (self.target.as_deref()).is_none_or(|it| self.id.is_none() && is_empty(it))
+    }
+
+    /// Returns the metadata files that have changed, and how many offsets the copy lacks.
+    fn poll(&mut self, with_files: bool) -> Result<(ChangedFiles, u64)> {
+        // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
+        let mut files = match with_files {
+            true => self.changed_files()?,
+            false => Vec::new(),
+        };
+        self.source.refresh()?;
+        self.reopen_if_changed()?;
+        // Check the id: the files just read may belong to a newer stream of the same name.
+        if let Some(id) = self.id
+            && (self.from.backend.path().is_some() || files.iter().any(|it| it.0 == CONFIG_FILE))
+        {
+            self.config_of(id)?;
+        }
+        self.keep_lost_summary(&mut files)?;
+        Ok((files, self.source.next_offset()?.since(self.next()?)))
+    }
+
+    /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`. `mark` is
+    /// `None` while this log's copy is still hidden.
+    fn catch_up(
+        &mut self,
+        files: ChangedFiles,
+        mark: Option<&mut UnfinishedMark>,
+        progress: &mut Mirrored,
+        go_on: &mut GoOn<'_>,
+    ) -> Result<ControlFlow<()>> {
+        let end = self.source.next_offset()?;
+        if self.is_read_only && self.next()? < end {
+            self.open_copy()?;
+        }
+        self.pass_summarized(mark)?;
+        self.check_is_copy()?;
+        self.repeat_redactions(&files)?;
+        while let Some(target) = &self.target
+            && let before = target.next_offset()?
+            && before < end
+        {
+            if go_on(*progress).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+            progress.records += copy_portion(&*self.source, &**target, end)?;
+            let copied = target.next_offset()?.since(before);
+            progress.lag = progress.lag.saturating_sub(copied);
+        }
+        for (file, content) in files {
+            if file == summary::FILE {
+                match content.is_empty() {
+                    true => self.to.backend.remove(file)?,
+                    false => self.to.backend.write(file, &content)?,
+                }
+                self.summary = summary::describe(&self.to)?;
+                continue;
+            }
+            (self.to.backend).write(file, &self.for_copy(file, &content, end))?;
+            self.files.insert(file, content);
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Returns what a metadata file must contain in a copy whose next offset is `end`.
+    fn for_copy<'a>(&self, file: &str, content: &'a [u8], end: Offset) -> Cow<'a, [u8]> {
+        let changed = match file {
+            READERS_FILE => readers_moved_back(&self.from, content, end),
+            CONFIG_FILE => Config::content_for_copy(content, &self.from),
+            _ => None,
+        };
+        changed.map_or(Cow::Borrowed(content), Cow::Owned)
+    }
+
+    /// If a summary has replaced records that were not copied yet, empties the copy and skips past them.
+    fn pass_summarized(&mut self, mark: Option<&mut UnfinishedMark>) -> Result<()> {
+        let lowest = self.source.lowest_offset()?;
+        if let Some(target) = &self.target
+            && target.next_offset()? < lowest
+            && summary::describe(&self.from)?.is_some()
+        {
+            mark.map_or(Ok(()), UnfinishedMark::set)?;
+            self.to.backend.remove(summary::FILE)?;
+            self.summary = None;
+            target.skip_to_because(lowest, GapCause::Skipped)?;
+            target.truncate_before(lowest)?;
+        }
+        Ok(())
+    }
+
+    /// Opens the copy for writing.
+    fn open_copy(&mut self) -> Result<()> {
+        self.target = Some(self.to.open(Mode::Write, self.copy_options()?)?);
+        self.is_read_only = false;
+        Ok(())
+    }
+
+    fn copy_options(&self) -> Result<Options> {
+        let lowest = self.source.lowest_offset()?;
+        Ok(self.options.clone().initial_offset(lowest))
+    }
+
+    /// Creates an empty copy.
+    fn create(&mut self) -> Result<()> {
+        if let Some(id) = self.id {
+            let config = self.config_of(id)?;
+            let unfinished = Home::of(self.to.backend.begin(id)?);
+            unfinished
+                .open(Mode::Write, self.copy_options()?)?
+                .close()?;
+            let content = config.content(&unfinished)?;
+            let content = self.for_copy(CONFIG_FILE, &content, Offset(0));
+            unfinished.backend.write(CONFIG_FILE, &content)?;
+            self.to.backend.finish(id)?;
+        }
+        self.open_copy()
+    }
+
+    /// Creates a stream's copy atomically: `fill` writes to a hidden home, which becomes visible when complete.
+    fn create_whole(
+        &mut self,
+        id: StreamId,
+        fill: impl FnOnce(&mut Self) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        self.config_of(id)?;
+        let unfinished = Home::of(self.to.backend.begin(id)?);
+        let place = mem::replace(&mut self.to, unfinished);
+        let filled = self.resume().and_then(|()| fill(self));
+        let closed = self.target.take().map_or(Ok(()), |it| it.close());
+        self.to = place;
+        let (files, summary) = (mem::take(&mut self.files), self.summary.take());
+        let flow = filled.and_then(|flow| closed.map(|()| flow))?;
+        if flow.is_continue() {
+            self.to.backend.finish(id)?;
+            self.open_copy()?;
+            (self.files, self.summary) = (files, summary);
+        }
+        Ok(flow)
+    }
+
+    /// Reopens a stream's hidden, partial copy. Starts over if it has a summary or no longer matches the original.
+    fn resume(&mut self) -> Result<()> {
+        self.open_copy()?;
+        let has_summary = summary::describe(&self.to)?.is_some();
+        if has_summary
+            || self
+                .check_is_copy()
+                .is_err_and(|it| it.kind() == ErrorKind::Conflict)
+        {
+            self.target = None;
+            self.to.backend.delete()?;
+            self.open_copy()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the original's configuration. Fails unless it is still the stream with this id.
+    fn config_of(&self, id: StreamId) -> Result<Config> {
+        Config::read(&self.from)?
+            .filter(|it| it.id == id)
+            .ok_or_else(|| {
+                let message = format!(
+                    "{} was removed while it was being copied; try again",
+                    self.from
+                );
+                Error::new(ErrorKind::NotFound, message)
+            })
+    }
+
+    fn next(&self) -> Result<Offset> {
+        match &self.target {
+            Some(target) => target.next_offset(),
+            None => self.source.lowest_offset(),
+        }
+    }
+
+    fn changed_files(&self) -> Result<ChangedFiles> {
+        let mut changed = Vec::new();
+        // Put `stream.json` last: on NATS, writing it makes the stream visible.
+        let files = files::with(files::COPIED).rev();
+        let files = files.filter(|it| {
+            it.name != summary::FILE && !(it.is(files::OF_SERVER) && self.id.is_some())
+        });
+        for file in files.map(|it| it.name) {
+            let content = match self.from.backend.read(file)? {
+                Some(it) if file == clock::FILE => {
+                    Some(ClockFile::content_for_copy(&self.from, it)?)
+                }
+                content => content,
+            };
+            let content = content.filter(|it| self.files.get(file) != Some(it));
+            changed.extend(content.map(|content| (file, content)));
+        }
+        // Read the summary last and write it first, so that the copy never has the revision that followed its withdrawal.
+        if summary::describe(&self.from)? != self.summary {
+            let content = self.from.backend.read(summary::FILE)?;
+            changed.insert(0, (summary::FILE, content.unwrap_or_default()));
+        }
+        Ok(changed)
+    }
+
+    /// Fails if a record that must be copied is damaged, or too large for the copy.
+    fn check_fits(&self) -> Result<()> {
+        let (mut next, end) = (self.next()?, self.source.next_offset()?);
+        while next < end {
+            let portion = read_portion(&*self.source, next..end)?;
+            self.to.backend.check_fit(&portion)?;
+            Frames::new(joined(&portion)).checked_from(next)?;
+            next = portion.last().map_or(end, |frame| frame.offsets().end);
+        }
+        Ok(())
+    }
+
+    /// Checks that the copy ends within the original's offset range, and that the logs agree on their last common
+    /// record.
+    fn check_is_copy(&self) -> Result<()> {
+        let Some(target) = &self.target else {
+            return Ok(());
+        };
+        let (lowest, next) = (self.source.lowest_offset()?, self.source.next_offset()?);
+        let mut end = target.next_offset()?;
+        if !(lowest..=next).contains(&end) {
+            return Err(self.differs(&format!(
+                "its next offset is {end}, but the original has {lowest}..{next}"
+            )));
+        }
+        while end > lowest.max(target.lowest_offset()?) {
+            let last = Offset(end.0 - 1);
+            match self.source.locate(last)?.gap.or(target.locate(last)?.gap) {
+                Some(gap) => end = gap.first,
+                None if self.source.read(last)?.frame() == target.read(last)?.frame() => break,
+                None => return Err(self.differs(&format!("record {last} differs"))),
+            }
+        }
+        Ok(())
+    }
+
+    fn differs(&self, why: &str) -> Error {
+        let (from, to) = (&self.from, &self.to);
+        let message = format!(
+            "{to} cannot be continued as a copy of {from}: {why}; mirror to a new name or directory"
+        );
+        Error::new(ErrorKind::Conflict, message)
+    }
+}
