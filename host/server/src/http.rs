@@ -189,7 +189,7 @@ impl Server {
         let home = streams.as_ref().map(|it| it.home().clone());
         let tokens = guards.tokens.map(|it| Verifier::new(it, home));
         let calls_max = match streams.as_ref().map(|it| &it.ownership) {
-            Some(Ownership::Joined(_)) => JOINED_CALLS_MAX,
+            Some(Ownership::Clustered(_)) => JOINED_CALLS_MAX,
             _ => CALLS_MAX,
         };
         Arc::new(Self {

@@ -43,7 +43,7 @@ pub use self::settings::StreamLimits;
 pub(crate) use self::{
     changes::{ChangePage, Changed},
     clock::trace::Absence,
-    clustered::{Joined, cache::Pin},
+    clustered::{Clustered, cache::Pin},
     conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     configure::{Changeable, SettingsChange},
     copies::{
@@ -56,7 +56,7 @@ pub(crate) use self::{
     list::{Listed, Selection, readable},
     ownership::Ownership,
     settings::for_full_batches,
-    standalone::{Sole, removal::kept::KeptStream},
+    standalone::{Standalone, removal::kept::KeptStream},
     stream::Stream,
     summarize::Summarize,
 };
@@ -93,16 +93,19 @@ impl Streams {
         let home = Home::directory(kind, server);
         let taken = home.backend.take_over();
         let journal = JournalLimits::for_disk_of(&home);
-        let mut sole = Sole::new(home, options, limits, journal);
+        let mut standalone = Standalone::new(home, options, limits, journal);
         // Ignore errors: a directory has no outages, and a journal error is recorded in `unreadable`.
-        let _ = sole.start();
-        sole.unreadable.extend(taken.err().map(|it| it.to_string()));
-        let sole = Arc::new(sole);
+        let _ = standalone.start();
+        standalone
+            .unreadable
+            .extend(taken.err().map(|it| it.to_string()));
+        let standalone = Arc::new(standalone);
         // Without its thread, the journal is emptied at the stop.
-        sole.loader
+        standalone
+            .loader
             .resume()
             .unwrap_or_else(|error| tracing::warn!("{error}"));
-        Self::new(Ownership::Sole(sole))
+        Self::new(Ownership::Standalone(standalone))
     }
 
     /// Opens the streams of a server, like [`Streams::open`], in any home.
@@ -124,13 +127,13 @@ impl Streams {
         server.check_finished()?;
         server.backend.take_over()?;
         Ok(Self::new(if server.is_joined() {
-            Ownership::Joined(Arc::new(Joined::join(server, options, limits)?))
+            Ownership::Clustered(Arc::new(Clustered::join(server, options, limits)?))
         } else {
-            let mut sole = Sole::new(server, options, limits, journal);
-            sole.start()?;
-            let sole = Arc::new(sole);
-            sole.loader.resume()?;
-            Ownership::Sole(sole)
+            let mut standalone = Standalone::new(server, options, limits, journal);
+            standalone.start()?;
+            let standalone = Arc::new(standalone);
+            standalone.loader.resume()?;
+            Ownership::Standalone(standalone)
         }))
     }
 
@@ -145,16 +148,16 @@ impl Streams {
     /// Sets how long the files of a deleted or expired stream are kept, unless the disk runs low. The default is a day.
     #[must_use]
     pub fn with_removed_kept(self, kept: Duration) -> Self {
-        if let Ownership::Sole(sole) = &self.ownership {
-            sole.space.set_removed_kept(kept);
+        if let Ownership::Standalone(standalone) = &self.ownership {
+            standalone.space.set_removed_kept(kept);
         }
         self
     }
 
     pub(crate) fn new(ownership: Ownership) -> Self {
         let (settings, registry) = match &ownership {
-            Ownership::Sole(sole) => (&sole.settings, &sole.registry),
-            Ownership::Joined(joined) => (&joined.settings, &joined.registry),
+            Ownership::Standalone(standalone) => (&standalone.settings, &standalone.registry),
+            Ownership::Clustered(joined) => (&joined.settings, &joined.registry),
         };
         Self {
             settings: Arc::clone(settings),
@@ -187,8 +190,8 @@ impl Streams {
     #[must_use]
     pub fn unreadable(&self) -> &[String] {
         match &self.ownership {
-            Ownership::Sole(sole) => &sole.unreadable,
-            Ownership::Joined(_) => &[],
+            Ownership::Standalone(standalone) => &standalone.unreadable,
+            Ownership::Clustered(_) => &[],
         }
     }
 

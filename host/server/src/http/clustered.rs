@@ -62,8 +62,10 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
 /// Returns whether a log needs no confirmation. A single server only has to have the stream in memory.
 fn is_current(server: &Server, name: &str, is_use: bool) -> bool {
     (server.streams.as_ref()).is_none_or(|it| match &it.ownership {
-        Ownership::Sole(sole) => name.is_empty() || !sole.lookup.must_load(name, is_use),
-        Ownership::Joined(_) => false,
+        Ownership::Standalone(standalone) => {
+            name.is_empty() || !standalone.lookup.must_load(name, is_use)
+        }
+        Ownership::Clustered(_) => false,
     })
 }
 
@@ -86,12 +88,12 @@ pub(super) fn confirm(
             return root.share_confirmation(need, confirm).await;
         }
         let streams = match &server.streams()?.ownership {
-            Ownership::Sole(sole) => {
-                let sole = Arc::clone(sole);
-                let load = move || sole.lifecycle.load(&name, need.is_use);
+            Ownership::Standalone(standalone) => {
+                let standalone = Arc::clone(standalone);
+                let load = move || standalone.lifecycle.load(&name, need.is_use);
                 return blocking::run(&server.calls, load).await;
             }
-            Ownership::Joined(joined) => Arc::clone(joined),
+            Ownership::Clustered(joined) => Arc::clone(joined),
         };
         // Use the stream's own thread, so that waiting for one stream's NATS leader cannot exhaust the shared pool.
         match streams.get(&name) {

@@ -60,9 +60,9 @@ pub(crate) struct ServedLog {
 /// A log's mode, with its share in the journal or in a commit group.
 pub(crate) enum Sharing {
     /// No other server appends. A stream in a directory is a member of the journal.
-    Sole(Option<Membership>),
+    Standalone(Option<Membership>),
     /// Other servers append too.
-    Joined(Box<Peers>),
+    Clustered(Box<Peers>),
 }
 
 impl ServedLog {
@@ -74,8 +74,8 @@ impl ServedLog {
     ) -> Arc<Self> {
         let (label, resting) = ("the log at /".to_owned(), Resting::new(false));
         let sharing = match home.as_ref().is_some_and(Home::is_joined) {
-            true => Sharing::Joined(Peers::new(None, || None)),
-            false => Sharing::Sole(None),
+            true => Sharing::Clustered(Peers::new(None, || None)),
+            false => Sharing::Standalone(None),
         };
         Self::new(label, policy, Some(engine), home, resting, sharing)
     }
@@ -83,7 +83,7 @@ impl ServedLog {
     /// Returns a placeholder log that cannot be opened, so that checkpoints keep its records in the journal.
     pub(crate) fn held_back(home: Home, member: Membership) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
-        let (resting, sharing) = (Resting::new(false), Sharing::Sole(Some(member)));
+        let (resting, sharing) = (Resting::new(false), Sharing::Standalone(Some(member)));
         let log = Self::new(label, policy, None, Some(home), resting, sharing);
         lock(&log.writer).fail(&Error::new(
             ErrorKind::Io,
@@ -125,8 +125,8 @@ impl ServedLog {
 
     pub(super) fn member(&self) -> Option<&Membership> {
         match &self.sharing {
-            Sharing::Sole(member) => member.as_ref(),
-            Sharing::Joined(_) => None,
+            Sharing::Standalone(member) => member.as_ref(),
+            Sharing::Clustered(_) => None,
         }
     }
 
@@ -138,8 +138,8 @@ impl ServedLog {
     /// Returns the cluster's operations on this log, or `None` on a standalone server.
     pub(super) fn as_clustered(&self) -> Option<ClusteredLog<'_>> {
         match &self.sharing {
-            Sharing::Sole(_) => None,
-            Sharing::Joined(peers) => Some(ClusteredLog::new(self, peers)),
+            Sharing::Standalone(_) => None,
+            Sharing::Clustered(peers) => Some(ClusteredLog::new(self, peers)),
         }
     }
 

@@ -24,7 +24,7 @@ use crate::{
     http::{App, Guards, HttpOptions},
     limits::tenant::{self, tests::admitted},
     log::{Journal, JournalLimits, Unreadable},
-    streams::{Ownership, Sole, standalone::catalog::Stage},
+    streams::{Ownership, Standalone, standalone::catalog::Stage},
 };
 
 pub(super) const DIRECTORY: &str = "/server";
@@ -108,7 +108,7 @@ impl Server {
             .segment_bytes_max(plan.segment_bytes)
             .index_bytes_max(plan.index_bytes)
             .clock(Clock::custom(wall_ms));
-        Sole::empty_journal(home(disk, DIRECTORY), options, Unreadable::GiveUp).map(drop)
+        Standalone::empty_journal(home(disk, DIRECTORY), options, Unreadable::GiveUp).map(drop)
     }
 
     /// Closes all logs.
@@ -126,7 +126,7 @@ impl Server {
     pub(super) fn load_catalog(&self) {
         let _entered = self.runtime.enter();
         // Ignore errors: the disk may be failing.
-        let _ = self.sole().loader.load_catalog(Stage::Compared);
+        let _ = self.standalone().loader.load_catalog(Stage::Compared);
     }
 
     pub(super) fn has_in_memory(&self, name: &str) -> bool {
@@ -140,19 +140,19 @@ impl Server {
     pub(super) fn close_logs(&self) {
         let _entered = self.runtime.enter();
         let mut streams = self.streams.registry.all();
-        streams.retain(|it| !self.sole().lookup.is_ending(it));
+        streams.retain(|it| !self.standalone().lookup.is_ending(it));
         streams.sort_by(|a, b| a.config.name.cmp(&b.config.name));
         (streams.iter().filter_map(|it| it.awake_log())).for_each(|log| log.close_if_unused());
     }
 
     pub(super) fn journal(&self) -> Arc<Journal> {
-        self.sole().journal.clone().unwrap()
+        self.standalone().journal.clone().unwrap()
     }
 
-    pub(super) fn sole(&self) -> &Sole {
+    pub(super) fn standalone(&self) -> &Standalone {
         match &self.streams.ownership {
-            Ownership::Sole(sole) => sole,
-            Ownership::Joined(_) => unreachable!("the home is a directory"),
+            Ownership::Standalone(standalone) => standalone,
+            Ownership::Clustered(_) => unreachable!("the home is a directory"),
         }
     }
 
@@ -189,7 +189,8 @@ impl Server {
 
     /// Checks the tenants' storage accounts against their streams. If `with_logs` is set, also checks log sizes.
     pub(super) fn check_accounts(&self, with_logs: bool) -> Checked {
-        let checked = (self.runtime).block_on(async { self.sole().check_accounts(with_logs) });
+        let checked =
+            (self.runtime).block_on(async { self.standalone().check_accounts(with_logs) });
         checked.or_else(|detail| violation("an account is wrong", detail))
     }
 

@@ -103,7 +103,7 @@ impl Simulation {
     }
 
     pub(super) fn check_no_alarm(&self) -> Checked {
-        (self.server().sole().losses.streams_lost())
+        (self.server().standalone().losses.streams_lost())
             .map_or(Ok(()), |it| violation("a false alarm", it))
     }
 

@@ -67,8 +67,8 @@ impl Streams {
             is_up_to_date,
             ends_reset,
         } = match &self.ownership {
-            Ownership::Sole(sole) => sole.changes(names, since, count)?,
-            Ownership::Joined(joined) => joined.changes(names, since, count, asked)?,
+            Ownership::Standalone(standalone) => standalone.changes(names, since, count)?,
+            Ownership::Clustered(joined) => joined.changes(names, since, count, asked)?,
         };
         let streams = Vec::from_iter(streams.into_iter().map(with_end));
         let lacks_end = |it: &Change| matches!(it, Change::Present(Entry { end: None, .. }));
@@ -80,10 +80,10 @@ impl Streams {
             Change::Removed(name, cause) => Ok((name, Changed::Removed(cause))),
         });
         let streams: Vec<_> = described.into_iter().collect::<Outcome<_>>()?;
-        if let Ownership::Sole(sole) = &self.ownership
+        if let Ownership::Standalone(standalone) = &self.ownership
             && streams.iter().any(|it| matches!(it.1, Changed::Unreadable))
         {
-            cursor = sole.catalog.pass_unreadable(cursor);
+            cursor = standalone.catalog.pass_unreadable(cursor);
         }
         Ok(ChangePage {
             streams,
@@ -105,8 +105,8 @@ impl Streams {
             return Ok(Changed::Present(end));
         }
         let (found, is_shared) = match &self.ownership {
-            Ownership::Sole(sole) => (sole.changed_bounds(&entry.name), false),
-            Ownership::Joined(joined) => (joined.changed_bounds(&entry.name), true),
+            Ownership::Standalone(standalone) => (standalone.changed_bounds(&entry.name), false),
+            Ownership::Clustered(joined) => (joined.changed_bounds(&entry.name), true),
         };
         match found {
             Ok(bounds) => Ok(Changed::Present(end_of(&bounds))),
@@ -126,7 +126,7 @@ impl Streams {
         since: Option<&str>,
     ) -> Follower {
         let follower = self.settings.followers.add(names);
-        if let Ownership::Joined(joined) = &self.ownership {
+        if let Ownership::Clustered(joined) = &self.ownership {
             let has_cursor = since.is_some_and(|it| it != "now");
             joined
                 .poll_for_follower(has_cursor.then_some(follower.added))

@@ -1,6 +1,6 @@
 //! The streams of a joined server, which shares its storage with other servers.
 //!
-//! No server owns a stream. The registry is only a cache, so each request first [confirms](Joined::confirm) its stream, and
+//! No server owns a stream. The registry is only a cache, so each request first [confirms](Clustered::confirm) its stream, and
 //! every change is conditional in the storage.
 
 pub(super) mod cache;
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{Home, Result, StreamLimits, log::CommitGroups, metadata::config::Config};
 
-pub(crate) struct Joined {
+pub(crate) struct Clustered {
     pub(super) settings: Arc<Settings>,
     pub(super) registry: Arc<Registry>,
     cache: Arc<Cache>,
@@ -49,7 +49,7 @@ pub(crate) struct Joined {
     storing_clock: Mutex<()>,
 }
 
-impl Joined {
+impl Clustered {
     /// Registers this server as one of several that share the storage. `home` must come from [`Home::to_joined`].
     pub(crate) fn join(home: Home, options: Options, limits: StreamLimits) -> Result<Self> {
         let storage = storage_of(&home);
@@ -85,7 +85,7 @@ impl Joined {
         origin: Origin,
         usage: Option<Arc<Usage>>,
     ) -> Arc<Stream> {
-        let commits = Commits::Joined(Arc::clone(&self.groups));
+        let commits = Commits::Clustered(Arc::clone(&self.groups));
         Stream::new(config, home, &self.settings, commits, origin, (usage, None))
     }
 }

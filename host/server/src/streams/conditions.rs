@@ -40,13 +40,13 @@ impl Streams {
     pub(crate) fn conditions(&self) -> Vec<&'static str> {
         let logged = &mut *lock(&self.logged_conditions);
         let (replaced, journal_failing, lost_logs, lost) = match &self.ownership {
-            Ownership::Sole(sole) => (
-                sole.lookup.directory_replaced(),
-                sole.replay.journal_failing(),
-                sole.losses.lost_logs(),
-                sole.losses.streams_lost(),
+            Ownership::Standalone(standalone) => (
+                standalone.lookup.directory_replaced(),
+                standalone.replay.journal_failing(),
+                standalone.losses.lost_logs(),
+                standalone.losses.streams_lost(),
             ),
-            Ownership::Joined(_) => (None, None, 0, None),
+            Ownership::Clustered(_) => (None, None, 0, None),
         };
         let unreadable = self.registry.damaged_count() + lost_logs;
         // A cause is a message with the problem and its remedy.
@@ -80,8 +80,8 @@ impl Streams {
     /// Sets the metrics that describe the streams and their disk.
     pub(crate) fn update_metrics(&self) {
         self.conditions();
-        if let Ownership::Sole(sole) = &self.ownership {
-            sole.update_metrics();
+        if let Ownership::Standalone(standalone) = &self.ownership {
+            standalone.update_metrics();
         }
         self.update_disk_metrics();
     }

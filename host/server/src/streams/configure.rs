@@ -154,17 +154,17 @@ impl Streams {
         let store =
             || until_won(|| log.mutate(Change::Configure, update)).map(|_| stream.current());
         match &self.ownership {
-            Ownership::Sole(sole) => {
-                let retention = &sole.space.with_space(store)?.retention;
+            Ownership::Standalone(standalone) => {
+                let retention = &standalone.space.with_space(store)?.retention;
                 // The size of the segments depends on the size limit.
                 if retention.retain_bytes != before.retention.retain_bytes {
                     log.close_soon();
                 }
                 if *retention != before.retention {
-                    sole.maintain(&log);
+                    standalone.maintain(&log);
                 }
             }
-            Ownership::Joined(_) => {
+            Ownership::Clustered(_) => {
                 // Mark a use first, or a new time to live could end an idle stream at once.
                 until_won(|| log.clustered()?.mark(Mark::Use, None))?;
                 let retention = &store()?.retention;

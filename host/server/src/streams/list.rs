@@ -45,8 +45,8 @@ impl Streams {
     pub(crate) fn list(&self, selection: &Selection) -> Outcome<(Page, bool)> {
         let (mut page, limit, mut opened) = (Page::new(), selection.limit, 0);
         match &self.ownership {
-            Ownership::Sole(sole) => sole.loader.load_catalog(Stage::Listed)?,
-            Ownership::Joined(joined) => joined.catalog().refresh()?,
+            Ownership::Standalone(standalone) => standalone.loader.load_catalog(Stage::Listed)?,
+            Ownership::Clustered(joined) => joined.catalog().refresh()?,
         }
         let mut from = selection.past(&selection.after);
         if selection.after.is_empty() {

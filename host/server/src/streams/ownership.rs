@@ -9,9 +9,9 @@ use super::{
     Create, KeptStream, Pin, Stream, Streams,
     checks::Checker,
     clock::trace::Absence,
-    clustered::Joined,
+    clustered::Clustered,
     create::Created,
-    standalone::{Sole, removal::kept::not_kept},
+    standalone::{Standalone, removal::kept::not_kept},
 };
 use crate::{
     Copies, Error, ErrorKind, Outcome, Result, ServerError,
@@ -25,36 +25,36 @@ use crate::{
 
 /// Whether a server has its streams to itself.
 pub(crate) enum Ownership {
-    Sole(Arc<Sole>),
-    Joined(Arc<Joined>),
+    Standalone(Arc<Standalone>),
+    Clustered(Arc<Clustered>),
 }
 
 impl Streams {
     /// Returns a stream that clients can use. The request must have loaded or confirmed it.
     pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.lookup.get(name),
-            Ownership::Joined(joined) => joined.get(name),
+            Ownership::Standalone(standalone) => standalone.lookup.get(name),
+            Ownership::Clustered(joined) => joined.get(name),
         }
     }
 
     /// Like [`Streams::get`], but first loads or confirms the stream. Blocks.
     pub(crate) fn get_confirmed(&self, name: &str, need: Need) -> Outcome<Arc<Stream>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole
+            Ownership::Standalone(standalone) => standalone
                 .lifecycle
                 .load(name, need.is_use)
-                .and_then(|()| sole.lookup.get(name)),
-            Ownership::Joined(joined) => joined.get_confirmed(name, need),
+                .and_then(|()| standalone.lookup.get(name)),
+            Ownership::Clustered(joined) => joined.get_confirmed(name, need),
         }
     }
 
-    /// See [`Joined::pin`]. A single server needs no pin, because it loads an evicted stream again.
+    /// See [`Clustered::pin`]. A single server needs no pin, because it loads an evicted stream again.
     #[must_use]
     pub(crate) fn pin(&self, name: &str) -> Option<Pin> {
         match &self.ownership {
-            Ownership::Sole(_) => None,
-            Ownership::Joined(joined) => Some(joined.pin(name)),
+            Ownership::Standalone(_) => None,
+            Ownership::Clustered(joined) => Some(joined.pin(name)),
         }
     }
 
@@ -62,16 +62,16 @@ impl Streams {
     #[doc(hidden)]
     pub fn has_any(&self) -> bool {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.has_any(),
-            Ownership::Joined(_) => !self.registry.named().is_empty(),
+            Ownership::Standalone(standalone) => standalone.has_any(),
+            Ownership::Clustered(_) => !self.registry.named().is_empty(),
         }
     }
 
     /// Fails if the server's directory is known to be replaced.
     pub(crate) fn check_not_replaced(&self) -> Outcome<()> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.lookup.check_not_replaced(),
-            Ownership::Joined(_) => Ok(()),
+            Ownership::Standalone(standalone) => standalone.lookup.check_not_replaced(),
+            Ownership::Clustered(_) => Ok(()),
         }
     }
 
@@ -96,8 +96,10 @@ impl Streams {
             let _held = (memory, turn, reviewed);
             create.default_retention = self.write_rules.default_retention(&name);
             match &self.ownership {
-                Ownership::Sole(sole) => sole.create(name, create, &threads).await,
-                Ownership::Joined(joined) => joined.create(name, create, &threads).await,
+                Ownership::Standalone(standalone) => {
+                    standalone.create(name, create, &threads).await
+                }
+                Ownership::Clustered(joined) => joined.create(name, create, &threads).await,
             }
         }));
         created.await.unwrap_or(Err(ServerError::Bug))
@@ -112,12 +114,12 @@ impl Streams {
         threads: &Arc<Semaphore>,
     ) -> Outcome<()> {
         match &self.ownership {
-            Ownership::Sole(sole) => {
-                Arc::clone(&sole.lifecycle)
+            Ownership::Standalone(standalone) => {
+                Arc::clone(&standalone.lifecycle)
                     .delete(name, ends, threads)
                     .await
             }
-            Ownership::Joined(joined) => {
+            Ownership::Clustered(joined) => {
                 let joined = Arc::clone(joined);
                 blocking::run(threads, move || joined.delete(&name, ends.as_deref())).await
             }
@@ -127,16 +129,16 @@ impl Streams {
     /// Returns the removal history of a name that has no stream, if the storage has one. May block.
     pub(crate) fn absence(&self, name: &str) -> Outcome<Option<Absence>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.lifecycle.absence(name).map(Some),
-            Ownership::Joined(joined) => joined.absence(name),
+            Ownership::Standalone(standalone) => standalone.lifecycle.absence(name).map(Some),
+            Ownership::Clustered(joined) => joined.absence(name),
         }
     }
 
     /// Runs a removal, which must also work on a full disk.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.space.with_space(remove),
-            Ownership::Joined(_) => remove(),
+            Ownership::Standalone(standalone) => standalone.space.with_space(remove),
+            Ownership::Clustered(_) => remove(),
         }
     }
 
@@ -166,12 +168,12 @@ impl Streams {
         visible: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Outcome<Copies> {
         match &self.ownership {
-            Ownership::Sole(sole) => {
-                Arc::clone(&sole.redactions)
+            Ownership::Standalone(standalone) => {
+                Arc::clone(&standalone.redactions)
                     .redact(stream, offset, keeps_state, visible)
                     .await
             }
-            Ownership::Joined(joined) => {
+            Ownership::Clustered(joined) => {
                 Arc::clone(joined)
                     .redact(stream, offset, keeps_state, visible)
                     .await
@@ -179,11 +181,11 @@ impl Streams {
         }
     }
 
-    /// See `KeptStreams::last_kept`. Joined servers keep a removed stream only for its forks, and without its records.
+    /// See `KeptStreams::last_kept`. Clustered servers keep a removed stream only for its forks, and without its records.
     pub(crate) fn last_kept(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.kept.last_kept(name),
-            Ownership::Joined(_) => Ok(self.registry.cached(name)),
+            Ownership::Standalone(standalone) => standalone.kept.last_kept(name),
+            Ownership::Clustered(_) => Ok(self.registry.cached(name)),
         }
     }
 
@@ -194,24 +196,24 @@ impl Streams {
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<(Vec<KeptStream>, bool)> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.kept.list_kept(page, visible),
-            Ownership::Joined(_) => Ok((Vec::new(), false)),
+            Ownership::Standalone(standalone) => standalone.kept.list_kept(page, visible),
+            Ownership::Clustered(_) => Ok((Vec::new(), false)),
         }
     }
 
     /// See `KeptStreams::erase_kept`.
     pub(crate) fn erase_kept(&self, name: &str) -> Outcome<()> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.kept.erase_kept(name),
-            Ownership::Joined(_) => Err(not_kept()),
+            Ownership::Standalone(standalone) => standalone.kept.erase_kept(name),
+            Ownership::Clustered(_) => Err(not_kept()),
         }
     }
 
     /// Returns the directories of the removed streams that no request can erase, because their names are unknown.
     pub(crate) fn nameless_removals(&self) -> Outcome<Vec<String>> {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.kept.nameless_removals(),
-            Ownership::Joined(_) => Ok(Vec::new()),
+            Ownership::Standalone(standalone) => standalone.kept.nameless_removals(),
+            Ownership::Clustered(_) => Ok(Vec::new()),
         }
     }
 
@@ -219,8 +221,8 @@ impl Streams {
     pub(crate) fn undelete(&self, name: &str, removed_ms: Option<u64>) -> Outcome<Arc<Stream>> {
         let message = "only a server with a directory keeps removed streams; restore the stream from a backup";
         match &self.ownership {
-            Ownership::Sole(sole) if self.home().disk.is_some() => {
-                sole.kept.undelete(name, removed_ms)
+            Ownership::Standalone(standalone) if self.home().disk.is_some() => {
+                standalone.kept.undelete(name, removed_ms)
             }
             _ => Err(Error::new(ErrorKind::Unsupported, message).into()),
         }
@@ -228,8 +230,8 @@ impl Streams {
 
     pub(super) fn checker(&self) -> &dyn Checker {
         match &self.ownership {
-            Ownership::Sole(sole) => &**sole,
-            Ownership::Joined(joined) => &**joined,
+            Ownership::Standalone(standalone) => &**standalone,
+            Ownership::Clustered(joined) => &**joined,
         }
     }
 
@@ -239,8 +241,8 @@ impl Streams {
         self.watch();
         self.retain_root();
         match &self.ownership {
-            Ownership::Sole(sole) => sole.tidy(),
-            Ownership::Joined(joined) => joined.tidy(),
+            Ownership::Standalone(standalone) => standalone.tidy(),
+            Ownership::Clustered(joined) => joined.tidy(),
         }
         self.settings.accounts.tidy();
     }
@@ -250,8 +252,8 @@ impl Streams {
     /// or inodes. Call this every second on a thread of its own, so that no compaction in [`Streams::tidy`] delays it.
     pub fn sweep(&self) {
         match &self.ownership {
-            Ownership::Sole(sole) => sole.sweep(),
-            Ownership::Joined(joined) => joined.sweep(),
+            Ownership::Standalone(standalone) => standalone.sweep(),
+            Ownership::Clustered(joined) => joined.sweep(),
         }
     }
 
@@ -264,8 +266,8 @@ impl Streams {
     pub fn close(&self) -> Result<()> {
         self.stop();
         match &self.ownership {
-            Ownership::Sole(sole) => sole.close(),
-            Ownership::Joined(joined) => joined.close(),
+            Ownership::Standalone(standalone) => standalone.close(),
+            Ownership::Clustered(joined) => joined.close(),
         }
     }
 }

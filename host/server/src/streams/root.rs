@@ -91,8 +91,8 @@ impl Streams {
             *lock(&self.root_retained) = Instant::now();
         }
         match &self.ownership {
-            Ownership::Sole(sole) => sole.maintain(&root),
-            Ownership::Joined(_) => root.maintain(true),
+            Ownership::Standalone(standalone) => standalone.maintain(&root),
+            Ownership::Clustered(_) => root.maintain(true),
         }
     }
 }
@@ -101,7 +101,7 @@ impl RootPolicy {
     /// Returns the state, brought up to date with the log's last record.
     fn current(&mut self, engine: &dyn Engine) -> Outcome<&mut Checkpoint> {
         let (home, next) = (&self.settings.home, engine.next_offset()?);
-        // Joined servers catch up only between commits. Without a state, report a lost race, so the retry loads it.
+        // Clustered servers catch up only between commits. Without a state, report a lost race, so the retry loads it.
         if home.is_joined() {
             self.is_needed = true;
             return Ok(self.checkpoint.as_mut().ok_or_else(lost_race)?);

@@ -42,7 +42,7 @@ const READ_AT_ONCE: usize = 4;
 
 /// Creates streams, and runs the start, the background work and the stop. Its components do the rest. Each owns its
 /// locks, and uses only the components that are listed before it.
-pub(crate) struct Sole {
+pub(crate) struct Standalone {
     pub(super) settings: Arc<Settings>,
     pub(super) registry: Arc<Registry>,
     pub(crate) catalog: Arc<OwnCatalog>,
@@ -73,8 +73,8 @@ pub(super) struct Foundation {
     removed_files: Arc<RemovedFiles>,
 }
 
-impl Sole {
-    /// Call [`Sole::start`] and [`CatalogLoader::resume`] next.
+impl Standalone {
+    /// Call [`Standalone::start`] and [`CatalogLoader::resume`] next.
     pub(super) fn new(
         home: Home,
         options: Options,

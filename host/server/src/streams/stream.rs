@@ -81,8 +81,8 @@ pub(crate) struct Stream {
 /// Where a stream's small appends are committed together with those of other streams.
 pub(super) enum Commits {
     /// A single server has a journal if it has a disk.
-    Sole(Option<Arc<Journal>>),
-    Joined(Arc<CommitGroups>),
+    Standalone(Option<Arc<Journal>>),
+    Clustered(Arc<CommitGroups>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -145,15 +145,15 @@ impl Stream {
             let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
             let policy = Box::new(StreamPolicy::new(settings, &self.file));
             let sharing = match &self.commits {
-                Commits::Sole(journal) => {
+                Commits::Standalone(journal) => {
                     // Use the journal only if the directory is named after the stream: a released replay looks nowhere else.
                     let journal = journal.as_ref().filter(|_| self.is_in_place());
-                    Sharing::Sole(journal.map(|it| it.member(*id, name)))
+                    Sharing::Standalone(journal.map(|it| it.member(*id, name)))
                 }
-                Commits::Joined(groups) => {
+                Commits::Clustered(groups) => {
                     let file = Arc::clone(&self.file);
                     let step = move || file.with(|it| it.expiry.ttl_seconds).map(use_step);
-                    Sharing::Joined(Peers::new(Some(groups.seat()), step))
+                    Sharing::Clustered(Peers::new(Some(groups.seat()), step))
                 }
             };
             let (label, home) = (format!("stream {name:?}"), Some(self.file.home().clone()));

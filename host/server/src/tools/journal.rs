@@ -31,7 +31,7 @@ use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
     log::Unreadable,
     metrics::METRICS,
-    streams::Sole,
+    streams::Standalone,
     tools::backlog::{Backlog, has_index},
 };
 
@@ -86,8 +86,11 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
     match DirectoryLock::acquire(server) {
         Ok(_lock) => {
             let found = METRICS.damage.get();
-            done.streams =
-                Sole::empty_journal(Home::directory(kind, server), options, Unreadable::Refuse)?;
+            done.streams = Standalone::empty_journal(
+                Home::directory(kind, server),
+                options,
+                Unreadable::Refuse,
+            )?;
             done.damage_found = METRICS.damage.get() - found;
         }
         Err(locked @ proglog::Error::Locked { .. }) => {
@@ -106,5 +109,5 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
 pub(crate) fn repair(server: &Path) -> Result<()> {
     let _lock = DirectoryLock::acquire(server)?;
     let home = Home::directory(EngineKind::Native, server);
-    Sole::empty_journal(home, Options::new(), Unreadable::GiveUp).map(drop)
+    Standalone::empty_journal(home, Options::new(), Unreadable::GiveUp).map(drop)
 }

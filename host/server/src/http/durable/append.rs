@@ -33,7 +33,7 @@ use crate::{
         config::media_type,
         state::{Effect, ProducerSeq},
     },
-    streams::{Joined, Ownership, Stream},
+    streams::{Clustered, Ownership, Stream},
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
@@ -45,15 +45,15 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
     let streams = call.server.streams()?;
-    let sole = match &streams.ownership {
-        Ownership::Sole(sole) => sole,
-        Ownership::Joined(joined) => {
+    let standalone = match &streams.ownership {
+        Ownership::Standalone(standalone) => standalone,
+        Ownership::Clustered(joined) => {
             return Box::pin(append_joined(Arc::clone(joined), call, body)).await;
         }
     };
     // In a directory, the catalog need not store this use: after a kill, the stream's files show it.
     let is_use = streams.home().disk.is_none();
-    let stream = match sole.lookup.get_loaded(call.name(), is_use) {
+    let stream = match standalone.lookup.get_loaded(call.name(), is_use) {
         Some(stream) => stream,
         None => {
             let need = Need {
@@ -69,7 +69,11 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
 
 /// Appends on a joined server, optimistically using the cached stream. The storage itself rejects an append to a
 /// deleted stream. If a refusal may be due to a stale cache, refreshes the cache and tries again.
-async fn append_joined(streams: Arc<Joined>, mut call: Call, body: Charged) -> Outcome<Response> {
+async fn append_joined(
+    streams: Arc<Clustered>,
+    mut call: Call,
+    body: Charged,
+) -> Outcome<Response> {
     use ServerError::{Closed, ContentType, Deleted, Invalid, NoSuchStream};
     let need = Need {
         is_use: true,

@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use super::Joined;
+use super::Clustered;
 use crate::{limits::budget::BUDGET, lock, streams::Stream};
 
 /// The most eviction attempts per insertion. Recently used streams are spared only in the first half of the attempts.
@@ -23,8 +23,8 @@ pub(in crate::streams) struct Cache {
 /// A guard that prevents the named stream's eviction from the cache.
 pub(crate) struct Pin(Arc<Cache>, String);
 
-impl Joined {
-    /// Keeps the stream in the cache. Hold the guard from before [`Joined::confirm`] until after [`Joined::get`],
+impl Clustered {
+    /// Keeps the stream in the cache. Hold the guard from before [`Clustered::confirm`] until after [`Clustered::get`],
     /// which would report an evicted stream as missing.
     #[must_use]
     pub(crate) fn pin(&self, name: &str) -> Pin {

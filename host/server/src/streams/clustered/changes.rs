@@ -7,7 +7,7 @@ use proglog_engine::{
     numbers::Revision,
 };
 
-use super::Joined;
+use super::Clustered;
 use crate::{
     ErrorKind, Home, Outcome, Result, ServerError, lock,
     log::{Bounds, Need},
@@ -50,7 +50,7 @@ fn end_of(entry: &Entry, parts: &EndParts) -> Option<End> {
     })
 }
 
-impl Joined {
+impl Clustered {
     /// Reads the bounds of a stream whose end cannot be derived.
     pub(in crate::streams) fn changed_bounds(&self, name: &str) -> Outcome<Bounds> {
         let bounds = self

@@ -9,7 +9,7 @@ use proglog_engine::{
 };
 use tokio::sync::Semaphore;
 
-use super::{Joined, forks::add_fork};
+use super::{Clustered, forks::add_fork};
 use crate::{
     ErrorKind, Home, Outcome, ServerError,
     limits::blocking,
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-impl Joined {
+impl Clustered {
     pub(in crate::streams) async fn create(
         self: &Arc<Self>,
         name: String,
@@ -39,7 +39,7 @@ impl Joined {
         blocking::run(threads, move || this.create_alone(&name, &create)).await
     }
 
-    /// Like [`Joined::create`], on this thread. The lease resolves conflicts, so no prior check is needed.
+    /// Like [`Clustered::create`], on this thread. The lease resolves conflicts, so no prior check is needed.
     pub(crate) fn create_alone(&self, name: &str, create: &Create) -> Outcome<Created> {
         let home = self.registry.home_for(name)?;
         let _pins = (

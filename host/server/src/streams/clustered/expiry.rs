@@ -1,6 +1,6 @@
 //! Expires the streams of joined servers.
 //!
-//! Each [confirmation](Joined::confirm) applies the [rule](ExpiryRule) to the storage's clock. It ends an expired log with a
+//! Each [confirmation](Clustered::confirm) applies the [rule](ExpiryRule) to the storage's clock. It ends an expired log with a
 //! conditional mark, which a concurrent use defeats, and then [removes](super::removal) the stream. For streams that get no
 //! request, the storage's catalog asks some server for a check, in which [`Catalog::erase_unchanged`] erases most in bulk.
 
@@ -11,7 +11,7 @@ use proglog_engine::{
     joined::{Mark, Tip, lost_race},
 };
 
-use super::Joined;
+use super::Clustered;
 use crate::{
     ErrorKind, Home, Outcome, ServerError,
     log::Need,
@@ -25,7 +25,7 @@ use crate::{
 
 const FAR_FROM_EXPIRY: Duration = Duration::from_secs(30);
 
-impl Checker for Joined {
+impl Checker for Clustered {
     fn catalog(&self) -> &dyn Catalog {
         self.storage().catalog()
     }
@@ -69,7 +69,7 @@ impl Checker for Joined {
     }
 }
 
-impl Joined {
+impl Clustered {
     /// Refreshes a stream, and removes it if it has ended or expired. Fails with `NoSuchStream` once it is erased.
     pub(super) fn examine(&self, stream: &Arc<Stream>, need: Need) -> Outcome<()> {
         if stream.is_deleted() {

@@ -7,7 +7,7 @@ use proglog_engine::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::Joined;
+use super::Clustered;
 use crate::{
     ErrorKind, Home, Outcome, Result,
     log::Need,
@@ -103,7 +103,7 @@ pub(super) fn add_all(server: &Home, catalog: &dyn Catalog) -> Result<()> {
     Ok(())
 }
 
-impl Joined {
+impl Clustered {
     /// Removes an erased fork from its source's list. Erases the source too, if it is deleted and has no other fork.
     pub(super) fn release_source(&self, config: &Config) -> Outcome<()> {
         set_listed(self.home(), config, false)?;

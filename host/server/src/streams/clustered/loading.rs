@@ -14,7 +14,7 @@ use std::{
 use proglog_engine::home::JoinedHome;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::Joined;
+use super::Clustered;
 use crate::{
     ErrorKind, Home, Outcome, ServerError,
     limits::{
@@ -37,7 +37,7 @@ pub(super) struct Loader(Queue<Job>);
 type Job = (Arc<Load>, oneshot::Sender<()>);
 
 pub(super) struct Load {
-    streams: Arc<Joined>,
+    streams: Arc<Clustered>,
     name: String,
     /// The stream's entry in the result of [`JoinedHome::preload`].
     preloaded: OnceLock<Option<Home>>,
@@ -45,7 +45,7 @@ pub(super) struct Load {
     _permits: Permits,
 }
 
-impl Joined {
+impl Clustered {
     /// Caches and opens a stream without confirming it.
     pub(crate) async fn load(
         self: &Arc<Self>,

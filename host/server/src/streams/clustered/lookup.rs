@@ -8,7 +8,7 @@ use std::{
 
 use proglog_engine::{joined::lost_race, numbers::StreamId};
 
-use super::Joined;
+use super::Clustered;
 use crate::{
     Error, ErrorKind, Home, Outcome, ServerError,
     log::Need,
@@ -21,7 +21,7 @@ use crate::{
 /// put an erased stream back into the cache.
 const MISSING_AFTER: Duration = Duration::from_secs(2);
 
-impl Joined {
+impl Clustered {
     /// Returns a cached stream that clients can use.
     pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
         match self.registry.cached(name) {
@@ -36,7 +36,7 @@ impl Joined {
         }
     }
 
-    /// Like [`Joined::get`], but first confirms the stream.
+    /// Like [`Clustered::get`], but first confirms the stream.
     pub(in crate::streams) fn get_confirmed(&self, name: &str, need: Need) -> Outcome<Arc<Stream>> {
         let _pin = self.pin(name);
         self.confirm(name, need)?;

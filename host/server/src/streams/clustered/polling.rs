@@ -13,7 +13,7 @@ use std::{
 use proglog_engine::catalog::{ChangeWindow, Changes, Since};
 use tokio::{sync::watch, time::timeout};
 
-use super::Joined;
+use super::Clustered;
 use crate::{Result, streams::followers::Followers};
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -28,7 +28,7 @@ pub(super) struct Poller {
     polled: watch::Sender<Option<Instant>>,
 }
 
-impl Joined {
+impl Clustered {
     /// Starts the thread, unless it runs. Call this after adding a follower. Then waits a while for a poll that begins after
     /// `asked`, so that the follower's first page needs no query of its own.
     pub(in crate::streams) async fn poll_for_follower(&self, asked: Option<Instant>) {

@@ -8,7 +8,7 @@ use std::{collections::HashSet, sync::Arc};
 use proglog::{Offset, Record};
 use proglog_engine::{joined::lost_race, numbers::StreamId};
 
-use super::{Joined, forks::finished_forks};
+use super::{Clustered, forks::finished_forks};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
     log::{
@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-impl Joined {
+impl Clustered {
     pub(in crate::streams) async fn redact(
         self: Arc<Self>,
         stream: Arc<Stream>,
@@ -55,7 +55,7 @@ impl Joined {
         .await
     }
 
-    /// Like [`Joined::redact`], on this thread.
+    /// Like [`Clustered::redact`], on this thread.
     pub(in crate::streams) fn redact_alone(
         &self,
         stream: &Arc<Stream>,
@@ -152,7 +152,7 @@ impl Joined {
     }
 }
 
-impl Redactor for Joined {
+impl Redactor for Clustered {
     fn relative(&self, name: &str) -> Option<Arc<Stream>> {
         self.registry.cached(name)
     }

@@ -14,7 +14,7 @@ use proglog_engine::{
     numbers::{Era, StreamId},
 };
 
-use super::{Joined, forks, inherited_trace, storage_of};
+use super::{Clustered, forks, inherited_trace, storage_of};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError, lock,
     log::{Cursor, Need, check_edition, rewritable},
@@ -23,7 +23,7 @@ use crate::{
     streams::{Stream, clock::trace::Absence, erasure::empty_log},
 };
 
-impl Joined {
+impl Clustered {
     pub(crate) fn delete(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<()> {
         until_won(|| {
             let stream = match self.get_confirmed(name, Need::end()) {

@@ -2,7 +2,7 @@
 
 use std::{mem, sync::atomic::Ordering::SeqCst};
 
-use super::Joined;
+use super::Clustered;
 use crate::{
     ErrorKind, Outcome, Result, lock,
     log::Need,
@@ -11,7 +11,7 @@ use crate::{
     streams::checks::{check_due, unless_outage},
 };
 
-impl Joined {
+impl Clustered {
     pub(in crate::streams) fn tidy(&self) {
         let had_streams = !self.registry.named().is_empty();
         self.tidy_catalog()

@@ -29,7 +29,7 @@ impl Usage {
 }
 
 #[cfg(test)]
-impl super::Sole {
+impl super::Standalone {
     /// Recomputes all accounts, and reports the first mismatch. With `with_logs`, also opens and measures each stream.
     pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
         use std::sync::{Arc, atomic::Ordering::SeqCst};

@@ -57,7 +57,7 @@ impl StreamCache {
         origin: Origin,
         known: (Option<Arc<Usage>>, Option<Resting>),
     ) -> Arc<Stream> {
-        let commits = Commits::Sole(self.journal.clone());
+        let commits = Commits::Standalone(self.journal.clone());
         Stream::new(config, home, &self.settings, commits, origin, known)
     }
 
@@ -145,7 +145,7 @@ impl StreamCache {
 }
 
 impl Stream {
-    /// Returns whether the stream must stay in memory: for `Sole::tidy` to see it, or because its name does
+    /// Returns whether the stream must stay in memory: for `Standalone::tidy` to see it, or because its name does
     /// not lead to its files.
     fn must_stay(&self) -> bool {
         let is_emptied = self.is_deleted() && self.is_empty.load(SeqCst);

@@ -5,13 +5,13 @@ use std::{ops::Range, time::Duration};
 use proglog_engine::catalog::{Catalog, Changes, Since};
 use tokio::time::Instant;
 
-use super::{Sole, catalog::Stage};
+use super::{Standalone, catalog::Stage};
 use crate::{ErrorKind, Outcome, ServerError, log::Bounds, metadata::lost};
 
 /// How long a page waits for the comparison after a start. It is not up to date until that has ended.
 const COMPARING_MAX: Duration = Duration::from_secs(2);
 
-impl Sole {
+impl Standalone {
     /// Loads as much of the catalog as a page of changes waits for, and returns the page.
     pub(in crate::streams) fn changes(
         &self,

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use proglog_engine::catalog::{Catalog, Entry, LogState};
 
-use super::{Sole, catalog::Stage};
+use super::{Standalone, catalog::Stage};
 use crate::{
     Home, Outcome,
     metadata::config::Config,
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-impl Checker for Sole {
+impl Checker for Standalone {
     fn catalog(&self) -> &dyn Catalog {
         &*self.catalog
     }
@@ -64,7 +64,7 @@ impl Checker for Sole {
     }
 }
 
-impl Sole {
+impl Standalone {
     /// Tells the catalog which streams have expired. Listing them is much faster than removing them.
     pub(super) fn list_expired(&self) {
         if self.loader.load_catalog(Stage::Read).is_err() {

@@ -9,7 +9,7 @@ use proglog::{LogEnd, Offset};
 use proglog_engine::numbers::{Life, Revision, Rewrite};
 use tokio::sync::Semaphore;
 
-use super::{Sole, catalog::Stage};
+use super::{Standalone, catalog::Stage};
 use crate::{
     ErrorKind, Home, Outcome, ServerError,
     limits::blocking,
@@ -25,7 +25,7 @@ use crate::{
 /// A creation with more message bytes than this bypasses the journal, to avoid copying them.
 const COPIED_BYTES_MAX: u64 = 64 << 10;
 
-impl Sole {
+impl Standalone {
     pub(in crate::streams) async fn create(
         self: &Arc<Self>,
         name: String,

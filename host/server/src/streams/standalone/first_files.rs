@@ -2,13 +2,13 @@
 
 use proglog::{Durability, LogEnd, Offset};
 
-use super::Sole;
+use super::Standalone;
 use crate::{
     Home, Result, log::Messages, metadata::config::Config, metrics::METRICS,
     storage::home::disk::failed,
 };
 
-impl Sole {
+impl Standalone {
     /// Creates the directory of `home` with a log of these messages. Its names are durable after the directory's next sync.
     /// Returns the log's end, or `None` if that takes an engine.
     pub(super) fn write_first_segment(

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering::SeqCst;
 use proglog::{Offset, Options};
 use proglog_engine::home::STREAMS;
 
-use super::{Sole, catalog::Stage};
+use super::{Standalone, catalog::Stage};
 use crate::{ErrorKind, Home, Mode, Result, log::Unreadable};
 
 /// Up to this many streams are compared with the catalog before the server answers. That takes a few milliseconds.
 const COMPARED_AT_START_MAX: usize = 256;
 
-impl Sole {
+impl Standalone {
     /// Replays the journal, and loads the catalog if that is quick. Fails only if the cluster is unavailable or
     /// the journal cannot be read.
     pub(in crate::streams) fn start(&mut self) -> Result<()> {

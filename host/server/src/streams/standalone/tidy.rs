@@ -9,7 +9,7 @@ use proglog_engine::catalog::Catalog;
 use tokio::time::Instant;
 
 use super::{
-    Sole,
+    Standalone,
     catalog::{Occasion, Stage},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
 /// How long a backlog, such as removed streams' files, may delay the other background work.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
-impl Sole {
+impl Standalone {
     pub(in crate::streams) fn tidy(&self) {
         self.journal.iter().for_each(|it| it.tidy());
         if !self.is_manifest_retired.load(SeqCst) {

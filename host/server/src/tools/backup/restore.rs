@@ -42,7 +42,7 @@ use crate::{
         },
     },
     streams::{
-        Sole, clock,
+        Standalone, clock,
         standalone::{catalog, removal::files::RemovedFiles},
     },
     system,
@@ -477,7 +477,7 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
         Some(found) if found != mark.as_bytes() => to.check_finished()?,
         Some(_) => {}
         // Empty the journal, so that none of its records is replayed onto the restored stream.
-        None => drop(Sole::empty_journal(
+        None => drop(Standalone::empty_journal(
             to.clone(),
             Options::new(),
             Unreadable::Refuse,

@@ -27,7 +27,7 @@ use crate::{
     },
     streams::{
         Changeable, CopiedState, Create, ForkFrom, Listed, Ownership, Selection, SettingsChange,
-        Sole, Stream, adopt_effects, clustered::Joined,
+        Standalone, Stream, adopt_effects, clustered::Clustered,
     },
     tools::{journal::check_server, verify::DISK},
 };
@@ -71,15 +71,19 @@ impl DirectStreams {
             } else {
                 if check_server(path).is_err() {
                     // Deletions and forecasts need current files. Ignore errors: the entries are then replayed in memory.
-                    let _ = Sole::empty_journal(server.clone(), Options::new(), Unreadable::Refuse);
+                    let _ = Standalone::empty_journal(
+                        server.clone(),
+                        Options::new(),
+                        Unreadable::Refuse,
+                    );
                 }
                 open_directory(Home::on_disk(Arc::new(ReadOnlyDisk(DISK)), path.to_owned()))?
             }
         } else {
             // Unlike a real server, do not take over the home, so that a mirror can keep writing to it.
             let joined =
-                Joined::join(server.to_joined()?, Options::new(), StreamLimits::default())?;
-            Streams::new(Ownership::Joined(Arc::new(joined)))
+                Clustered::join(server.to_joined()?, Options::new(), StreamLimits::default())?;
+            Streams::new(Ownership::Clustered(Arc::new(joined)))
         };
         Ok(Self {
             server,
@@ -96,13 +100,13 @@ impl DirectStreams {
         match self.streams.ownership {
             _ if self.mode == Mode::Read => Ok(()),
             // Open and close a writer, to flush the notifications for live readers before the program exits.
-            Ownership::Joined(_) => self.server.open(Mode::Write, Options::new())?.close(),
+            Ownership::Clustered(_) => self.server.open(Mode::Write, Options::new())?.close(),
             // A mirror does not update a catalog, so its later removals would look like losses.
             _ if self.is_copy => self
                 .streams
                 .close()
                 .and(self.server.backend.remove(CATALOG_FILE)),
-            Ownership::Sole(_) => self.streams.close(),
+            Ownership::Standalone(_) => self.streams.close(),
         }
     }
 
@@ -206,8 +210,8 @@ impl DirectStreams {
             objection: is_reserved(name).then(reserved),
         };
         let created = match &self.streams.ownership {
-            Ownership::Sole(sole) => sole.create_with_files(name, create),
-            Ownership::Joined(joined) => joined.create_alone(name, &create),
+            Ownership::Standalone(standalone) => standalone.create_with_files(name, create),
+            Ownership::Clustered(joined) => joined.create_alone(name, &create),
         };
         plain(created).map(|(.., is_new)| is_new)
     }
@@ -215,8 +219,8 @@ impl DirectStreams {
     /// Deletes a stream with its records.
     pub fn delete(&self, name: &str) -> Result<()> {
         plain(match &self.streams.ownership {
-            Ownership::Sole(sole) => sole.lifecycle.delete_alone(name),
-            Ownership::Joined(joined) => joined.delete(name, None),
+            Ownership::Standalone(standalone) => standalone.lifecycle.delete_alone(name),
+            Ownership::Clustered(joined) => joined.delete(name, None),
         })
     }
 
@@ -238,8 +242,8 @@ impl DirectStreams {
     /// Gives up the streams and files that have vanished from a directory.
     pub(crate) fn accept_losses(&self) -> Result<()> {
         match &self.streams.ownership {
-            Ownership::Sole(sole) => plain(sole.loader.accept_losses()),
-            Ownership::Joined(_) => Ok(()),
+            Ownership::Standalone(standalone) => plain(standalone.loader.accept_losses()),
+            Ownership::Clustered(_) => Ok(()),
         }
     }
 
@@ -346,9 +350,9 @@ fn open_directory(server: Home) -> Result<Streams> {
         disk_reserve_bytes: Reserve::stored_bytes(&server),
     };
     let streams = Streams::open_in(server, Options::new(), limits)?;
-    if let Ownership::Sole(sole) = &streams.ownership {
-        sole.catalog.is_command.store(true, SeqCst);
-        sole.loader.load_forks()?;
+    if let Ownership::Standalone(standalone) = &streams.ownership {
+        standalone.catalog.is_command.store(true, SeqCst);
+        standalone.loader.load_forks()?;
     }
     Ok(streams)
 }

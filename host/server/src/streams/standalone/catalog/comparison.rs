@@ -1,6 +1,6 @@
 //! Loads a single server's catalog, and compares it with the streams.
 //!
-//! A few streams are compared at the start. For many, `Sole::sweep` does the work in steps, and a request that needs a
+//! A few streams are compared at the start. For many, `Standalone::sweep` does the work in steps, and a request that needs a
 //! [`Stage`] helps it. Requests by name need none.
 
 use std::{
