@@ -166,7 +166,7 @@ impl<'a> LockedLog<'a> {
     /// Starts a new life (a generation of offsets) if offsets may be reused, so that readers cannot mistake new records
     /// for ones they have already seen.
     pub(super) fn settle(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        // Clustered servers begin a life when they recover a log.
+        // Joined servers begin a life when they recover a log.
         if !self.writer.is_settled && !self.log.is_joined() {
             let end = engine.next_offset()?;
             self.log.reader.positions.move_back_to(end)?;

@@ -245,7 +245,7 @@ impl Checkpoint {
         let absent_below = found.absent_below.or(inherited.absent_below);
         state.note_unseen(absent_below.filter(|&it| it > seen_below));
         state.unseen_below = state.unseen_below.min(next);
-        // Clustered servers must agree on the revision, so they take it from the file.
+        // Joined servers must agree on the revision, so they take it from the file.
         if (is_revised || found.absent_below.is_some()) && !home.is_joined() {
             if this.state.is_partial {
                 return load_fully();

@@ -22,7 +22,7 @@ pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 const LEAP_MAX: u64 = 1_000_003;
-/// Clustered servers on NATS leap by less than this unless they are far ahead of the clock. All inherit a leap, so restarts would add them up.
+/// Joined servers on NATS leap by less than this unless they are far ahead of the clock. All inherit a leap, so restarts would add them up.
 const SMALL_LEAP_MAX: u64 = 1000;
 
 /// A wall clock that distrusts forward jumps: see [`AgeClock`]. `clock.json` preserves the trusted time and the

@@ -1,7 +1,7 @@
 //! Erases the records of a removed stream that has forks. Each fork has its own copy of what it inherited, so only
 //! `stream.json` must stay: it keeps the name in use, and links the forks to each other.
 //!
-//! A single server keeps the records for as long as those of any removed stream. Clustered servers erase them at once.
+//! A single server keeps the records for as long as those of any removed stream. Joined servers erase them at once.
 
 use proglog::Options;
 

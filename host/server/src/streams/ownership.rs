@@ -181,7 +181,7 @@ impl Streams {
         }
     }
 
-    /// See `KeptStreams::last_kept`. Clustered servers keep a removed stream only for its forks, and without its records.
+    /// See `KeptStreams::last_kept`. Joined servers keep a removed stream only for its forks, and without its records.
     pub(crate) fn last_kept(&self, name: &str) -> Outcome<Option<Arc<Stream>>> {
         match &self.ownership {
             Ownership::Standalone(standalone) => standalone.kept.last_kept(name),

@@ -101,7 +101,7 @@ impl RootPolicy {
     /// Returns the state, brought up to date with the log's last record.
     fn current(&mut self, engine: &dyn Engine) -> Outcome<&mut Checkpoint> {
         let (home, next) = (&self.settings.home, engine.next_offset()?);
-        // Clustered servers catch up only between commits. Without a state, report a lost race, so the retry loads it.
+        // Joined servers catch up only between commits. Without a state, report a lost race, so the retry loads it.
         if home.is_joined() {
             self.is_needed = true;
             return Ok(self.checkpoint.as_mut().ok_or_else(lost_race)?);

@@ -41,7 +41,7 @@ pub fn report_waits_to(report: fn(&str)) {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Locked`] if the records are in the journal of a stopped server: call [`checkpoint`](crate::tools::journal::checkpoint).
+/// [`ErrorKind::Locked`] if the records are in the journal of a stopped server: call [`checkpoint`](crate::journal::checkpoint).
 /// [`ErrorKind::Io`] if the server cannot write the stream, or has not done so within [`WAIT_MAX`].
 pub fn wait_for_stream(directory: &Path) -> Result<()> {
     match Backlog::of_stream(directory)? {
@@ -57,7 +57,7 @@ pub fn ask_for_checkpoint(directory: &Path) {
     }
 }
 
-/// Checks that a server's streams can be read without a call of [`checkpoint`](crate::tools::journal::checkpoint). Does not wait.
+/// Checks that a server's streams can be read without a call of [`checkpoint`](crate::journal::checkpoint). Does not wait.
 ///
 /// # Errors
 ///

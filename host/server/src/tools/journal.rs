@@ -58,7 +58,7 @@ pub struct Checkpointed {
 ///
 /// [`ErrorKind::Locked`] if another writer has the directory open. [`ErrorKind::Io`] if a stream cannot be written: its
 /// records stay in the journal. Also `Io` if the journal is unreadable: use
-/// [`metadata::repair`](crate::tools::verify::repair) to discard the unreadable appends. [`ErrorKind::InvalidArgument`] for
+/// [`metadata::repair`](crate::metadata::repair) to discard the unreadable appends. [`ErrorKind::InvalidArgument`] for
 /// invalid options, or a directory that is not a server's.
 pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<Checkpointed> {
     options.validate()?;

@@ -1,6 +1,6 @@
 //! A metadata file with its copy in memory.
 //!
-//! A single server is the file's only writer, so it reads the file once. Clustered servers read it whenever they need it
+//! A single server is the file's only writer, so it reads the file once. Joined servers read it whenever they need it
 //! current, and change it by compare-and-set.
 
 use std::sync::{

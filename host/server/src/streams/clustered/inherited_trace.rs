@@ -38,7 +38,7 @@ pub(super) fn store(server: &Home, storage: &dyn JoinedHome) -> Result<()> {
     // Make all later lives exceed it.
     clock.life_from(storage, life)?;
     server.write_json(FILE, &Inherited { life })?;
-    // Clustered servers add nothing to the trace, so a copy back to a directory must not trust it.
+    // Joined servers add nothing to the trace, so a copy back to a directory must not trust it.
     if let Some(Ok(mut file)) = content.map(|it| server.parse_json::<ClockFile>(clock::FILE, &it)) {
         file.trace = None;
         server.write_json(clock::FILE, &file)?;

@@ -70,7 +70,7 @@ pub struct Restored {
     pub stream: Option<String>,
 }
 
-/// Replaces the logs in a stopped server's directory with those of a [`snapshot`](crate::tools::backup::snapshot::snapshot). The directory may be
+/// Replaces the logs in a stopped server's directory with those of a [`snapshot`](crate::snapshot). The directory may be
 /// missing, or be a mount point. Its journal, its signing key and its removed streams are discarded. Files that are
 /// not proglog's stay.
 ///

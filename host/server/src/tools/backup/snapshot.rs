@@ -98,7 +98,7 @@ impl DirectoryCopy {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::InvalidArgument`] if the destination is refused; the errors of [`wait_for_stream`](crate::tools::journal::wait_for_stream).
+    /// [`ErrorKind::InvalidArgument`] if the destination is refused; the errors of [`wait_for_stream`](crate::journal::wait_for_stream).
     pub fn begin(from: &Path, to: &Path) -> Result<Self> {
         let capture = Capture::begin(from)?;
         files::remove_lone_marker(to);
@@ -190,7 +190,7 @@ impl DirectoryCopy {
     ///
     /// # Errors
     ///
-    /// Those of [`wait_for_stream`](crate::tools::journal::wait_for_stream) and [`DirectoryCopy::copy_log`]. If some streams fail for another reason than
+    /// Those of [`wait_for_stream`](crate::journal::wait_for_stream) and [`DirectoryCopy::copy_log`]. If some streams fail for another reason than
     /// [damage](CopiedStreams::damaged), the others are still copied, and the destination stays marked as unfinished.
     pub fn copy_streams(&mut self, progress: &(dyn Fn(u64, u64) + Sync)) -> Result<CopiedStreams> {
         self.lacks_streams = true;
