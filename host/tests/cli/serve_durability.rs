@@ -37,6 +37,7 @@ fn concurrent_large_appends_are_readable_at_once_and_survive_a_kill(engine: &str
                 for _ in 0..8 {
                     let appended = site.send("POST /v1/stream/a", &[], &body);
                     assert_eq!(appended.status(), 204);
+                    assert_ne!(appended.header("stream-next-offset"), "");
                     let end = site.send("HEAD /v1/stream/a", &[], "");
                     assert!(
                         end.header("stream-next-offset") >= appended.header("stream-next-offset")

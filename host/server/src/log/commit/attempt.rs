@@ -136,8 +136,10 @@ impl Worker for ServedLog {
             return jobs.into_iter().for_each(submit);
         }
         // Only streams in a directory are members of the journal. The simulator has no threads.
-        let overlaps =
-            self.member().is_some() && overlap::is_worthwhile(&jobs) && !blocking::is_simulated();
+        let overlaps = self.member().is_some()
+            && overlap::is_worthwhile(&jobs)
+            && !self.is_writer_awaited()
+            && !blocking::is_simulated();
         let mut needs_maintenance = false;
         let raced: Outcome<()> = until_won(|| {
             let finished = self.locked(|it| {

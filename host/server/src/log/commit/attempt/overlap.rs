@@ -19,17 +19,19 @@ const JOBS_MIN: usize = 4;
 const BYTES_MIN: u64 = 256 << 10;
 /// While requests wait, a sync begins only once this much has been written.
 const SYNC_BYTES_MIN: u64 = 128 << 10;
-/// The commit takes no new requests after this time, because others may need the writer's lock.
+/// The commit takes no new requests after this time, because background work takes the writer's lock only if it is free.
 const OPEN_MAX: Duration = Duration::from_millis(50);
 /// How often to look for new requests while waiting for a sync.
 const POLL_EVERY: Duration = Duration::from_micros(100);
 
 pub(super) fn is_worthwhile(jobs: &[Job]) -> bool {
-    jobs.len() >= JOBS_MIN && jobs.iter().map(bytes_of).sum::<u64>() >= BYTES_MIN
+    let sizes = jobs.iter().filter_map(|it| it.request.journal_bytes());
+    jobs.len() >= JOBS_MIN && sizes.sum::<u64>() >= BYTES_MIN
 }
 
+/// Counts a request of unknown size as large.
 fn bytes_of(job: &Job) -> u64 {
-    job.request.journal_bytes().unwrap_or(0)
+    job.request.journal_bytes().unwrap_or(SYNC_BYTES_MIN)
 }
 
 /// The channels to the thread that syncs.
@@ -79,20 +81,20 @@ impl<'a> Attempt<'a> {
         syncer: &Syncer,
         engine: &dyn Engine,
     ) -> Outcome<()> {
-        let generation = engine.generation();
+        let (generation, open_until) = (engine.generation(), self.began + OPEN_MAX);
         loop {
             let mut bytes: u64 = jobs[..self.answers.len()].iter().map(bytes_of).sum();
-            while bytes < SYNC_BYTES_MIN && self.run_next(jobs) {
+            while bytes < SYNC_BYTES_MIN && self.run_next(jobs, open_until) {
                 bytes += bytes_of(&jobs[self.answers.len() - 1]);
             }
-            let (covered, began) = (self.answers.len(), Instant::now());
+            let covered = self.answers.len();
             if covered == 0
                 || self.has_error()
                 || self.commit.owed != Some((Durability::Synced, generation))
             {
                 return Ok(());
             }
-            self.sync_while_running(jobs, syncer)?;
+            self.sync_while_running(jobs, syncer, open_until)?;
             // A sync of a reopened log proves nothing. And a client must be able to read what was acknowledged.
             let locked = &mut self.commit.locked;
             if engine.generation() != generation
@@ -102,7 +104,8 @@ impl<'a> Attempt<'a> {
                 return Ok(());
             }
             let now = Instant::now();
-            METRICS.committed(now - began, covered);
+            METRICS.committed(now - self.began, covered);
+            self.began = now;
             for (job, answer) in jobs.drain(..covered).zip(self.answers.drain(..covered)) {
                 job.finish(answer, now);
             }
@@ -110,12 +113,17 @@ impl<'a> Attempt<'a> {
     }
 
     /// Syncs the jobs that have run, and runs more meanwhile.
-    fn sync_while_running(&mut self, jobs: &mut Vec<Job>, syncer: &Syncer) -> Outcome<()> {
+    fn sync_while_running(
+        &mut self,
+        jobs: &mut Vec<Job>,
+        syncer: &Syncer,
+        open_until: Instant,
+    ) -> Outcome<()> {
         syncer.begin.send(()).map_err(|_| ServerError::Bug)?;
         loop {
-            let wait = if self.run_next(jobs) {
+            let wait = if self.run_next(jobs, open_until) {
                 Duration::ZERO
-            } else if self.takes_more() {
+            } else if self.takes_more(open_until) {
                 POLL_EVERY
             } else {
                 Duration::MAX
@@ -129,9 +137,9 @@ impl<'a> Attempt<'a> {
     }
 
     /// Runs one more job. Returns `false` if there is none, or the previous one has failed.
-    fn run_next(&mut self, jobs: &mut Vec<Job>) -> bool {
+    fn run_next(&mut self, jobs: &mut Vec<Job>, open_until: Instant) -> bool {
         let next = self.answers.len();
-        if next == jobs.len() && self.takes_more() {
+        if next == jobs.len() && self.takes_more(open_until) {
             jobs.append(&mut self.commit.locked.log.queue.take_waiting());
             if next < jobs.len() {
                 // Check the free disk space again.
@@ -145,9 +153,10 @@ impl<'a> Attempt<'a> {
         true
     }
 
-    fn takes_more(&self) -> bool {
+    fn takes_more(&self, open_until: Instant) -> bool {
         !self.has_error()
-            && self.began.elapsed() < OPEN_MAX
+            && Instant::now() < open_until
+            && !self.commit.locked.log.is_writer_awaited()
             && !self.commit.locked.writer.policy.needs_maintenance()
     }
 
