@@ -144,8 +144,9 @@ fn refuse_url_as_path(matches: ArgMatches) -> Result<ArgMatches, clap::Error> {
         let paths = verb.try_get_many::<PathBuf>(id.as_str());
         for path in paths.into_iter().flatten().flatten() {
             let text = path.to_string_lossy();
+            let takes_url = id == "dir" && name != "man" || id == "file" && name == "token";
             // Omit the URL from the message, because it may contain a password.
-            let message = match id == "dir" && name != "man" {
+            let message = match takes_url {
                 _ if !text.contains("://") || path.exists() => continue,
                 true if url::url_in(path).is_some() || Cluster::of_url(&text).is_some() => continue,
                 true => "the URL's scheme is unknown; give http, https, postgres or nats",
