@@ -705,7 +705,7 @@ fn a_stream_that_has_lost_its_settings_is_no_stray_in_a_backup() {
 #[test]
 fn a_stream_that_was_restored_into_a_snapshot_is_not_outdated() {
     let (mut site, snapshot) = with_snapshot("native");
-    site.create("added", &[], "1");
+    site.create("added", &[], r#""one""#);
     site.stop();
     let copy = site.beside("copy");
     succeed(&site, "snapshot", &[&site.file("added", ""), &copy]);

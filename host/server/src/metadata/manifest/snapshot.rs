@@ -8,6 +8,7 @@ use std::{
 
 use percent_encoding::percent_decode_str;
 use proglog::{
+    Offset,
     format::{INDEX_SUFFIX, STORE_SUFFIX, base_in_name},
     system::entry_path,
 };
@@ -144,12 +145,24 @@ impl Snapshot {
         for name in self.logs()?.iter().filter(|_| !manifest.logs.is_empty()) {
             let files = match manifest.logs.get(name) {
                 // Ignore errors: an unreadable log is reported as damage.
-                Some(listed) => listed.outdated_among(&self.sizes(name).unwrap_or_default()),
+                Some(listed) => {
+                    let found = self.sizes(name).unwrap_or_default();
+                    listed.outdated_among(&found, |end| {
+                        self.goes_back_in_time(name, end) == Some(true)
+                    })
+                }
                 None => vec![String::new()],
             };
             outdated.extend(files.iter().map(|it| path_in(name, it)));
         }
         Ok(outdated)
+    }
+
+    /// Returns whether the record at `offset` was appended before its predecessor.
+    fn goes_back_in_time(&self, log: &str, offset: Offset) -> Option<bool> {
+        let log = self.disk.inspect_log(&self.path_of(log)).ok()?;
+        let appended_ms = |offset| log.read(offset).ok()?.appended_ms();
+        Some(appended_ms(offset)? < appended_ms(Offset(offset.0.checked_sub(1)?))?)
     }
 
     /// Returns the log, the name and the size of each store that is `outdated`, or whose stream is.
@@ -221,7 +234,14 @@ impl ListedLog {
     ///
     /// An append to a snapshot also adds files that are not listed. It either changes a listed store (the last, unless the
     /// log was truncated), or begins a segment at the listed end. It never adds a summary.
-    fn outdated_among(&self, found: &BTreeMap<String, u64>) -> Vec<String> {
+    ///
+    /// A segment of an earlier stream with this name may begin at the listed end too. Then it `is_older` than the listed
+    /// records, or one of its predecessors overlaps them.
+    fn outdated_among(
+        &self,
+        found: &BTreeMap<String, u64>,
+        is_older: impl Fn(Offset) -> bool,
+    ) -> Vec<String> {
         let base_of =
             |name: &str| base_in_name(name, STORE_SUFFIX).or(base_in_name(name, INDEX_SUFFIX));
         let bases = BTreeSet::from_iter(self.files.keys().filter_map(|it| base_of(it)));
@@ -230,7 +250,14 @@ impl ListedLog {
             found.get(&store) != self.files.get(&store)
         };
         let changed = bases.iter().find(|&&it| has_changed(it));
-        let continued = changed.or(bases.last().filter(|_| self.end.is_none_or(has_changed)));
+        let continues_at = |end| {
+            let overlaps = |base| Some(&base) > bases.last() && base < end;
+            has_changed(end)
+                && !found.keys().filter_map(|it| base_of(it)).any(overlaps)
+                && !is_older(end)
+        };
+        let continued =
+            changed.or_else(|| bases.last().filter(|_| self.end.is_none_or(continues_at)));
         let is_kept = |name: &str| match base_of(name) {
             Some(base) => bases.contains(&base) || continued.is_some_and(|&it| base > it),
             None => name == CONFIG_FILE || continued.is_some() && name != summary::FILE,
@@ -251,7 +278,6 @@ fn around(directory: &Path) -> Option<(Home, String)> {
 
 #[cfg(test)]
 mod tests {
-    use proglog::Offset;
 
     use super::*;
 
@@ -276,10 +302,11 @@ mod tests {
             ),
             ("3.store 4.store 7.index 7.store", "3.store"),
             ("0.store 2.store 3.store", "0.store"),
+            ("5.store 6.store", "5.store 6.store"),
         ] {
             let mut found = listed.files.clone();
             found.extend(sized(added, 200));
-            assert_eq!(listed.outdated_among(&found).join(" "), outdated);
+            assert_eq!(listed.outdated_among(&found, |_| false).join(" "), outdated);
         }
     }
 }
