@@ -304,12 +304,77 @@ fn a_stray_log_keeps_its_path_and_verify_warns_of_it() {
         let path = format!("data/streams/{name}");
         assert_eq!(run(&site, &format!("tail {path}"), 0), "stray\n");
         assert!(run(&site, &format!("append {path}"), 0).contains("does not serve"));
-        run(&site, &format!("redact {path} 0"), 0);
+        assert!(run(&site, &format!("redact {path} 0"), 0).contains("does not serve"));
+        assert!(run(&site, &format!("configure {path}"), 0).contains("not the stray log"));
         assert!(run(&site, "verify data", 0).contains(&format!("{path} is a stray log")));
     }
     for path in run(&site, "list data --urls", 0).lines().take(names.len()) {
         assert_eq!(run(&site, &format!("tail {path}"), 0), "1\n2\n3\n");
     }
+}
+
+#[test]
+fn a_stray_log_outlasts_the_stream_around_it() {
+    let mut site = site_with(&["shop"]);
+    site.stop();
+    let log = Log::open(site.file("shop/orders", ""), Options::new()).unwrap();
+    log.append("stray").unwrap();
+    log.close().unwrap();
+    for flag in ["", " --removed"] {
+        run(&site, &format!("delete data/streams/shop{flag}"), 0);
+        let warning = run(&site, "verify data", 0);
+        let (before, _) = warning.split_once(" is a stray log").expect(&warning);
+        let path = &before[before.rfind("data/streams/").unwrap()..];
+        assert_eq!(run(&site, &format!("tail {path}"), 0), "stray\n");
+    }
+    site.start();
+    site.create("shop", &[], "1");
+    assert_eq!(site.send("GET /healthz", &[], "").status(), 200);
+}
+
+#[test]
+fn a_restore_keeps_other_files_in_a_streams_directory() {
+    let mut site = site_with(&["old"]);
+    run(&site, "snapshot data backup", 0);
+    site.create("new", &[], "1");
+    site.stop();
+    let files = ["old", "new"].map(|it| site.file(it, "0.store.bak"));
+    files.iter().for_each(|it| fs::write(it, "mine").unwrap());
+    run(&site, "restore backup --dir data", 0);
+    assert!(files.iter().all(|it| it.exists()));
+    assert_eq!(run(&site, "tail data/streams/old", 0), "1\n2\n3\n");
+    assert!(run(&site, "create data/streams/new", 4).contains("move them away"));
+}
+
+#[test]
+fn a_segment_of_an_earlier_stream_does_not_continue_a_snapshot() {
+    let mut site = site_with(&[]);
+    site.stop();
+    let append = "append data/streams/a --segment-bytes-max 1";
+    for line in [
+        append,
+        append,
+        "snapshot data older",
+        "delete data/streams/a",
+        append,
+        "snapshot data newer",
+    ] {
+        run(&site, line, 0);
+    }
+    for file in fs::read_dir(site.beside("older/streams/a"))
+        .unwrap()
+        .flatten()
+    {
+        let leftover = site.beside("newer/streams/a").join(file.file_name());
+        if !leftover.exists() {
+            fs::copy(file.path(), leftover).unwrap();
+        }
+    }
+    assert!(run(&site, "restore newer --dir restored", 0).contains("skipping"));
+    assert_eq!(
+        run(&site, "tail restored/streams/a", 0),
+        run(&site, "tail data/streams/a", 0)
+    );
 }
 
 #[test]

@@ -20,7 +20,9 @@ use crate::{
 /// The file with which a restore tests whether it can move files into `streams/`.
 pub(crate) const PROBE: &str = ".probe";
 /// The prefixes of proglog's own names in `streams/` that are not entries.
-const INTERNAL: [&str; 3] = [JournalOwner::DIRECTORY, ".tail-", PROBE];
+const INTERNAL: [&str; 2] = [JournalOwner::DIRECTORY, ".tail-"];
+/// Keeps what [`move_out`] has moved. No stream's directory has a capital letter.
+const STRAYS: &str = "Strays";
 
 /// The storage of a server or of its snapshot. In a cluster, the entries are names instead of directories.
 #[derive(Clone, Copy)]
@@ -80,7 +82,10 @@ impl ServerDirectory<'_> {
         for name in disk.names(&all).map_err(|it| failed("read", &all, &it))? {
             // The simulator's names of directories end with a slash.
             let name = name.trim_end_matches('/');
-            if logs.contains(name) || INTERNAL.iter().any(|it| name.starts_with(it)) {
+            if logs.contains(name)
+                || name == PROBE
+                || INTERNAL.iter().any(|it| name.starts_with(it))
+            {
                 let path = entry_path(&all, name);
                 // No stream's directory begins with a dot.
                 let removed = match name.starts_with('.') {
@@ -94,24 +99,44 @@ impl ServerDirectory<'_> {
     }
 }
 
-/// Removes a log's directory. If that contains other directories, such as stray logs, durably removes only its files.
+/// Removes a log's directory. If that also has a stray log or another program's file, durably removes only the log's files.
 pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    let mut kept = match disk.metadata(path) {
+    let names = match disk.metadata(path) {
         // Ignore errors: the removal reports them.
-        Some(found) if found.is_dir() => disk.subdirectories(path).unwrap_or_default(),
+        Some(found) if found.is_dir() => disk.names(path).unwrap_or_default(),
         _ => Vec::new(),
     };
-    kept.retain(|it| !is_of_log(&it.file_name().unwrap_or_default().to_string_lossy()));
-    if kept.is_empty() {
+    if names.iter().all(|it| is_of_log(it)) {
         return disk.remove(path);
     }
-    for name in disk.names(path)? {
-        let file = entry_path(path, &name);
-        if !kept.contains(&file) {
-            disk.remove(&file)?;
-        }
+    for name in names.iter().filter(|it| is_of_log(it)) {
+        disk.remove(&entry_path(path, name))?;
     }
     disk.sync_directory(path)
+}
+
+/// Durably moves a subdirectory, which may have stray logs, out of a `removed` stream's directory.
+pub(crate) fn move_out(disk: &dyn Disk, removed: &Path, name: &str) -> Result<()> {
+    let all = removed.with_file_name(STRAYS);
+    let own = all.join(format!(
+        "from{}",
+        removed.file_name().unwrap_or_default().display()
+    ));
+    let (from, to) = (removed.join(name), own.join(name));
+    let moved = (disk.create_directory(&all))
+        .and_then(|()| disk.create_directory(&own))
+        .and_then(|()| disk.rename(&from, &to))
+        .and_then(|()| {
+            own.ancestors()
+                .take(3)
+                .try_for_each(|it| disk.sync_directory(it))
+        });
+    moved.map_err(|it| failed("move", &from, &it))?;
+    tracing::warn!(
+        "a removed stream contained another directory, which is now {}",
+        to.display()
+    );
+    Ok(())
 }
 
 impl Entry {

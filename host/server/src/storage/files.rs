@@ -150,6 +150,9 @@ pub(crate) fn is_of_log(name: &str) -> bool {
         || [TAIL_FILE, WITHDRAWN_CONFIG_FILE].contains(&name)
         || name.contains(".damaged-")
         || name.starts_with("proglog.")
+        || [".prepared", ".proglog.deleted"]
+            .iter()
+            .any(|it| name.ends_with(it))
 }
 
 /// Removes the hidden [`manifest::SIGN`] if it is all that is left of a snapshot, as after `rm -rf DIR/*`. Call this before writing to

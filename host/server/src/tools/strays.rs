@@ -12,6 +12,7 @@ use std::{
 };
 
 use proglog::Offset;
+use proglog_engine::home::STREAMS;
 
 use super::backlog::has_index;
 use crate::{
@@ -83,10 +84,12 @@ impl<'a> Strays<'a> {
         let Some(disk) = self.server.disk.as_deref() else {
             return Ok(Vec::new());
         };
-        let mut strays = Vec::new();
-        for entry in ServerDirectory(self.server).streams()? {
+        let all = self.server.backend.path().map(|it| it.join(STREAMS));
+        let mut strays = Vec::from_iter(all.filter(|it| has_records(disk, it)));
+        for entry in ServerDirectory(self.server).scan()? {
             if let Some(path) = entry.path() {
-                strays.extend(self.contains(&entry).then(|| path.to_owned()));
+                let is_stray = !entry.is_discarded()? && self.contains(&entry);
+                strays.extend(is_stray.then(|| path.to_owned()));
                 find_nested(disk, path, &mut strays);
             }
         }
@@ -112,9 +115,9 @@ fn has_records(disk: &dyn Disk, path: &Path) -> bool {
 
 fn warning(log: &Path) -> String {
     format!(
-        "{} is a stray log: it has no {CONFIG_FILE}, so it is not served, and copies may omit it; if it was a stream, run \
+        "{} is a stray log: it has no {CONFIG_FILE}, so it is not served, and copies may omit it; if a server once served it, run \
          `proglog repair`; otherwise move it out of the server's directory, and copy its records to a stream with \
-         `proglog export` and `proglog import --renumber`",
+         `proglog export LOG | proglog import STREAM --renumber`",
         log.display()
     )
 }

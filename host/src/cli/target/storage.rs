@@ -146,6 +146,7 @@ impl Storage {
         if let Some((streams, name)) = self.join()? {
             return Ok(streams.close_after(|it| as_server(it, name.as_deref()))?);
         }
+        self.warn_if_stray();
         // A removal must also work on a NATS cluster that does not sync writes.
         let durability = self
             .cluster
@@ -154,6 +155,18 @@ impl Storage {
         let log = self.open_writer(&self.find_home(kind, false)?, options, |_| ())?;
         let (done, closed) = (alone(&*log), log.close());
         done.and_then(|done| Ok(closed.map(|()| done)?))
+    }
+
+    fn warn_if_stray(&self) {
+        if let Some(stream) = &self.stream
+            && !self.is_stream()
+            && stream.is_unserved()
+        {
+            let server = stream.server.display();
+            note(&format!(
+                "the server does not serve this log; see `proglog verify {server}`"
+            ));
+        }
     }
 
     /// In a directory, leaves the stream's forks as they are.
@@ -304,12 +317,7 @@ impl Target for Storage {
             is_new = valid
                 .and_then(|()| stream.prepare_append(note))
                 .map_err(Failure::of_options)?;
-            if stream.is_unserved && !self.is_stream() {
-                let server = stream.server.display();
-                note(&format!(
-                    "the server does not serve this log; see `proglog verify {server}`"
-                ));
-            }
+            self.warn_if_stray();
         }
         let home = self.home()?;
         let mut log = self.open_writer(&home, options, |_| ())?;
@@ -415,6 +423,11 @@ impl Target for Storage {
 
     fn manage(&self, mut request: Request<'_>, session: &mut Session) -> Result<Value> {
         let ((server, name), mut mode) = (self.server_and_name()?, Mode::Write);
+        if self.stream.as_ref().is_some_and(StreamPath::is_elsewhere) && !self.is_stream() {
+            note(&format!(
+                "this command means the stream {name:?}, and not the stray log at that path"
+            ));
+        }
         match &mut request {
             Request::Create(settings) if let Some(source) = settings.forked_from.clone() => {
                 settings.forked_from = Some(self.source_name(&server, source)?);

@@ -317,7 +317,15 @@ impl HomeBackend for Directory {
 
     fn finish(&self, id: StreamId) -> Result<()> {
         let renamed = self.rename_once(&self.sibling(UNFINISHED, id), &self.path);
-        renamed.map_err(|error| failed("create", &self.path, &error))
+        renamed.map_err(|error| {
+            let has_no_stream = || !self.exists(&self.path.join(CONFIG_FILE));
+            if error.kind() == std::io::ErrorKind::DirectoryNotEmpty && has_no_stream() {
+                let path = self.path.display();
+                let message = format!("{path} has a stray log or other files; move them away");
+                return Error::new(ErrorKind::Refused, message);
+            }
+            failed("create", &self.path, &error)
+        })
     }
 
     fn discard(&self, id: StreamId) -> Result<Option<Arc<dyn HomeBackend>>> {

@@ -495,6 +495,9 @@ pub(crate) fn replace_stream(from: &Home, config: &Config, to: &Home, own: Own<'
     let removed_files = RemovedFiles::read(to)?;
     let now_ms = proglog::Clock::default().now_ms().unwrap_or_default();
     let replaced = Config::read_if_whole(&home).ok().flatten();
+    if replaced.is_none() && Strays::of(to).contains(&Entry { home: home.clone() }) {
+        tracing::warn!("replacing the stray log {home}");
+    }
     removed_files.add(&home, replaced.as_ref(), now_ms)?;
     if replaced.is_none() && to.backend.read_start(catalog::FILE, 0)?.is_some() {
         // Only a removed directory with the stream's id tells the catalog to expect other files.

@@ -40,8 +40,8 @@ pub struct StreamPath {
     pub name: String,
     /// The directory of the log.
     pub directory: PathBuf,
-    /// Whether `directory` has a log that the server does not serve under this name, such as a stray log.
-    pub is_unserved: bool,
+    /// Where the server keeps the stream of this name.
+    own_directory: PathBuf,
 }
 
 impl StreamPath {
@@ -65,14 +65,25 @@ impl StreamPath {
         let home = stream_home(&top, &encoded);
         let own = home.backend.path().unwrap_or(path);
         let directory = if is_log { path } else { own }.to_owned();
-        let is_served = real(&directory) == real(own)
-            && matches!(Config::read_if_whole(&home), Ok(Some(it)) if it.name == name);
         Ok(Some(Self {
-            is_unserved: !is_served && has_log(&directory),
+            own_directory: own.to_owned(),
             server,
             name,
             directory,
         }))
+    }
+
+    /// Returns whether the path leads to another directory than the one in which the server keeps this stream.
+    pub fn is_elsewhere(&self) -> bool {
+        self.directory.canonicalize().ok() != self.own_directory.canonicalize().ok()
+    }
+
+    /// Returns whether the path has a log that the server does not serve under this name, such as a stray log.
+    pub fn is_unserved(&self) -> bool {
+        let config = Config::read_if_whole(&home_at(&self.directory));
+        let is_served =
+            !self.is_elsewhere() && matches!(config, Ok(Some(it)) if it.name == self.name);
+        !is_served && has_log(&self.directory)
     }
 
     /// Finds the stream's directory if it was renamed by hand, as the server does. May read every stream's settings.
@@ -86,6 +97,7 @@ impl StreamPath {
         let mut entries = ServerDirectory(&server).streams().ok()?.into_iter();
         let entry = entries.find(|it| it.misplaced().is_some_and(|it| it.name == self.name))?;
         self.directory = entry.path()?.to_owned();
+        self.own_directory.clone_from(&self.directory);
         Some(())
     }
 
@@ -93,7 +105,7 @@ impl StreamPath {
     /// running, but there is a log that can be opened by itself.
     fn open_server(&self, kind: EngineKind, mode: Mode) -> Result<Option<DirectStreams>> {
         // Probe the lock, because opening would wait for it.
-        if self.is_unserved || has_log(&self.directory) && DISK.lock_log(&self.server).is_none() {
+        if self.is_unserved() || has_log(&self.directory) && DISK.lock_log(&self.server).is_none() {
             return Ok(None);
         }
         let open = |()| DirectStreams::open(Home::directory(kind, &self.server), mode);

@@ -26,7 +26,8 @@ use crate::{
     lock,
     metadata::config::Config,
     storage::{
-        directory::{Entry, ServerDirectory},
+        directory::{Entry, ServerDirectory, move_out},
+        files::is_of_log,
         home::{
             CONFIG_FILE, RemovedName, WITHDRAWN_CONFIG_FILE, corrected, directory_name,
             disk::{Disk, failed},
@@ -526,7 +527,14 @@ pub(crate) fn completed_trace(server: &Home) -> Result<Option<Vec<u8>>> {
 fn delete_records(disk: &dyn Disk, directory: &Path) -> Result<()> {
     // Ignore errors: the directory is gone, or its deletion meets them too.
     let names = disk.names(directory).unwrap_or_default();
-    for name in names.iter().filter(|it| *it != WITHDRAWN_CONFIG_FILE) {
+    let is_nested = |name: &&String| {
+        !is_of_log(name)
+            && disk
+                .metadata(&directory.join(name))
+                .is_some_and(|it| it.is_dir())
+    };
+    let (nested, own): (Vec<_>, Vec<_>) = names.iter().partition(is_nested);
+    for name in own.into_iter().filter(|it| *it != WITHDRAWN_CONFIG_FILE) {
         let file = directory.join(name);
         // Fail only if the file remains: another thread may have deleted it concurrently.
         if let Err(error) = disk.remove(&file)
@@ -535,7 +543,10 @@ fn delete_records(disk: &dyn Disk, directory: &Path) -> Result<()> {
             return Err(failed("delete", directory, &error));
         }
     }
-    Ok(())
+    // Do this last, because it needs space.
+    nested
+        .into_iter()
+        .try_for_each(|it| move_out(disk, directory, it))
 }
 
 fn first_at(removed_ms: u64) -> RemovedName {
