@@ -169,6 +169,11 @@ impl EngineArgs {
         self.parse_target(argument.as_ref(), true)
     }
 
+    /// Parses the argument of a verb that needs only a stream's server and name.
+    pub(crate) fn stream(&self, argument: &str) -> Result<Box<dyn Target>> {
+        self.parse_target(Path::new(argument), false)
+    }
+
     fn parse_target(&self, argument: &Path, needs_log: bool) -> Result<Box<dyn Target>> {
         Ok(match url_in(argument) {
             Some(url) => Box::new(Remote(url.to_owned())),
@@ -204,7 +209,7 @@ impl EngineArgs {
     ) -> Done {
         let mut streams = Vec::new();
         for argument in arguments {
-            let target = self.parse_target(Path::new(argument), false)?;
+            let target = self.stream(argument)?;
             streams.push((target.stream_name()?, target));
         }
         Session::run(|session| {

@@ -63,6 +63,7 @@ impl Storage {
         let mut this = Self::at(engine, path);
         if this.cluster.is_none()
             && let Some(mut stream) = StreamPath::parse(path).map_err(Failure::of_options)?
+            && !(needs_log && stream.is_below_plain_log())
         {
             if needs_log {
                 stream.find_renamed();

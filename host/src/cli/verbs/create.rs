@@ -79,7 +79,7 @@ pub(crate) struct Create {
 
 impl Create {
     pub(crate) fn run(&self) -> Done {
-        let target = self.engine.target(&self.url)?;
+        let target = self.engine.stream(&self.url)?;
         let name = target.stream_name()?;
         let settings = StreamSettings {
             content_type: self.content_type.clone(),

@@ -19,7 +19,7 @@ use crate::{
     },
     storage::{
         directory::ServerDirectory,
-        files::CATALOG_FILE,
+        files::{self, CATALOG_FILE},
         home::{CONFIG_FILE, disk::Disk},
     },
     streams::standalone::catalog::listed_names,
@@ -71,6 +71,12 @@ impl StreamPath {
             name,
             directory,
         }))
+    }
+
+    /// Returns whether the parent log merely has a subdirectory called `streams`, and no sign of a server.
+    pub fn is_below_plain_log(&self) -> bool {
+        !self.directory.join(CONFIG_FILE).exists()
+            && !files::with(files::OF_SERVER).any(|it| self.server.join(it.name).exists())
     }
 
     /// Returns whether the path leads to another directory than the one in which the server keeps this stream.
