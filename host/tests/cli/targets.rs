@@ -315,13 +315,20 @@ fn a_stray_log_keeps_its_path_and_verify_warns_of_it() {
 
 #[test]
 fn a_stray_log_outlasts_the_stream_around_it() {
-    let mut site = site_with(&["shop"]);
+    check_stray_outlasts("delete data/streams/shop --removed");
+    check_stray_outlasts("restore backup --dir data");
+}
+
+fn check_stray_outlasts(erasure: &str) {
+    let mut site = site_with(&[]);
+    run(&site, "snapshot data backup", 0);
+    site.create("shop", &[], "1");
     site.stop();
     let log = Log::open(site.file("shop/orders", ""), Options::new()).unwrap();
     log.append("stray").unwrap();
     log.close().unwrap();
-    for flag in ["", " --removed"] {
-        run(&site, &format!("delete data/streams/shop{flag}"), 0);
+    for line in ["delete data/streams/shop", erasure] {
+        run(&site, line, 0);
         let warning = run(&site, "verify data", 0);
         let (before, _) = warning.split_once(" is a stray log").expect(&warning);
         let path = &before[before.rfind("data/streams/").unwrap()..];
@@ -340,14 +347,14 @@ fn a_restore_keeps_other_files_in_a_streams_directory() {
     site.stop();
     let files = ["old", "new"].map(|it| site.file(it, "0.store.bak"));
     files.iter().for_each(|it| fs::write(it, "mine").unwrap());
-    run(&site, "restore backup --dir data", 0);
+    assert!(run(&site, "restore backup --dir data", 0).contains("has other files"));
     assert!(files.iter().all(|it| it.exists()));
     assert_eq!(run(&site, "tail data/streams/old", 0), "1\n2\n3\n");
     assert!(run(&site, "create data/streams/new", 4).contains("move them away"));
 }
 
 #[test]
-fn a_segment_of_an_earlier_stream_does_not_continue_a_snapshot() {
+fn a_restore_warns_of_older_records_that_continue_a_snapshot() {
     let mut site = site_with(&[]);
     site.stop();
     let append = "append data/streams/a --segment-bytes-max 1";
@@ -370,11 +377,19 @@ fn a_segment_of_an_earlier_stream_does_not_continue_a_snapshot() {
             fs::copy(file.path(), leftover).unwrap();
         }
     }
-    assert!(run(&site, "restore newer --dir restored", 0).contains("skipping"));
-    assert_eq!(
-        run(&site, "tail restored/streams/a", 0),
-        run(&site, "tail data/streams/a", 0)
+    assert!(run(&site, "restore newer --dir restored", 0).contains("an earlier stream"));
+}
+
+#[test]
+fn a_log_below_a_plain_log_is_no_stream() {
+    let root = tempfile::tempdir().unwrap();
+    let _writer = Log::open(root.path().join("app"), Options::new()).unwrap();
+    assert!(
+        run_in(root.path(), "append app/streams/Events")
+            .status
+            .success()
     );
+    assert!(root.path().join("app/streams/Events/0.store").exists());
 }
 
 #[test]

@@ -87,6 +87,13 @@ impl ServerDirectory<'_> {
                 || INTERNAL.iter().any(|it| name.starts_with(it))
             {
                 let path = entry_path(&all, name);
+                if RemovedName::parse(name).is_some() && !disk.is_mounted_apart(&path) {
+                    // Ignore errors: the removal reports them.
+                    let inside = disk.names(&path).unwrap_or_default();
+                    for nested in inside.iter().filter(|it| is_nested(disk, &path, it)) {
+                        move_out(disk, &path, nested)?;
+                    }
+                }
                 // No stream's directory begins with a dot.
                 let removed = match name.starts_with('.') {
                     true => disk.remove(&path),
@@ -113,6 +120,14 @@ pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
         disk.remove(&entry_path(path, name))?;
     }
     disk.sync_directory(path)
+}
+
+/// Returns whether `name`, in a stream's `directory`, is a subdirectory that proglog has not put there.
+pub(crate) fn is_nested(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
+    !is_of_log(name)
+        && disk
+            .metadata(&directory.join(name))
+            .is_some_and(|it| it.is_dir())
 }
 
 /// Durably moves a subdirectory, which may have stray logs, out of a `removed` stream's directory.

@@ -147,9 +147,24 @@ impl Snapshot {
                 // Ignore errors: an unreadable log is reported as damage.
                 Some(listed) => {
                     let found = self.sizes(name).unwrap_or_default();
-                    listed.outdated_among(&found, |end| {
-                        self.goes_back_in_time(name, end) == Some(true)
-                    })
+                    let files = listed.outdated_among(&found);
+                    let is_kept = |it: &String| {
+                        found.contains_key(it)
+                            && !listed.files.contains_key(it)
+                            && !files.contains(it)
+                    };
+                    if let Some(end) = listed.end
+                        && is_kept(&format!("{end}{STORE_SUFFIX}"))
+                        && self.goes_back_in_time(name, end) == Some(true)
+                    {
+                        // Only warn, because imported records keep their times.
+                        tracing::warn!(
+                            "{} continues at offset {end} with older records; unless you imported them, they are left from \
+                             an earlier stream, so remove them with `proglog truncate`",
+                            self.path_of(name).display()
+                        );
+                    }
+                    files
                 }
                 None => vec![String::new()],
             };
@@ -235,13 +250,9 @@ impl ListedLog {
     /// An append to a snapshot also adds files that are not listed. It either changes a listed store (the last, unless the
     /// log was truncated), or begins a segment at the listed end. It never adds a summary.
     ///
-    /// A segment of an earlier stream with this name may begin at the listed end too. Then it `is_older` than the listed
-    /// records, or one of its predecessors overlaps them.
-    fn outdated_among(
-        &self,
-        found: &BTreeMap<String, u64>,
-        is_older: impl Fn(Offset) -> bool,
-    ) -> Vec<String> {
+    /// A segment of an earlier stream with this name may begin at the listed end too. It is outdated if one of its
+    /// predecessors overlaps the listed records.
+    fn outdated_among(&self, found: &BTreeMap<String, u64>) -> Vec<String> {
         let base_of =
             |name: &str| base_in_name(name, STORE_SUFFIX).or(base_in_name(name, INDEX_SUFFIX));
         let bases = BTreeSet::from_iter(self.files.keys().filter_map(|it| base_of(it)));
@@ -252,9 +263,7 @@ impl ListedLog {
         let changed = bases.iter().find(|&&it| has_changed(it));
         let continues_at = |end| {
             let overlaps = |base| Some(&base) > bases.last() && base < end;
-            has_changed(end)
-                && !found.keys().filter_map(|it| base_of(it)).any(overlaps)
-                && !is_older(end)
+            has_changed(end) && !found.keys().filter_map(|it| base_of(it)).any(overlaps)
         };
         let continued =
             changed.or_else(|| bases.last().filter(|_| self.end.is_none_or(continues_at)));
@@ -306,7 +315,7 @@ mod tests {
         ] {
             let mut found = listed.files.clone();
             found.extend(sized(added, 200));
-            assert_eq!(listed.outdated_among(&found, |_| false).join(" "), outdated);
+            assert_eq!(listed.outdated_among(&found).join(" "), outdated);
         }
     }
 }

@@ -322,7 +322,7 @@ impl HomeBackend for Directory {
             if error.kind() == std::io::ErrorKind::DirectoryNotEmpty && has_no_stream() {
                 let path = self.path.display();
                 let message = format!("{path} has a stray log or other files; move them away");
-                return Error::new(ErrorKind::Refused, message);
+                return Error::new(ErrorKind::Io, message);
             }
             failed("create", &self.path, &error)
         })

@@ -453,6 +453,16 @@ fn remove_logs(server: &Home, old: &[Entry], streams: &[PathBuf]) -> Result<()> 
     let ((disk, path), mut names) = (place(server)?, file_names(streams));
     names.extend(old.iter().map(Entry::directory_name));
     ServerDirectory(server).clear(&names)?;
+    for name in names.difference(&file_names(streams)) {
+        if disk
+            .metadata(&entry_path(&path.join(STREAMS), name))
+            .is_some()
+        {
+            tracing::warn!(
+                "{STREAMS}/{name} has other files, which stay; move them away before you create that stream again"
+            );
+        }
+    }
     let files = disk.names(path).map_err(|it| failed("read", path, &it))?;
     // The simulator's names of directories end with a slash.
     for name in files

@@ -26,8 +26,7 @@ use crate::{
     lock,
     metadata::config::Config,
     storage::{
-        directory::{Entry, ServerDirectory, move_out},
-        files::is_of_log,
+        directory::{Entry, ServerDirectory, is_nested, move_out},
         home::{
             CONFIG_FILE, RemovedName, WITHDRAWN_CONFIG_FILE, corrected, directory_name,
             disk::{Disk, failed},
@@ -527,13 +526,8 @@ pub(crate) fn completed_trace(server: &Home) -> Result<Option<Vec<u8>>> {
 fn delete_records(disk: &dyn Disk, directory: &Path) -> Result<()> {
     // Ignore errors: the directory is gone, or its deletion meets them too.
     let names = disk.names(directory).unwrap_or_default();
-    let is_nested = |name: &&String| {
-        !is_of_log(name)
-            && disk
-                .metadata(&directory.join(name))
-                .is_some_and(|it| it.is_dir())
-    };
-    let (nested, own): (Vec<_>, Vec<_>) = names.iter().partition(is_nested);
+    let (nested, own): (Vec<_>, Vec<_>) =
+        names.iter().partition(|it| is_nested(disk, directory, it));
     for name in own.into_iter().filter(|it| *it != WITHDRAWN_CONFIG_FILE) {
         let file = directory.join(name);
         // Fail only if the file remains: another thread may have deleted it concurrently.
