@@ -23,32 +23,7 @@ on_both_engines!(
     a_redaction_reports_the_store_that_a_repair_has_set_aside,
     messages_can_be_removed_on_a_full_disk,
     a_stream_does_not_expire_under_its_live_readers,
-    concurrent_large_appends_are_readable_at_once_and_survive_a_kill,
 );
-
-/// Appends of this size are written while earlier ones are synced.
-fn concurrent_large_appends_are_readable_at_once_and_survive_a_kill(engine: &str) {
-    let mut site = Site::new(engine, &[]);
-    site.create("a", &[], "");
-    let body = format!("{:?}", "x".repeat(100_000));
-    thread::scope(|scope| {
-        for _ in 0..16 {
-            scope.spawn(|| {
-                for _ in 0..8 {
-                    let appended = site.send("POST /v1/stream/a", &[], &body);
-                    assert_eq!(appended.status(), 204);
-                    assert_ne!(appended.header("stream-next-offset"), "");
-                    let end = site.send("HEAD /v1/stream/a", &[], "");
-                    assert!(
-                        end.header("stream-next-offset") >= appended.header("stream-next-offset")
-                    );
-                }
-            });
-        }
-    });
-    site.kill_and_start();
-    assert_eq!(site.ok("GET /v1/removals/a", "")["nextOffset"], 16 * 8);
-}
 
 fn a_synced_retry_makes_a_buffered_append_durable(engine: &str) {
     let mut site = Site::new(engine, &[]);

@@ -76,7 +76,7 @@ impl Job {
 /// Stores an append in the journal, and returns its offsets.
 type Stage<'a> = &'a mut (dyn FnMut(&mut Writer, &Append<'_>) -> Outcome<Range<Offset>> + Send);
 
-/// One log's part of a commit. No request may be answered until its records are as durable as it demands, and published.
+/// One log's part of a commit. No request may be answered until the commit has finished.
 pub(crate) struct Commit<'a> {
     locked: LockedLog<'a>,
     /// Set if the records go to the journal.

@@ -3,10 +3,7 @@
 mod maintenance;
 
 use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Instant,
 };
 
@@ -51,8 +48,6 @@ pub(crate) struct ServedLog {
     pub(super) queue: Queue<Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
     writer: Mutex<Writer>,
-    /// How many threads wait for `writer`. The mutex is not fair, so a long commit must end for them.
-    writer_waiters: AtomicU32,
     /// Held during a removal or a fork. Appends continue meanwhile.
     maintenance: Mutex<()>,
     pub(crate) reader: Reader,
@@ -119,7 +114,6 @@ impl ServedLog {
             sharing,
             queue: Queue::default(),
             writer: Mutex::new(Writer::new(policy, open, resting.is_settled())),
-            writer_waiters: AtomicU32::default(),
             maintenance: Mutex::default(),
             reader: Reader::new(view, home.clone()),
             activity: Activity::new(resting.used),
@@ -169,17 +163,7 @@ impl ServedLog {
 
     /// Calls `work` while holding the writer's lock. Waits for a running commit.
     pub(crate) fn locked<T>(&self, work: impl FnOnce(&mut LockedLog<'_>) -> T) -> T {
-        let mut writer = self.try_lock_writer().unwrap_or_else(|| {
-            self.writer_waiters.fetch_add(1, Relaxed);
-            let writer = lock(&self.writer);
-            self.writer_waiters.fetch_sub(1, Relaxed);
-            writer
-        });
-        work(&mut LockedLog::new(self, &mut writer))
-    }
-
-    pub(super) fn is_writer_awaited(&self) -> bool {
-        self.writer_waiters.load(Relaxed) > 0
+        work(&mut LockedLog::new(self, &mut lock(&self.writer)))
     }
 
     /// Like [`ServedLog::locked`], but returns `None` instead of waiting.

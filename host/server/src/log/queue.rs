@@ -70,7 +70,7 @@ pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
     }
 }
 
-/// The waiting jobs. Jobs that arrive while a batch runs form the next batch, unless the worker takes them sooner.
+/// The waiting jobs. Jobs that arrive while a batch runs form the next batch, and so share a sync.
 pub(crate) struct Queue<J> {
     jobs: Mutex<Jobs<J>>,
     /// Notified when the number of waiting jobs reaches [`Jobs::enough`].

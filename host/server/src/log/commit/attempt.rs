@@ -1,7 +1,5 @@
 //! Commits requests through a log's engine. On a joined server, retries the commit if another server appended first.
 
-mod overlap;
-
 use std::{mem, time::Instant};
 
 use proglog::Offset;
@@ -10,7 +8,6 @@ use proglog_engine::joined::{JoinedLog, lost_race};
 use super::{Appended, Commit, Job, Way, answer};
 use crate::{
     ErrorKind, Outcome, ServerError,
-    limits::blocking,
     log::{Queue, ServedLog, Worker, clustered::Turn, limit_engine_memory, locked::LockedLog},
     metrics::METRICS,
     storage::home::{Racing, until_won},
@@ -22,8 +19,6 @@ pub(in crate::log) struct Attempt<'a> {
     turn: Outcome<Option<Turn>>,
     /// The outcome of each job that has run, before the commit's outcome is applied.
     answers: Vec<Outcome<Appended>>,
-    /// The outcome of the syncs that ran while jobs were written. A failed sync is never retried.
-    early_syncs: Outcome<()>,
     had_failed: bool,
     began: Instant,
 }
@@ -55,7 +50,6 @@ impl<'a> Attempt<'a> {
             commit,
             turn,
             answers,
-            early_syncs: Ok(()),
             had_failed,
             began,
         }
@@ -68,16 +62,14 @@ impl<'a> Attempt<'a> {
     /// Makes the records durable, and publishes them.
     pub(in crate::log) fn finish(mut self) -> Finished {
         let committed = self.turn.and_then(|turn| {
-            let finished = self.early_syncs.and_then(|()| self.commit.finish());
+            let finished = self.commit.finish();
             let locked = &mut self.commit.locked;
             let (view, writer) = (locked.log.view(), &mut *locked.writer);
             writer.note(&finished);
             if self.had_failed || writer.failure.is_some() {
                 view.change_and_wake(|view| view.failure.clone_from(&writer.failure));
             }
-            if !self.answers.is_empty() {
-                METRICS.committed(self.began.elapsed(), self.answers.len());
-            }
+            METRICS.committed(self.began.elapsed(), self.answers.len());
             match self.answers.as_slice() {
                 // Fail at once: checking the log's end would wait for the unavailable storage again.
                 [Err(error)]
@@ -135,20 +127,9 @@ impl Worker for ServedLog {
             let submit = |job| member.submit(&this, job, is_alone);
             return jobs.into_iter().for_each(submit);
         }
-        // Only streams in a directory are members of the journal. The simulator has no threads.
-        let overlaps = self.member().is_some()
-            && overlap::is_worthwhile(&jobs)
-            && !self.is_writer_awaited()
-            && !blocking::is_simulated();
         let mut needs_maintenance = false;
         let raced: Outcome<()> = until_won(|| {
-            let finished = self.locked(|it| {
-                let attempt = match overlaps {
-                    true => Attempt::begin_overlapped(it.reborrow(), &mut jobs, |it| it.sync()),
-                    false => Attempt::begin(it.reborrow(), &jobs, false),
-                };
-                attempt.finish()
-            });
+            let finished = self.locked(|it| Attempt::begin(it.reborrow(), &jobs, false).finish());
             needs_maintenance = finished.needs_maintenance;
             jobs = finished.answer(self, mem::take(&mut jobs));
             jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
