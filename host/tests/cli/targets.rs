@@ -320,7 +320,7 @@ fn a_stray_log_outlasts_the_stream_around_it() {
 }
 
 fn check_stray_outlasts(erasure: &str) {
-    let mut site = site_with(&[]);
+    let mut site = site_with(&["other"]);
     run(&site, "snapshot data backup", 0);
     site.create("shop", &[], "1");
     site.stop();
