@@ -345,12 +345,27 @@ fn a_restore_keeps_other_files_in_a_streams_directory() {
     run(&site, "snapshot data backup", 0);
     site.create("new", &[], "1");
     site.stop();
-    let files = ["old", "new"].map(|it| site.file(it, "0.store.bak"));
-    files.iter().for_each(|it| fs::write(it, "mine").unwrap());
-    assert!(run(&site, "restore backup --dir data", 0).contains("has other files"));
-    assert!(files.iter().all(|it| it.exists()));
+    fs::write(site.file("old", "0.store.bak"), "mine").unwrap();
+    for moved in ["from-new", "from-new-2"] {
+        fs::write(site.file("new", "0.store.bak"), moved).unwrap();
+        drop(Log::open(site.file("new", "summary"), Options::new()).unwrap());
+        assert!(run(&site, "restore backup --dir data", 0).contains(moved));
+        let strays = site.beside("data/streams/Strays").join(moved);
+        assert_eq!(
+            fs::read_to_string(strays.join("0.store.bak")).unwrap(),
+            moved
+        );
+        assert!(strays.join("summary/0.store").exists());
+        run(&site, "create data/streams/new", 0);
+    }
+    assert!(site.file("old", "0.store.bak").exists());
     assert_eq!(run(&site, "tail data/streams/old", 0), "1\n2\n3\n");
-    assert!(run(&site, "create data/streams/new", 4).contains("move them away"));
+}
+
+#[test]
+fn redacting_a_missing_stream_beside_its_server_finds_none() {
+    let site = site_with(&["other"]);
+    run(&site, "redact data/streams/missing 0", 4);
 }
 
 #[test]

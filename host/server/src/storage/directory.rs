@@ -10,7 +10,7 @@ use proglog_engine::home::STREAMS;
 use super::files::is_of_log;
 use crate::{
     Error, ErrorKind, Home, Result,
-    metadata::config::Config,
+    metadata::{config::Config, lost::is_of_segment},
     storage::home::{
         RemovedName, UNFINISHED, directory_name,
         disk::{Disk, failed},
@@ -113,10 +113,11 @@ pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
         Some(found) if found.is_dir() => disk.names(path).unwrap_or_default(),
         _ => Vec::new(),
     };
-    if names.iter().all(|it| is_of_log(it)) {
+    let is_own = |name: &str| is_of_log(name) && !is_nested(disk, path, name);
+    if names.iter().all(|it| is_own(it)) {
         return disk.remove(path);
     }
-    for name in names.iter().filter(|it| is_of_log(it)) {
+    for name in names.iter().filter(|it| is_own(it)) {
         disk.remove(&entry_path(path, name))?;
     }
     disk.sync_directory(path)
@@ -124,19 +125,32 @@ pub(crate) fn remove_log(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 
 /// Returns whether `name`, in a stream's `directory`, is a subdirectory that proglog has not put there.
 pub(crate) fn is_nested(disk: &dyn Disk, directory: &Path, name: &str) -> bool {
-    !is_of_log(name)
-        && disk
-            .metadata(&directory.join(name))
-            .is_some_and(|it| it.is_dir())
+    let path = directory.join(name);
+    // A stray log may be named like one of proglog's files, such as `summary`.
+    let has_segments = || {
+        disk.names(&path)
+            .is_ok_and(|names| names.iter().any(|it| is_of_segment(it)))
+    };
+    disk.metadata(&path).is_some_and(|it| it.is_dir()) && (!is_of_log(name) || has_segments())
 }
 
-/// Durably moves a subdirectory, which may have stray logs, out of a `removed` stream's directory.
+/// Moves away what [`remove_log`] has left of a stream's directory, so that the stream can be created again.
+pub(crate) fn vacate(disk: &dyn Disk, path: &Path) -> Result<()> {
+    for name in disk.names(path).map_err(|it| failed("read", path, &it))? {
+        move_out(disk, path, &name)?;
+    }
+    disk.remove(path).map_err(|it| failed("remove", path, &it))
+}
+
+/// Durably moves a stray log or another program's file out of a `removed` stream's directory.
 pub(crate) fn move_out(disk: &dyn Disk, removed: &Path, name: &str) -> Result<()> {
     let all = removed.with_file_name(STRAYS);
-    let own = all.join(format!(
-        "from{}",
-        removed.file_name().unwrap_or_default().display()
-    ));
+    let origin = removed.file_name().unwrap_or_default().display();
+    let (mut own, mut number) = (all.join(format!("from-{origin}")), 1);
+    while disk.metadata(&own.join(name)).is_some() {
+        number += 1;
+        own = all.join(format!("from-{origin}-{number}"));
+    }
     let (from, to) = (removed.join(name), own.join(name));
     let moved = (disk.create_directory(&all))
         .and_then(|()| disk.create_directory(&own))
@@ -148,7 +162,7 @@ pub(crate) fn move_out(disk: &dyn Disk, removed: &Path, name: &str) -> Result<()
         });
     moved.map_err(|it| failed("move", &from, &it))?;
     tracing::warn!(
-        "a removed stream contained another directory, which is now {}",
+        "a removed stream contained other files, which are now at {}",
         to.display()
     );
     Ok(())

@@ -33,7 +33,7 @@ use crate::{
         seal,
     },
     storage::{
-        directory::{Entry, ServerDirectory},
+        directory::{Entry, ServerDirectory, vacate},
         files::{is_of_log, is_replaced, remove_lone_marker},
         home::{
             CONFIG_FILE, directory_name,
@@ -454,12 +454,12 @@ fn remove_logs(server: &Home, old: &[Entry], streams: &[PathBuf]) -> Result<()> 
     names.extend(old.iter().map(Entry::directory_name));
     ServerDirectory(server).clear(&names)?;
     for name in names.difference(&file_names(streams)) {
-        if disk
-            .metadata(&entry_path(&path.join(STREAMS), name))
-            .is_some()
+        let left = entry_path(&path.join(STREAMS), name);
+        if disk.metadata(&left).is_some()
+            && let Err(error) = vacate(&**disk, &left)
         {
             tracing::warn!(
-                "{STREAMS}/{name} has other files, which stay; move them away before you create that stream again"
+                "{STREAMS}/{name} has other files; move them away before you create that stream again: {error}"
             );
         }
     }

@@ -124,9 +124,19 @@ impl StreamPath {
     /// Takes the place of the server if a redaction needs it to reach forks or a removed stream. Never does so in a
     /// snapshot or a mirror, where a server could expire streams. Those have no catalog.
     pub fn open_to_redact(&self, kind: EngineKind) -> Result<Option<DirectStreams>> {
-        match self.server.join(CATALOG_FILE).exists() && self.may_have_relatives() {
-            true => self.open_server(kind, Mode::Write),
-            false => Ok(None),
+        if !self.server.join(CATALOG_FILE).exists() || !self.may_have_relatives() {
+            return Ok(None);
+        }
+        match self.open_server(kind, Mode::Write) {
+            // Only a stream without a log needs the server's lock.
+            Err(error) if error.kind() == ErrorKind::Locked => {
+                let message = format!(
+                    "there is no stream {:?}; to redact in a deleted stream, give its URL or stop the server",
+                    self.name
+                );
+                Err(Error::new(ErrorKind::NotFound, message))
+            }
+            opened => opened,
         }
     }
 
