@@ -87,6 +87,8 @@ pub trait Catalog: Sync {
     fn is_resting(&self) -> bool {
         false
     }
+    /// Withdraws an announced rest when the server stops, so that the time after the stop counts as an outage.
+    fn end_rest(&self) {}
     /// Returns the number of all streams.
     fn count(&self) -> Result<u64>;
     /// Returns the total usage of this owner's streams.

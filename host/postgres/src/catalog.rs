@@ -6,7 +6,8 @@
 use std::{
     collections::HashSet,
     ops::Range,
-    sync::Arc,
+    sync::{Arc, mpsc},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -33,6 +34,8 @@ use crate::{
 const TAKEN_MAX: u64 = 500;
 /// The longest rest. A resting server does not see the checks that other programs schedule.
 const REST_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+/// How long a stopping server waits for the database to note the end of its rest.
+const END_REST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A time in which nothing is due, and the catalog does not ask the database.
 #[derive(Clone, Copy)]
@@ -185,6 +188,21 @@ impl Catalog for PostgresHome {
 
     fn is_resting(&self) -> bool {
         self.rest().is_some()
+    }
+
+    fn end_rest(&self) {
+        // Include a rest that a request has just ended, because the database may not know that yet.
+        let has_rested = lock(&self.database.rests).contains_key(&self.place.server);
+        if !has_rested || self.database.pool.is_down() {
+            return;
+        }
+        let (home, (sender, noted)) = (self.clone(), mpsc::channel());
+        thread::spawn(move || sender.send(home.note_stop().is_ok()));
+        if noted.recv_timeout(END_REST_TIMEOUT) != Ok(true) {
+            tracing::warn!(
+                "could not note the stop in PostgreSQL, so streams may expire without a grace period"
+            );
+        }
     }
 
     fn count(&self) -> Result<u64> {

@@ -49,6 +49,11 @@ impl PostgresHome {
         Ok(())
     }
 
+    /// Stores that a server has run until now, in place of any rest that it has announced.
+    pub(crate) fn note_stop(&self) -> Result<()> {
+        self.read_recoveries(Some(SILENCE_MAX)).map(drop)
+    }
+
     /// Returns the cache if it is from this epoch, and its `time` is recent.
     fn cached_recoveries(&self, time: fn(&Recoveries) -> Option<Instant>) -> Option<Recoveries> {
         let cache = lock(&self.database.recoveries);

@@ -177,6 +177,11 @@ fn an_idle_server_lets_the_database_sleep_until_something_is_due() {
         postgres.sql("SELECT outage_ends_ms FROM proglog.presence"),
         "{}"
     );
+
+    // A stop ends the rest, so that the time after it is an outage.
+    wait_until("the next rest is noted", || postgres.sql(presence) == "t");
+    server.stop();
+    assert_eq!(postgres.sql(presence), "f");
 }
 
 #[test]

@@ -96,6 +96,8 @@ impl Clustered {
             );
         }
         self.settings.is_closed.store(true, SeqCst);
-        self.registry.close_logs(|_| ())
+        let closed = self.registry.close_logs(|_| ());
+        self.storage().catalog().end_rest();
+        closed
     }
 }
