@@ -8,7 +8,7 @@ use std::{
     sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
     sync::{Arc, OnceLock},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use proglog_follow::{Coding, Identity, identity, is_of_log, recognize};
@@ -30,6 +30,8 @@ const BLOCK_BYTES: usize = 256 << 10;
 const BLOCKS_WAITING: usize = 4;
 /// If no input arrives for this long, the records read so far are appended.
 const PAUSE: Duration = Duration::from_millis(20);
+/// They are also appended once shorter waits add up to this. Only waiting counts, so a fast input keeps its full batches.
+const WAITED_MAX: Duration = Duration::from_millis(60);
 
 /// Reads the input files in order, or standard input. Reading runs on a separate thread, so that [`Input::next`] can
 /// time out or be interrupted.
@@ -47,7 +49,7 @@ type Decoded = Arc<OnceLock<Coding>>;
 /// A block of input, or an event between blocks.
 pub(crate) enum Piece {
     Bytes(Vec<u8>),
-    /// No input has arrived for [`PAUSE`]. Never sent for regular files, so that their batches are deterministic.
+    /// Pending records have waited long enough. Never sent for regular files, so that their batches are deterministic.
     Pause,
     /// A file has ended, and another one follows.
     NextFile,
@@ -105,16 +107,24 @@ impl Input {
         }
     }
 
-    /// Waits for the next piece. With `may_pause`, returns [`Piece::Pause`] if none arrives within [`PAUSE`].
-    pub(crate) fn next(&self, may_pause: bool) -> Piece {
-        if may_pause && self.bytes.is_none() {
-            return match self.pieces.recv_timeout(PAUSE) {
-                Ok(piece) => piece,
-                Err(RecvTimeoutError::Timeout) => Piece::Pause,
-                Err(RecvTimeoutError::Disconnected) => Piece::End,
-            };
+    /// Waits for the next piece. A caller with pending records passes how long they have `waited` for more input, and
+    /// gets [`Piece::Pause`] when they are due.
+    pub(crate) fn next(&self, waited: Option<&mut Duration>) -> Piece {
+        let Some(waited) = waited.filter(|_| self.is_pipe()) else {
+            return self.pieces.recv().unwrap_or(Piece::End);
+        };
+        let (began, left) = (Instant::now(), WAITED_MAX.saturating_sub(*waited));
+        match self.pieces.recv_timeout(PAUSE.min(left)) {
+            Ok(piece) => {
+                *waited += began.elapsed();
+                piece
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                *waited = Duration::ZERO;
+                Piece::Pause
+            }
+            Err(RecvTimeoutError::Disconnected) => Piece::End,
         }
-        self.pieces.recv().unwrap_or(Piece::End)
     }
 
     /// Starts to listen for signals. A signal also ends a wait in [`Input::next`].

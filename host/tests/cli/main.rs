@@ -36,6 +36,7 @@ mod journal_kills;
 mod lost_files;
 mod owner;
 mod pages;
+mod pipes;
 mod provider;
 mod reading;
 mod readme;

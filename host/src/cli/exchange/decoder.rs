@@ -21,8 +21,8 @@ pub(crate) struct Decoder {
     searched: usize,
     /// The number of the last line or frame that was read, counted from 1.
     pub(crate) number: u64,
-    /// The highest `export_end` (the offset where an export says it ends) read so far, or 0.
-    pub(crate) declared_end: Offset,
+    /// The `export_end` of each export that has begun since the caller last emptied this list.
+    pub(crate) declared_ends: Vec<Offset>,
     ended: bool,
     /// The `removed_effects` entries read so far. They preserve the producer state and closed flag that a stream's
     /// removed records had set.
@@ -74,8 +74,7 @@ impl Decoder {
                 Rejection::Malformed(other_form(line).map_or(what, str::to_owned))
             })?;
             self.effects.append(&mut effects);
-            // Keep the highest end, because the input may be several concatenated exports.
-            self.declared_end = self.declared_end.max(end.unwrap_or(Offset(0)));
+            self.declared_ends.extend(end);
             if item.is_some() {
                 return Ok(item);
             }

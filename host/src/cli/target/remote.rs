@@ -2,7 +2,7 @@
 
 use std::{env, ops::Range, path::Path};
 
-use proglog::{Compacted, Compaction, Offset, Options};
+use proglog::{Compacted, Compaction, Durability, Offset, Options};
 use proglog_engine::remote::{RemoteStream, StreamList, check_import};
 use proglog_follow::Destination;
 use proglog_host::{Copies, Engine, Mode, RemoteAccess, RemoteLog, metadata::Truncation};
@@ -58,7 +58,12 @@ impl Target for Remote {
         Ok(Box::new(self.log()?))
     }
 
-    fn open_to_write(&self, options: Options) -> Result<(Destination, bool)> {
+    fn open_to_write(&self, mut options: Options) -> Result<(Destination, bool)> {
+        // A server that is killed between two requests loses its buffer, and other writers can hide that loss. One
+        // write costs little compared with the request.
+        if options.durability == Durability::Buffered {
+            options.durability = Durability::Written;
+        }
         let log = Box::new(self.open(Mode::Write, options)?);
         let is_json = log.is_json();
         Ok((Destination { log, home: None }, is_json))

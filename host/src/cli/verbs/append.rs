@@ -6,6 +6,8 @@ mod following;
 mod pipe;
 mod producer_history;
 
+use proglog::Durability;
+
 use self::appender::{Appender, not_acknowledged};
 pub(super) use self::args::Append;
 use crate::cli::{
@@ -36,12 +38,14 @@ impl Append {
         let done = appender.append_all(&input);
         appender.progress.clear();
         appender.note_skipped();
-        let mut appended = appender.appended;
+        let (mut appended, mut has_lost) = (appender.appended, appender.has_lost);
         drop(appender);
+        let may_lose =
+            target.capabilities().has_server && to.log.durability() != Durability::Synced;
         let closed = to.log.close();
         let is_whole = done.is_ok() && closed.is_ok();
-        if !is_whole {
-            Self::subtract_lost(target, &mut appended);
+        if !is_whole || may_lose {
+            has_lost |= Self::subtract_lost(target, &mut appended);
         }
         if done.is_err() {
             rollback.restore();
@@ -49,12 +53,17 @@ impl Append {
         let printed = self.print_summary(appended, is_whole);
         let exit = done?;
         closed.map_err(not_acknowledged)?;
+        if has_lost {
+            let message = "the log no longer has all acknowledged records: its server has lost them, or it was \
+                           truncated; check it with `proglog tail`";
+            return Err(Failure::new("io", message));
+        }
         printed.map(|()| exit)
     }
 
-    /// Corrects the summary after a failure, so that it counts only records that reached the log. With
-    /// `--durability buffered`, acknowledged records may not have been written.
-    fn subtract_lost(target: &dyn Target, appended: &mut Appended) {
+    /// Corrects the summary, so that it counts only records that reached the log. With
+    /// `--durability buffered`, acknowledged records may not have been written. Returns whether any are missing.
+    fn subtract_lost(target: &dyn Target, appended: &mut Appended) -> bool {
         let log = target.open_to_read().ok();
         // If the log cannot be read, leave the summary unchanged. The error message asks the user to check the log.
         if let Some(next) = log.and_then(|log| log.next_offset().ok())
@@ -65,6 +74,8 @@ impl Append {
             if first < next {
                 appended.add(&(first..next));
             }
+            return true;
         }
+        false
     }
 }

@@ -6,7 +6,7 @@ mod overlap;
 mod state;
 mod summary;
 
-use std::{collections::HashMap, process::ExitCode};
+use std::{collections::HashMap, process::ExitCode, time::Duration};
 
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
 use proglog_engine::wire::{CLOSED_HEADER, check_json};
@@ -58,6 +58,7 @@ impl Import {
             is_new: false,
             expected: None,
             read_to: Offset(0),
+            declared_end: Offset(0),
             overlap: None,
             batch: Vec::new(),
             batch_bytes: 0,
@@ -68,6 +69,7 @@ impl Import {
             next: Offset(0),
             summary: Summary::default(),
             unsynced_bytes: 0,
+            waited: Duration::ZERO,
             synced: Default::default(),
             progress: input.progress(),
         };
@@ -94,7 +96,8 @@ impl Importer<'_> {
             if let Some(exit) = stopped.exit() {
                 return Ok(exit);
             }
-            match self.input.next(self.unsynced_bytes > 0) {
+            let waited = (self.unsynced_bytes > 0).then_some(&mut self.waited);
+            match self.input.next(waited) {
                 Piece::Bytes(bytes) => {
                     self.progress.advance(bytes.len() as u64);
                     self.decoder.push(&bytes);
@@ -140,7 +143,10 @@ impl Importer<'_> {
         if last == Offset(u64::MAX) {
             return Err(self.bad("no record can have the offset 18446744073709551615"));
         }
-        self.read_to = last.next();
+        if !self.decoder.declared_ends.is_empty() {
+            self.begin_exports(Some(first))?;
+        }
+        self.read_to = self.read_to.max(last.next());
         if self.import.renumber {
             return self.take_renumbered(item);
         }
@@ -356,9 +362,14 @@ impl Importer<'_> {
         self.prepare_write()?;
         let Some(log) = &self.log else { return Ok(()) };
         let records: Vec<NewRecord<'_>> = self.batch.iter().map(CopiedRecord::to_append).collect();
-        let how = AppendOptions::from(Durability::Buffered).copied();
+        let (target, mut how) = (self.target.capabilities(), AppendOptions::new().copied());
+        how.durability = (!target.has_server).then_some(Durability::Buffered);
+        // Only a directory is locked against other writers.
+        how.expected_next_offset =
+            (!target.has_files && !self.import.renumber).then_some(self.next);
         let appended = log.append_batch_with(&records, how);
         let offsets = appended.map_err(|error| self.append_failed(error))?;
+        self.check_not_lost(offsets.start)?;
         // Do not warn about an incomplete batch if an adjacent gap explains the missing records.
         let is_cut_by_gap = std::mem::take(&mut self.is_after_gap) || cut == Cut::ByGap;
         if !is_cut_by_gap && !is_whole_batch(&self.batch) {
@@ -397,6 +408,10 @@ impl Importer<'_> {
             return Ok(());
         };
         self.prepare_write()?;
+        // After a pause the log may have lost records, and the gap would hide that.
+        if self.unsynced_bytes == 0 {
+            self.check_log_end()?;
+        }
         let to = gap.last.next();
         if let Some(log) = &self.log {
             let skipped = log.skip_to_because(to, gap.cause);
@@ -432,6 +447,7 @@ impl Importer<'_> {
         self.pass(|overlap, _| overlap.finish())?;
         self.end_gap()?;
         self.sync()?;
+        self.check_log_end()?;
         let (effects, is_adopted) = (&self.decoder.effects, !self.import.renumber);
         let mut is_kept = false;
         if let (Some(log), true) = (&self.log, is_adopted && !effects.is_empty()) {
@@ -460,7 +476,8 @@ impl Importer<'_> {
                  server's log, without --renumber"
             ));
         }
-        self.check_end()?;
+        self.begin_exports(None)?;
+        self.check_end("the input")?;
         if self.read_to == Offset(0) {
             note(
                 "the input is empty; if you expected records, check whether the export has failed",
@@ -469,9 +486,45 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Fails if the input ends before the `export_end` offset declared in its first line.
-    fn check_end(&self) -> Result<(), Failure> {
-        let (next, end) = (self.read_to, self.decoder.declared_end);
+    /// Fails if a log that others can change no longer reaches the last imported offset.
+    fn check_log_end(&self) -> Result<(), Failure> {
+        match &self.log {
+            Some(log) if !self.target.capabilities().has_files => {
+                self.check_not_lost(log.next_offset().map_err(|it| self.not_appended(it))?)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if `next`, which the log has reported as its next offset, is below the imported records' end.
+    fn check_not_lost(&self, next: Offset) -> Result<(), Failure> {
+        if next >= self.next {
+            return Ok(());
+        }
+        let lost = Stretch::of(next..self.next);
+        let message =
+            format!("the log has lost {lost} during the import; check it with `proglog tail`");
+        Err(Failure::new("io", message))
+    }
+
+    /// Handles the exports that have begun since the last item. `first` is the offset of the next item, if any. With
+    /// `--renumber` each export has its own offsets, so it must be whole unless the next one continues it.
+    fn begin_exports(&mut self, first: Option<Offset>) -> Result<(), Failure> {
+        let ends = std::mem::take(&mut self.decoder.declared_ends);
+        let continues = ends.len() == 1 && self.read_to > Offset(0) && first == Some(self.read_to);
+        for end in ends {
+            if self.import.renumber && !continues {
+                self.check_end(&format!("an export before line {}", self.decoder.number))?;
+                (self.read_to, self.declared_end) = (Offset(0), Offset(0));
+            }
+            self.declared_end = self.declared_end.max(end);
+        }
+        Ok(())
+    }
+
+    /// Fails if the current export ends before the `export_end` in its first line. `name` is for the message.
+    fn check_end(&self, name: &str) -> Result<(), Failure> {
+        let (next, end) = (self.read_to, self.declared_end);
         if next >= end {
             return Ok(());
         }
@@ -480,7 +533,7 @@ impl Importer<'_> {
             None => "before its first record".to_owned(),
         };
         let message = format!(
-            "the input ends {stop}, but its first line says that it goes on to {}: the export failed or was cut short; \
+            "{name} ends {stop}, but its first line says that it goes on to {}: the export failed or was cut short; \
              export again",
             end.0 - 1
         );
@@ -492,7 +545,7 @@ impl Importer<'_> {
             && self.unsynced_bytes > 0
         {
             log.sync().map_err(|error| self.not_appended(error))?;
-            self.unsynced_bytes = 0;
+            (self.unsynced_bytes, self.waited) = (0, Duration::ZERO);
         }
         Ok(())
     }

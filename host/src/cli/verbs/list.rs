@@ -5,6 +5,8 @@ use std::{
     collections::BTreeSet,
     io::{self, BufWriter, Write},
     process::ExitCode,
+    thread,
+    time::Duration,
 };
 
 use clap::{Args, ValueEnum};
@@ -17,6 +19,7 @@ use crate::cli::{
     options::parse_number,
     output::{json_line, note, print_result},
     signals::Stopped,
+    system::is_closed,
     target::{EngineArgs, Pages, with_direct_help},
     text::{count, time, visible_line},
     variables::typed,
@@ -24,6 +27,8 @@ use crate::cli::{
 
 /// How many streams one request asks for.
 const PAGE_STREAMS: u64 = 5000;
+/// How often `--follow` checks whether the output is still open.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// List the streams of a server
 ///
@@ -116,6 +121,13 @@ impl List {
 
     fn follow(&self, list: &StreamList) -> Done {
         Stopped::listen(|| std::process::exit(0))?;
+        // Use a thread, because the request below waits for the next change.
+        thread::spawn(|| {
+            while !is_closed(&io::stdout()) {
+                thread::sleep(POLL_INTERVAL);
+            }
+            std::process::exit(0)
+        });
         // After a reset, the streams that are not named again have been removed.
         let (mut cursor, mut present, mut unnamed) = (None, BTreeSet::new(), BTreeSet::new());
         loop {
@@ -148,11 +160,11 @@ impl List {
             (_, Some(_)) => "damaged",
             _ => "changed",
         };
-        print_result(
-            self.json,
-            change,
-            &format!("{what}  {}", visible_line(name)),
-        )
+        let line = match self.json {
+            true => json_line(change)?,
+            false => format!("{what}  {}\n", visible_line(name)),
+        };
+        Ok(io::stdout().write_all(line.as_bytes())?)
     }
 
     fn print_servers(&self, database: &str) -> Done {

@@ -1,6 +1,6 @@
 //! Appends the records of an input in batches.
 
-use std::{ops::Range, process::ExitCode};
+use std::{ops::Range, process::ExitCode, time::Duration};
 
 use proglog::{AppendOptions, Durability, NewRecord, Offset};
 use proglog_engine::wire::{check_json, without_bom};
@@ -35,10 +35,16 @@ pub(super) struct Appender<'a> {
     /// `Some` if the input is a pipe whose appends are retried until the server answers.
     pipe: Option<Pipe>,
     records: Records,
+    /// How long the current batch has waited for more input.
+    waited: Duration,
     /// For each input file begun so far, the total number of lines in the files before it.
     file_starts: Vec<u64>,
     /// The records appended so far.
     pub(super) appended: Appended,
+    /// The offset after the latest batch.
+    end: Offset,
+    /// Whether the log has used the offsets of acknowledged records again.
+    pub(super) has_lost: bool,
     /// How many records of the input were appended or skipped so far.
     taken: u64,
     /// How many of the `taken` lines were blank and produced no record.
@@ -61,9 +67,8 @@ impl<'a> Appender<'a> {
         input: &Input,
         stopped: &'a Stopped,
     ) -> Self {
-        // Do not retry buffered appends: a server's restart may lose acknowledged records, which this command cannot resend.
-        let may_retry =
-            target.capabilities().has_server && log.durability() != Durability::Buffered;
+        let may_retry = target.capabilities().has_server
+            && append.storage.options().durability != Durability::Buffered;
         Self {
             append,
             target,
@@ -72,8 +77,11 @@ impl<'a> Appender<'a> {
             stopped,
             pipe: (may_retry && input.is_pipe()).then(Pipe::new),
             records: Records::new(append.delimiter(), append.keep_newline),
+            waited: Duration::ZERO,
             file_starts: vec![0],
             appended: Appended::default(),
+            end: Offset(0),
+            has_lost: false,
             taken: 0,
             blank: 0,
             history: None,
@@ -172,7 +180,7 @@ impl<'a> Appender<'a> {
                 self.append_whole()?;
                 return Ok(exit);
             }
-            match input.next(self.records.len() > 0) {
+            match input.next((self.records.len() > 0).then_some(&mut self.waited)) {
                 Piece::Bytes(bytes) => self.take(&bytes)?,
                 Piece::Pause if self.may_be_brief() => {}
                 Piece::Pause => self.append_whole()?,
@@ -327,6 +335,15 @@ impl<'a> Appender<'a> {
         let Some(offsets) = offsets else {
             return Ok(());
         };
+        if offsets.start < self.end {
+            // Go on, and fail at the end: exiting now would also lose the rest of a pipe.
+            self.has_lost = true;
+            self.progress.note(&format!(
+                "the log went back from offset {} to {}, so acknowledged records are missing",
+                self.end, offsets.start
+            ));
+        }
+        (self.end, self.waited) = (offsets.end, Duration::ZERO);
         self.appended.add(&offsets);
         self.append
             .print_ack(Offset(offsets.end.0.saturating_sub(1)))

@@ -26,8 +26,8 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// Append each line of files or of standard input as a record
 ///
 /// The directory is created if it is missing. Only the newline is removed from a line; an empty line becomes an empty
-/// record. Lines are appended in batches. Each batch is acknowledged before the next one is appended. When the input
-/// pauses, all lines read so far are appended. For a stream of JSON, the space around a value and a byte-order mark are
+/// record. Lines are appended in batches. Each batch is acknowledged before the next one is appended. After the first
+/// second, a line waits at most about 100 ms for its batch. For a stream of JSON, the space around a value and a byte-order mark are
 /// removed, and blank lines are skipped unless they delete a --key.
 ///
 /// While a pipe or a terminal is open, the command outlives restarts of its server, and appends each line once. Its

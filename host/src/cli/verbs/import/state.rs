@@ -1,6 +1,6 @@
 //! The state of a running import.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
 use proglog::{Gap, Offset};
 use proglog_host::Engine;
@@ -28,8 +28,10 @@ pub(super) struct Importer<'a> {
     pub(super) is_new: bool,
     /// The offset after the last item of the input. `None` before the first item.
     pub(super) expected: Option<Offset>,
-    /// The offset after the last item of the input, before renumbering.
+    /// The offset after the highest item of the current export, before renumbering.
     pub(super) read_to: Offset,
+    /// Where the current export says that it ends, or 0.
+    pub(super) declared_end: Offset,
     /// With `--resume`, compares the input with the existing records.
     pub(super) overlap: Option<Overlap>,
     /// With `--renumber`, maps each producer in the input to the last sequence it had in the log before the import.
@@ -51,6 +53,8 @@ pub(super) struct Importer<'a> {
     pub(super) next: Offset,
     pub(super) summary: Summary,
     pub(super) unsynced_bytes: u64,
+    /// How long the unsynced records have waited for more input.
+    pub(super) waited: Duration,
     /// The summary and the log's next offset at the time of the last sync.
     pub(super) synced: (Summary, Offset),
     pub(super) progress: Progress,

@@ -1,0 +1,146 @@
+//! Commands in a pipeline deliver each record promptly and once, or fail. They end when their reader does.
+
+use std::{process::Command, thread, time::Duration};
+
+use proglog_harness::{Running, Server, wait_until};
+use tempfile::tempdir;
+
+use crate::program::{failed, printed, proglog, run, serve};
+
+/// Builds a command from `line`, with the log inserted after the verb.
+fn command(line: &str, log: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = proglog("native", words.next().unwrap(), &[&log]);
+    command.args(words);
+    command
+}
+
+fn values(log: &str) -> String {
+    String::from_utf8(run(command("tail", log), b"").stdout).unwrap()
+}
+
+/// Returns an exported record with the value `a`.
+fn record(offset: u64) -> String {
+    format!("{{\"offset\":{offset},\"value\":\"YQ==\"}}\n")
+}
+
+#[test]
+fn an_input_that_never_pauses_reaches_the_log() {
+    let root = tempdir().unwrap();
+    for verb in ["append", "import"] {
+        let log = format!("{}/{verb}", root.path().display());
+        let mut writer = Running::start(command(verb, &log));
+        thread::scope(|scope| {
+            let seen = scope.spawn(|| wait_until("a line arrives", || !values(&log).is_empty()));
+            writer.write(record(0).as_bytes());
+            // The second line never ends, so no batch or buffer fills up.
+            while !seen.is_finished() {
+                writer.write(b" ");
+                thread::sleep(Duration::from_millis(2));
+            }
+        });
+    }
+}
+
+#[test]
+fn a_buffered_append_loses_nothing_when_its_server_is_killed() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let log = format!("{}/v1/stream/s", served.url);
+    let mut append = Running::start(command("append --acks --durability buffered", &log));
+    append.write(b"a\n");
+    assert_eq!(append.line(), "0\n");
+    drop(served);
+    let served = Server::start(serve("native", root.path(), &[]));
+    assert_eq!(values(&format!("{}/v1/stream/s", served.url)), "a\n");
+}
+
+#[test]
+fn a_command_fails_if_the_log_loses_its_records() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let cases = [
+        ("append --durability buffered", "", 4),
+        ("append --durability buffered", "b\nc\n", 4),
+        ("import", "", 4),
+        ("import", &record(2), 6),
+        ("import --renumber", &record(2), 4),
+    ];
+    for (number, (line, rest, expected)) in cases.into_iter().enumerate() {
+        let log = format!("{}/v1/stream/s{number}", served.url);
+        let mut writer = Running::start(command(line, &log));
+        for (offset, lines) in [(0, 1), (1, 2)] {
+            writer.write(record(offset).as_bytes());
+            wait_until("the record arrives", || {
+                values(&log).lines().count() == lines
+            });
+        }
+        assert_eq!(failed(command("truncate --after 0", &log), b"").0, 0);
+        writer.write(rest.as_bytes());
+        writer.stdin = None;
+        let (code, _, told) = writer.end();
+        assert_eq!(code, Some(expected), "{line} {rest}: {told}");
+    }
+}
+
+#[test]
+fn an_import_that_was_resumed_elsewhere_doubles_nothing() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let log = format!("{}/v1/stream/s", served.url);
+    let mut first = Running::start(command("import", &log));
+    first.write(record(0).as_bytes());
+    wait_until("the record arrives", || values(&log) == "a\n");
+    printed(
+        command("import --resume", &log),
+        (record(0) + &record(1)).as_bytes(),
+    );
+    first.write(record(1).as_bytes());
+    first.stdin = None;
+    assert_eq!(first.end().0, Some(6));
+    assert_eq!(values(&log), "a\na\n");
+}
+
+#[test]
+fn each_renumbered_export_must_be_whole() {
+    let root = tempdir().unwrap();
+    let begin = |offset, end: u64| record(offset).replace('}', &format!(",\"export_end\":{end}}}"));
+    let (short, cut, rest) = (&*begin(0, 1), &*begin(0, 2), &*begin(1, 2));
+    let (long, broken) = (&*(begin(0, 2) + &record(1)), "{\"export_end\":1}\n");
+    let cases = [
+        ([long, short], 0, 3),
+        ([short, long], 0, 3),
+        ([cut, rest], 0, 2),
+        ([cut, long], 4, 1),
+        ([long, cut], 4, 3),
+        ([broken, long], 4, 0),
+        ([long, broken], 4, 2),
+    ];
+    for (number, (exports, expected, records)) in cases.into_iter().enumerate() {
+        let log = format!("{}/{number}", root.path().display());
+        let (code, told) = failed(
+            command("import --renumber", &log),
+            exports.concat().as_bytes(),
+        );
+        assert_eq!(
+            (code, values(&log)),
+            (expected, "a\n".repeat(records)),
+            "{number}: {told}"
+        );
+    }
+}
+
+#[test]
+fn a_follower_of_a_quiet_server_ends_with_its_reader() {
+    let root = tempdir().unwrap();
+    let served = Server::start(serve("native", root.path(), &[]));
+    let log = format!("{}/v1/stream/s", served.url);
+    printed(command("append", &log), b"a\n");
+    for (line, url) in [("list --follow", &served.url), ("tail --follow", &log)] {
+        let mut follower = Running::start(command(line, url));
+        assert_ne!(follower.line(), "");
+        follower.close_stdout();
+        wait_until("the command ends", || follower.ended().is_some());
+        assert_eq!(follower.end(), (Some(0), String::new(), String::new()));
+    }
+}
