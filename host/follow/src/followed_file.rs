@@ -213,6 +213,13 @@ impl FollowedFile {
         Some(real_path(&self.path)).filter(|it| it != old)
     }
 
+    /// Returns whether the open part was written after `since_ns`, while the file at the path is empty or missing.
+    pub(crate) fn is_only_rotated_part_written(&self, since_ns: u64) -> bool {
+        let is_written = |it: &OpenPart| it.part.bytes > 0 && it.part.modified_ns > since_ns;
+        self.part.as_ref().is_some_and(is_written)
+            && Part::readable_at(&self.path).is_none_or(|it| it.bytes == 0)
+    }
+
     /// Returns a one-time note if the previous part has grown. Its new lines are skipped, because positions only
     /// advance.
     pub(crate) fn late_lines_note(&mut self) -> Option<String> {

@@ -256,6 +256,13 @@ impl<'a> Follower<'a> {
                     batch = Some(read);
                     Some(now)
                 }
+                // The part may never become quiet, so `--resume` leaves the rest to its next run.
+                Ok(Step::Waits)
+                    if !self.settings.is_following
+                        && turn.file.is_only_rotated_part_written(self.start_ns) =>
+                {
+                    None
+                }
                 Ok(Step::Waits) => Some(now + POLL_INTERVAL),
                 Ok(Step::Ended { must_poll }) => watcher.as_deref_mut().and_then(|watcher| {
                     let parts = turn.file.watched.iter();
@@ -283,10 +290,10 @@ impl<'a> Follower<'a> {
                 .extend(pending.filter(|_| due.is_none() && !self.settings.is_following));
             if !turn.has_descriptor {
                 // Keep a decompressed part open, because decompressing it for each batch would be too slow.
-                let is_kept = batch.is_some();
+                let is_kept = batch.as_ref().is_some_and(|it| !it.is_last());
                 turn.file.part.take_if(|it| !is_kept || !it.is_decompressed);
                 let next = batch.as_mut().and_then(|it| {
-                    it.part.take_if(|it| !it.is_decompressed);
+                    it.part.take_if(|it| !is_kept || !it.is_decompressed);
                     it.part.as_ref()
                 });
                 extra = extra + usize::from(turn.has_extra_descriptor() || next.is_some())

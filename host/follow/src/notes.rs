@@ -198,6 +198,11 @@ pub(crate) fn compressed(file: &Path) -> String {
     )
 }
 
+pub(crate) fn alias(file: &Path) -> String {
+    let file = file.display();
+    format!("{file} is another name of a followed file, whose lines are appended only once")
+}
+
 pub(crate) fn own_output(file: &Path) -> String {
     format!(
         "{} is not followed: this command writes to it",

@@ -943,3 +943,74 @@ fn a_match_that_may_be_a_renamed_part_gets_a_note() {
     assert!(resume().contains("app.log.1.old is appended as a file of its own"));
     assert_eq!(resume(), "");
 }
+
+#[test]
+fn a_file_that_is_listed_with_its_link_is_appended_once() {
+    let files = Files::new();
+    let link = files.path("current.log");
+    symlink("app.log", &link).unwrap();
+    for line in ["1\n", "2\n"] {
+        add(&files.file, line);
+        let notes = files.resume_with(&files.file, &[link.to_str().unwrap()]);
+        assert!(notes.contains("current.log is another name"), "{notes}");
+    }
+    assert_eq!(files.lines(), "1 2");
+}
+
+#[test]
+fn a_compressed_part_whose_name_was_used_again_gets_a_note() {
+    let files = Files::new();
+    add(&files.file, "1\n");
+    files.resume();
+    fs::rename(&files.file, files.path("app.log-20260101")).unwrap();
+    for (name, content) in [
+        ("app.log-20260102.gz", gzip(b"2\n")),
+        ("app.log-20260102", b"3\n".to_vec()),
+        ("app.log", b"4\n".to_vec()),
+    ] {
+        tick();
+        fs::write(files.path(name), content).unwrap();
+    }
+    let notes = files.resume();
+    assert!(notes.contains("20260102.gz was not appended"), "{notes}");
+}
+
+#[test]
+fn resuming_ends_although_the_rotated_file_keeps_growing() {
+    let files = Files::new();
+    let (part, mut expected) = (files.path("app.log.1"), "x".to_owned());
+    add(&files.file, "x\n");
+    files.resume();
+    fs::rename(&files.file, &part).unwrap();
+    add(&files.file, "");
+    thread::scope(|scope| {
+        let resuming = scope.spawn(|| files.resume());
+        while !resuming.is_finished() {
+            add(&part, "x\n");
+            expected += " x";
+            tick();
+        }
+    });
+    files.resume();
+    assert_eq!(files.lines(), expected);
+}
+
+#[test]
+fn more_compressed_files_are_resumed_than_may_stay_open() {
+    let files = Files::new();
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        r#"ulimit -n 64 && exec "$0" append --engine native --resume "$@""#,
+    ]);
+    command
+        .arg(env!("CARGO_BIN_EXE_proglog"))
+        .arg(&files.log.dir);
+    for name in ["a", "b", "c"] {
+        let file = files.path(&format!("{name}.gz"));
+        fs::write(&file, gzip(format!("{name}\n").as_bytes())).unwrap();
+        command.arg(file);
+    }
+    printed(command, b"");
+    assert_eq!(files.lines(), "a b c");
+}

@@ -89,7 +89,11 @@ impl Family {
         self.parts.iter().any(|part| match &part.rotation {
             Some(rotation) if part.plain_path() == file.plain_path() => {
                 let is_later = next.rotation.is_some() && order::follows(part, next, &self.parts);
-                file.is_compressed() || self.is_expected(rotation) || is_later
+                // A file that was complete before `part` was written is not its compressed form, but an earlier part.
+                let is_hidden = file.is_compressed()
+                    && !part.is_compressed()
+                    && file.changed_ns < part.modified_ns;
+                !is_hidden && (file.is_compressed() || self.is_expected(rotation) || is_later)
             }
             _ => false,
         })

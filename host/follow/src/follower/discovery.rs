@@ -337,11 +337,13 @@ impl Follower<'_> {
                 !it.is_too_high() && schemes.contains(&(path, it.scheme()))
             };
             let is_alias = !followed.insert(key(&part));
-            if is_matched && (is_alias || originals_of(&part.path).any(is_of_scheme)) {
+            if is_alias && !is_matched {
+                self.note_once(notes::alias(&part.path));
+            }
+            if is_alias || is_matched && originals_of(&part.path).any(is_of_scheme) {
                 continue;
             }
-            let has_moved =
-                |mark: &Mark| !is_alias && mark.is_of(&part) && mark.is_in(&part, delimiter);
+            let has_moved = |mark: &Mark| mark.is_of(&part) && mark.is_in(&part, delimiter);
             match by_inode.get(&part.identity.1) {
                 Some(&at) if has_moved(&self.files[at].file.mark) => {
                     let turn = &mut self.files[at];
