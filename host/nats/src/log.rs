@@ -28,6 +28,7 @@ use crate::{
     outage::OutageReporter,
     producers::Producers,
     reader::{Blocks, Bounds, Reader, SearchKey},
+    scan::READ_BYTES,
     turns::Turns,
     wire::{milliseconds, time_of},
     writer::{Counters, Writer},
@@ -224,15 +225,23 @@ impl Engine for NatsLog {
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
         let end = self.bounds_for(self.next_offset()?)?.last.next;
-        let first = self
+        let mut from = self
             .reader
             .first_above(SearchKey::Timestamp, timestamp_ms.saturating_sub(1))?;
-        if first >= end {
-            return Ok(end);
+        // Search later blocks too: the record that set this block's `latest_ms` may have been removed.
+        let mut bytes = 1;
+        while from < end {
+            for block in self.reader.blocks(from, bytes)?.iter() {
+                if let Some(found) =
+                    records(&block.frames).find(|it| it.timestamp_ms() >= Some(timestamp_ms))
+                {
+                    return Ok(found.offset().min(end));
+                }
+                from = block.head.next;
+            }
+            bytes = READ_BYTES;
         }
-        let blocks = self.block_of(first)?;
-        let found = records(&blocks[0].frames).find(|it| it.timestamp_ms() >= Some(timestamp_ms));
-        Ok(found.map_or(first, |record| record.offset()))
+        Ok(end)
     }
 
     fn truncate_before(&self, offset: Offset) -> Result<()> {

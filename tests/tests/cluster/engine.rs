@@ -19,6 +19,7 @@ use crate::{
 
 on_each_store!(plain:
     retention_removes_old_blocks_and_an_empty_log_keeps_its_offset,
+    a_search_by_time_ignores_removed_records,
 );
 
 #[test]
@@ -102,6 +103,22 @@ fn compare_random_calls(stores: &[&dyn Store]) {
         };
         assert!(frames(native) == frames(&*remote));
     }
+}
+
+fn a_search_by_time_ignores_removed_records(store: &dyn Store) {
+    let log = store
+        .home("timed")
+        .open(Mode::Write, Options::new())
+        .unwrap();
+    for time_ms in [9, 1, 3] {
+        log.append_batch(&[NewRecord::new("x").timestamp_ms(time_ms)])
+            .unwrap();
+    }
+    log.truncate_before(Offset(1)).unwrap();
+    assert_eq!(
+        [1, 2, 4].map(|it| log.first_since(it).unwrap().0),
+        [1, 2, 3]
+    );
 }
 
 fn retention_removes_old_blocks_and_an_empty_log_keeps_its_offset(store: &dyn Store) {

@@ -277,6 +277,8 @@ fn a_command_cannot_write_to_a_stream_behind_the_servers() {
     assert_eq!(run("read shop/streams/s 0"), Some(0));
     drop(server);
     wait_until("the claim is gone", || run(truncate) == Some(0));
+    assert_eq!(run("append shop/streams/missing"), Some(4));
+    assert_eq!(run("append unserved/streams/plain"), Some(0));
 }
 
 fn all_servers_know_the_redacted_offsets_of_a_mirrored_stream(store: &dyn Store) {

@@ -158,6 +158,23 @@ impl Storage {
         done.and_then(|done| Ok(closed.map(|()| done)?))
     }
 
+    /// Fails for a missing stream of a server on NATS. A writer would create a log that is never served, and blocks the name.
+    fn refuse_missing_stream(&self, home: &Home) -> Result<()> {
+        let exists = |home: &Home| match home.open(Mode::Read, Options::new()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            opened => opened.map(|_| true),
+        };
+        if let Some(cluster @ Cluster::Nats) = self.cluster
+            && let Some((server, _)) = self.engine.clusters.server_of(cluster, self.text()?)?
+            && !exists(home)?
+            && exists(&server)?
+        {
+            let message = format!("there is no stream at {home}; create it through its server");
+            return Err(Failure::new("not_found", message));
+        }
+        Ok(())
+    }
+
     fn warn_if_stray(&self) {
         if let Some(stream) = &self.stream
             && !self.is_stream()
@@ -321,6 +338,7 @@ impl Target for Storage {
             self.warn_if_stray();
         }
         let home = self.home()?;
+        self.refuse_missing_stream(&home)?;
         let mut log = self.open_writer(&home, options, |_| ())?;
         if is_new && first > Offset(0) {
             log.skip_to_because(first, GapCause::Skipped)?;
