@@ -9,7 +9,7 @@ mod proxy;
 mod streams;
 mod subscription;
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use base64::{
     Engine as _,
@@ -350,7 +350,7 @@ impl Engine for RemoteLog {
             query += &format!("retain_bytes={bytes}&");
         }
         if let Some(age) = retention.age_max {
-            query += &format!("retain_seconds={}", age.as_secs());
+            query += &format!("retain_seconds={}", seconds_at_least(age));
         }
         let info = self.info(query.trim_end_matches(['?', '&']))?;
         Ok(info.retained_from.unwrap_or(info.lowest_offset))
@@ -415,6 +415,12 @@ fn if_routed<T>(answer: Result<T>) -> Result<Option<T>> {
     }
 }
 
+/// Rounds up, so that retention removes no record that is younger than `age`.
+fn seconds_at_least(age: Duration) -> u64 {
+    age.as_secs()
+        .saturating_add((age.subsec_nanos() > 0).into())
+}
+
 fn lacking(what: &str) -> Error {
     let message = format!("the server's response has no {what}");
     Error::new(ErrorKind::Io, message)
@@ -422,4 +428,16 @@ fn lacking(what: &str) -> Error {
 
 fn needs_directory() -> Error {
     invalid("this operation needs the log's directory; run it on the server")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_age_is_rounded_up_to_seconds() {
+        let ages = [0, 999, 1000, 1001].map(Duration::from_millis);
+        assert_eq!(ages.map(seconds_at_least), [0, 1, 1, 2]);
+        assert_eq!(seconds_at_least(Duration::MAX), u64::MAX);
+    }
 }

@@ -313,9 +313,13 @@ impl Engine for NatsLog {
             .total_bytes
             .saturating_sub(retention.bytes_max.unwrap_or(u64::MAX));
         if removed > first.position() {
-            // Round up to a whole block, but never remove the newest block.
+            // Round up to a whole block, but never remove the newest block that has frames. Markers may follow it.
             let within = self.reader.first_above(SearchKey::Bytes, removed - 1)?;
-            from = self.block_of(within)?[0].head.next.min(last.first);
+            let head = self.block_of(within)?[0].head;
+            from = match head.total_bytes < last.total_bytes {
+                true => head.next,
+                false => head.first,
+            };
         }
         if let Some(age) = retention.age_max {
             let now_ms = now_ms.map_or_else(|| self.cautious_now_ms(), Ok)?;

@@ -164,6 +164,21 @@ fn a_refused_sync_fails_no_written_append_of_its_commit() {
 }
 
 #[test]
+fn a_server_keeps_no_streams_on_disk_whose_list_is_in_memory() {
+    let nodes = Nodes::start(1, SYNCED);
+    drop(serve(
+        &nodes,
+        "--dir shop --durability written --nats-storage memory",
+    ));
+    let words = "serve --dir shop --durability written --engine nats --listen 127.0.0.1:0";
+    // The first server's claim may outlast it for a moment.
+    wait_until("the server is refused", || {
+        let told = nodes.proglog(words).output().unwrap().stderr;
+        String::from_utf8_lossy(&told).contains("--nats-storage memory")
+    });
+}
+
+#[test]
 fn an_old_server_is_refused() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

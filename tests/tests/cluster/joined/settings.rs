@@ -131,6 +131,10 @@ fn a_new_size_limit_keeps_its_bytes_and_the_newest_message(store: &dyn Store) {
         wait_until("old records are removed", || lowest(&first) >= expected);
         assert_eq!(lowest(&first), expected);
     }
+    assert_eq!(
+        first.json("GET /v1/info/s?retain_bytes=100", "")["retained_from"],
+        11
+    );
     drop(first);
     let [later] = join(store, "");
     let closed = [("stream-closed", "true")];
