@@ -104,6 +104,18 @@ for (const [engine, startStore] of Object.entries({ local: undefined, nats: star
       }
     });
 
+    test("positions of followed files are stored only with a verdict", async () => {
+      const route = `POST positions/${await create()}`;
+      const body = JSON.stringify({ files: [{ id: "f#0123456789ab", origin: "here" }] });
+      const stored = async () => JSON.parse((await ok(ada, route, '{"origins":["here"]}')).text).files.length;
+      backend.judge = refuse;
+      assert.equal((await send(ada, route, body)).status, 400);
+      backend.judge = accept;
+      assert.equal(await stored(), 0);
+      await ok(ada, route, body);
+      assert.equal(await stored(), 1);
+    });
+
     test("no user can forge or omit an author, and forks and imports keep theirs", async () => {
       const [stream, forged] = [await create(), await frames([1], 0, FORGED)];
       const fork = { "stream-forked-from": `/v1/stream/plain/${streams}` };

@@ -227,6 +227,61 @@ fn every_kind_of_live_read_counts_until_its_client_has_left() {
 }
 
 #[test]
+fn a_follower_holds_only_its_share_of_places_and_no_reader_for_an_ended_stream() {
+    let site = site(&["--memory-max", "16M", "--token-live-readers-max", "1000"]);
+    let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
+    assert_eq!(a.create("0", &[]), 201);
+    let streams = Vec::from_iter((0..900).map(|it| format!(r#""{it}":"now""#)));
+    let body = format!(r#"{{"streams":{{{}}}}}"#, streams.join(","));
+    let length = format!("Content-Length: {}\r\n", body.len());
+    let _followers = [(); 3].map(|()| {
+        let client = a.begin("POST /v1/follow", &length, body.as_bytes());
+        let mut lines = BufReader::new(&client).lines().map(Result::unwrap);
+        assert_eq!(lines.next().unwrap(), "HTTP/1.1 200 OK");
+        // All streams but one are missing, and end with their first event.
+        assert!(lines.filter(|it| it == "event: stream").nth(899).is_some());
+        client
+    });
+    assert_eq!(
+        head(&a.begin("POST /v1/follow", &length, body.as_bytes())).0,
+        429
+    );
+    assert_eq!(
+        head(&b.begin("POST /v1/follow", &length, body.as_bytes())).0,
+        200
+    );
+}
+
+#[test]
+fn floods_of_parameters_and_items_are_refused_briefly() {
+    let site = site(&["--memory-max", "16M"]);
+    let a = Tenant(&site, "a");
+    let query = String::from_iter((0..1000).map(|it| format!("{it}&")));
+    let refused = a.ask(&format!("GET /v1/records?{query}"), &[], "");
+    assert!(refused.0.body().contains("more than 32 parameters"));
+    let items = format!("[{}{{}}]", "{},".repeat(130_000));
+    for (request, body) in [
+        (
+            "POST /v1/positions",
+            format!(r#"{{"x":"\"","files":{items}}}"#),
+        ),
+        ("POST /v1/effects", format!(r#"[{{"unknown":{items}}}]"#)),
+        ("POST /v1/effects", items.clone()),
+    ] {
+        assert_refused(&a.ask(request, &[], &body), 413, "--memory-max");
+    }
+    assert_eq!(
+        a.status(
+            "POST /v1/positions",
+            &format!(r#"{{"origins":["{items}"]}}"#)
+        ),
+        200
+    );
+    let quoting = a.ask("POST /v1/effects", &[], &text(100_000));
+    assert!(quoting.status() == 400 && quoting.0.body().len() < 9000);
+}
+
+#[test]
 fn a_makers_users_have_their_own_limits_within_the_makers() {
     let flags = "--user-live-readers-max 2 --token-live-readers-max 3 --token-streams-max 1 --memory-max 64M";
     let site = site(&Vec::from_iter(flags.split(' ')));

@@ -37,9 +37,8 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
     };
     let tenant =
         (call.server.tenants).of(&caller.tenant, caller.named_user(), call.server.quotas());
-    let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
     let room = Room {
-        free_connections: BUDGET.connections_max.saturating_sub(connections),
+        free_connections,
         requests: (call.head.version > Version::HTTP_11).then_some(BUDGET.http2_requests_max),
     };
     match tenant.admit(room) {
@@ -62,6 +61,11 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
             Ok(close_if(refusal.closes, refusal.error.into_response()))
         }),
     }
+}
+
+fn free_connections() -> usize {
+    let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
+    BUDGET.connections_max.saturating_sub(connections)
 }
 
 fn close_if(closes: bool, mut response: Response) -> Response {

@@ -32,6 +32,8 @@ pub(super) const RECORD_OVERHEAD_BYTES: usize = 320;
 const PARSED_INLINE_BYTES: usize = 64 << 10;
 /// The limit for a body that has no records.
 const SMALL_BODY_BYTES: usize = 4 << 10;
+/// How many nested values a JSON element may have, and still count as one item.
+const VALUES_PER_ITEM: usize = 32;
 /// The headers whose values a stream stores.
 const STORED_HEADERS: [&str; 3] = ["content-type", "stream-expires-at", "stream-seq"];
 
@@ -215,6 +217,28 @@ impl Call {
             .await
     }
 
+    /// Like [`Call::parse`], for JSON that has no records. Limits the number of its items, because a parsed item can be
+    /// a hundred times as large as its text.
+    pub(super) async fn parse_document<T: Send + 'static>(
+        &mut self,
+        body: Charged,
+        parse: impl FnOnce(Vec<u8>) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<(T, Share)> {
+        // The margin lets even the smallest server import a stream's state with the most producers.
+        let (bytes, items_max) = (body.0.len(), BUDGET.records_max / 4 * 5);
+        let count = move || Ok((count_items(&body.0), body));
+        let (items, body) = self.compute(bytes, count).await?;
+        if items > items_max {
+            let message = format!(
+                "the body has more than {items_max} items; send fewer, or raise `proglog serve --memory-max`"
+            );
+            return Err(ServerError::protocol(413, "too_large", message));
+        }
+        let memory = append_memory(bytes, items).await?;
+        self.compute(bytes, move || Ok((parse(body.0)?, memory)))
+            .await
+    }
+
     /// Runs `work` inline, or on another thread if `bytes`, the size of its input, is large.
     pub(super) async fn compute<T: Send + 'static>(
         &mut self,
@@ -237,6 +261,27 @@ fn count_separators(body: &[u8]) -> usize {
             .sum()
     };
     body.chunks(128).map(|it| usize::from(count(it))).sum()
+}
+
+/// Counts the top-level elements of `json`, and each element's nested values beyond [`VALUES_PER_ITEM`].
+fn count_items(json: &[u8]) -> usize {
+    let (mut items, mut nested, mut depth) = (0, 0, 0_isize);
+    let (mut bytes, mut is_in_string) = (json.iter(), false);
+    while let Some(&byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            b']' | b'}' => depth -= 1,
+            b'[' | b'{' | b',' => {
+                depth += isize::from(byte != b',');
+                nested = if depth > 1 { nested + 1 } else { 0 };
+                items += usize::from(nested == 0 || nested > VALUES_PER_ITEM);
+            }
+            _ => {}
+        }
+    }
+    items
 }
 
 /// Fails if `count` has reached the record limit per request. `whole` and `parts` are nouns for the error message.

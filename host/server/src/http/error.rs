@@ -10,6 +10,9 @@ use serde::Serialize;
 use super::{ConflictJson, durable, json_line, json_response, kind_name, records, unpack::CODINGS};
 use crate::{ErrorKind, ServerError};
 
+/// The limit for a message. It may quote the request, and the memory budget does not count error responses.
+const MESSAGE_BYTES_MAX: usize = 8 << 10;
+
 impl ServerError {
     pub(super) fn status_and_kind(&self) -> (u16, &'static str) {
         match self {
@@ -71,7 +74,12 @@ impl ServerError {
             lowest_offset: it.start,
             next_offset: it.end,
         });
-        let (error, (_, kind)) = (self.to_string(), self.status_and_kind());
+        let (mut error, (_, kind)) = (self.to_string(), self.status_and_kind());
+        if error.len() > MESSAGE_BYTES_MAX {
+            let kept = MESSAGE_BYTES_MAX / 2;
+            let [from, to] = [kept, error.len() - kept].map(|it| error.floor_char_boundary(it));
+            error.replace_range(from..to, "…");
+        }
         json_line(&ErrorJson {
             error,
             kind,

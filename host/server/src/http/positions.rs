@@ -3,9 +3,15 @@
 use axum::response::Response;
 use proglog_engine::{numbers::FilesVersion, wire::without_bom};
 
-use super::{call::Call, json};
+use super::{
+    call::{Call, append_memory},
+    json,
+};
 use crate::{
-    Home, Outcome, ServerError, log::ServedLog, metadata::positions, storage::home::until_won,
+    Home, Outcome, ServerError,
+    log::{Messages, ServedLog},
+    metadata::positions,
+    storage::home::until_won,
 };
 
 pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
@@ -13,6 +19,12 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let owner = call.owner();
     let now_ms = call.server.streams()?.wall_ms();
     let body = call.records_body().await?;
+    // Positions use up the quota of the stream's creator. Ask as for an append: backends refuse unknown actions.
+    if call.is_checked() {
+        let about = serde_json::json!({ "action": "append", "positions_bytes": body.0.len() });
+        call.approve(about, Messages::default(), &mut append_memory(0, 0).await?)
+            .await?;
+    }
     let parse = |body: Vec<u8>| {
         let body = without_bom(&body);
         // Require an object: serde would also accept the fields as an array.
@@ -26,8 +38,8 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
             ))
         })
     };
-    let (request, _memory): (positions::FollowerRequest, _) =
-        call.parse(body, false, parse).await?;
+    let (request, memory): (positions::FollowerRequest, _) =
+        call.parse_document(body, parse).await?;
     let is_json = stream.as_ref().is_some_and(|it| it.is_json);
     let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Block cuts and other position exchanges, but not appends.
@@ -67,7 +79,10 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         Ok(response)
     };
     let mut response = log
-        .call_alone(move |log| until_won(|| exchange(log)))
+        .call_alone(move |log| {
+            let _held = memory;
+            until_won(|| exchange(log))
+        })
         .await?;
     response.is_json = is_json;
     json(&response)

@@ -5,6 +5,9 @@ use proglog::{Durability, Offset};
 use super::parse_since;
 use crate::{Outcome, ServerError, access::Owner, log::Start, posted::WHOLE_NUMBER};
 
+/// More parameters than any route takes. It keeps the search for repeated ones short.
+const PARAMETERS_MAX: usize = 32;
+
 /// The query parameters that the handler has not consumed yet.
 pub(super) struct Query {
     left: Vec<(String, String)>,
@@ -23,7 +26,7 @@ impl Query {
     }
 
     fn of(query: &str, is_wanted: impl Fn(&str) -> bool) -> Outcome<Self> {
-        let parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
+        let parameters = form_urlencoded::parse(query.as_bytes());
         let mut left: Vec<(String, String)> = Vec::new();
         for (name, value) in parameters.filter(|it| is_wanted(&it.0)) {
             if left.iter().any(|(known, _)| *known == name) {
@@ -31,7 +34,12 @@ impl Query {
                     "the query has more than one `{name}`; give only one"
                 )));
             }
-            left.push((name, value));
+            if left.len() == PARAMETERS_MAX {
+                return Err(ServerError::invalid(format!(
+                    "the query has more than {PARAMETERS_MAX} parameters; give only those of this route"
+                )));
+            }
+            left.push((name.into_owned(), value.into_owned()));
         }
         let known = Vec::new();
         Ok(Self { left, known })

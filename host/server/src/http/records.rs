@@ -344,8 +344,11 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
             ServerError::invalid(format!("{error}; {advice}"))
         })
     };
-    let (state, _memory) = call.parse(body, true, parse).await?;
-    log.call_alone(move |log| adopt_effects(log, stream.as_deref(), &state))
-        .await?;
+    let (state, memory) = call.parse_document(body, parse).await?;
+    log.call_alone(move |log| {
+        let _held = memory;
+        adopt_effects(log, stream.as_deref(), &state)
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -61,6 +61,7 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
         small_appends: Pool::new(sixteenth, Some(Purpose::SmallAppends)),
         large_responses: Pool::new(3 * sixteenth, Some(Purpose::LargeResponses)),
         small_responses: Pool::new(sixteenth, Some(Purpose::SmallResponses)),
+        followed_streams: Pool::new(memory_bytes() >> 12, Some(Purpose::FollowedStreams)),
         records_max: usize::try_from(records_max).unwrap_or(usize::MAX),
         http2_requests_max: memory_bytes() >> 16,
         engine_bytes_max: bytes / 16 * 2,
@@ -97,6 +98,8 @@ pub(crate) struct Budget {
     small_appends: Pool,
     large_responses: Pool,
     small_responses: Pool,
+    /// The streams in all requests to `/v1/follow`: one per 4 KiB of memory.
+    pub(crate) followed_streams: Pool,
     /// The maximum number of records in one request. Needed because each record has a fixed memory overhead.
     pub(crate) records_max: usize,
     /// The maximum number of concurrent requests across all HTTP/2 connections: one per 64 KiB of memory.

@@ -83,15 +83,17 @@ pub(crate) struct Admission {
     /// This request's admission under the limits of the tenant's maker.
     of_maker: Option<Arc<Admission>>,
     live_readers: AtomicUsize,
-    /// Whether the tenant uses over seven eighths of its connections or requests. If so, live reads are refused.
+    room: Room,
+    /// Whether the tenant used over seven eighths of its connections or requests when this request arrived. If so, the
+    /// request's live reads are refused for as long as that lasts.
     pub(crate) is_crowded: bool,
 }
 
 /// The server capacity that tenants compete for.
 #[derive(Clone, Copy)]
 pub(crate) struct Room {
-    /// How many connections the server could still accept.
-    pub(crate) free_connections: usize,
+    /// Returns how many connections the server could still accept.
+    pub(crate) free_connections: fn() -> usize,
     /// The server's limit on concurrent HTTP/2 requests. `None` for an HTTP/1 request.
     pub(crate) requests: Option<usize>,
 }
@@ -203,12 +205,10 @@ impl Tenant {
             delay: self.refusals.queue(REFUSAL_DELAY_MAX),
             closes,
         };
-        let (free, requests) = (room.free_connections, room.requests.unwrap_or(REQUESTS));
-        let is_nearly = |count: usize, count_max: usize| count > count_max - count_max / 8;
         let mut is_crowded = false;
         if let Some(is_new) = is_new {
             let connections = self.connections.load(SeqCst);
-            let connections_max = self.quota.share_of(free + connections).max(CONNECTIONS_MIN);
+            let connections_max = self.share_of((room.free_connections)() + connections);
             if is_new && connections > connections_max {
                 // Stop counting the connection, so that its pending HTTP/2 requests are refused too.
                 drop(CONNECTION.try_with(|last| lock(last).take()));
@@ -229,7 +229,7 @@ impl Tenant {
                 false,
             ));
         }
-        let requests_max = self.quota.share_of(requests).max(CONNECTIONS_MIN);
+        let requests_max = self.share_of(room.requests.unwrap_or(REQUESTS));
         let Some(requests) = add_within(&self.requests, 1, requests_max) else {
             let error = self.busy("too many requests at the same time", "share");
             return Err(refusal(error, false));
@@ -238,8 +238,23 @@ impl Tenant {
             tenant: self,
             of_maker: None,
             live_readers: AtomicUsize::new(0),
+            room,
             is_crowded: is_crowded || is_nearly(requests, requests_max),
         })
+    }
+
+    /// Returns how many of these connections or requests the tenant may have.
+    fn share_of(&self, available: usize) -> usize {
+        self.quota.share_of(available).max(CONNECTIONS_MIN)
+    }
+
+    /// Returns whether the tenant now uses nearly all of its connections or requests.
+    fn is_crowded(&self, room: Room) -> bool {
+        let (connections, requests) = (self.connections.load(SeqCst), self.requests.load(SeqCst));
+        is_nearly(
+            connections,
+            self.share_of((room.free_connections)() + connections),
+        ) || is_nearly(requests, self.share_of(room.requests.unwrap_or(REQUESTS)))
     }
 
     fn and_maker(&self) -> impl Iterator<Item = &Self> {
@@ -300,6 +315,11 @@ impl Tenant {
 }
 
 impl Admission {
+    fn release_readers(&self, streams: usize) {
+        self.live_readers.fetch_sub(streams, SeqCst);
+        self.tenant.live_readers.fetch_sub(streams, SeqCst);
+    }
+
     /// Returns how long the response must pause to keep to the tenant's rate.
     pub(crate) fn pause(&self) -> Option<Duration> {
         self.tenant
@@ -324,12 +344,24 @@ pub(crate) fn follow(streams: usize) -> Outcome<()> {
         return Ok(());
     };
     count_readers(&admission, streams)?;
-    (admission.of_maker.as_ref()).map_or(Ok(()), |it| count_readers(it, streams))
+    (admission.of_maker.as_ref())
+        .map_or(Ok(()), |it| count_readers(it, streams))
+        .inspect_err(|_| admission.release_readers(streams))
+}
+
+/// Releases one of the streams that [`follow`] has counted, before the response ends.
+pub(crate) fn unfollow() {
+    if let Some(admission) = admission() {
+        admission.release_readers(1);
+        if let Some(of_maker) = &admission.of_maker {
+            of_maker.release_readers(1);
+        }
+    }
 }
 
 fn count_readers(admission: &Admission, streams: usize) -> Outcome<()> {
     let tenant = &admission.tenant;
-    if admission.is_crowded {
+    if admission.is_crowded && tenant.is_crowded(admission.room) {
         return Err(tenant.busy("too many connections or requests for a live read", "share"));
     }
     let readers_max = usize::try_from(tenant.quota.live_readers_max).unwrap_or(usize::MAX);
@@ -389,6 +421,10 @@ pub(crate) fn on_connection<F: Future>(request: F) -> impl Future<Output = F::Ou
     CONNECTION.scope(CONNECTION.try_with(Arc::clone).unwrap_or_default(), request)
 }
 
+fn is_nearly(count: usize, count_max: usize) -> bool {
+    count > count_max - count_max / 8
+}
+
 /// Adds to a count and returns the sum, unless that would exceed `sum_max`.
 fn add_within(count: &AtomicUsize, more: usize, sum_max: usize) -> Option<usize> {
     let add = |count: usize| count.checked_add(more).filter(|&it| it <= sum_max);
@@ -400,7 +436,7 @@ pub(crate) mod tests {
     use super::*;
 
     const ROOM: Room = Room {
-        free_connections: 0,
+        free_connections: || 0,
         requests: Some(REQUESTS),
     };
 
@@ -435,7 +471,23 @@ pub(crate) mod tests {
         let follows = |it: &&Arc<_>| sync_scope(Some(Arc::clone(it)), || follow(1)).is_ok();
         assert_eq!(running.len(), 1638);
         assert_eq!(running.iter().filter(follows).count(), 1434);
+        let refused = Arc::clone(running.last().unwrap());
         drop(running);
         assert_eq!(tenant.live_readers.load(SeqCst), 0);
+        assert!(follows(&&refused), "the crowd has left");
+    }
+
+    #[test]
+    fn a_live_read_that_the_maker_refuses_does_not_count_for_the_user() {
+        let mut quotas = Quotas::DEFAULT;
+        quotas.token.live_readers_max = 1;
+        let user = Tenants::default().of(&"token:a".into(), Some(&"ada".into()), &quotas);
+        sync_scope(Arc::clone(&user).admit(ROOM).ok(), || {
+            assert!(follow(1).is_ok() && follow(1).is_err());
+            assert_eq!(user.live_readers.load(SeqCst), 1);
+            unfollow();
+            assert!(follow(1).is_ok());
+        });
+        assert!(user.and_maker().all(|it| it.live_readers.load(SeqCst) == 0));
     }
 }

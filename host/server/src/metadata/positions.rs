@@ -5,7 +5,7 @@
 //! file's path. Without a server, it also preserves positions after their records are removed. A position is [in
 //! doubt](FilePosition::is_in_doubt) only if records are removed before a server or the checkpoint has seen them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Offset, Record};
@@ -29,6 +29,8 @@ const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
 /// The approximate size of a position in JSON, excluding its strings.
 const POSITION_OVERHEAD_BYTES: usize = 140;
 const FORMER_OVERHEAD_BYTES: usize = 50;
+/// The length in base64 of the key with which a user's producer ids begin.
+const USER_KEY_CHARS: usize = 24;
 
 /// How far one followed file was appended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,25 +211,34 @@ pub(crate) fn update(
         file.is_in_doubt |= file.is_open || file.origin.is_none() || cut.contains(key);
     }
     let is_loading = request.is_loading;
-    let mut answered = Vec::new();
+    let (mut ahead, mut unreadable) = (BTreeMap::new(), BTreeMap::new());
+    // Read each record only once, however many positions name it.
+    let mut is_unreadable = |offset: Offset| {
+        Ok(match unreadable.entry(offset) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(new) => *new.insert(offset < end && read_sound(log, offset)?.is_none()),
+        })
+    };
     for mut sent in request.files {
         let key = key_of(&sent.id).unwrap_or_default();
         sent.stored_id = Some(key.clone())
             .filter(|it| *it != sent.id)
             .unwrap_or_default();
         let (file, sequence) = (files.entry(key).or_default(), sent.sequence);
-        file.merge(sent, log, end, is_loading)?;
+        file.merge(sent, &mut is_unreadable, is_loading)?;
         if !is_loading && file.sequence > sequence {
-            answered.push(file.clone());
+            ahead.insert(file.id.clone(), file.clone());
         }
     }
     let mut files: Vec<_> = files.into_values().collect();
     let is_incomplete = forget_idle(&mut files) || is_new && is_overtaken;
     let incomplete_ms = is_incomplete.then_some(now_ms).or(stored.incomplete_ms);
+    let origins = BTreeSet::from_iter(request.origins);
     let is_asked = |it: &&FilePosition| match &it.origin {
-        Some(origin) => request.origins.contains(origin),
-        None => !request.origins.is_empty(),
+        Some(origin) => origins.contains(origin),
+        None => !origins.is_empty(),
     };
+    let mut answered = Vec::from_iter(ahead.into_values());
     answered.extend(files.iter().filter(is_asked).cloned());
     // Return only the files in the caller's namespace.
     answered.retain(|it| key_of(&it.id).as_deref() == Some(it.key()));
@@ -288,6 +299,11 @@ impl FilePosition {
         }
     }
 
+    /// Identifies the user who follows the file. Empty if the follower is no user.
+    fn user(&self) -> &str {
+        self.stored_id.get(..USER_KEY_CHARS).unwrap_or_default()
+    }
+
     /// Forgets a position whose record was cut.
     fn rewind(&mut self, is_in_doubt: bool) {
         (self.sequence, self.offset, self.mark) = (0, None, String::new());
@@ -316,10 +332,15 @@ impl FilePosition {
 
     /// Merges the follower's position `sent` into this one. Accepts a higher sequence only if its record is removed or
     /// damaged, because the scan of the log would have found a readable record.
-    fn merge(&mut self, sent: Self, log: &dyn Engine, end: Offset, is_loading: bool) -> Result<()> {
+    fn merge(
+        &mut self,
+        sent: Self,
+        is_unreadable: impl FnOnce(Offset) -> Result<bool>,
+        is_loading: bool,
+    ) -> Result<()> {
         let is_taken = match sent.offset {
             _ if sent.sequence <= self.sequence => sent.sequence == self.sequence,
-            Some(offset) => offset < end && read_sound(log, offset)?.is_none(),
+            Some(offset) => is_unreadable(offset)?,
             None => false,
         };
         let known = std::mem::replace(self, sent);
@@ -405,6 +426,15 @@ fn forget_idle(files: &mut Vec<FilePosition>) -> bool {
     let mut is_missed = false;
     if bytes > CHECKPOINT_BYTES_MAX {
         files.sort_by_key(|it| std::cmp::Reverse((!it.is_gone, it.is_open, it.offset)));
+        // Rank each file by its user's running total, so that the user who stores the most loses files first.
+        let mut totals = BTreeMap::<String, usize>::new();
+        let mut ranked = Vec::from_iter(files.drain(..).map(|file| {
+            let total = totals.entry(file.user().to_owned()).or_default();
+            *total += file.bytes();
+            (*total, file)
+        }));
+        ranked.sort_by_key(|it| it.0);
+        files.extend(ranked.into_iter().map(|it| it.1));
         while let Some(file) = files.pop_if(|_| bytes > CHECKPOINT_BYTES_MAX) {
             bytes -= file.bytes();
             is_missed |= !file.is_gone;
@@ -412,4 +442,23 @@ fn forget_idle(files: &mut Vec<FilePosition>) -> bool {
         files.sort_by(|a, b| a.key().cmp(b.key()));
     }
     is_missed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_cannot_displace_the_positions_of_others() {
+        let file = |user: &str, number: u32| FilePosition {
+            stored_id: key(format!("~{user:_<16}:{number:012}").as_bytes()),
+            path: "x".repeat(16_000),
+            is_open: user == "bob",
+            ..FilePosition::default()
+        };
+        let mut files = vec![file("ada", 0)];
+        files.extend((0..1100).map(|it| file("bob", it)));
+        assert!(forget_idle(&mut files));
+        assert!(files.len() == 1039 && files.contains(&file("ada", 0)));
+    }
 }

@@ -12,7 +12,7 @@ use std::{
     fmt::Write as _,
     mem,
     pin::{Pin, pin},
-    sync::{Arc, LazyLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -28,7 +28,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::{
     select,
-    sync::{Semaphore, SemaphorePermit, watch},
+    sync::watch,
     time::{Instant, Sleep, sleep},
 };
 
@@ -44,7 +44,11 @@ use crate::{
     ErrorKind, Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
     http::{Server, call::Call, clustered, socket::Lender},
-    limits::{blocking, budget::memory_bytes, tenant},
+    limits::{
+        blocking,
+        budget::{BUDGET, Charged, Share},
+        tenant,
+    },
     log::{Chunk, Cursor, InUse, Need, ServedLog, Start},
     streams,
 };
@@ -65,9 +69,6 @@ const CONFIRMED_AT_ONCE: usize = 8;
 const NAME_BYTES_MAX: usize = 1024;
 /// In an event's id, stands for a stream that has ended.
 const ENDED: &str = "x";
-
-/// Limits the streams followed by all requests to one per 4 KiB of the memory budget.
-static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(memory_bytes() >> 12));
 
 /// The parameter `format`.
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -174,7 +175,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
             ))
         })
     };
-    let (listed, _memory) = call.parse(body, true, parse).await?;
+    let (listed, _memory) = call.parse_document(body, parse).await?;
     let (bytes_max, has_map) = (listed.bytes_max, !listed.streams.is_empty());
     let is_once = listed.once;
     if has_map && (bytes_max.is_some() || is_once || !listed.list.is_empty()) {
@@ -189,7 +190,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
     });
     let followed = |item: Item| {
         Ok(Followed {
-            token: item.token,
+            token: item.token.filter(|_| call.server.tokens.is_some()),
             ..Followed::new(item.stream, parse_start(&item.offset)?)
         })
     };
@@ -234,11 +235,14 @@ async fn answer(
         let message = format!("a name has over {NAME_BYTES_MAX} bytes; give the names of streams");
         return Err(ServerError::invalid(message));
     }
-    let count = u32::try_from(streams.len()).unwrap_or(u32::MAX);
-    let _places = PLACES.try_acquire_many(count).map_err(|_| {
-        let message = "the server follows too many streams; try again later, or raise `proglog serve --memory-max`";
-        ServerError::protocol(503, "busy", message)
-    })?;
+    let mut places = None;
+    match BUDGET.followed_streams.try_grow(&mut places, streams.len()) {
+        Err(ServerError::Busy) => {
+            let message = "the server follows too many streams; try again later, or raise `proglog serve --memory-max`";
+            return Err(ServerError::protocol(503, "busy", message));
+        }
+        taken => taken?,
+    }
     if streams.iter().all(|it| it.start.is_none()) {
         return Ok(no_more_events());
     }
@@ -271,7 +275,7 @@ async fn answer(
         keep_alive: Box::pin(sleep(KEEP_ALIVE)),
         lender: call.lender.take(),
         unsent: VecDeque::new(),
-        _places,
+        _places: places,
     });
     for (index, error) in refusals {
         state.fail(index, &error, None);
@@ -528,7 +532,7 @@ struct Turns {
     /// `None` once the client has closed its sending side.
     lender: Option<Lender>,
     unsent: VecDeque<Bytes>,
-    _places: SemaphorePermit<'static>,
+    _places: Option<Share>,
 }
 
 impl Turns {
@@ -592,7 +596,13 @@ impl Turns {
         };
         match wait.filter(|_| !self.form.is_once()) {
             Some(wait) => self.turns.push(turn(index, wait, caller)),
-            None => self.streams[index].source = None,
+            None => {
+                let ended = &mut self.streams[index];
+                (ended.source, ended.pin) = (None, None);
+                if ended.is_counted && !self.form.is_once() {
+                    tenant::unfollow();
+                }
+            }
         }
         Ok(())
     }
@@ -613,7 +623,10 @@ impl Turns {
         }
         let (chunk, mut notice) = self.read(turn).await?;
         if let Some(members) = description {
-            notice = Bytes::from([members.as_bytes(), &b","[..], &notice[..]].concat());
+            let both = [members.as_bytes(), &b","[..], &notice[..]].concat();
+            drop((members, notice));
+            let memory = BUDGET.responses(both.len()).take(both.len()).await?;
+            notice = Bytes::from_owner(Charged(both, Some(memory)));
         }
         Ok(Some((chunk, notice)))
     }

@@ -3,10 +3,7 @@
 use axum::body::Bytes;
 use proglog::{Damaged, Frame, Frames, Offset, Record};
 
-use crate::{Outcome, ServerError};
-
-/// The maximum number of records in a batch. It exceeds the capacity of a default-sized index.
-const RECORDS_MAX: usize = 1 << 20;
+use crate::{Outcome, ServerError, limits::budget::BUDGET};
 
 /// Records that were appended together.
 pub(super) struct SourceBatch {
@@ -21,6 +18,7 @@ pub(super) struct Batches {
     first: Option<Frame>,
     /// The lowest offset that the next frame may have.
     next: Offset,
+    records_max: usize,
 }
 
 impl Batches {
@@ -29,6 +27,7 @@ impl Batches {
             rest: Frames::new(frames),
             first: None,
             next: Offset(0),
+            records_max: BUDGET.records_max,
         }
     }
 
@@ -42,9 +41,10 @@ impl Batches {
                 Frame::Record(_) if last.is_some_and(|last| frame.offsets().start > last) => {
                     (self.first, is_whole) = (Some(frame), true)
                 }
-                Frame::Record(_) if records.len() == RECORDS_MAX => {
+                Frame::Record(_) if records.len() == self.records_max => {
                     let message = format!(
-                        "a batch has more than {RECORDS_MAX} records; append smaller batches"
+                        "a batch has more than {} records; append smaller batches",
+                        self.records_max
                     );
                     return Err(ServerError::protocol(413, "too_large", message));
                 }

@@ -39,6 +39,8 @@ pub(crate) enum Purpose {
     SmallResponses,
     LargeResponses,
     Checks,
+    /// Counted in streams instead of bytes.
+    FollowedStreams,
 }
 
 impl Purpose {
@@ -50,7 +52,7 @@ impl Purpose {
 #[derive(Default)]
 pub(super) struct Memory {
     /// One for each [`Purpose`].
-    portions: [Portion; 6],
+    portions: [Portion; 7],
     /// The shared bodies that the tenant holds, by their address.
     adopted: Mutex<HashMap<usize, Weak<Adopted>>>,
 }
@@ -158,6 +160,7 @@ impl Held {
             Purpose::SmallAppends | Purpose::LargeAppends => "too many waiting appends",
             Purpose::SmallResponses | Purpose::LargeResponses => "too many unread responses",
             Purpose::Checks => "too many requests in their checks",
+            Purpose::FollowedStreams => "too many followed streams",
         };
         self.tenant.busy(what, "share")
     }

@@ -72,15 +72,16 @@ impl CopiedState {
             Error::new(ErrorKind::InvalidArgument, message)
         };
         let (mut this, mut redacted) = (Self::default(), Vec::new());
-        for it in serde_json::from_slice::<Vec<StateItem>>(json).map_err(|it| invalid(&it))? {
-            if let Some(text) = it.summary {
+        let mut items: Vec<StateItem> = serde_json::from_slice(json).map_err(|it| invalid(&it))?;
+        for it in &mut items {
+            if let Some(text) = it.summary.take() {
                 let bytes = BASE64_STANDARD.decode(text).map_err(|it| invalid(&it))?;
                 this.summary = Some((it.effect.offset, bytes));
             }
             redacted.extend(it.redacted_from.map(|first| (first, it.effect.offset.0)));
-            this.refusals.extend(it.refusal.map(|it| *it));
-            this.effects.push(it.effect);
+            this.refusals.extend(it.refusal.take().map(|it| *it));
         }
+        this.effects = items.into_iter().map(|it| it.effect).collect();
         this.redacted = redacted.into();
         Ok(this)
     }
