@@ -8,16 +8,19 @@ mod tests;
 
 use std::{
     mem,
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, OnceLock},
     time::Duration,
 };
 
 use axum::{
     Router,
+    body::{Body, Bytes},
     extract::Request as HttpRequest,
     http::{HeaderValue, header},
     response::{IntoResponse, Response as HttpResponse},
 };
+use futures_util::stream::try_unfold;
+use http_body_util::BodyExt;
 use proglog::{Frames, Offset};
 use prost::Message;
 use tokio::{sync::mpsc, time::sleep};
@@ -60,7 +63,7 @@ const NO_SUCH_OFFSET: HeaderValue = HeaderValue::from_static("404");
 const STATUS: &str = "grpc-status";
 /// The maximum number of appends in one `ProduceStream` call whose answers have not been sent yet.
 const ANSWERS_MAX: usize = 64;
-/// How long to wait for new records before checking that the client is still connected.
+/// How long one read waits for new records, and how often a health watch polls.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// The client of a gRPC call. Its token is checked repeatedly, because a streaming call may outlive the token.
@@ -94,6 +97,14 @@ impl Client {
         ))
     }
 
+    /// Like [`Client::of`], for a call with one message that has no record. Waits for that message.
+    async fn of_unary(call: Call) -> Outcome<(Self, HttpRequest)> {
+        let (client, request) = Self::of(call)?;
+        let (head, body) = request.into_parts();
+        let (body, _) = Incoming::small(body).into_unary().await;
+        Ok((client, HttpRequest::from_parts(head, body)))
+    }
+
     /// Queues an append, and returns a future for its answer. Appends enter the log in the order of these calls.
     async fn begin_append(
         &self,
@@ -112,40 +123,45 @@ impl Client {
         })
     }
 
-    /// Returns a batch of records and the starting point for the next read. The records count against the memory budget
+    /// Returns a batch of frames and the starting point for the next read. The frames count against the memory budget
     /// until they are dropped.
-    async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
+    async fn read(&self, read: Read) -> Outcome<(Bytes, Start)> {
         let Server { root, stopping, .. } = &*self.server;
         let (chunk, frames) = root.reading(stopping, Records::Frames).read(read).await?;
-        Ok((Frames::new(frames), Start::At(chunk.next)))
+        Ok((frames, Start::At(chunk.next)))
     }
+}
 
-    /// Sends records, and waits for more, until the client leaves or the server stops.
-    async fn follow(
-        &self,
-        from: Offset,
-        sender: &mpsc::Sender<Result<ConsumeResponse, Status>>,
-    ) -> Outcome<()> {
-        tenant::follow(1)?;
-        let mut start = Start::At(from.into());
-        while !sender.is_closed() && !*self.server.stopping.borrow() {
+/// The state of a `ConsumeStream` call.
+struct Consumer {
+    client: Client,
+    start: Start,
+    /// The unsent records, and their frames. These keep the memory reserved until the last record has been sent.
+    batch: Option<(Frames, Bytes)>,
+}
+
+impl Consumer {
+    /// Waits for the next record. Fails when the server stops, so that the client does not take that for the log's end.
+    async fn next(&mut self) -> Outcome<ConsumeResponse> {
+        let caller = self.client.caller.as_deref();
+        loop {
+            if let Some(record) = self.batch.as_mut().and_then(|it| it.0.next()) {
+                caller.map_or(Ok(()), Caller::check)?;
+                return Ok(response(&record.map_err(|_| ServerError::Bug)?));
+            }
+            self.batch = None;
+            if *self.client.server.stopping.borrow() {
+                return Err(ServerError::Stopping);
+            }
             let read = Read {
-                start,
+                start: self.start.clone(),
                 scope: Scope::Records,
                 bytes_max: Read::BYTES_MAX,
                 wait: WAIT,
             };
-            let (frames, next) = while_valid(self.caller.as_deref(), self.read(read)).await?;
-            start = next;
-            for record in frames {
-                let record = record.map_err(|_| ServerError::Bug)?;
-                self.caller.as_deref().map_or(Ok(()), Caller::check)?;
-                if sender.send(Ok(response(&record))).await.is_err() {
-                    break;
-                }
-            }
+            let (frames, next) = while_valid(caller, self.client.read(read)).await?;
+            (self.batch, self.start) = (Some((Frames::new(frames.clone()), frames)), next);
         }
-        Ok(())
     }
 }
 
@@ -160,7 +176,10 @@ fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<ProstCod
 
 pub(super) async fn produce(call: Call) -> Outcome<HttpResponse> {
     let (client, request) = Client::of(call)?;
-    let mut grpc = grpc().max_decoding_message_size(client.server.options.body_bytes_max);
+    let ((head, body), bytes_max) = (request.into_parts(), client.server.options.body_bytes_max);
+    let (body, _memory) = Incoming::new(body, bytes_max).into_unary().await;
+    let request = HttpRequest::from_parts(head, body);
+    let mut grpc = grpc().max_decoding_message_size(bytes_max);
     let produce = service_fn(async |request: Request<ProduceRequest>| {
         let appended = client.begin_append(request.into_inner()).await?;
         appended.await.map(Response::new)
@@ -185,7 +204,11 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
                 else {
                     return;
                 };
-                let begun = async { client.begin_append(request?).await }.await;
+                let begun = async {
+                    let (request, _memory) = request?;
+                    client.begin_append(request).await
+                };
+                let begun = begun.await;
                 let has_failed = begun.is_err();
                 if sender.send(begun).await.is_err() || has_failed {
                     return;
@@ -199,10 +222,11 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
 }
 
 pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
-    let (client, request) = Client::of(call)?;
+    let ((client, request), memory) = (Client::of_unary(call).await?, OnceLock::new());
     let consume = service_fn(async |request: Request<ConsumeRequest>| {
         let offset = Offset(request.into_inner().offset);
-        let (mut frames, _) = client.read(one_record(offset)).await?;
+        let (frames, _) = client.read(one_record(offset)).await?;
+        let mut frames = Frames::new(memory.get_or_init(|| frames).clone());
         let record = frames.next().and_then(Result::ok);
         Ok(Response::new(response(&record.ok_or(ServerError::Bug)?)))
     });
@@ -212,7 +236,13 @@ pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
     {
         *status = NO_SUCH_OFFSET;
     }
-    Ok(response)
+    // Keep the record's memory reserved until the response has been sent.
+    Ok(response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _held = &memory;
+            frame
+        }))
+    }))
 }
 
 /// Builds a response with only the fields that the book defines, because the book's clients compare whole records.
@@ -227,7 +257,7 @@ fn response(record: &proglog::Record) -> ConsumeResponse {
 }
 
 pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
-    let ((client, request), mut from) = (Client::of(call)?, None);
+    let ((client, request), mut from) = (Client::of_unary(call).await?, None);
     let consume = service_fn(|request: Request<ConsumeRequest>| {
         from = Some(Offset(request.into_inner().offset));
         async {
@@ -240,19 +270,20 @@ pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
     let Some(from) = from else {
         return Ok(response.into_response());
     };
-    // Buffer only one answer, because answers are copies that the memory budget does not count.
-    let (sender, answers) = mpsc::channel(1);
-    spawn(async move {
-        if let Err(error) = client.follow(from, &sender).await {
-            // Ignore errors: the client has left.
-            let _ = sender.send(Err(error.into())).await;
-        }
+    let consumer = tenant::follow(1).map(|()| Consumer {
+        client,
+        start: Start::At(from.into()),
+        batch: None,
+    });
+    let answers = try_unfold(consumer, async |consumer| {
+        let mut consumer = consumer?;
+        Ok(Some((consumer.next().await?, Ok(consumer))))
     });
     Ok(response.map(|_| outgoing(answers)))
 }
 
 pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
-    let (_, request) = Client::of(call)?;
+    let (_, request) = Client::of_unary(call).await?;
     let host = || request.headers().get(header::HOST)?.to_str().ok();
     let authority = request.uri().authority().map(|it| it.as_str());
     let server = ListedServer {
@@ -268,7 +299,7 @@ pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
 }
 
 pub(super) async fn health(call: Call) -> Outcome<HttpResponse> {
-    let (client, request) = Client::of(call)?;
+    let (client, request) = Client::of_unary(call).await?;
     let service = HealthServer::new(client);
     Ok(service.oneshot(request).await.into_response())
 }
@@ -284,6 +315,7 @@ pub(super) async fn reflection(call: Call) -> Outcome<HttpResponse> {
         Some(Routes::new(v1).add_service(v1alpha).into_axum_router())
     });
     let (_, request) = Client::of(call)?;
+    let request = request.map(|body| Incoming::small(body).into_streaming());
     let services = SERVICES.clone().ok_or(ServerError::Bug)?;
     Ok(services.oneshot(request).await.into_response())
 }
@@ -296,6 +328,7 @@ impl From<ServerError> for Status {
             401 => Self::unauthenticated(message),
             403 => Self::permission_denied(message),
             404 => Self::out_of_range(message),
+            408 => Self::deadline_exceeded(message),
             409 | 410 => Self::failed_precondition(message),
             501 => Self::unimplemented(message),
             429 | 507 => Self::resource_exhausted(message),

@@ -150,8 +150,12 @@ impl Requests {
         app: &App,
         request: Request,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
-        // Exempt gRPC consumers from the write timeout: they may pause indefinitely.
-        let may_pause = cfg!(feature = "grpc") && request.uri().path().starts_with("/log.v1.Log/");
+        // Exempt gRPC streams from the write timeout: they may pause indefinitely.
+        let may_pause = cfg!(feature = "grpc")
+            && matches!(
+                request.uri().path(),
+                "/log.v1.Log/ConsumeStream" | "/log.v1.Log/ProduceStream"
+            );
         let admitted = self
             .begin(&PLACES)
             .map(|it| (it, app.answer(request, None)));

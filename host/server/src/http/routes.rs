@@ -1,5 +1,9 @@
 //! The table of all routes: each one's path, the rights and the freshness that it needs, its handler and its description.
 
+// The test reads `/proc`, and starts its own program again, which fails in an emulator.
+#[cfg(all(test, target_os = "linux", target_arch = "x86_64"))]
+mod body_tests;
+
 use std::{collections::BTreeMap, iter, sync::LazyLock};
 
 use axum::{

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A body up to this size is accepted even if its pool is exhausted. The connection's buffer is about as large.
-const SMALL_BYTES: usize = 16 << 10;
+pub(super) const SMALL_BYTES: usize = 16 << 10;
 /// How long a client may pause while it sends a body, and how long the whole body may take.
 const PATIENT: (Duration, Duration) = (Duration::from_secs(90), Duration::from_secs(60 * 60));
 /// Replaces [`PATIENT`] for a body above [`SMALL_BYTES`] while more than half of the pool is in use.
@@ -74,7 +74,7 @@ impl Upload {
 
     /// Adds a part to a body, and reserves its memory. Does not wait for memory: that could deadlock with other partly
     /// received bodies.
-    fn add(self, body: &mut Charged, data: &[u8], may_be_small: bool) -> Outcome<()> {
+    pub(super) fn add(self, body: &mut Charged, data: &[u8], may_be_small: bool) -> Outcome<()> {
         let Charged(bytes, memory) = body;
         if data.len() > self.bytes_max - bytes.len() {
             return Err(self.too_large());
@@ -100,7 +100,7 @@ impl Upload {
 
     /// Returns the next part of `body`. `bytes` is the size received so far. Sets `began` only at the first wait,
     /// because most bodies arrive with their headers and need no timer.
-    async fn next_data(
+    pub(super) async fn next_data(
         self,
         body: &mut Body,
         bytes: usize,

@@ -151,10 +151,24 @@ async fn a_stream_appends_nothing_after_a_refused_record() {
 }
 
 #[tokio::test]
+async fn a_consumer_learns_that_the_server_stops() {
+    let (client, options) = (Client::new(), HttpOptions::for_records(1000));
+    let mut server =
+        crate::http::Server::new(Arc::clone(&client.log), options, None, Guards::default());
+    Arc::get_mut(&mut server).unwrap().stopping = tokio::sync::watch::channel(true).1;
+    let mut grpc = Grpc::new(server.into_router());
+    let codec = ProstCodec::<ConsumeRequest, ConsumeResponse>::default();
+    let asked = Request::new(ConsumeRequest { offset: 0 });
+    let consumed = grpc.server_streaming(asked, path("ConsumeStream"), codec);
+    let ended = consumed.await.unwrap().into_inner().next().await;
+    assert_eq!(ended.unwrap().unwrap_err().code(), Code::Unavailable);
+}
+
+#[tokio::test]
 async fn a_large_record_is_refused_and_the_server_is_named() {
     let mut client = Client::new();
     let refused = client.produce(&vec![0; 200_000]).await.unwrap_err();
-    assert_ne!(refused.code(), Code::Ok);
+    assert_eq!(refused.code(), Code::OutOfRange);
     let servers: GetServersResponse = client
         .call("GetServers", GetServersRequest {})
         .await
