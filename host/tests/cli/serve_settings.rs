@@ -9,6 +9,7 @@ use crate::{
 };
 
 on_both_engines!(
+    a_lower_storage_limit_does_not_empty_a_stream,
     a_new_retention_does_not_empty_a_stream_that_is_at_its_storage_limit,
     a_new_retention_removes_records_and_keeps_a_repeated_put_working,
     a_changed_expiry_counts_and_refuses_the_old_put,
@@ -241,5 +242,33 @@ fn a_new_retention_does_not_empty_a_stream_that_is_at_its_storage_limit(engine: 
     assert!(
         kept.iter().min() >= Some(&8) && kept.last() <= Some(&12),
         "{kept:?}"
+    );
+}
+
+fn a_lower_storage_limit_does_not_empty_a_stream(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    let messages = |count| json!(vec!["x".repeat(40_000); count]).to_string();
+    let retention = [("stream-retain-bytes", "1000000000")];
+    site.create("unlimited", &[], &messages(13));
+    site.create("above", &retention, &messages(13));
+    site.create("below", &retention, &messages(6));
+    assert_eq!(site.append("below", &messages(6)), 204);
+    site.stop();
+    site.start_with(&[("PROGLOG_STREAM_BYTES_MAX", "500000")]);
+    for (name, old) in [("above", 13), ("below", 12)] {
+        let lowest_after = |count| {
+            assert_eq!(site.append(name, &messages(count)), 204);
+            site.ok(&format!("GET /v1/info/{name}"), "")["lowest_offset"].clone()
+        };
+        assert_eq!([1, 5, 5].map(lowest_after), [0; 3], "{name}");
+        assert_eq!(lowest_after(2), old + 6, "{name}");
+    }
+    let forecast = site.ok(
+        "PATCH /v1/settings/unlimited",
+        r#"{"retain_bytes":1000000000,"dry_run":true}"#,
+    );
+    assert_eq!(
+        forecast["removes"],
+        json!({"now": 0, "later": 13, "summary": false})
     );
 }

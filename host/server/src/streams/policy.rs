@@ -152,9 +152,14 @@ impl StreamPolicy {
         let needs_removal = |this: &Self| {
             this.exceeds(&retention) && !fits(this, 0) && fits(this, this.record_bytes())
         };
-        // A stream that had always had its retention would have room now. The excess ends when that segment goes.
+        // A stream that had always had its limits would have room now. The excess ends when that segment goes.
         if needs_removal(self)
-            && has_earlier_segment(&self.settings, engine, &self.config, &retention)?
+            && has_earlier_segment(
+                &self.settings,
+                engine,
+                self.config.retention.retain_bytes,
+                &retention,
+            )?
         {
             return Ok(());
         }

@@ -10,7 +10,6 @@ use super::clustered::as_race;
 use crate::{
     Engine, Outcome, Result,
     log::{Bounds, Change, Policy},
-    metadata::config::Config,
     streams::{Settings, settings::segment_bytes_for},
 };
 
@@ -19,7 +18,7 @@ use crate::{
 pub(crate) struct Forecast {
     /// The number of offsets that go at once.
     now: u64,
-    /// The number of offsets in an oversized segment, which go when later records fill the limit.
+    /// The number of offsets that go with later appends: those in an oversized segment, or beyond the server's limit.
     later: u64,
     /// Whether the summary goes at once, because records after it do.
     summary: bool,
@@ -33,6 +32,17 @@ impl Forecast {
         retention: &Retention,
     ) -> Outcome<Self> {
         let (mut retention, now_ms) = settings.clock.guard(retention);
+        let mut on_append = Retention::new();
+        on_append.bytes_max = size_limit(settings, retention.bytes_max);
+        let first_later = match oversized(settings, engine, &on_append)? {
+            Some(segment) => segment.next,
+            None if on_append.bytes_max == retention.bytes_max => Offset(0),
+            None => first_by_size(
+                engine,
+                on_append.bytes_max,
+                first_spared(bounds.end(), None),
+            )?,
+        };
         let oversized = oversized(settings, engine, &retention)?;
         let spared = first_spared(bounds.end(), oversized.as_ref());
         let by_size = first_by_size(engine, retention.bytes_max.take(), spared)?;
@@ -40,10 +50,15 @@ impl Forecast {
         let summary_end = bounds.summary.as_ref().and_then(|it| it.offset);
         Ok(Self {
             now: first.min(bounds.end()).0.saturating_sub(bounds.lowest.0),
-            later: oversized.map_or(0, |it| it.next.0.saturating_sub(first.0)),
+            later: first_later.0.saturating_sub(first.0),
             summary: summary_end.is_some_and(|it| it < first),
         })
     }
+}
+
+/// Returns the size to which appends trim a stream: the lower of its own limit and the server's.
+fn size_limit(settings: &Settings, retain_bytes: Option<u64>) -> Option<u64> {
+    retain_bytes.map(|it| it.min(settings.limits.bytes_max.unwrap_or(u64::MAX)))
 }
 
 /// Returns the segment in which the size limit ends, if it is oversized.
@@ -70,21 +85,22 @@ pub(super) fn oversized(
     Ok(last.filter(|it| filled(it) >= segment_bytes_for(bytes_max)))
 }
 
-/// Returns whether `retention` spares a segment from before the stream got its size limit. A large last batch makes a segment
+/// Returns whether `retention` spares a segment from before the stream got its [`size_limit`]. A large last batch makes a segment
 /// oversized too, but that batch begins within the usual size.
 pub(super) fn has_earlier_segment(
     settings: &Settings,
     engine: &dyn Engine,
-    config: &Config,
+    retain_bytes: Option<u64>,
     retention: &Retention,
 ) -> Result<bool> {
-    let limit = config
-        .retention
-        .retain_bytes
-        .filter(|_| config.created_retention.is_some());
+    let limit = size_limit(settings, retain_bytes);
     let Some((limit, segment)) = limit.zip(oversized(settings, engine, retention)?) else {
         return Ok(false);
     };
+    // Under the server's present limit, not even a large batch would have made this segment.
+    if settings.check_size(segment.store_bytes).is_err() {
+        return Ok(true);
+    }
     let (mut low, mut high) = (segment.base.0, segment.next.0.saturating_sub(1));
     while low < high {
         let middle = low.midpoint(high);
