@@ -91,6 +91,10 @@ pub(crate) trait Target {
     /// Like [`Engine::adopt_effects`]. Returns `false` if the log cannot keep them, because it belongs to no server.
     fn import_effects(&self, log: &dyn Engine, json: &str) -> Result<bool>;
 
+    /// Returns how long a stream that compacts itself keeps tombstones.
+    fn tombstone_seconds(&self) -> Result<Option<u64>>;
+    /// Returns the offset at which a stream's summary ends. The summary is invalid if that is outside the log.
+    fn summary_offset(&self) -> Result<Option<Offset>>;
     /// Call [`Target::require_log`] first.
     fn truncate(&self, truncation: Truncation) -> Result<()>;
     /// Call [`Target::require_log`] first.

@@ -1,5 +1,6 @@
 //! An operator changes the retention and the expiry of streams, and sets defaults.
 
+use proglog::{Clock, Log, NewRecord, Options};
 use proglog_harness::{Server, wait_until};
 use serde_json::{Value, json};
 
@@ -271,4 +272,41 @@ fn a_lower_storage_limit_does_not_empty_a_stream(engine: &str) {
         forecast["removes"],
         json!({"now": 0, "later": 13, "summary": false})
     );
+}
+
+#[test]
+fn a_compaction_keeps_tombstones_for_a_day_or_the_streams_longer_setting() {
+    let mut site = Site::new("native", &[]);
+    let streams = [("long", "2592000", 72), ("short", "60", 2)];
+    for (name, seconds, _) in streams {
+        site.create(
+            name,
+            &[
+                ("stream-compact", "key"),
+                ("stream-tombstone-seconds", seconds),
+            ],
+            "",
+        );
+    }
+    site.stop();
+    let now_ms = Clock::default().now_ms().unwrap();
+    for (name, _, age_hours) in streams {
+        let directory = site.file(name, "");
+        let log = Log::open(&directory, Options::new().segment_bytes_max(1)).unwrap();
+        let mut tombstone = NewRecord::new("").key("key");
+        tombstone.appended_ms = Some(now_ms - age_hours * 3_600_000);
+        log.append(tombstone).unwrap();
+        log.append("1").unwrap();
+        log.close().unwrap();
+        assert_eq!(site.run("compact", &[&directory]).0, 0);
+    }
+    site.start();
+    for (name, ..) in streams {
+        let url = site.url(name);
+        site.ok(&format!("POST /v1/compact/{name}"), "");
+        assert_eq!(site.run("compact", &[&url]).0, 0);
+        assert_eq!(site.run("read", &[&url, &"0"]).0, 0, "{name}");
+        let (_, said) = site.run("compact", &[&url, &"--tombstones-kept=1h"]);
+        assert!(said.starts_with("removed 1 record"), "{said}");
+    }
 }

@@ -183,3 +183,32 @@ fn a_redaction_can_keep_the_only_copy_of_a_state(engine: &str) {
     assert_eq!(site.run("redact", &[&site.url("s"), &"1"]).0, 0);
     assert_eq!(site.send("GET /v1/summary/s", &[], "").status(), 404);
 }
+
+#[test]
+fn a_truncation_says_when_the_summary_goes() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], "[0,1,2,3]");
+    summarize(&site, "s", 2, "&history=keep", "state");
+    let check = |site: &Site, log: &str| {
+        for (limit, goes) in [
+            ("--before=3", false),
+            ("--before=4", true),
+            ("--after=1", false),
+            ("--after=0", true),
+        ] {
+            let (code, said) = site.run("truncate", &[&log, &limit, &"--dry-run"]);
+            assert_eq!(
+                (code, said.contains("with the summary")),
+                (0, goes),
+                "{limit}: {said}"
+            );
+        }
+    };
+    check(&site, &site.url("s"));
+    site.stop();
+    let directory = site.file("s", "");
+    check(&site, directory.to_str().unwrap());
+    let (_, said) = site.run("truncate", &[&directory, &"--before=4", &"--json"]);
+    assert!(said.contains(r#""summary":true"#), "{said}");
+    assert!(!site.file("s", "summary").exists());
+}

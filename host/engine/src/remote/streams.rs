@@ -224,6 +224,27 @@ impl RemoteStream {
         Ok(answer.status() == StatusCode::CREATED)
     }
 
+    /// Returns the stream's `Stream-Tombstone-Seconds`.
+    pub fn tombstone_seconds(&self) -> Result<Option<u64>> {
+        let head = self
+            .connection
+            .send(Method::HEAD, "stream", "", &[], &[], SILENCE_MAX)?;
+        let seconds = head.headers().get("stream-tombstone-seconds");
+        Ok(seconds.and_then(|it| it.to_str().ok()?.parse().ok()))
+    }
+
+    /// Returns the offset at which the stream's summary ends, if it has one.
+    pub fn summary_offset(&self) -> Result<Option<Offset>> {
+        match self
+            .connection
+            .json::<Value>(Method::GET, "removals", "", &[])
+        {
+            // Servers of the first release have no summaries.
+            Err(error) if error.status() == Some(404) => Ok(None),
+            removals => Ok(removals?["summary"]["offset"].as_u64().map(Offset)),
+        }
+    }
+
     /// Deletes the stream with its records.
     pub fn delete(&self) -> Result<()> {
         self.connection.change(Method::DELETE, "stream", &[])

@@ -292,14 +292,26 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
     json(&log.call_alone(remove).await?)
 }
 
+/// Unless the body says otherwise, tombstones stay for at least the stream's `tombstone_seconds`.
+fn parse_compaction(body: &[u8], tombstone_seconds: Option<u64>) -> serde_json::Result<Compaction> {
+    let body = if body.is_empty() { b"{}" } else { body };
+    let mut compaction: Compaction = serde_json::from_slice(body)?;
+    let given: serde_json::Value = serde_json::from_slice(body)?;
+    if let (None, Some(seconds)) = (given.get("tombstones_kept"), tombstone_seconds) {
+        compaction.tombstones_kept = compaction.tombstones_kept.max(Duration::from_secs(seconds));
+    }
+    Ok(compaction)
+}
+
 pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
     let (log, stream) = call.log()?;
-    let compaction = match without_bom(&call.small_body().await?.0) {
-        [] => Compaction::new(),
-        bytes => serde_json::from_slice(bytes).map_err(|error| {
+    let seconds = stream
+        .as_ref()
+        .and_then(|it| it.config.retention.compact_tombstone_seconds);
+    let compaction =
+        parse_compaction(without_bom(&call.small_body().await?.0), seconds).map_err(|error| {
             ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
-        })?,
-    };
+        })?;
     let compacted = log.call_alone(move |log| match stream {
         Some(stream) => stream.compact(&compaction),
         None => until_won(|| log.mutate(Change::Compact, |engine| engine.compact(&compaction))),

@@ -81,6 +81,16 @@ impl Target for Remote {
         Ok(log.adopt_effects(json).map(|()| true)?)
     }
 
+    fn tombstone_seconds(&self) -> Result<Option<u64>> {
+        Ok(self
+            .stream()
+            .map_or(Ok(None), |it| it.tombstone_seconds())?)
+    }
+
+    fn summary_offset(&self) -> Result<Option<Offset>> {
+        Ok(self.stream().map_or(Ok(None), |it| it.summary_offset())?)
+    }
+
     fn truncate(&self, truncation: Truncation) -> Result<()> {
         Ok(truncation.apply(&self.log()?)?)
     }

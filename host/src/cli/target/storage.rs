@@ -393,6 +393,20 @@ impl Target for Storage {
         }?)
     }
 
+    fn tombstone_seconds(&self) -> Result<Option<u64>> {
+        match self.is_stream() {
+            true => Ok(metadata::tombstone_seconds(&self.metadata_home()?)?),
+            false => Ok(None),
+        }
+    }
+
+    fn summary_offset(&self) -> Result<Option<Offset>> {
+        match self.is_stream() {
+            true => Ok(metadata::summary_offset(&self.metadata_home()?)?),
+            false => Ok(None),
+        }
+    }
+
     fn truncate(&self, truncation: Truncation) -> Result<()> {
         self.remove(
             self.engine.kind(),

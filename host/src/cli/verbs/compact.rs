@@ -36,12 +36,12 @@ pub(crate) struct Compact {
     /// Of a server, this covers only the log at /. A stream is DIR/streams/NAME, or URL/v1/stream/NAME.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
-    /// Keep records that delete a key (tombstones) for this long
+    /// Keep records that delete a key (tombstones) for this long [default: 24h, or the stream's setting if longer]
     ///
     /// Readers that follow the log need tombstones to see the deletion. The time is measured from when the tombstone
     /// was appended. With `0s`, tombstones are removed at once.
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
-    tombstones_kept: Duration,
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    tombstones_kept: Option<Duration>,
     /// Memory for keys
     ///
     /// If the keys need more memory, the log is read several times.
@@ -64,9 +64,12 @@ impl Compact {
     pub(crate) fn run(&self) -> Done {
         let target = &*self.engine.target(&self.dir)?;
         let segments = target.require_log()?.segments()?.len();
-        let compaction = Compaction::new()
-            .tombstones_kept(self.tombstones_kept)
-            .memory_bytes_max(self.memory_bytes_max);
+        let mut compaction = Compaction::new().memory_bytes_max(self.memory_bytes_max);
+        compaction.tombstones_kept = match self.tombstones_kept {
+            Some(given) => given,
+            None => Duration::from_secs(target.tombstone_seconds()?.unwrap_or(0))
+                .max(compaction.tombstones_kept),
+        };
         let compacted = Progress::of_work(|| target.compact(&compaction))?;
         self.print(target, &compacted, segments)?;
         target.note_streams();

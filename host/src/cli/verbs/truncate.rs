@@ -10,7 +10,7 @@ use crate::cli::{
     failure::{Done, Failure},
     offsets::Stretch,
     options::{parse_bytes, parse_duration, parse_offset},
-    output::print_result,
+    output::{note, print_result},
     target::{EngineArgs, Target},
     text::{count, offsets},
 };
@@ -45,6 +45,7 @@ pub(crate) struct Truncate {
     ///
     /// The format is
     /// {"removed":{"first":0,"last":41},"segments":1,"lowest_offset":42,"next_offset":50,"dry_run":false}.
+    /// If a stream's summary goes too, "summary":true is added.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -84,6 +85,11 @@ impl Truncate {
         let log = target.require_log()?;
         let (before, segments) = (bounds(&*log)?, log.segments()?);
         let truncation = self.limit.truncation(&*log)?;
+        // An unreadable summary must not prevent a removal.
+        let summary_end = target.summary_offset().unwrap_or_else(|_| {
+            note("could not check whether this removes a summary");
+            None
+        });
         let after = if self.dry_run {
             predict(target, &*log, truncation, &before, &segments)?
         } else {
@@ -96,7 +102,7 @@ impl Truncate {
                 Truncation::After(offset) => offset.next().min(before.end),
             })
         };
-        self.print(target, before, after, &segments)
+        self.print(target, before, after, &segments, summary_end)
             .inspect(|_| target.note_streams())
     }
 
@@ -106,7 +112,11 @@ impl Truncate {
         before: Range<Offset>,
         after: Range<Offset>,
         segments: &[SegmentSummary],
+        summary_end: Option<Offset>,
     ) -> Done {
+        let has_summary = |held: &Range<Offset>| {
+            summary_end.is_some_and(|it| (held.start..=held.end).contains(&it))
+        };
         let removed = if after.start > before.start {
             before.start..after.start
         } else {
@@ -119,7 +129,7 @@ impl Truncate {
         };
         let second = segments.get(1).map(|segment| segment.base);
         let segments = segments.iter().filter(is_gone).count() as u64;
-        let summary = serde_json::json!({
+        let mut summary = serde_json::json!({
             "removed": removed, "segments": segments,
             "lowest_offset": after.start, "next_offset": after.end, "dry_run": self.dry_run,
         });
@@ -128,7 +138,7 @@ impl Truncate {
             false => "removed",
         };
         let has_blocks = target.capabilities().has_blocks;
-        let removed = match removed {
+        let mut removed = match removed {
             None if has_blocks && self.limit.after.is_none() && before.start < before.end => {
                 "nothing: only whole blocks of up to 64 KiB are removed, and the first is still needed"
                     .to_owned()
@@ -143,6 +153,10 @@ impl Truncate {
                 count(segments, "whole segment"),
             ),
         };
+        if has_summary(&before) && !has_summary(&after) {
+            summary["summary"] = true.into();
+            removed += ", with the summary";
+        }
         let left = offsets(after.start, after.end);
         let text = format!("{would} {removed}\nleft: {left}");
         print_result(self.json, &summary, &text)?;
@@ -218,7 +232,10 @@ fn predict(
                 _ if offset == next => next,
                 first_left => first_left.unwrap_or(lowest),
             };
-            Ok(lowest..next)
+            // A server on a cluster lists one segment, but removes it block by block.
+            let may_have_blocks = target.capabilities().has_server && held.contains(&offset);
+            let block = may_have_blocks.then(|| log.locate(offset).ok()).flatten();
+            Ok(block.map_or(lowest, |it| it.segment.max(lowest))..next)
         }
         Truncation::After(offset) => {
             let end = offset.next();

@@ -143,7 +143,7 @@ fn remove_in<T>(
     }
     let removed = remove()?;
     let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
-    if let Some(offset) = summary::describe(&home)?.and_then(|it| it.offset)
+    if let Some(offset) = summary_offset(&home)?
         && !(lowest..=next).contains(&offset)
     {
         home.backend.remove(summary::FILE)?;
@@ -305,6 +305,16 @@ pub fn takes_only_json(home: &Home) -> Result<bool> {
     Ok(Config::read(home)?.is_some_and(|it| it.is_json()))
 }
 
+/// Returns the `Stream-Tombstone-Seconds` of the stream in a home.
+pub fn tombstone_seconds(home: &Home) -> Result<Option<u64>> {
+    Ok(Config::read(home)?.and_then(|it| it.retention.compact_tombstone_seconds))
+}
+
+/// Returns the offset at which the summary in a home ends, if it has one.
+pub fn summary_offset(home: &Home) -> Result<Option<Offset>> {
+    Ok(summary::describe(home)?.and_then(|it| it.offset))
+}
+
 /// Returns the home of a server's stream. `stream` is its directory name or its percent-encoded name.
 pub fn stream_home(server: &Home, stream: &str) -> Home {
     Home::of(server.backend.stream(&encoded_name(stream)))
@@ -349,7 +359,7 @@ fn has(home: &Home, file: &str) -> Result<bool> {
 /// Brings a stream's metadata in line with a log that has lost its last records, as its server would.
 pub(crate) fn accept_end(home: &Home) -> Result<()> {
     let log = home.open(Mode::Write, Options::new())?;
-    if summary::describe(home)?.and_then(|it| it.offset) > Some(log.next_offset()?) {
+    if summary_offset(home)? > Some(log.next_offset()?) {
         summary::set_aside(home)?;
         home.backend.remove(summary::FILE)?;
     }
