@@ -434,3 +434,16 @@ fn a_stream_stops_when_its_directory_is_replaced_by_a_copy() {
     site.start();
     assert_eq!((site.append("s", "4"), &*site.read("s")), (204, "[1,4]"));
 }
+
+#[test]
+fn a_damaged_stream_is_deleted_only_without_a_condition() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], "[0,1]");
+    site.stop();
+    site.cut_short("s", "stream.json");
+    site.start();
+    let refused = site.send("DELETE /v1/stream/s", &[("if-match", "0_1")], "");
+    assert_eq!(refused.status(), 500);
+    assert!(site.file("s", "0.store").exists());
+    site.ok("DELETE /v1/stream/s", "");
+}

@@ -25,9 +25,14 @@ use crate::{
 
 impl Clustered {
     pub(crate) fn delete(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<()> {
+        let mut is_marked = false;
         until_won(|| {
             let stream = match self.get_confirmed(name, Need::end()) {
-                Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {
+                // The end of a damaged stream is unknown, so no condition on it holds.
+                Err(error)
+                    if error.log_kind() == Some(ErrorKind::Corrupt)
+                        && (ends.is_none() || is_marked) =>
+                {
                     let home = home_of(self.home(), name)?;
                     home.backend.discard(StreamId(0))?;
                     lock(&self.registry.damaged).remove(&home.to_string());
@@ -41,6 +46,7 @@ impl Clustered {
                 Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                 marked => marked?,
             }
+            is_marked = true;
             match self.finish_removal(&stream, false, era) {
                 Err(ServerError::NoSuchStream) => self.forget(&stream),
                 // Retry: the next attempt detects the damage earlier, and discards the stream.

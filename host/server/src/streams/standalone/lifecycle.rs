@@ -144,10 +144,15 @@ impl Lifecycle {
                     .with_space(|| self.remover.begin_removal(&stream))?;
                 Ok(has_begun.then_some(stream))
             }
-            (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
+            // The end of a damaged or lost stream is unknown, so no condition on it holds.
+            (Err(ServerError::Log(error)), _)
+                if ends.is_none() && error.kind() == ErrorKind::Corrupt =>
+            {
                 self.remover.delete_unreadable(name).map(|()| None)
             }
-            (Err(ServerError::NoSuchStream), None) if self.catalog.is_lost(name) => {
+            (Err(ServerError::NoSuchStream), None)
+                if ends.is_none() && self.catalog.is_lost(name) =>
+            {
                 self.remover.delete_unreadable(name).map(|()| None)
             }
             (Err(error), found) => {
