@@ -10,6 +10,7 @@ use crate::{
     crowd::Crowd,
     journal::mirror,
     program::on_both_engines,
+    serve_limits::{self, Tenant},
     served::{Site, at},
 };
 
@@ -248,5 +249,56 @@ fn a_mirror_follows_an_erasure(engine: &str) {
         assert_eq!(files_with(copy, "private"), "");
         assert_eq!(site.run("verify", &[copy]).0, 0);
         assert!(copy.join("streams/chat/stream.json").exists());
+    }
+}
+
+#[test]
+fn a_redaction_reaches_only_descendants_and_the_callers_deleted_relatives() {
+    let site = serve_limits::site(&[]);
+    let rights = r#"{"user":"bob","read":["shared"],"admin":["bob/*"]}"#;
+    let ask = |token: &str, request, body| {
+        let answer = site.send(
+            request,
+            &[("authorization", &format!("Bearer {token}"))],
+            body,
+        );
+        serde_json::from_str::<serde_json::Value>(answer.0.body()).unwrap()
+    };
+    let (bob, admin) = (ask("a", "POST /v1/tokens", rights), Tenant(&site, "a"));
+    assert_eq!(admin.status("PUT /v1/stream/shared", "[0,1,2]"), 201);
+    for (fork, source) in [
+        ("sibling", "shared"),
+        ("bob/sibling", "shared"),
+        ("bob/source", "shared"),
+        ("bob/copy", "bob/source"),
+        ("child", "bob/copy"),
+        ("grandchild", "child"),
+    ] {
+        assert_eq!(admin.create(fork, &[("stream-forked-from", source)]), 201);
+    }
+    let deleted = [
+        ("grandchild", None),
+        ("child", None),
+        ("bob/sibling", None),
+        ("bob/source", Some("[0,2]")),
+        ("sibling", Some("[0,1,2]")),
+        ("shared", Some("[0,1,2]")),
+    ];
+    for (name, _) in deleted {
+        assert_eq!(admin.status(&format!("DELETE /v1/stream/{name}"), ""), 204);
+    }
+    let answer = ask(
+        bob["token"].as_str().unwrap(),
+        "DELETE /v1/records/bob/copy?offset=1",
+        "",
+    );
+    assert_eq!(answer["copies_left"], true);
+    for (name, expected) in deleted.into_iter().rev() {
+        let is_back = admin.status(&format!("POST /v1/removed/{name}"), "") == 200;
+        assert_eq!(
+            is_back.then(|| admin.read(name)).as_deref(),
+            expected,
+            "{name}"
+        );
     }
 }

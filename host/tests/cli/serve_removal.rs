@@ -447,3 +447,21 @@ fn a_damaged_stream_is_deleted_only_without_a_condition() {
     assert!(site.file("s", "0.store").exists());
     site.ok("DELETE /v1/stream/s", "");
 }
+
+#[test]
+fn a_resumed_redaction_reaches_only_descendants() {
+    let mut site = Site::new("native", &[]);
+    site.create("source", &[], "[0,1,2]");
+    for (fork, source) in [("sibling", "source"), ("s", "source"), ("child", "s")] {
+        site.fork(fork, source);
+    }
+    for name in ["child", "sibling", "source"] {
+        site.ok(&format!("DELETE /v1/stream/{name}"), "");
+    }
+    stop_with_intent(&mut site, "s", "redacting", 1);
+    site.start();
+    assert_eq!(site.read("s"), "[0,2]");
+    assert_eq!(site.kept(), ["sibling", "source"]);
+    site.ok("POST /v1/removed/source", "");
+    assert_eq!(site.read("source"), "[0,1,2]");
+}

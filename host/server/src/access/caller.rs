@@ -139,6 +139,10 @@ impl Caller {
         self.rights.allow(Right::Read, LogName::Stream(stream))
     }
 
+    pub(crate) fn administers(&self, stream: &str) -> bool {
+        self.rights.allow(Right::Admin, LogName::Stream(stream))
+    }
+
     /// Returns the patterns of the logs that the caller [may read](Caller::knows).
     pub(crate) fn readable(&self) -> impl Iterator<Item = &str> {
         (self.rights.read.iter().chain(&self.rights.admin)).map(String::as_str)

@@ -150,12 +150,6 @@ impl Call {
         }
     }
 
-    /// Returns a predicate that checks whether the client may know that a named stream exists.
-    pub(super) fn visibility(&self) -> impl Fn(&str) -> bool + use<> {
-        let token = self.caller.clone();
-        move |name| token.as_ref().is_none_or(|token| token.knows(name))
-    }
-
     pub(super) fn accepts(&self, content_type: &str) -> bool {
         elements(&self.head.headers, header::ACCEPT).any(|it| it.starts_with(content_type))
     }

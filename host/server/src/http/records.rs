@@ -238,7 +238,7 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
         let keeps_state = offsets.2.is_some() && query.flag("keep_state")?;
         query.end().map(|()| (offsets, keeps_state))
     };
-    let (streams, visible) = (call.server.streams()?.clone(), call.visibility());
+    let (streams, caller) = (call.server.streams()?.clone(), call.caller.clone());
     let asked = (call.log(), parse(&call));
     let ((log, stream), (offsets, keeps_state)) = match asked {
         (
@@ -246,13 +246,13 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
             Ok(((None, None, Some(offset)), keeps_state)),
         ) => {
             let kept = call.with_claim(Streams::last_kept).await?.ok_or(error)?;
-            return json(&streams.redact(kept, offset, keeps_state, visible).await?);
+            return json(&streams.redact(kept, offset, keeps_state, caller).await?);
         }
         (found, offsets) => (found?, offsets?),
     };
     let redacted = match (offsets, stream) {
         ((None, None, Some(offset)), Some(stream)) => {
-            Some(streams.redact(stream, offset, keeps_state, visible).await?)
+            Some(streams.redact(stream, offset, keeps_state, caller).await?)
         }
         _ => None,
     };

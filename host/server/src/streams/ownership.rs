@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     Copies, Error, ErrorKind, Outcome, Result, ServerError,
+    access::Caller,
     limits::{
         blocking,
         budget::Share,
@@ -157,23 +158,24 @@ impl Streams {
         .await
     }
 
-    /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. Withdraws
-    /// their summaries that may contain it. The stream's source and the source's other forks keep their copies. The result
-    /// names only streams that `visible` accepts. With `keeps_state`, fails instead if such a summary is the only copy of its state.
+    /// Erases one record from a stream, from its descendants, and from the deleted relatives that `caller` administers.
+    /// Withdraws their summaries that may contain it. Other relatives keep their copies. The result names only streams that
+    /// `caller` may know. With `keeps_state`, fails instead if such a summary is the only copy of its state.
     pub(crate) async fn redact(
         &self,
         stream: Arc<Stream>,
         offset: Offset,
         keeps_state: bool,
-        visible: impl Fn(&str) -> bool + Send + Sync + 'static,
+        caller: Option<Arc<Caller>>,
     ) -> Outcome<Copies> {
         match &self.ownership {
             Ownership::Standalone(standalone) => {
                 Arc::clone(&standalone.redactions)
-                    .redact(stream, offset, keeps_state, visible)
+                    .redact(stream, offset, keeps_state, caller)
                     .await
             }
             Ownership::Clustered(joined) => {
+                let visible = move |name: &str| caller.as_ref().is_none_or(|it| it.knows(name));
                 Arc::clone(joined)
                     .redact(stream, offset, keeps_state, visible)
                     .await

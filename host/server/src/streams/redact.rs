@@ -91,15 +91,20 @@ impl<'a> Redaction<'a> {
     }
 
     /// Returns whether the redaction extends to other streams. Fails if a member that it `must_reach` is unavailable.
+    /// `includes_deleted` selects among the deleted relatives that are not descendants.
     pub(super) fn find_copies(
         &mut self,
         must_reach: impl Fn(&Arc<Stream>) -> bool,
+        includes_deleted: impl Fn(&Stream) -> bool,
     ) -> Outcome<bool> {
         let (family, offset) = (self.family, self.offset);
         for member in &family.members[1..] {
             match family.copy_in(member, offset, self.record.as_ref()) {
                 Ok(None) => {}
-                Ok(Some(copy)) if family.is_dependent(member) => {
+                Ok(Some(copy))
+                    if family.is_dependent(member)
+                        || member.is_deleted() && includes_deleted(member) =>
+                {
                     self.dependents.push((member, copy))
                 }
                 Ok(Some(None)) if matches!(may_have_value(member, offset), Ok(false)) => {}
@@ -138,8 +143,12 @@ impl<'a> Redaction<'a> {
         })
     }
 
-    pub(super) fn redact_dependents(&mut self) -> Outcome<()> {
-        for (member, copy) in self.dependents.drain(..) {
+    /// Redacts the remaining copies in the streams that `selects` accepts.
+    pub(super) fn redact_dependents(
+        &mut self,
+        selects: impl Fn(&Arc<Stream>) -> bool,
+    ) -> Outcome<()> {
+        for (member, copy) in self.dependents.extract_if(.., |it| selects(it.0)) {
             match (self.family.server).redact_in(
                 member,
                 self.offset,

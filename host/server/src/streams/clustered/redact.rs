@@ -75,7 +75,7 @@ impl Clustered {
                 .load_family(stream, offset)
                 .map_err(of_another_stream)?;
             let mut redaction = Redaction::begin(Family::new(self, &family), offset, &visible)?;
-            redaction.find_copies(|_| true)?;
+            redaction.find_copies(|_| true, |_| false)?;
             if keeps_state {
                 redaction.check_state_stays()?;
             }
@@ -83,7 +83,7 @@ impl Clustered {
             if !replace_intent(stream, None, Some(&current_intent(stream, offset)?))? {
                 return Err(lost_race().into());
             }
-            redaction.redact_dependents()?;
+            redaction.redact_dependents(|_| true)?;
             // Copies may always remain, because the storage keeps old values for a while.
             let copies = redaction.finish(true)?;
             Ok((copies, family.iter().map(|it| it.config.id).collect()))

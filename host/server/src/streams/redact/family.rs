@@ -20,9 +20,10 @@ impl<'a> Family<'a> {
         Self { server, members }
     }
 
-    /// Returns whether the redaction extends to `member`. It does for descendants and deleted relatives.
+    /// Returns whether the redaction extends to `member`, whoever has asked for it. It does for descendants. On joined
+    /// servers it also does for deleted relatives, because nobody can bring them back.
     pub(in crate::streams) fn is_dependent(&self, member: &Arc<Stream>) -> bool {
-        member.is_deleted()
+        member.is_deleted() && member.file.home().is_joined()
             || self
                 .lineage(member)
                 .any(|it| Arc::ptr_eq(&it, &self.members[0]))

@@ -2,14 +2,14 @@
 //! kept files of removed relatives.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     fs, iter,
     path::PathBuf,
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
 use proglog::{Offset, Record};
-use proglog_engine::numbers::StreamId;
+use proglog_engine::numbers::{Life, StreamId};
 use tokio::time::Instant;
 
 use super::{
@@ -20,12 +20,16 @@ use super::{
 };
 use crate::{
     Copies, Engine, ErrorKind, Home, Outcome, Result, ServerError,
+    access::Caller,
     limits::blocking::WAIT_MAX,
     log::{
         Change, Journal,
         intact::{check_segment, read_if_present},
     },
-    metadata::{config::Intent, summary},
+    metadata::{
+        config::{Config, Intent},
+        summary,
+    },
     sha256,
     streams::{
         Settings, Stream,
@@ -81,13 +85,13 @@ impl Redactions {
         stream: Arc<Stream>,
         offset: Offset,
         keeps_state: bool,
-        visible: impl Fn(&str) -> bool + Send + Sync + 'static,
+        caller: Option<Arc<Caller>>,
     ) -> Outcome<Copies> {
-        let (log, visible) = (stream.log(), Arc::new(visible));
+        let log = stream.log();
         let (mut names, began) = (vec![stream.config.name.clone()], Instant::now());
         while began.elapsed() < WAIT_MAX {
             let mut claim = self.registry.claims.claim(&names).await?;
-            let (this, stream, visible) = (self.clone(), stream.clone(), visible.clone());
+            let (this, stream, caller) = (self.clone(), stream.clone(), caller.clone());
             let redact = move |_: &_| {
                 // Wait for the whole comparison: a restore may have put a fork in the place of another stream.
                 this.loader.load_catalog(Stage::Compared)?;
@@ -106,7 +110,7 @@ impl Redactions {
                 if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
                     this.finish_in_family(&family).map_err(of_another_stream)?;
                 }
-                this.redact_in_family(&family, offset, keeps_state, &*visible)
+                this.redact_in_family(&family, offset, keeps_state, caller.as_deref())
                     .map(Ok)
             };
             match log.call(redact).await? {
@@ -180,10 +184,12 @@ impl Redactions {
         members: &[Arc<Stream>],
         offset: Offset,
         keeps_state: bool,
-        visible: &dyn Fn(&str) -> bool,
+        caller: Option<&Caller>,
     ) -> Outcome<Copies> {
+        let visible = |name: &str| caller.is_none_or(|it| it.knows(name));
+        let administers = |name: &str| caller.is_none_or(|it| it.administers(name));
         let (stream, family) = (&members[0], Family::new(self, members));
-        let mut redaction = Redaction::begin(family, offset, visible)?;
+        let mut redaction = Redaction::begin(family, offset, &visible)?;
         // Empty the journal first, so that no crash can leave the record there. The checkpoint cannot carry the record
         // forward, because reading it has stored the stream's tail.
         self.journal.iter().try_for_each(|it| it.checkpoint())?;
@@ -191,19 +197,32 @@ impl Redactions {
         let mut are_left =
             self.registry.damaged_count() > 0 || !self.unreadable_forks(stream).is_empty();
         let is_resumed = redaction.is_resumed;
-        let has_dependents = redaction.find_copies(|it| is_resumed && family.is_dependent(it))?;
+        let has_dependents = redaction.find_copies(
+            |it| is_resumed && family.is_dependent(it),
+            |it| {
+                administers(&it.config.name)
+                    || is_descendant(&it.current(), &stream.current(), offset)
+            },
+        )?;
         if keeps_state {
             redaction.check_state_stays()?;
         }
+        if has_dependents && redaction.record.is_some() && self.settings.home.disk.is_some() {
+            (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
+        }
+        // Do all that needs the caller's rights before storing the intent, because a resumed redaction has no caller.
+        redaction.redact_dependents(|it| !family.is_dependent(it))?;
+        are_left |= !self.delete_removed_relatives(
+            members,
+            offset,
+            redaction.record.as_ref(),
+            &administers,
+        );
         if has_dependents {
-            if redaction.record.is_some() && self.settings.home.disk.is_some() {
-                (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
-            }
             set_intent(stream, Some(current_intent(stream, offset)?))?;
         }
-        redaction.redact_dependents()?;
+        redaction.redact_dependents(|_| true)?;
         let record = redaction.record.as_ref();
-        are_left |= !self.delete_removed_relatives(members, offset, record);
         are_left |= members.iter().any(|it| has_set_aside(it, record));
         let copies = redaction.finish(are_left)?;
         if is_resumed && copies.are_left {
@@ -216,13 +235,14 @@ impl Redactions {
         Ok(copies)
     }
 
-    /// Deletes the kept files of those removed relatives of `family` that may have the record. Returns `true` if all
-    /// are gone.
+    /// Deletes the kept files of those removed relatives of `family` that may have the record, if they descend from
+    /// `family[0]` or the caller `administers` them. Returns `true` if no copy is left.
     fn delete_removed_relatives(
         &self,
         family: &[Arc<Stream>],
         offset: Offset,
         record: Option<&Record>,
+        administers: &dyn Fn(&str) -> bool,
     ) -> bool {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
@@ -233,11 +253,33 @@ impl Redactions {
         );
         self.space.store_trace();
         let own = family[0].file.home().backend.path();
-        let selects = |it: &Home| {
-            it.backend.path() != own
-                && lacks_record(&self.settings.home, it, offset, record) != Some(true)
+        let (files, origin) = (&self.removed_files, family[0].current());
+        let mut related = files.related(ids.collect());
+        let read = |it| Config::read_if_whole(&files.home_of(it)).ok().flatten();
+        // Only a caller who administers all streams has the empty name. That one needs no configurations.
+        let administers_all = administers("");
+        let examined = related.iter().filter(|_| !administers_all);
+        let mut configs: HashMap<_, _> = examined
+            .filter_map(|&it| Some((it.id, Arc::new(read(it)?))))
+            .collect();
+        configs.extend(family.iter().map(|it| (it.config.id, it.current())));
+        let may_delete = |id| {
+            let config = configs.get(&id);
+            let line = iter::successors(config, |it| configs.get(&it.fork.as_ref()?.id));
+            config.is_some_and(|it| it.is_erased || administers(&it.name))
+                || line
+                    .take(configs.len())
+                    .any(|it| it.id == origin.id || is_descendant(it, &origin, offset))
         };
-        self.removed_files.delete_related(ids.collect(), selects)
+        related.retain(|&it| {
+            let home = files.home_of(it);
+            home.backend.path() != own
+                && lacks_record(&self.settings.home, &home, offset, record) != Some(true)
+        });
+        let (reached, spared): (Vec<_>, Vec<_>) = related
+            .into_iter()
+            .partition(|it| administers_all || it.source == origin.id || may_delete(it.id));
+        files.delete_related(reached) && spared.is_empty()
     }
 
     /// Finishes a redaction that has reached only some of the streams. Does nothing while a request has claimed one of them.
@@ -283,7 +325,7 @@ impl Redactions {
         }
         let record = self.record_at(stream, offset).ok().flatten();
         let record = record.filter(|it| Some(sha256(it.frame())) == intent.record);
-        self.delete_removed_relatives(family, offset, record.as_ref());
+        self.delete_removed_relatives(family, offset, record.as_ref(), &|_| false);
         let mut damaged = self.unreadable_forks(stream);
         Family::new(self, family).redact_copies(&intent, &mut HashSet::new(), &mut damaged)?;
         let waiting = (!damaged.is_empty()).then_some((*intent, damaged));
@@ -383,6 +425,17 @@ impl Redactor for Redactions {
         };
         Ok(log.mutate_alone(&alone, Change::Redact(offset), redact)? == Some(true))
     }
+}
+
+/// Returns whether `fork` is known to descend from `origin`, even if the forks between them are gone.
+fn is_descendant(fork: &Config, origin: &Config, offset: Offset) -> bool {
+    let life = |it: &Config| it.lives.cursor(offset.next()).life;
+    // Only descendants share the life in which `origin` has appended a record.
+    fork.ancestor == Some(origin.id)
+        || fork.fork.is_some()
+            && offset >= origin.own_start()
+            && life(fork) == life(origin)
+            && life(fork) != Life::ANY
 }
 
 /// The caller's claim keeps other redactions out.

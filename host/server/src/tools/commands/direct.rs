@@ -295,7 +295,7 @@ impl DirectStreams {
             .enable_time()
             .build();
         let runtime = runtime.map_err(|it| Error::new(ErrorKind::Io, it.to_string()))?;
-        let redacted = runtime.block_on(self.streams.redact(stream, offset, keeps_state, |_| true));
+        let redacted = runtime.block_on(self.streams.redact(stream, offset, keeps_state, None));
         plain(redacted).map_err(|error| match error.kind() {
             ErrorKind::Refused if keeps_state => Error::new(ErrorKind::Conflict, error.to_string()),
             _ => error,

@@ -288,7 +288,7 @@ impl RemovedFiles {
         found
     }
 
-    pub(super) fn home_of(&self, removed: RemovedName) -> Home {
+    pub(in crate::streams) fn home_of(&self, removed: RemovedName) -> Home {
         Home::of(self.server.backend.stream(&removed.to_string()))
     }
 
@@ -438,15 +438,9 @@ impl RemovedFiles {
         }
     }
 
-    /// Deletes the files of the streams that are linked to one of these ids through forks, and that `selects` accepts.
-    /// Returns whether none are left. Call [`RemovedFiles::sort_leftovers`] first.
-    pub(in crate::streams) fn delete_related(
-        &self,
-        mut ids: HashSet<StreamId>,
-        selects: impl Fn(&Home) -> bool,
-    ) -> bool {
-        let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
-        let mut related = loop {
+    /// Returns the streams that may be linked to one of these ids through forks. Call [`RemovedFiles::sort_leftovers`] first.
+    pub(in crate::streams) fn related(&self, mut ids: HashSet<StreamId>) -> Vec<RemovedName> {
+        loop {
             let is_related = |it: &&RemovedName| {
                 it.source == UNKNOWN || ids.contains(&it.id) || ids.contains(&it.source)
             };
@@ -456,8 +450,12 @@ impl RemovedFiles {
             if ids.len() == known {
                 break found;
             }
-        };
-        related.retain(|&it| selects(&self.home_of(it)));
+        }
+    }
+
+    /// Deletes the files of these streams. Returns whether they are gone, and no leftover could be another relative.
+    pub(in crate::streams) fn delete_related(&self, related: Vec<RemovedName>) -> bool {
+        let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
         let is_synced = related.is_empty() || self.sync().is_ok();
         let left = (related.into_iter()).filter(|&it| !is_synced || self.delete(it).is_err());
         left.count() == 0 && !has_leftovers
