@@ -8,7 +8,7 @@ import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkOptions }
 import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
 import { KnownOffsets } from "./known_offsets.js";
-import { DiskFiles, checkDirectory, deleteFiles, typed } from "./node/files.js";
+import { DiskFiles, checkDirectory, deleteFiles, typed, waitForJournal } from "./node/files.js";
 import { instantiate } from "./node/module.js";
 import { GUEST_PATH, Wasi } from "./node/wasi.js";
 import { OpenLog } from "./open_log.js";
@@ -58,7 +58,12 @@ export class Log extends LogBase {
    * @throws {ProglogError} "Locked" if any program has the log open for writing
    */
   static async open(directory, options = {}) {
-    return openLog(directory, options, (path) => DiskFiles.open(path, options.lock ?? true));
+    const open = () => openLog(directory, options, (path) => DiskFiles.open(path, options.lock ?? true));
+    return open().catch(async (error) => {
+      // The request can fail because the journal has just gone, so try again then too.
+      if (error?.kind === "Locked" && (await waitForJournal(directory).catch(() => true))) return open();
+      throw error;
+    });
   }
 
   /**

@@ -60,6 +60,14 @@ test("an unfinished copy is refused, and so is a stream whose records may be in 
   await assert.rejects(Log.open(stream), { kind: "Locked", message: /journal/ });
   fs.closeSync(held);
   await (await Log.open(stream)).close();
+
+  // A quiet server removes its journal on request.
+  const running = lock(journal);
+  const opening = Log.open(stream);
+  while (!fs.existsSync(join(journal, "wanted"))) await Promise.race([opening, new Promise((resolve) => setTimeout(resolve, 5))]);
+  fs.closeSync(running);
+  fs.rmSync(journal, { recursive: true });
+  await (await opening).close();
 });
 
 test("a directory is the native one's, byte for byte, and goes both ways", async () => {

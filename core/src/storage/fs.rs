@@ -101,7 +101,8 @@ const PREPARE_BYTES: u64 = if cfg!(target_os = "wasi") {
 };
 
 impl FsBackend {
-    /// Opens a directory for writing, and creates it if it is missing.
+    /// Opens a directory for writing, and creates it if it is missing. If it is a stream of a running server, waits up to
+    /// three seconds for that server to remove its journal.
     ///
     /// # Errors
     ///
@@ -118,7 +119,14 @@ impl FsBackend {
     pub fn open_existing(directory: &Path) -> Result<Self> {
         #[cfg(not(target_family = "wasm"))]
         server_directory::check_finished(directory)?;
-        let lock = DirectoryLock::acquire(directory)?;
+        let lock = match DirectoryLock::acquire(directory) {
+            #[cfg(not(target_family = "wasm"))]
+            Err(Error::Journaled { .. }) => {
+                server_directory::wait_for_journal(directory);
+                DirectoryLock::acquire(directory)?
+            }
+            lock => lock?,
+        };
         let opened = Self::new(directory, PREPARE_BYTES, Some(lock));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
     }

@@ -41,6 +41,7 @@ on_both_engines!(
     a_stream_that_cannot_be_read_at_the_start_waits_for_the_next,
     a_stream_that_hangs_stops_no_checkpoint,
     few_new_streams_need_no_journal,
+    a_quiet_server_lets_a_direct_writer_in,
 );
 
 /// A server that was suspended while some records were in its journal but not yet in their streams' files.
@@ -858,4 +859,22 @@ fn a_start_warns_once_of_a_journal_that_has_vanished() {
             );
         }
     }
+}
+
+fn a_quiet_server_lets_a_direct_writer_in(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("job", &[], "1");
+    site.stop();
+    site.start();
+    (0..18).for_each(|it| site.create(&format!("other{it}"), &[], "1"));
+    assert!(site.file(".journal", "").exists());
+    let input = site.beside("input");
+    fs::write(&input, "2\n").unwrap();
+    // A slow checkpoint can outlast the writer's wait. The appends keep the journal from going by itself.
+    eventually("the direct append", || {
+        assert_eq!(site.append("other17", "1"), 204);
+        (site.run("append", &[&site.file("job", ""), &input]).0 == 0).then_some(())
+    });
+    assert_eq!(site.append("job", "3"), 204);
+    assert_eq!(site.read("job"), "[1,2,3]");
 }

@@ -36,6 +36,9 @@ const OWN = /^((0|[1-9]\d*)\.((store|index)(\.cut|\.rewritten|\.next)?|prepared|
 /** A marker file that exists while a directory is still being copied. */
 const UNFINISHED = "proglog.unfinished";
 
+/** How long a writer waits for a server to remove its journal, and how often it looks. */
+const [JOURNAL_WAIT_MS, JOURNAL_POLL_MS] = [3000, 20];
+
 /** The directory of an open log. */
 export class DiskFiles {
   #directory;
@@ -202,6 +205,28 @@ function checkComplete(directory) {
     const advice = "use the stream's URL, or stop the server and run `proglog checkpoint` on its directory";
     throw new ProglogError("Locked", `the newest records of ${directory} may be in a server's journal; ${advice}`);
   }
+}
+
+/**
+ * Asks a stream's running server to remove its journal, and waits briefly for that. A busy server ignores the request.
+ *
+ * @param {string} directory
+ * @returns {Promise<boolean>} whether there was a journal, and it is gone
+ */
+export async function waitForJournal(directory) {
+  const journal = join(dirname(realpathSync(directory)), ".journal");
+  const request = join(journal, "wanted");
+  if (!existsSync(journal)) return false;
+  for (let waitedMs = 0; waitedMs < JOURNAL_WAIT_MS; waitedMs += JOURNAL_POLL_MS) {
+    if (!existsSync(request)) {
+      if (!isHeld(journal)) return readdirSync(journal).every(isOwnLock);
+      closeSync(openFile(request, "a"));
+    }
+    await new Promise((resolve) => setTimeout(resolve, JOURNAL_POLL_MS));
+    if (!existsSync(journal)) return true;
+  }
+  rmSync(request, { force: true });
+  return false;
 }
 
 /** Returns whether a running server may be holding the journal's lock. @param {string} journal */

@@ -3,6 +3,7 @@
 //! ```text
 //! proglog.unfinished          marks an unfinished copy, which only its owner may open
 //! streams/.journal/           may hold the streams' newest records, so only its owner may write to them
+//! streams/.journal/wanted     asks the owner to remove the journal
 //! streams/NAME/stream.json    marks the log in NAME as a stream
 //! ```
 //!
@@ -107,6 +108,39 @@ impl Drop for CopyOwner {
 pub(super) fn has_foreign_journal(log: &Path) -> bool {
     // Check twice, because the journal's owner may have removed the journal in the meantime.
     has_journal(log) && !JOURNALS.contains(&log.join("..")) && has_journal(log)
+}
+
+/// Asks a stream's running server to remove its journal, and waits briefly for that. A busy server ignores the request.
+/// The caller must not hold the log's lock, which the server may need.
+#[cfg(not(target_family = "wasm"))]
+pub(super) fn wait_for_journal(log: &Path) {
+    use std::time::{Duration, Instant};
+
+    const WAIT_MAX: Duration = Duration::from_secs(3);
+    const POLL_EVERY: Duration = Duration::from_millis(20);
+
+    let journal = log.join("..").join(JournalOwner::DIRECTORY);
+    let (request, began) = (journal.join("wanted"), Instant::now());
+    let is_running = || {
+        matches!(
+            super::DirectoryLock::acquire(&journal),
+            Err(Error::Locked { .. })
+        )
+    };
+    while has_foreign_journal(log) {
+        if began.elapsed() > WAIT_MAX {
+            // Ignore errors: the request goes with the journal. Any other waiting writer asks again.
+            let _ = std::fs::remove_file(&request);
+            return;
+        }
+        let is_asked = request.exists()
+            || is_running()
+                && (super::FsBackend::create_file(&request, 0o666).is_ok() || request.exists());
+        if !is_asked {
+            return;
+        }
+        std::thread::sleep(POLL_EVERY);
+    }
 }
 
 /// Returns whether a log is a stream whose journal has anything in it, or is locked by a running server.

@@ -64,7 +64,8 @@ const REMOVED: &str = ".removed";
 const CARRIED_FILE: &str = "carried.json";
 /// An empty file in the server's directory while it has a journal, so that a start notices the journal's loss.
 pub(crate) const SIGN_FILE: &str = "streams.journaled";
-/// An empty file in a part, by which a program outside the server asks for that part's checkpoint.
+/// An empty file in a part, by which a program outside the server asks for that part's checkpoint. In the journal's own
+/// directory, it asks for the journal's removal, so that the program can write to a stream.
 const WANTED_FILE: &str = "wanted";
 
 /// When the journal is used, and how large it may become.
@@ -186,6 +187,8 @@ struct Parts {
     deleting: Vec<Arc<ServedLog>>,
     /// Whether a part that cannot be removed is moved out of the journal.
     moves_remains: bool,
+    /// Whether the journal is being removed for another writer.
+    gives_way: bool,
 }
 
 struct Active {
@@ -289,7 +292,7 @@ impl Journal {
 
     /// Returns whether many logs were written lately, and the journal keeps other programs from changing any.
     pub(crate) fn is_usual(&self) -> bool {
-        self.opening() != 0 && self.crowd.pace().is_some()
+        self.opening() != 0 && self.crowd.pace().is_some() && !self.crowd.has_given_way()
     }
 
     fn opening(&self) -> u64 {
@@ -516,6 +519,10 @@ impl Journal {
             removed.map_err(|error| failed("remove", &self.path, &error))?;
         }
         parts.claim = None;
+        if std::mem::take(&mut parts.gives_way) {
+            // Leave the writer time to lock its stream, however long the checkpoint took.
+            self.crowd.give_way();
+        }
         // Ignore errors: an empty journal that reappears is removed at the next start.
         let _ = self.disk.sync_directory(&self.streams);
         Ok(())

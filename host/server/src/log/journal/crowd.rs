@@ -36,6 +36,8 @@ pub(super) struct Crowd {
     /// The window from which no more than `many_logs` were written lately.
     usual_until: AtomicU64,
     paused_until: AtomicU64,
+    /// The window from which the journal has not given way to another writer lately.
+    given_way_until: AtomicU64,
 }
 
 impl Crowd {
@@ -50,6 +52,7 @@ impl Crowd {
             written: Mutex::default(),
             usual_until: AtomicU64::new(0),
             paused_until: AtomicU64::new(0),
+            given_way_until: AtomicU64::new(0),
         }
     }
 
@@ -106,6 +109,22 @@ impl Crowd {
     pub(super) fn pause(&self) {
         self.paused_until
             .fetch_max(self.now() + WINDOWS_HELD, Relaxed);
+    }
+
+    /// Pauses the journal for another writer, unless many logs are busy. Returns whether it did.
+    pub(super) fn give_way(&self) -> bool {
+        let now = self.now();
+        let is_quiet = self.crowded_until.load(Relaxed) <= now;
+        if is_quiet {
+            self.pause();
+            self.given_way_until.store(now + WINDOWS_LATELY, Relaxed);
+        }
+        is_quiet
+    }
+
+    /// Returns whether another writer was let in lately.
+    pub(super) fn has_given_way(&self) -> bool {
+        self.now() < self.given_way_until.load(Relaxed)
     }
 
     /// Disables the journal permanently.

@@ -80,7 +80,9 @@ impl Journal {
 
     /// Returns how long to wait before asking again, zero if a checkpoint should begin, or `None` if the thread should end.
     pub(crate) fn time_to_wait(&self) -> Option<Duration> {
-        let (pace, parts) = (self.crowd.pace(), lock(&self.parts));
+        let has_writer = self.disk.identity(&self.path.join(WANTED_FILE)).is_some();
+        let (pace, mut parts) = (self.crowd.pace(), lock(&self.parts));
+        parts.gives_way = has_writer && self.crowd.give_way();
         if parts.claim.is_none() {
             self.has_thread.store(false, SeqCst);
             return None;
@@ -97,6 +99,8 @@ impl Journal {
         // A checkpoint now would use up the space that was just freed for a removal.
         if parts.lacks_space && self.is_out_of_space() {
             return false;
+        } else if parts.gives_way {
+            return true;
         }
         let Some((first, last)) = parts.appended.zip(parts.used) else {
             return !parts.ended.is_empty() || !self.lingers(&parts);
@@ -156,6 +160,7 @@ impl Journal {
 
     pub(super) fn lingers(&self, parts: &Parts) -> bool {
         !self.crowd.is_dispersed()
+            && !parts.gives_way
             && parts
                 .used
                 .is_some_and(|it| it.elapsed() < self.limits.linger)

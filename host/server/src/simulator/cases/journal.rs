@@ -381,3 +381,23 @@ fn a_directory_that_is_renamed_after_a_crash_gets_its_records_from_the_journal()
         assert_eq!(simulation.call("GET", "").1, format!("{stored}two"));
     }
 }
+
+#[test]
+fn only_a_quiet_server_removes_its_journal_for_a_writer() {
+    for is_busy in [false, true] {
+        let mut simulation = quiet_server();
+        if is_busy {
+            (0..10).for_each(|it| write_to(&mut simulation, "POST", it));
+        }
+        let wanted = simulation.parts()[0].with_file_name("wanted");
+        simulation.disk.write_unsynced(&wanted, &[]).unwrap();
+        let (journal, runtime) = (simulation.server().journal(), simulation.server().runtime());
+        let _entered = runtime.enter();
+        assert_eq!(journal.time_to_wait().unwrap().is_zero(), !is_busy);
+        journal.checkpoint().unwrap();
+        assert_eq!(
+            simulation.disk.exists(wanted.parent().unwrap()).unwrap(),
+            is_busy
+        );
+    }
+}
