@@ -1,5 +1,8 @@
 //! Tests `proglog mirror` in both directions. PROGLOG_MIRROR_RECORDS is the number of records in the largest log.
 
+mod random;
+mod removals;
+
 use std::{fs, io::Read, path::Path, process::Command, thread, time::Duration};
 
 use fastrand::Rng;

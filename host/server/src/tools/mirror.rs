@@ -2,6 +2,9 @@
 
 mod batch;
 mod changes;
+mod checks;
+mod keys;
+mod lazy_log;
 mod losses;
 mod mark;
 mod redactions;
@@ -14,17 +17,19 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use proglog::{Frames, GapCause, Offset, Options};
+use proglog::{Frame, Frames, GapCause, Offset, Options};
 use proglog_engine::numbers::StreamId;
 use serde::Serialize;
 
 use self::{
     changes::{Changes, Due},
+    keys::LiveKeys,
+    lazy_log::LazyLog,
     mark::UnfinishedMark,
 };
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
-    copy::{copy_portion, joined, read_portion},
+    copy::{joined, read_portion},
     log::{READERS_FILE, Summary},
     metadata::{
         config::{Config, home_of},
@@ -44,6 +49,8 @@ use crate::{
 
 /// The pause between two rounds of copying, while a mirror waits for a server's checkpoint.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How often a step is repeated if retention removes the records that it is reading.
+const RETRIES_MAX: usize = 10;
 
 /// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
 /// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
@@ -71,7 +78,7 @@ pub struct Mirror {
     from: Home,
     to: Home,
     options: Options,
-    /// The open logs, keyed by stream name and id. The key `None` is the top-level log, which is not a stream.
+    /// The logs, keyed by stream name and id. The key `None` is the top-level log, which is not a stream.
     pairs: BTreeMap<Option<(String, StreamId)>, Pair>,
     /// The ids of mirrored streams that were removed from the source, keyed by name. If a new stream reuses one of
     /// these names, its copy replaces the old copy.
@@ -119,13 +126,16 @@ struct Pair {
     id: Option<StreamId>,
     from: Home,
     to: Home,
-    source: Box<dyn Engine>,
+    source: LazyLog,
     /// `None` until the copy exists.
-    target: Option<Box<dyn Engine>>,
+    target: Option<LazyLog>,
     /// The options of the copy.
     options: Options,
-    /// Whether `target` is open for reading only.
-    is_read_only: bool,
+    /// Whether the destination is known to be a copy: it has the stream's id or one of its records, or it was empty.
+    is_related: bool,
+    /// This log's share of [`Mirrored::lag`].
+    lag: u64,
+    keys: LiveKeys,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
@@ -172,7 +182,7 @@ impl Mirror {
     }
 
     /// Copies the originals' new records. Calls `go_on` after each megabyte, and stops if it returns `Break`. On
-    /// return, the copied records are on stable storage. The logs stay open for the next call.
+    /// return, the copied records are on stable storage. The copy stays locked for the next call.
     ///
     /// The copies get all records that were acknowledged before this call. If some are in a server's
     /// [journal](crate::journal), the call waits for the server's next checkpoint, and copies the others meanwhile.
@@ -184,6 +194,20 @@ impl Mirror {
     /// stream, fails the call before anything is copied. Returns [`ErrorKind::Unavailable`] if records stay in a server's journal. Returns the first
     /// error of [`Mirror::skipped`] after copying all other streams.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        // Another program may have changed the copy, so compare its metadata again.
+        let mut replaced = Vec::new();
+        for (stream, pair) in &mut self.pairs {
+            pair.files.clear();
+            if pair.id.is_some() && pair.target.is_some() && stored_id(&pair.to)? != pair.id {
+                replaced.push(stream.clone());
+            }
+        }
+        self.pairs
+            .retain(|it, _| replaced.binary_search(it).is_err());
+        self.poll_all(go_on)
+    }
+
+    fn poll_all(&mut self, go_on: &mut GoOn<'_>) -> Result<()> {
         let _ = self.with_mark(|this, mark| this.copy_acknowledged(mark, go_on))?;
         self.skipped().next().cloned().map_or(Ok(()), Err)
     }
@@ -247,7 +271,7 @@ impl Mirror {
     /// Those of [`Mirror::catch_up`].
     pub fn follow(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
         let Some(mut changes) = self.changes.take().or_else(|| Changes::watch(&self.from)) else {
-            return self.catch_up(go_on);
+            return self.poll_all(go_on);
         };
         let (records, due) = (
             self.progress.records,
@@ -255,7 +279,7 @@ impl Mirror {
         );
         let copied = self.with_mark(|this, mark| match due {
             Some(due) => {
-                this.find_logs(Some(&due), mark)?;
+                this.find_logs(Some(&due))?;
                 this.copy(Some(&due), mark, go_on)
             }
             None => this.copy_all(mark, go_on),
@@ -281,7 +305,11 @@ impl Mirror {
         mark: &mut UnfinishedMark,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
-        self.find_logs(None, mark)?;
+        self.find_logs(None)?;
+        if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_some()) {
+            // Lock the copy, now that all its logs have passed their checks.
+            own.open_copy()?;
+        }
         if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
             mark.set()?;
             if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_none()) {
@@ -294,7 +322,7 @@ impl Mirror {
         self.copy(None, mark, go_on)
     }
 
-    /// Copies the logs in `due`, or all open logs if that is `None`.
+    /// Copies the logs in `due`, or all logs if that is `None`.
     fn copy(
         &mut self,
         due: Option<&Due>,
@@ -309,33 +337,41 @@ impl Mirror {
         let (mut polled, mut lag) = (Vec::new(), 0_u64);
         for pair in self.pairs.values_mut() {
             if let Some(&with_files) = due.map_or(Some(&true), |due| due.get(&pair.name)) {
-                let found = unless_removed(pair.poll(with_files), &pair.from, pair.id)?;
-                let Some((files, behind)) = found else {
-                    continue;
-                };
-                polled.push((pair, files));
-                lag = lag.saturating_add(behind);
+                let found = pair.visit(|it| it.retry(|it, _| it.find_work(with_files)));
+                if let Some(files) = unless_removed(found, &pair.from, pair.id)?.flatten() {
+                    lag = lag.saturating_add(pair.lag);
+                    polled.push((pair.target.is_none(), pair, files));
+                }
             }
         }
         self.progress.lag = lag;
-        let new = polled.iter_mut().filter(|it| it.0.target.is_none());
-        let new = new.filter_map(|(pair, files)| Some((pair.id?, &mut **pair, files)));
+        let new = polled.iter_mut().filter(|it| it.0);
+        let new = new.filter_map(|(_, pair, files)| Some((pair.id?, &mut **pair, files)));
         let mut new: Vec<_> = new.collect();
         if batch::create_small(&self.to, &mut new, &mut self.progress, go_on)?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
-        for (pair, files) in polled {
-            let progress = &mut self.progress;
-            let fill = |pair: &mut Pair, mark: Option<&mut UnfinishedMark>| {
-                pair.catch_up(files, mark, progress, go_on)
-            };
-            let copied = match (pair.id, &pair.target) {
-                (_, Some(_)) => fill(pair, Some(mark)),
-                (Some(id), None) if !mark.is_set() => pair.create_whole(id, |it| fill(it, None)),
-                (_, None) => pair.create().and_then(|()| fill(pair, Some(mark))),
-            };
+        polled.retain(|(was_new, pair, _)| !was_new || pair.target.is_none());
+        for (_, pair, mut files) in polled {
+            let (progress, was_marked) = (&mut self.progress, mark.is_set());
+            let copied = pair.visit(|pair| {
+                pair.poll_if_closed(&mut files)?;
+                let fill = |pair: &mut Pair, mark: Option<&mut UnfinishedMark>| {
+                    pair.catch_up(files, mark, progress, go_on)
+                };
+                match (pair.id, &pair.target) {
+                    (_, Some(_)) => fill(pair, Some(mark)),
+                    (Some(id), None) if !was_marked => pair.create_whole(id, |it| fill(it, None)),
+                    (_, None) => pair.create().and_then(|()| fill(pair, Some(mark))),
+                }
+            });
             if unless_removed(copied, &pair.from, pair.id)? == Some(ControlFlow::Break(())) {
                 return Ok(ControlFlow::Break(()));
+            }
+            self.progress.lag = self.progress.lag.saturating_sub(pair.lag);
+            if !was_marked {
+                // A failure of the next stream must leave the copy usable.
+                mark.remove()?;
             }
         }
         Ok(ControlFlow::Continue(()))
@@ -363,8 +399,8 @@ impl Mirror {
         Ok(alone.map(|it| it.0.clone()).collect())
     }
 
-    /// Opens new logs and closes removed ones. Considers the logs in `due`, or all logs if that is `None`.
-    fn find_logs(&mut self, due: Option<&Due>, mark: &mut UnfinishedMark) -> Result<()> {
+    /// Checks new logs and forgets removed ones. Considers the logs in `due`, or all logs if that is `None`.
+    fn find_logs(&mut self, due: Option<&Due>) -> Result<()> {
         let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
         let mut homes = match due {
             Some(due) => changes::reconfigured_streams(due, &self.from),
@@ -391,14 +427,15 @@ impl Mirror {
         }
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
-                && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
-                && stored_id(&to)? == Some(old)
+                && (self.removed.contains_key(name) || !self.erased.is_empty())
+                && let Some(old) = stored_id(&to)?.filter(|old| old != id)
+                && (self.removed.get(name) == Some(&old) || self.erased.contains_key(&old))
             {
                 to.backend.discard(old)?;
             }
             let id = stream.as_ref().map(|(_, id)| *id);
             let modified = modified(&from);
-            let opened = Pair::open(from.clone(), to, id, &self.options, mark);
+            let opened = Pair::open(from.clone(), to, id, &self.options);
             let was_lost = stream.as_ref().is_some_and(|it| self.lost.contains(&it.0));
             match unless_removed(opened, &from, id) {
                 // A new stream has taken the name. That must not stop the others.
@@ -443,6 +480,10 @@ impl Mirror {
     }
 }
 
+fn is_empty(log: &dyn Engine) -> bool {
+    log.next_offset() == log.lowest_offset()
+}
+
 /// Returns when a log's directory was last modified.
 fn modified(home: &Home) -> Option<SystemTime> {
     home.backend.path()?.metadata().ok()?.modified().ok()
@@ -465,14 +506,9 @@ fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<StreamId>) -> Re
 }
 
 impl Pair {
-    fn open(
-        from: Home,
-        to: Home,
-        id: Option<StreamId>,
-        options: &Options,
-        mark: &mut UnfinishedMark,
-    ) -> Result<Self> {
-        let source = from.open(Mode::Read, Options::new())?;
+    fn open(from: Home, to: Home, id: Option<StreamId>, options: &Options) -> Result<Self> {
+        let source = LazyLog::new(&from);
+        source.get()?;
         let mut pair = Self {
             name: from.to_string(),
             id,
@@ -481,7 +517,9 @@ impl Pair {
             source,
             target: None,
             options: for_full_batches(options),
-            is_read_only: false,
+            is_related: id.is_some(),
+            lag: 0,
+            keys: LiveKeys::default(),
             files: BTreeMap::new(),
             summary: None,
             is_summary_lost: false,
@@ -503,73 +541,170 @@ impl Pair {
             },
         };
         if exists {
-            pair.open_copy()?;
+            pair.target = Some(LazyLog::new(&pair.to));
             pair.summary = summary::describe(&pair.to)?;
-            pair.pass_summarized(Some(mark))?;
-            pair.check_is_copy()?;
+        }
+        pair.visit(|it| it.retry(Self::check_first))?;
+        Ok(pair)
+    }
+
+    fn check_first(&mut self, is_retry: bool) -> Result<()> {
+        if is_retry {
+            self.refresh_source()?;
+        }
+        match self.id {
+            None if self.target.is_some() => self.check_top_level()?,
+            _ => self.check_is_copy()?,
         }
         // Validate a local original up front, because reading local records twice is cheap.
-        if pair.from.backend.path().is_some()
-            && let Err(error) = pair.check_fits()
+        if self.from.backend.path().is_some()
+            && let Err(error) = self.check_fits()
         {
-            let message = format!("{} cannot be copied: {error}", pair.from);
+            let message = format!("{} cannot be copied: {error}", self.from);
             return Err(Error::new(error.kind(), message));
         }
-        Ok(pair)
+        Ok(())
+    }
+
+    /// Runs `work`, and then closes a stream's files. The top-level log stays open, because it holds the copy's lock.
+    fn visit<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let done = work(self);
+        if self.id.is_none() {
+            return done;
+        }
+        let closed = self.target.as_mut().map_or(Ok(()), LazyLog::close_files);
+        let closed = closed.and(self.source.close_files());
+        done.and_then(|done| closed.map(|()| done))
+    }
+
+    /// Runs `step`, and repeats it with `true` if records were removed while it read them.
+    fn retry<T>(&mut self, mut step: impl FnMut(&mut Self, bool) -> Result<T>) -> Result<T> {
+        for attempt in 0..RETRIES_MAX {
+            match step(self, attempt > 0) {
+                Err(error) if error.kind() == ErrorKind::OffsetOutOfRange => {}
+                done => return done,
+            }
+        }
+        step(self, true)
     }
 
     /// Returns whether the copy of this log is missing. An empty top-level log counts as missing.
     fn is_new(&self) -> bool {
-        let is_empty = |log: &dyn Engine| log.next_offset() == log.lowest_offset();
-        (self.target.as_deref()).is_none_or(|it| self.id.is_none() && is_empty(it))
+        (self.target.as_ref()).is_none_or(|it| self.id.is_none() && it.get().is_ok_and(is_empty))
     }
 
-    /// Returns the metadata files that have changed, and how many offsets the copy lacks.
-    fn poll(&mut self, with_files: bool) -> Result<(ChangedFiles, u64)> {
+    /// Polls the original, and measures the lag. Returns `None` if the copy is up to date.
+    fn find_work(&mut self, with_files: bool) -> Result<Option<ChangedFiles>> {
+        let files = self.poll(with_files)?;
+        self.lag = self.source.get()?.next_offset()?.since(self.next()?);
+        let is_idle = self.target.is_some()
+            && self.lag == 0
+            && files.is_empty()
+            && !self.may_have_redactions()?;
+        Ok((!is_idle).then_some(files))
+    }
+
+    /// Refreshes the original, checks the copy against it, and returns the metadata files that have changed.
+    fn poll(&mut self, with_files: bool) -> Result<ChangedFiles> {
         // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
         let mut files = match with_files {
             true => self.changed_files()?,
             false => Vec::new(),
         };
-        self.source.refresh()?;
-        self.reopen_if_changed()?;
-        // Check the id: the files just read may belong to a newer stream of the same name.
-        if let Some(id) = self.id
-            && (self.from.backend.path().is_some() || files.iter().any(|it| it.0 == CONFIG_FILE))
-        {
-            self.config_of(id)?;
+        self.refresh_source()?;
+        if self.next()? < self.source.get()?.lowest_offset()? {
+            // Only files from after the removal have the summary and the producers of the removed records.
+            files = self.changed_files()?;
+            self.refresh_source()?;
         }
+        // Check the id: the files just read may belong to a newer stream of the same name.
+        let has_config = files.iter().any(|it| it.0 == CONFIG_FILE);
+        match self.id {
+            Some(id) if has_config || self.from.backend.path().is_some() => {
+                drop(self.config_of(id)?)
+            }
+            None if has_config => self.check_top_level()?,
+            _ => {}
+        }
+        self.check_is_copy()?;
         self.keep_lost_summary(&mut files)?;
-        Ok((files, self.source.next_offset()?.since(self.next()?)))
+        Ok(files)
+    }
+
+    /// Polls again if the original was closed since `files` were read, because it may have changed in any way.
+    fn poll_if_closed(&mut self, files: &mut ChangedFiles) -> Result<()> {
+        if !self.source.is_open() {
+            *files = self.retry(|it, _| it.poll(true))?;
+        }
+        Ok(())
     }
 
     /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`. `mark` is
     /// `None` while this log's copy is still hidden.
     fn catch_up(
         &mut self,
-        files: ChangedFiles,
-        mark: Option<&mut UnfinishedMark>,
+        mut files: ChangedFiles,
+        mut mark: Option<&mut UnfinishedMark>,
         progress: &mut Mirrored,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
-        let end = self.source.next_offset()?;
-        if self.is_read_only && self.next()? < end {
-            self.open_copy()?;
+        let is_new = is_empty(self.copy()?);
+        let flow = self.retry(|this, is_retry| {
+            if is_retry {
+                files = this.poll(true)?;
+            }
+            let end = this.source.get()?.next_offset()?;
+            if this.copy()?.durable_offset()? < end {
+                this.open_copy()?;
+            }
+            this.repeat_redactions(&files)?;
+            this.pass_removed(mark.as_deref_mut(), is_new)?;
+            this.copy_records(end, progress, go_on)
+        })?;
+        if flow.is_continue() {
+            self.write_files(files)?;
         }
-        self.pass_summarized(mark)?;
-        self.check_is_copy()?;
-        self.repeat_redactions(&files)?;
-        while let Some(target) = &self.target
-            && let before = target.next_offset()?
+        Ok(flow)
+    }
+
+    fn copy_records(
+        &mut self,
+        end: Offset,
+        progress: &mut Mirrored,
+        go_on: &mut GoOn<'_>,
+    ) -> Result<ControlFlow<()>> {
+        // The kinds of gaps that can hide the deletion of a copied key. One search covers all gaps of a kind.
+        let mut causes = match is_empty(self.copy()?) {
+            true => Vec::new(),
+            false => vec![GapCause::Compacted, GapCause::Redacted],
+        };
+        while let before = self.next()?
             && before < end
         {
             if go_on(*progress).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
-            progress.records += copy_portion(&*self.source, &**target, end)?;
-            let copied = target.next_offset()?.since(before);
+            let portion = read_portion(self.source.get()?, before..end)?;
+            let occurs = |cause: &mut GapCause| {
+                portion
+                    .iter()
+                    .any(|it| matches!(it, Frame::Gap(gap) if gap.cause == *cause))
+            };
+            for cause in causes.extract_if(.., occurs) {
+                self.remove_deleted_keys(cause)?;
+            }
+            self.copy()?.append_frames(Frames::new(joined(&portion)))?;
+            let records = portion.iter().filter(|it| matches!(it, Frame::Record(_)));
+            progress.records += records.count() as u64;
+            let copied = self.next()?.since(before).min(self.lag);
+            self.lag -= copied;
             progress.lag = progress.lag.saturating_sub(copied);
         }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn write_files(&mut self, files: ChangedFiles) -> Result<()> {
+        let end = self.next()?;
         for (file, content) in files {
             if file == summary::FILE {
                 match content.is_empty() {
@@ -579,10 +714,15 @@ impl Pair {
                 self.summary = summary::describe(&self.to)?;
                 continue;
             }
-            (self.to.backend).write(file, &self.for_copy(file, &content, end))?;
+            let (wanted, copy) = (self.for_copy(file, &content, end), &self.to.backend);
+            if self.files.contains_key(file)
+                || copy.read(file).ok().flatten().as_deref() != Some(&*wanted)
+            {
+                copy.write(file, &wanted)?;
+            }
             self.files.insert(file, content);
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(())
     }
 
     /// Returns what a metadata file must contain in a copy whose next offset is `end`.
@@ -595,31 +735,44 @@ impl Pair {
         changed.map_or(Cow::Borrowed(content), Cow::Owned)
     }
 
-    /// If a summary has replaced records that were not copied yet, empties the copy and skips past them.
-    fn pass_summarized(&mut self, mark: Option<&mut UnfinishedMark>) -> Result<()> {
-        let lowest = self.source.lowest_offset()?;
-        if let Some(target) = &self.target
-            && target.next_offset()? < lowest
-            && summary::describe(&self.from)?.is_some()
-        {
+    /// Skips the records that the original has removed from its start before they were copied. The copy keeps its earlier
+    /// records, unless a summary replaces them or the copy is only being created.
+    fn pass_removed(&mut self, mark: Option<&mut UnfinishedMark>, is_new: bool) -> Result<()> {
+        let lowest = self.source.get()?.lowest_offset()?;
+        if self.next()? >= lowest {
+            return Ok(());
+        }
+        self.check_is_copy()?;
+        self.open_copy()?;
+        if self.is_summarized()? {
             mark.map_or(Ok(()), UnfinishedMark::set)?;
             self.to.backend.remove(summary::FILE)?;
             self.summary = None;
-            target.skip_to_because(lowest, GapCause::Skipped)?;
-            target.truncate_before(lowest)?;
+        } else if mark.is_some() && !is_new {
+            self.remove_deleted_keys(GapCause::Skipped)?;
+            return self.copy()?.skip_to_because(lowest, GapCause::Skipped);
+        }
+        self.keys = LiveKeys::default();
+        self.copy()?.skip_to_because(lowest, GapCause::Skipped)?;
+        self.copy()?.truncate_before(lowest)
+    }
+
+    /// Returns the copy's log, which must exist.
+    fn copy(&self) -> Result<&dyn Engine> {
+        let missing = || Error::new(ErrorKind::NotFound, format!("{} has no log", self.to));
+        self.target.as_ref().ok_or_else(missing)?.get()
+    }
+
+    /// Makes sure that the copy is open for writing.
+    fn open_copy(&mut self) -> Result<()> {
+        if !self.target.as_ref().is_some_and(LazyLog::is_writable) {
+            self.target = Some(LazyLog::open_to_write(&self.to, self.copy_options()?)?);
         }
         Ok(())
     }
 
-    /// Opens the copy for writing.
-    fn open_copy(&mut self) -> Result<()> {
-        self.target = Some(self.to.open(Mode::Write, self.copy_options()?)?);
-        self.is_read_only = false;
-        Ok(())
-    }
-
     fn copy_options(&self) -> Result<Options> {
-        let lowest = self.source.lowest_offset()?;
+        let lowest = self.source.get()?.lowest_offset()?;
         Ok(self.options.clone().initial_offset(lowest))
     }
 
@@ -649,13 +802,13 @@ impl Pair {
         let unfinished = Home::of(self.to.backend.begin(id)?);
         let place = mem::replace(&mut self.to, unfinished);
         let filled = self.resume().and_then(|()| fill(self));
-        let closed = self.target.take().map_or(Ok(()), |it| it.close());
-        self.to = place;
+        let closed = self.target.take().map_or(Ok(()), |mut it| it.close());
+        (self.to, self.keys) = (place, LiveKeys::default());
         let (files, summary) = (mem::take(&mut self.files), self.summary.take());
         let flow = filled.and_then(|flow| closed.map(|()| flow))?;
         if flow.is_continue() {
             self.to.backend.finish(id)?;
-            self.open_copy()?;
+            self.target = Some(LazyLog::new(&self.to));
             (self.files, self.summary) = (files, summary);
         }
         Ok(flow)
@@ -692,8 +845,8 @@ impl Pair {
 
     fn next(&self) -> Result<Offset> {
         match &self.target {
-            Some(target) => target.next_offset(),
-            None => self.source.lowest_offset(),
+            Some(target) => target.get()?.next_offset(),
+            None => self.source.get()?.lowest_offset(),
         }
     }
 
@@ -720,49 +873,5 @@ impl Pair {
             changed.insert(0, (summary::FILE, content.unwrap_or_default()));
         }
         Ok(changed)
-    }
-
-    /// Fails if a record that must be copied is damaged, or too large for the copy.
-    fn check_fits(&self) -> Result<()> {
-        let (mut next, end) = (self.next()?, self.source.next_offset()?);
-        while next < end {
-            let portion = read_portion(&*self.source, next..end)?;
-            self.to.backend.check_fit(&portion)?;
-            Frames::new(joined(&portion)).checked_from(next)?;
-            next = portion.last().map_or(end, |frame| frame.offsets().end);
-        }
-        Ok(())
-    }
-
-    /// Checks that the copy ends within the original's offset range, and that the logs agree on their last common
-    /// record.
-    fn check_is_copy(&self) -> Result<()> {
-        let Some(target) = &self.target else {
-            return Ok(());
-        };
-        let (lowest, next) = (self.source.lowest_offset()?, self.source.next_offset()?);
-        let mut end = target.next_offset()?;
-        if !(lowest..=next).contains(&end) {
-            return Err(self.differs(&format!(
-                "its next offset is {end}, but the original has {lowest}..{next}"
-            )));
-        }
-        while end > lowest.max(target.lowest_offset()?) {
-            let last = Offset(end.0 - 1);
-            match self.source.locate(last)?.gap.or(target.locate(last)?.gap) {
-                Some(gap) => end = gap.first,
-                None if self.source.read(last)?.frame() == target.read(last)?.frame() => break,
-                None => return Err(self.differs(&format!("record {last} differs"))),
-            }
-        }
-        Ok(())
-    }
-
-    fn differs(&self, why: &str) -> Error {
-        let (from, to) = (&self.from, &self.to);
-        let message = format!(
-            "{to} cannot be continued as a copy of {from}: {why}; mirror to a new name or directory"
-        );
-        Error::new(ErrorKind::Conflict, message)
     }
 }

@@ -1,6 +1,7 @@
 //! `proglog mirror`
 
 use std::{
+    cell::Cell,
     ops::ControlFlow,
     path::PathBuf,
     thread,
@@ -73,9 +74,10 @@ impl Mirror {
         let mut mirror = self.open()?;
         let stopped = Stopped::listen(|| ())?;
         let mut reported = (Instant::now(), None);
+        let left_out = Cell::new(0);
         let mut report = |progress: Mirrored| {
             if reported.0.elapsed() >= REPORT_INTERVAL && reported.1 != Some(progress) {
-                note(&describe(progress));
+                note(&describe(progress, left_out.get()));
                 reported = (Instant::now(), Some(progress));
             }
             match stopped.exit() {
@@ -97,6 +99,7 @@ impl Mirror {
                 .for_each(|it| note(it));
             let copied =
                 copied.or_else(|it| skipped.contains(&it.to_string()).then_some(()).ok_or(it));
+            left_out.set(skipped.len() as u64);
             noted = skipped;
             match copied {
                 Ok(()) if is_last => break,
@@ -121,7 +124,11 @@ impl Mirror {
                 "the stream {name} exists only in the copy; delete it if it is not needed"
             ));
         }
-        print_result(self.json, &mirror.progress(), &describe(mirror.progress()))?;
+        print_result(
+            self.json,
+            &mirror.progress(),
+            &describe(mirror.progress(), left_out.get()),
+        )?;
         let interrupted = stopped.exit().filter(|_| !self.follow);
         Ok(interrupted.unwrap_or(exit_code(!noted.is_empty())))
     }
@@ -154,8 +161,9 @@ impl Mirror {
     }
 }
 
-fn describe(progress: Mirrored) -> String {
+fn describe(progress: Mirrored, left_out: u64) -> String {
     let lag = match progress.lag {
+        0 if left_out > 0 => format!("{} left out", count(left_out, "stream")),
         0 => "up to date".to_owned(),
         lag => format!("{} behind", count(lag, "offset")),
     };

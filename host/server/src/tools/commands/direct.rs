@@ -16,10 +16,10 @@ use crate::{
     Copies, Engine, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, StreamLimits,
     Streams,
     limits::reserve::Reserve,
-    log::{Change, Need, ServedLog, Unreadable},
+    log::{Change, Need, ServedLog, Unreadable, intact::store_bytes},
     metadata::{
-        config::{Expiry, StreamRetention, is_reserved},
-        manifest,
+        config::{Expiry, StreamRetention, home_of, is_reserved},
+        manifest, summary,
     },
     storage::{
         files::CATALOG_FILE,
@@ -163,7 +163,7 @@ impl DirectStreams {
                 let mut details = json!(config.expiry);
                 details["content_type"] = json!(config.content_type);
                 if let Some(Ok(bytes)) =
-                    (listing == Listing::Sizes).then(|| self.streams.bytes_of(&config.name))
+                    (listing == Listing::Sizes).then(|| self.bytes_of(&config.name))
                 {
                     details["bytes"] = json!(bytes);
                 }
@@ -179,6 +179,16 @@ impl DirectStreams {
             streams,
             damaged: self.streams.registry.damaged_count() as u64,
         })
+    }
+
+    /// Returns a stream's size. Avoids loading it from a shared storage, because that starts a copy's time to live.
+    fn bytes_of(&self, name: &str) -> Result<u64> {
+        if self.server.backend.path().is_some() {
+            return plain(self.streams.bytes_of(name));
+        }
+        let home = home_of(&self.server, name)?;
+        let records = store_bytes(&*home.open(Mode::Read, Options::new())?)?;
+        Ok(records + summary::describe(&home)?.map_or(0, |it| it.bytes))
     }
 
     /// Creates a stream without an owner. Returns `false` if it exists with these settings.

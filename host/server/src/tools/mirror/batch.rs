@@ -8,12 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{Backend, Log, MemoryBackend, Options};
+use proglog::{Backend, Log, MemoryBackend};
 use proglog_engine::{home::STREAMS, numbers::StreamId};
 
-use super::{ChangedFiles, GoOn, Mirrored, Pair, unless_removed};
+use super::{ChangedFiles, GoOn, LazyLog, Mirrored, Pair, unless_removed};
 use crate::{
-    Engine, Home, Mode, Result,
+    Engine, Home, Result,
     copy::copy_portion,
     limits::blocking,
     log::intact::store_bytes,
@@ -64,7 +64,8 @@ pub(super) fn create_small(
             }
             // These files may not be durable, so use a name that `Pair::create_whole` will never resume from.
             let hidden = all.join(format!("{UNFINISHED}{:016x}", !stream.0.0));
-            match write(disk, &hidden, stream) {
+            let (id, pair, files) = &mut *stream;
+            match pair.visit(|it| write(disk, &hidden, *id, it, files)) {
                 Ok(Some(records)) => written.push((stream, hidden, records)),
                 _ => drop(disk.remove_directory(&hidden)),
             }
@@ -75,10 +76,9 @@ pub(super) fn create_small(
         });
         (disk.sync_directory(&all)).map_err(|error| failed("sync", &all, &error))?;
         for ((_, pair, files), _, records) in written {
-            let before = pair.next()?;
             pair.adopt_copy(std::mem::take(files))?;
             progress.records += records;
-            progress.lag = progress.lag.saturating_sub(pair.next()?.since(before));
+            progress.lag = progress.lag.saturating_sub(pair.lag);
         }
         if flow.is_break() {
             return Ok(flow);
@@ -93,14 +93,17 @@ fn create_in_parallel(
     go_on: &mut GoOn<'_>,
 ) -> Result<ControlFlow<()>> {
     let create = |(id, pair, files): &mut NewStream<'_>| {
-        let (mut own, before) = (Mirrored::default(), pair.next()?);
-        if store_bytes(&*pair.source)? <= CREATED_BYTES_MAX {
+        pair.visit(|pair| {
+            pair.poll_if_closed(files)?;
+            if store_bytes(pair.source.get()?)? > CREATED_BYTES_MAX {
+                return Ok((0, 0));
+            }
+            let (mut own, lag) = (Mirrored::default(), pair.lag);
             let to_the_end = &mut |_| ControlFlow::Continue(());
             let fill =
                 |it: &mut Pair| it.catch_up(std::mem::take(files), None, &mut own, to_the_end);
-            pair.create_whole(*id, fill).map(drop)?;
-        }
-        Ok((own.records, pair.next()?.since(before)))
+            pair.create_whole(*id, fill).map(|_| (own.records, lag))
+        })
     };
     for batch in streams.chunks_mut(CREATED_PER_REPORT) {
         if go_on(*progress).is_break() {
@@ -123,14 +126,18 @@ fn create_in_parallel(
 fn write(
     disk: &dyn Disk,
     directory: &Path,
-    (id, pair, files): &NewStream<'_>,
+    id: StreamId,
+    pair: &mut Pair,
+    files: &mut ChangedFiles,
 ) -> Result<Option<u64>> {
-    pair.config_of(*id)?;
-    let (lowest, end) = (pair.source.lowest_offset()?, pair.source.next_offset()?);
+    pair.poll_if_closed(files)?;
+    pair.config_of(id)?;
+    let source = pair.source.get()?;
+    let (lowest, end) = (source.lowest_offset()?, source.next_offset()?);
     let memory = MemoryBackend::new();
     let log = Log::open_on(memory.clone(), pair.copy_options()?)?;
     let records = match lowest < end {
-        true => copy_portion(&*pair.source, &log as &dyn Engine, end)?,
+        true => copy_portion(source, &log as &dyn Engine, end)?,
         false => 0,
     };
     if log.next_offset() < end || !files.iter().any(|it| it.0 == CONFIG_FILE) {
@@ -158,10 +165,9 @@ fn write(
 }
 
 impl Pair {
-    /// Opens the copy that was just written with the metadata `files`. Opens it read-only to avoid syncs.
+    /// Notes that the copy was just written with the metadata `files`.
     fn adopt_copy(&mut self, files: ChangedFiles) -> Result<()> {
-        self.target = Some(self.to.open(Mode::Read, Options::new())?);
-        self.is_read_only = true;
+        self.target = Some(LazyLog::new(&self.to));
         self.summary = summary::describe(&self.to)?;
         (self.files).extend(files.into_iter().filter(|it| it.0 != summary::FILE));
         Ok(())

@@ -34,7 +34,8 @@ impl Pair {
         let content = |file| files.iter().find(|it| it.0 == file).map(|it| &*it.1);
         if self.from.backend.path().is_none()
             || content(summary::FILE) != Some(&[])
-            || self.summary.as_ref().and_then(|it| it.offset) < Some(self.source.lowest_offset()?)
+            || self.summary.as_ref().and_then(|it| it.offset)
+                < Some(self.source.get()?.lowest_offset()?)
         {
             return Ok(());
         }

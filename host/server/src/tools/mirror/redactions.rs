@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use proglog::{Offset, Options};
+use proglog::{GapCause, Offset, SegmentSummary};
 use serde::Deserialize;
 
-use super::{ChangedFiles, Pair, modified};
+use super::{ChangedFiles, LiveKeys, Pair, modified};
 use crate::{
-    Mode, Result,
+    Result,
     log::Redacted,
     metadata::{checkpoint, gaps::find_redacted},
 };
@@ -22,67 +22,78 @@ struct StoredRedactions {
 }
 
 impl Pair {
-    /// Opens the original again if its directory has changed, because an open log keeps reading a file that was replaced.
-    pub(super) fn reopen_if_changed(&mut self) -> Result<()> {
-        let modified = self.target.as_ref().and_then(|_| modified(&self.from));
-        if modified.is_some() && modified != self.modified {
-            let settled = modified.filter(|it| !it.elapsed().is_ok_and(|age| age < TIMESTAMP_STEP));
-            self.source = self.from.open(Mode::Read, Options::new())?;
-            self.modified = settled;
+    /// Brings the original up to date. Reopens it if its directory has changed, because an open log keeps reading a file
+    /// that was replaced.
+    pub(super) fn refresh_source(&mut self) -> Result<()> {
+        let modified = modified(&self.from);
+        if self.source.is_open() && (modified.is_none() || modified == self.modified) {
+            return self.source.get()?.refresh();
         }
-        Ok(())
+        self.source.close()?;
+        self.modified = modified.filter(|it| !it.elapsed().is_ok_and(|age| age < TIMESTAMP_STEP));
+        self.source.get().map(drop)
+    }
+
+    /// Returns whether the original has segments that were not searched for redactions yet.
+    pub(super) fn may_have_redactions(&self) -> Result<bool> {
+        Ok(self.sealed()?.iter().any(|it| !self.is_searched(it)))
+    }
+
+    fn is_searched(&self, segment: &SegmentSummary) -> bool {
+        self.searched.contains(&(segment.base, segment.store_bytes))
+    }
+
+    /// Returns the original's sealed segments. In a directory, every redaction adds or resizes one.
+    fn sealed(&self) -> Result<Vec<SegmentSummary>> {
+        let (source, from) = (self.source.get()?, &self.from.backend);
+        let mut sealed = source.segments()?;
+        if self.id.is_none() && from.path().is_none() && from.can_rewrite() {
+            // A remote top-level log has no redaction list or sealed segments. Rescan it when its generation changes.
+            (sealed.iter_mut())
+                .for_each(|it| (it.base, it.store_bytes) = (Offset(0), source.generation()));
+        } else {
+            sealed.pop();
+        }
+        Ok(sealed)
     }
 
     /// Applies new redactions to the copy, or warns if its engine cannot redact. Call this before copying new records.
     pub(super) fn repeat_redactions(&mut self, files: &ChangedFiles) -> Result<()> {
-        let Some(target) = &self.target else {
-            return Ok(());
-        };
-        let (lowest, end) = (target.lowest_offset()?, target.next_offset()?);
+        let (lowest, end) = (self.copy()?.lowest_offset()?, self.next()?);
         let state = files.iter().find(|it| it.0 == checkpoint::FILE);
         let listed = state.and_then(|it| serde_json::from_slice::<StoredRedactions>(&it.1).ok());
         let mut ranges = listed.map(|it| Vec::from(it.redacted)).unwrap_or_default();
-        // Also search new or resized sealed segments: in a directory, every redaction produces one.
-        let mut sealed = self.source.segments()?;
-        let from = &self.from.backend;
-        if self.id.is_none() && from.path().is_none() && from.can_rewrite() {
-            // A remote top-level log has no redaction list or sealed segments. Rescan it when its generation changes.
-            (sealed.iter_mut())
-                .for_each(|it| (it.base, it.store_bytes) = (Offset(0), self.source.generation()));
-        } else {
-            sealed.pop();
-        }
-        for segment in sealed
-            .iter()
-            .filter(|it| !self.searched.contains(&(it.base, it.store_bytes)))
-        {
-            ranges.extend(find_redacted(
-                &*self.source,
-                segment.base.max(lowest).max(self.source.lowest_offset()?)..segment.next.min(end),
-            )?);
+        let (source, sealed) = (self.source.get()?, self.sealed()?);
+        for segment in sealed.iter().filter(|it| !self.is_searched(it)) {
+            let first = segment.base.max(lowest).max(source.lowest_offset()?);
+            ranges.extend(find_redacted(source, first..segment.next.min(end))?);
         }
         let offsets = ranges
             .into_iter()
             .flat_map(|(first, last)| first.max(lowest.0)..last.saturating_add(1).min(end.0));
+        let mut had_key = false;
         for offset in offsets.map(Offset) {
             if self.has_only_in_copy(offset)? {
+                had_key |= self.copy()?.read(offset).is_ok_and(|it| it.key().is_some());
                 self.redact_copy(offset)?;
             }
+        }
+        if had_key && self.to.backend.can_rewrite() {
+            // An earlier value, which the original has compacted, may now be the key's last.
+            self.remove_deleted_keys(GapCause::Redacted)?;
         }
         self.searched = BTreeSet::from_iter(sealed.iter().map(|it| (it.base, it.store_bytes)));
         Ok(())
     }
 
     fn has_only_in_copy(&self, offset: Offset) -> Result<bool> {
-        let is_gone = offset < self.source.lowest_offset()?
-            || offset < self.source.next_offset()? && self.source.locate(offset)?.gap.is_some();
-        match &self.target {
-            Some(target) if is_gone => Ok(target.locate(offset)?.gap.is_none()),
-            _ => Ok(false),
-        }
+        let source = self.source.get()?;
+        let is_gone = offset < source.lowest_offset()?
+            || offset < source.next_offset()? && source.locate(offset)?.gap.is_some();
+        Ok(is_gone && self.copy()?.locate(offset)?.gap.is_none())
     }
 
-    fn redact_copy(&mut self, offset: Offset) -> Result<()> {
+    pub(super) fn redact_copy(&mut self, offset: Offset) -> Result<()> {
         if !self.to.backend.can_rewrite() {
             self.to.backend.warn(&format!(
                 "record {offset} was redacted, but {} cannot remove it; mirror to a new name, and delete this copy",
@@ -90,11 +101,8 @@ impl Pair {
             ));
             return Ok(());
         }
-        if self.is_read_only {
-            self.open_copy()?;
-        }
-        self.target
-            .iter()
-            .try_for_each(|it| it.redact(offset).map(drop))
+        self.open_copy()?;
+        self.keys = LiveKeys::default();
+        self.copy()?.redact(offset).map(drop)
     }
 }

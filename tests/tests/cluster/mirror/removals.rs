@@ -1,0 +1,191 @@
+//! A mirror leaves its destination usable, whatever the original has removed.
+
+use std::{ops::ControlFlow, path::Path, process::Command};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use proglog::{Log, Offset, Options, Record};
+use proglog_harness::Server;
+use proglog_host::{EngineKind, ErrorKind, Home, Mirror, Mode};
+use serde_json::json;
+use tempfile::tempdir;
+
+use super::{mirror, succeeds};
+use crate::{
+    postgres::Postgres,
+    store::{Store, on_each_store, serve, serve_directory},
+};
+
+on_each_store!(plain:
+    an_unrelated_log_is_left_as_it_is,
+    a_refused_copy_stays_usable,
+    removed_records_are_skipped_unless_they_may_have_deleted_a_key,
+    a_key_whose_tombstone_was_compacted_is_removed_or_refused,
+);
+
+pub(super) const DROP_TOMBSTONES: &str = r#"{"tombstones_kept":{"secs":0,"nanos":0}}"#;
+
+pub(super) fn local(path: &Path) -> Home {
+    Home::directory(EngineKind::Native, path)
+}
+
+pub(super) fn catch_up(mirror: &mut Mirror) -> proglog_host::Result<()> {
+    mirror.catch_up(&mut |_| ControlFlow::Continue(()))
+}
+
+pub(super) fn keyed(key: &str, value: &str) -> String {
+    json!({"key": BASE64_STANDARD.encode(key), "value": BASE64_STANDARD.encode(value)}).to_string()
+}
+
+pub(super) fn records(home: &Home) -> Vec<Record> {
+    let log = home.open(Mode::Read, Options::new()).unwrap();
+    log.scan(log.lowest_offset().unwrap())
+        .map(Result::unwrap)
+        .collect()
+}
+
+fn values(home: &Home) -> String {
+    records(home)
+        .iter()
+        .map(|it| String::from_utf8_lossy(it.value()))
+        .collect()
+}
+
+fn copy_once(from: Home, to: Home) -> Result<(), ErrorKind> {
+    catch_up(&mut Mirror::new(from, to, Options::new())).map_err(|it| it.kind())
+}
+
+fn summarize(server: &Server, name: &str) {
+    server.ok(&server.summary_request(name), "0");
+}
+
+fn an_unrelated_log_is_left_as_it_is(store: &dyn Store) {
+    let server = serve(store, "--dir shop");
+    for (name, messages) in [("longer", "[1,2,3]"), ("equal", "[1,2]")] {
+        server.ok(&format!("PUT /v1/stream/{name}"), messages);
+        summarize(&server, name);
+        let other = tempdir().unwrap();
+        Log::open(&other, Options::new())
+            .unwrap()
+            .append_batch(["a", "b"])
+            .unwrap();
+        let copied = copy_once(
+            store.home(&format!("shop/streams/{name}")),
+            local(other.path()),
+        );
+        assert_eq!(copied, Err(ErrorKind::Conflict));
+        assert_eq!(values(&local(other.path())), "ab");
+    }
+}
+
+fn a_refused_copy_stays_usable(store: &dyn Store) {
+    let (server, copy) = (serve(store, "--dir shop"), tempdir().unwrap());
+    let run = || copy_once(store.home("shop"), local(copy.path()));
+    server.ok("PUT /v1/stream/a", "[1,2]");
+    server.ok("PUT /v1/stream/b", "");
+    run().unwrap();
+    server.ok("POST /v1/stream/a", "3");
+    summarize(&server, "a");
+    server.ok("DELETE /v1/stream/b", "");
+    server.ok("PUT /v1/stream/b", "");
+    assert_eq!(run(), Err(ErrorKind::Conflict));
+    local(copy.path()).check_finished().unwrap();
+    assert_eq!(values(&local(&copy.path().join("streams/a"))), "12");
+}
+
+fn removed_records_are_skipped_unless_they_may_have_deleted_a_key(store: &dyn Store) {
+    let root = tempdir().unwrap();
+    let server = serve_directory(root.path());
+    let run = || copy_once(local(root.path()), store.home("shop"));
+    server.ok("PUT /v1/stream/s", "0");
+    run().unwrap();
+    server.ok("POST /v1/stream/s", "1");
+    server.ok("DELETE /v1/records/s?before=2", "");
+    server.ok("POST /v1/records/s", &keyed("ann", "2"));
+    run().unwrap();
+    server.ok("POST /v1/records/s", &keyed("ann", ""));
+    server.ok("DELETE /v1/records/s?before=4", "");
+    assert_eq!(run(), Err(ErrorKind::Conflict));
+    assert_eq!(
+        serve(store, "--dir shop").ok("GET /v1/stream/s", ""),
+        "[0,2]"
+    );
+}
+
+fn a_key_whose_tombstone_was_compacted_is_removed_or_refused(store: &dyn Store) {
+    let root = tempdir().unwrap();
+    let server = serve_directory(root.path());
+    let run = || copy_once(local(root.path()), store.home("shop"));
+    let put = |(key, value)| drop(server.ok("POST /v1/records/s", &keyed(key, value)));
+    server.ask("PUT /v1/stream/s", &[("stream-compact", "key")], "");
+    [("ann", "1"), ("ann", "2"), ("bob", "3")]
+        .into_iter()
+        .for_each(put);
+    run().unwrap();
+    [("ann", ""), ("bob", "4")].into_iter().for_each(put);
+    server.ok("POST /v1/compact/s", DROP_TOMBSTONES);
+    let expected = match store.can_rewrite() {
+        true => (Ok(()), "34"),
+        false => (Err(ErrorKind::Conflict), "123"),
+    };
+    assert_eq!((run(), &*values(&store.home("shop/streams/s"))), expected);
+}
+
+#[test]
+fn a_copy_that_lacks_records_is_refused() {
+    for is_redacted in [false, true] {
+        let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+        let run = || copy_once(local(from.path()), local(to.path()));
+        Log::open(&from, Options::new())
+            .unwrap()
+            .append_batch(["a", "b"])
+            .unwrap();
+        run().unwrap();
+        let copy = Log::open(&to, Options::new()).unwrap();
+        match is_redacted {
+            true => copy.redact(Offset(1)).map(drop).unwrap(),
+            false => copy.truncate_before(Offset(2)).unwrap(),
+        }
+        copy.close().unwrap();
+        assert_eq!(run(), Err(ErrorKind::Conflict));
+    }
+}
+
+#[test]
+fn readers_keep_their_offsets_although_commands_have_used_the_copy() {
+    let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
+    let server = serve_directory(root.path());
+    server.ok("PUT /v1/stream/s", "1");
+    let mut mirror = Mirror::new(local(root.path()), postgres.home("shop"), Options::new());
+    catch_up(&mut mirror).unwrap();
+    for words in ["list shop --sort size", "configure shop/streams/s"] {
+        succeeds(postgres.on_engine(words));
+    }
+    server.ok("POST /v1/stream/s", "2");
+    catch_up(&mut mirror).unwrap();
+    assert_eq!(serve(&postgres, "--dir shop").end("s"), server.end("s"));
+}
+
+#[test]
+fn a_mirror_needs_fewer_descriptors_than_it_has_streams() {
+    let (postgres, root) = (Postgres::shared(), tempdir().unwrap());
+    let server = serve(&postgres, "--dir old");
+    for stream in 0..100 {
+        server.ok(&format!("PUT /v1/stream/{stream}"), "1");
+    }
+    for (direction, name, records) in [
+        ("--from", "old", 100),
+        ("--from", "old", 0),
+        ("--to", "new", 100),
+    ] {
+        let (mirror, mut limited) = (
+            mirror(&postgres, root.path(), direction, name),
+            Command::new("sh"),
+        );
+        limited.args(["-c", r#"ulimit -n 96 && exec "$0" "$@""#]);
+        limited.arg(mirror.get_program()).args(mirror.get_args());
+        assert_eq!(
+            succeeds(limited),
+            format!("mirrored {records} records of 101 logs; up to date\n")
+        );
+    }
+}
