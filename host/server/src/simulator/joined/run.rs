@@ -2,6 +2,7 @@
 
 mod cases;
 pub(super) mod follower;
+mod fork_chain;
 
 use std::{
     cell::Cell,

@@ -11,7 +11,7 @@ use proglog_engine::{
     joined::{Mark, Tip, lost_race},
 };
 
-use super::Clustered;
+use super::{Clustered, forks::Released};
 use crate::{
     ErrorKind, Home, Outcome, ServerError,
     log::Need,
@@ -59,7 +59,7 @@ impl Checker for Clustered {
         };
         self.finish_redaction(&stream)?;
         if stream.is_leaving() {
-            self.recount(name)?;
+            self.releasing_sources(|released| self.recount(name, released))?;
             return Ok(pause_for_ended(&stream));
         }
         let tip = stream.log().clustered()?.confirm(need.since, false)?;
@@ -71,9 +71,14 @@ impl Checker for Clustered {
 
 impl Clustered {
     /// Refreshes a stream, and removes it if it has ended or expired. Fails with `NoSuchStream` once it is erased.
-    pub(super) fn examine(&self, stream: &Arc<Stream>, need: Need) -> Outcome<()> {
+    pub(super) fn examine(
+        &self,
+        stream: &Arc<Stream>,
+        need: Need,
+        released: &mut Released,
+    ) -> Outcome<()> {
         if stream.is_deleted() {
-            return self.finish_removal(stream, false, None);
+            return self.finish_removal(stream, false, None, released);
         }
         let log = stream.log();
         let clustered = log.clustered()?;
@@ -97,7 +102,7 @@ impl Clustered {
                 marked => marked?,
             }
         }
-        self.finish_removal(stream, false, None)
+        self.finish_removal(stream, false, None, released)
     }
 
     fn expiry(&self) -> ExpiryRule<'_> {

@@ -1,6 +1,8 @@
 //! `forks.json` lists a stream's forks, because a joined server does not know all streams. A fork is listed before its
 //! creation finishes, so an entry may name a fork that does not exist.
 
+use std::sync::Arc;
+
 use proglog_engine::{
     catalog::{Catalog, FORKS_FILE as FILE},
     numbers::{FilesVersion, StreamId},
@@ -14,6 +16,9 @@ use crate::{
     metadata::config::{Config, home_of},
     storage::home::{Content, MetadataFile, until_won},
 };
+
+/// Streams that were just erased or released from their owner's account. Their deleted sources must be examined next.
+pub(super) type Released = Vec<Arc<Config>>;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct ForkList {
@@ -104,22 +109,36 @@ pub(super) fn add_all(server: &Home, catalog: &dyn Catalog) -> Result<()> {
 }
 
 impl Clustered {
-    /// Removes an erased fork from its source's list. Erases the source too, if it is deleted and has no other fork.
-    pub(super) fn release_source(&self, config: &Config) -> Outcome<()> {
-        set_listed(self.home(), config, false)?;
-        self.confirm_deleted_source(config)
+    /// Runs `work`, and then erases the deleted sources that it has left without forks. This is a loop, because a long
+    /// chain of sources would overflow the stack in a recursion.
+    pub(super) fn releasing_sources<T>(&self, work: impl FnOnce(&mut Released) -> T) -> T {
+        let mut released = Released::new();
+        let done = work(&mut released);
+        while let Some(fork) = released.pop() {
+            // Ignore errors: the source's next request or background check repeats this step.
+            let _ = self.confirm_deleted_source(&fork, &mut released);
+        }
+        done
     }
 
-    pub(super) fn confirm_deleted_source(&self, config: &Config) -> Outcome<()> {
+    /// Removes an erased fork from its source's list.
+    pub(super) fn release_source(&self, config: &Arc<Config>, released: &mut Released) {
+        // Ignore errors: the next request for the source finds the fork gone.
+        if set_listed(self.home(), config, false).is_ok() {
+            released.push(Arc::clone(config));
+        }
+    }
+
+    fn confirm_deleted_source(&self, config: &Config, released: &mut Released) -> Outcome<()> {
         let Some(fork) = &config.fork else {
             return Ok(());
         };
         match Config::read(&home_of(self.home(), &fork.from)?)? {
             Some(source) if source.is_deleted => {
                 let _pin = self.pin(&fork.from);
-                self.confirm(&fork.from, Need::end())?;
+                self.confirm_one(&fork.from, Need::end(), released)?;
                 if source.owner == config.owner {
-                    self.recount(&fork.from)?;
+                    self.recount(&fork.from, released)?;
                 }
                 Ok(())
             }

@@ -8,7 +8,7 @@ use std::{
 
 use proglog_engine::{joined::lost_race, numbers::StreamId};
 
-use super::Clustered;
+use super::{Clustered, forks::Released};
 use crate::{
     Error, ErrorKind, Home, Outcome, ServerError,
     log::Need,
@@ -44,7 +44,17 @@ impl Clustered {
     }
 
     /// Refreshes the cached stream and its bounds from the shared storage. Removes the stream if it has expired.
-    pub(crate) fn confirm(&self, name: &str, mut need: Need) -> Outcome<()> {
+    pub(crate) fn confirm(&self, name: &str, need: Need) -> Outcome<()> {
+        self.releasing_sources(|released| self.confirm_one(name, need, released))
+    }
+
+    /// Like [`Clustered::confirm`], but leaves the stream's source to the caller.
+    pub(super) fn confirm_one(
+        &self,
+        name: &str,
+        mut need: Need,
+        released: &mut Released,
+    ) -> Outcome<()> {
         let mut without_log: Option<(StreamId, Instant)> = None;
         until_won(|| {
             let cached = self.registry.cached(name);
@@ -53,7 +63,7 @@ impl Clustered {
             else {
                 return Ok(());
             };
-            let examined = self.examine(&stream, need);
+            let examined = self.examine(&stream, need, released);
             need.since = Instant::now();
             let Err(ServerError::NoSuchStream) = examined else {
                 return examined;

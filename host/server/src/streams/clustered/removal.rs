@@ -14,7 +14,11 @@ use proglog_engine::{
     numbers::{Era, StreamId},
 };
 
-use super::{Clustered, forks, inherited_trace, storage_of};
+use super::{
+    Clustered,
+    forks::{self, Released},
+    inherited_trace, storage_of,
+};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError, lock,
     log::{Cursor, Need, check_edition, rewritable},
@@ -47,7 +51,7 @@ impl Clustered {
                 marked => marked?,
             }
             is_marked = true;
-            match self.finish_removal(&stream, false, era) {
+            match self.releasing_sources(|it| self.finish_removal(&stream, false, era, it)) {
                 Err(ServerError::NoSuchStream) => self.forget(&stream),
                 // Retry: the next attempt detects the damage earlier, and discards the stream.
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {
@@ -67,6 +71,7 @@ impl Clustered {
         stream: &Arc<Stream>,
         recount: bool,
         ended_in: Option<Era>,
+        released: &mut Released,
     ) -> Outcome<()> {
         let home = stream.file.home();
         stream.log().mark_deleted();
@@ -108,13 +113,11 @@ impl Clustered {
                     );
                 }
                 if is_released {
-                    // Ignore errors: the source's next background check repeats this step.
-                    let _ = self.confirm_deleted_source(&stream.config);
+                    released.push(Arc::clone(&stream.config));
                 }
                 return Ok(());
             }
-            // Ignore errors: the next request for the source finds the fork gone.
-            Ok(false) => drop(self.release_source(&stream.config)),
+            Ok(false) => self.release_source(&stream.config, released),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error.into()),
         }
@@ -122,9 +125,9 @@ impl Clustered {
     }
 
     /// Stops charging a cached, deleted stream to its owner once that owner has no forks of it.
-    pub(super) fn recount(&self, name: &str) -> Outcome<()> {
+    pub(super) fn recount(&self, name: &str, released: &mut Released) -> Outcome<()> {
         let deleted = self.registry.cached(name).filter(|it| it.is_deleted());
-        deleted.map_or(Ok(()), |it| self.finish_removal(&it, true, None))
+        deleted.map_or(Ok(()), |it| self.finish_removal(&it, true, None, released))
     }
 
     pub(in crate::streams) fn absence(&self, name: &str) -> Outcome<Option<Absence>> {
