@@ -240,3 +240,25 @@ fn live_followers_hear_of_changes() {
     list.signal(Signal::INT);
     assert_eq!(list.end().0, Some(0));
 }
+
+#[test]
+fn a_direct_append_is_named_if_streams_is_a_symbolic_link() {
+    let (mut site, mut feed) = (Site::new("native", &[]), Feed::default());
+    site.create("docs/a", &[], "1");
+    site.stop();
+    let (link, target, input) = (
+        site.dir.join("streams"),
+        site.beside("disk"),
+        site.beside("input"),
+    );
+    fs::rename(&link, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    site.start();
+    feed.catch_up(&site);
+    fs::write(&input, "2\n").unwrap();
+    let (code, said) = site.run("append", &[&link.join("docs%2fa"), &input]);
+    assert_eq!(code, 0, "{said}");
+    wait_until("the append is named", || {
+        feed.catch_up(&site).contains_key("docs/a")
+    });
+}

@@ -190,3 +190,29 @@ fn a_damaged_catalog_does_not_bring_back_a_loss_that_has_ended() {
         simulation.check_no_alarm().unwrap();
     }
 }
+
+#[test]
+fn a_stream_without_its_settings_survives_a_conditional_deletion_and_returns_with_them() {
+    let mut simulation = Simulation::new(super::plan::Plan::plain(), false);
+    simulation.start().unwrap();
+    let call = |method| Call::new(method, "/v1/stream/a".to_owned());
+    assert!(
+        simulation
+            .ask(&call("PUT").body("one".to_owned()))
+            .is_success()
+    );
+    simulation.shut_down(None).unwrap();
+    let path = directory(1).join(CONFIG_FILE);
+    let content = simulation.disk.read(&path).unwrap();
+    simulation.disk.remove_file(&path).unwrap();
+    simulation.start().unwrap();
+    simulation.server().tidy();
+    assert_eq!(simulation.ask(&call("GET")).status, 500);
+    let deletion = call("DELETE").header("if-match", Some("0_9"));
+    assert!(!simulation.ask(&deletion).is_success());
+    simulation.disk.write(&path, &content).unwrap();
+    simulation.server().tidy();
+    assert_eq!(simulation.ask(&call("GET")).body, "one");
+    let health = simulation.ask(&Call::new("GET", "/healthz".to_owned()));
+    assert!(!health.body.contains("streams_"), "{health}");
+}

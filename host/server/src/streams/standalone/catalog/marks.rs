@@ -17,18 +17,16 @@ const DIRECTORY: &str = "streams.changed";
 /// Marks the log in `directory` as changed, if it is a stream of a server with a catalog. Call this while holding the log's
 /// lock, or afterwards.
 pub fn mark_changed(directory: &Path) {
-    let (disk, directory) = (
-        FileSystem(EngineKind::Native),
-        directory.canonicalize().unwrap_or_default(),
-    );
-    let server = directory
-        .parent()
-        .filter(|it| it.ends_with(STREAMS))
-        .and_then(Path::parent);
-    if let Some((server, name)) = server
-        .filter(|it| it.join(FILE).exists())
-        .zip(directory.file_name())
-    {
+    let disk = FileSystem(EngineKind::Native);
+    // The real path does not lead to the server if `streams` or the stream is a symbolic link.
+    let paths = [directory.canonicalize(), std::path::absolute(directory)];
+    let place = paths.iter().flatten().find_map(|path| {
+        let server = path.parent().filter(|it| it.ends_with(STREAMS))?.parent();
+        server
+            .filter(|it| it.join(FILE).exists())
+            .zip(path.file_name())
+    });
+    if let Some((server, name)) = place {
         let marks = server.join(DIRECTORY);
         // Ignore errors: the server's next start finds the change too.
         let _ = disk

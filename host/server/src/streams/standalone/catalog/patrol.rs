@@ -7,8 +7,11 @@ use std::{
 
 use super::{CatalogLoader, Inventory, Occasion, Stage, index::text};
 use crate::{
-    Outcome, lock,
-    metadata::{config::home_of, manifest},
+    ErrorKind, Home, Outcome, lock,
+    metadata::{
+        config::{Config, home_of},
+        manifest,
+    },
 };
 
 /// How many streams one round of the background work examines.
@@ -35,13 +38,23 @@ impl CatalogLoader {
         for name in names.iter().take_while(|_| !self.registry.is_stopping()) {
             if let Some(stream) = self.registry.cached(name) {
                 self.losses.examine_loaded(&stream);
-            } else if self.lookup.damage_of(name).is_none()
-                && home_of(&self.settings.home, name)
-                    .is_ok_and(|it| !self.losses.examine(name, &it))
+            } else if home_of(&self.settings.home, name)
+                .is_ok_and(|it| self.needs_loading(name, &it))
             {
                 // Ignore errors: the load notes any damage.
                 let _ = self.lookup.load_stream(name);
             }
+        }
+    }
+
+    /// Examines a stream that is not in memory. Returns whether it may have vanished or returned.
+    fn needs_loading(&self, name: &str, home: &Home) -> bool {
+        match self.lookup.damage_of(name).map(|it| it.kind()) {
+            None => !self.losses.examine(name, home),
+            Some(ErrorKind::Corrupt) => {
+                matches!(Config::read_if_whole(home), Ok(Some(it)) if it.name == name)
+            }
+            Some(_) => false,
         }
     }
 
