@@ -713,3 +713,15 @@ fn a_stream_that_was_restored_into_a_snapshot_is_not_outdated() {
     succeed(&site, "restore", &[&snapshot, &"--dir", &site.dir]);
     assert_eq!(stored(&site.dir, "added").len(), 1);
 }
+
+#[test]
+fn a_restore_discards_a_stream_that_is_named_like_a_temporary_store() {
+    let mut site = Site::new("native", &[]);
+    site.create("old", &[], "1");
+    let snapshot = site.beside("snapshot");
+    assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
+    site.create("1.store.next", &[], "2");
+    site.stop();
+    assert_eq!(site.run("restore", &[&snapshot, &"--dir", &site.dir]).0, 0);
+    assert!(!site.dir.join("streams/1.store.next").exists());
+}

@@ -4,7 +4,10 @@
 use std::{collections::BTreeSet, io, path::Path};
 
 use percent_encoding::percent_decode_str;
-use proglog::{JournalOwner, system::entry_path};
+use proglog::{
+    JournalOwner,
+    system::{current_path, entry_path},
+};
 use proglog_engine::home::STREAMS;
 
 use super::files::is_of_log;
@@ -80,13 +83,13 @@ impl ServerDirectory<'_> {
             return Ok(());
         }
         for name in disk.names(&all).map_err(|it| failed("read", &all, &it))? {
-            // The simulator's names of directories end with a slash.
-            let name = name.trim_end_matches('/');
+            // The listing shows a stream called `1.store.next` as `1.store`, and the simulator adds a slash.
+            let path = current_path(&entry_path(&all, name.trim_end_matches('/')));
+            let name = &*path.file_name().unwrap_or_default().to_string_lossy();
             if logs.contains(name)
                 || name == PROBE
                 || INTERNAL.iter().any(|it| name.starts_with(it))
             {
-                let path = entry_path(&all, name);
                 if RemovedName::parse(name).is_some() && !disk.is_mounted_apart(&path) {
                     // Ignore errors: the removal reports them.
                     let inside = disk.names(&path).unwrap_or_default();
