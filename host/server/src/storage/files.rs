@@ -50,7 +50,7 @@ pub(crate) struct KnownFile {
 pub(crate) static FILES: &[KnownFile] = &[
     file(CONFIG_FILE, STAMPED).copied(
         |home, _| Config::of_log(home).map(drop),
-        "nothing if only one byte is wrong; otherwise the stream's expiry and retention, perhaps its content \
+        "nothing if only one byte is wrong and the file has at most 2 KiB; otherwise the stream's expiry and retention, perhaps its content \
          type, and the offsets that clients hold",
     ),
     file(checkpoint::FILE, STAMPED).inventoried(16).copied(
