@@ -461,6 +461,18 @@ fn a_redaction_by_path_erases_or_reports_each_copy() {
 }
 
 #[test]
+fn a_redaction_by_path_erases_the_copy_that_a_restore_has_replaced() {
+    let mut site = site_with(&[]);
+    site.create("a", &[], "\"secret-a\"");
+    site.stop();
+    run(&site, "snapshot data backup", 0);
+    run(&site, "restore backup --dir data --stream a", 0);
+    run(&site, "redact data/streams/a 0", 0);
+    let mut files = stamps(&site.dir).into_keys().flat_map(fs::read);
+    assert!(!files.any(|it| String::from_utf8_lossy(&it).contains("secret-a")));
+}
+
+#[test]
 fn removals_by_path_leave_the_other_streams_and_the_servers_files_alone() {
     let mut site = site_with(&["plain", "source"]);
     site.fork("fork", "source");

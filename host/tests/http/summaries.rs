@@ -639,3 +639,42 @@ fn streams_are_listed_by_prefix_and_in_pages() {
     }
     assert_eq!(logs.ask("GET", "/v1/streams?limit=0", &[], "").0, 400);
 }
+
+#[test]
+fn a_gap_is_listed_even_if_it_has_the_size_of_its_record() {
+    let logs = Logs::new("native", StreamLimits::default());
+    logs.json("PUT", "/v1/stream/a", "");
+    for value in ["eA==", "eHg=", "eHh4", "eHh4eA=="] {
+        let record = json!({ "value": value, "timestamp_ms": 0 }).to_string();
+        logs.json("POST", "/v1/records/a", &record);
+        logs.json("POST", "/v1/records/a", &record);
+    }
+    for offset in [6, 4, 2, 0] {
+        logs.json("DELETE", &format!("/v1/records/a?offset={offset}"), "");
+        assert_eq!(logs.removals("a")["gaps"][0], json!([offset, offset, 4]));
+    }
+}
+
+#[test]
+fn a_redaction_reaches_removed_forks_after_an_undeletion_without_the_source() {
+    for (redacted, deleted, erased) in [("a", "c", "c"), ("c", "a", "d")] {
+        let logs = with_stream("native", 1);
+        for (fork, source) in [("b", "a"), ("c", "b"), ("d", "c")] {
+            let headers = [("stream-forked-from", source)];
+            assert_eq!(
+                logs.ask("PUT", &format!("/v1/stream/{fork}"), &headers, "")
+                    .0,
+                201
+            );
+        }
+        for name in ["d", "c", "b"] {
+            logs.json("DELETE", &format!("/v1/stream/{name}"), "");
+        }
+        logs.json("POST", "/v1/removed/c", "");
+        logs.json("DELETE", "/v1/removed/b", "");
+        logs.json("DELETE", &format!("/v1/stream/{deleted}"), "");
+        logs.json("DELETE", &format!("/v1/records/{redacted}?offset=0"), "");
+        let undeleted = logs.ask("POST", &format!("/v1/removed/{erased}"), &[], "");
+        assert_eq!(undeleted.0, 404, "{erased}");
+    }
+}

@@ -27,7 +27,7 @@ pub(crate) struct Gaps {
     pub(crate) revision: Revision,
 }
 
-/// Identifies a segment's content by its offsets, the life of its last offset, and its size. A removal reduces the
+/// Identifies a segment's content by its offsets, the life of its last offset, and its size. A removal usually changes the
 /// size.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct SegmentVersion {
@@ -55,6 +55,17 @@ impl Gaps {
         })
     }
 
+    /// Returns whether the gaps cover those parts of the sorted `ranges` that are within `offsets`.
+    fn has_all(&self, ranges: &[OffsetRange], offsets: Range<Offset>) -> bool {
+        let (start, end) = (offsets.start.0, offsets.end.0);
+        let ranges = ranges[ranges.partition_point(|it| it.1 < start)..].iter();
+        ranges.take_while(|it| it.0 < end).all(|&(first, last)| {
+            let (from, to) = (first.max(start), last.saturating_add(1).min(end));
+            let gaps = self.within(Offset(from)..Offset(to));
+            gaps.map(|it| it.1 + 1 - it.0).sum::<u64>() == to - from
+        })
+    }
+
     /// Lists a log's gaps. Reuses the entries in `self` for unchanged segments, and reads the others.
     pub(crate) fn renewed(&self, engine: &dyn Engine, bounds: &Bounds) -> Result<Self> {
         let known: HashMap<_, _> = self.segments.iter().map(|it| (it.0, &it.1)).collect();
@@ -67,7 +78,11 @@ impl Gaps {
                 life: bounds.lives.cursor(next).life,
                 store_bytes: segment.store_bytes,
             };
-            let gaps = known.get(&key).map(|it| Ok(Vec::clone(it)));
+            // A gap can have the same size as the tiny record that it replaces.
+            let gaps = known
+                .get(&key)
+                .filter(|_| self.has_all(bounds.redacted.ranges(), start..next));
+            let gaps = gaps.map(|it| Ok(Vec::clone(it)));
             segments.push((key, gaps.unwrap_or_else(|| find(engine, start..next))?));
             start = next;
         }

@@ -246,6 +246,7 @@ impl Redactions {
     ) -> bool {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
+        let ids = ids.chain(family.iter().filter_map(|it| it.config.ancestor));
         (self.removed_files).sort_leftovers(
             &self.registry.claims,
             self.settings.clock.wall_ms(),

@@ -162,7 +162,7 @@ impl StreamPath {
         Ok(false)
     }
 
-    /// Returns `false` if the stream is in place and certainly has neither a source nor a fork, not even a removed one.
+    /// Returns `false` if the stream is in place and certainly has no source, fork or replaced copy, not even a removed one.
     pub fn may_have_relatives(&self) -> bool {
         self.has_relatives().unwrap_or(true)
     }
@@ -178,7 +178,10 @@ impl StreamPath {
         let (mut others, mut sources) = (HashSet::new(), HashSet::new());
         for entry in ServerDirectory(&home_at(&self.server)).scan().ok()? {
             let config = read(&entry.home)?;
-            others.insert(config.id);
+            // A stream that a restore has replaced is kept with the same id.
+            if !others.insert(config.id) && config.id == own.id {
+                return Some(true);
+            }
             sources.extend(config.fork.as_ref().map(|it| it.id));
         }
         others.remove(&own.id);

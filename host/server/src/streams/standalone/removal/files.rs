@@ -555,7 +555,8 @@ fn removed_name(directory: &str, config: Option<&Config>, removed_ms: u64) -> Re
         id: config.map_or_else(|| id_of_unreadable(directory), |it| it.id),
         life: config.map_or(Life(0), |it| it.lives.latest()),
         source: config.map_or(UNKNOWN, |it| {
-            it.fork.as_ref().map_or(StreamId(0), |it| it.id)
+            let source = it.fork.as_ref().map(|it| it.id);
+            it.ancestor.or(source).unwrap_or(StreamId(0))
         }),
     }
 }
