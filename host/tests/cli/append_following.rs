@@ -1011,6 +1011,7 @@ fn more_compressed_files_are_resumed_than_may_stay_open() {
         fs::write(&file, gzip(format!("{name}\n").as_bytes())).unwrap();
         command.arg(file);
     }
-    printed(command, b"");
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     assert_eq!(files.lines(), "a b c");
 }

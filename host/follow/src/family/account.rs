@@ -69,8 +69,8 @@ impl Family {
             (file.name().starts_with(name) || last.is_some_and(|it| may_lie_between(file, it)))
                 && !known.any(|it| it.is_same_file(file))
                 && !context.followed.contains(&file.path)
-                && !self.is_placed(file, next)
-                && !originals(&file.name()).any(is_of_other)
+                && (self.is_hidden(file)
+                    || !self.is_placed(file, next) && !originals(&file.name()).any(is_of_other))
         };
         let mut strays = Vec::new();
         let directories = self.directories.iter().map(|it| &**it);
@@ -84,16 +84,18 @@ impl Family {
         strays
     }
 
+    /// Returns whether `file` was left out as the compressed form of a part, although that part was written after it.
+    fn is_hidden(&self, file: &Part) -> bool {
+        let hides = |it: &Part| it.path == file.plain_path() && it.modified_ns > file.changed_ns;
+        file.is_compressed() && self.parts.iter().any(hides)
+    }
+
     /// Returns whether [`Family::after`] has considered this file, or will consider it after `next`.
     fn is_placed(&self, file: &Part, next: &Part) -> bool {
         self.parts.iter().any(|part| match &part.rotation {
             Some(rotation) if part.plain_path() == file.plain_path() => {
                 let is_later = next.rotation.is_some() && order::follows(part, next, &self.parts);
-                // A file that was complete before `part` was written is not its compressed form, but an earlier part.
-                let is_hidden = file.is_compressed()
-                    && !part.is_compressed()
-                    && file.changed_ns < part.modified_ns;
-                !is_hidden && (file.is_compressed() || self.is_expected(rotation) || is_later)
+                file.is_compressed() || self.is_expected(rotation) || is_later
             }
             _ => false,
         })
