@@ -60,7 +60,9 @@ fn summarize(server: &Server, name: &str) {
 
 fn an_unrelated_log_is_left_as_it_is(store: &dyn Store) {
     let server = serve(store, "--dir shop");
-    for (name, messages) in [("longer", "[1,2,3]"), ("equal", "[1,2]")] {
+    // On NATS, a stream that is named without its server is a plain log, which has no id.
+    let equal = (store.engine() != "nats").then_some(("equal", "[1,2]"));
+    for (name, messages) in [("longer", "[1,2,3]")].into_iter().chain(equal) {
         server.ok(&format!("PUT /v1/stream/{name}"), messages);
         summarize(&server, name);
         let other = tempdir().unwrap();
