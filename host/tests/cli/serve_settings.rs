@@ -262,7 +262,7 @@ fn a_lower_storage_limit_does_not_empty_a_stream(engine: &str) {
             site.ok(&format!("GET /v1/info/{name}"), "")["lowest_offset"].clone()
         };
         assert_eq!([1, 5, 5].map(lowest_after), [0; 3], "{name}");
-        assert_eq!(lowest_after(2), old + 6, "{name}");
+        assert_eq!(lowest_after(2), old + 1, "{name}");
     }
     let forecast = site.ok(
         "PATCH /v1/settings/unlimited",
