@@ -241,7 +241,7 @@ impl NatsHome {
         Err(Error::new(ErrorKind::Unsupported, message))
     }
 
-    /// Fails unless the metadata files are as safe as the logs. The server needs these files to find its streams.
+    /// Fails unless the metadata files are replicated like the log. The server needs these files to find its streams.
     fn check_files(&self) -> Result<()> {
         let Some(files) = self.files.stream()? else {
             return Ok(());
@@ -252,10 +252,10 @@ impl NatsHome {
         let of_files = config(files)?;
         if of_files["storage"] != "file" && !self.files.cluster.options.in_memory {
             let message = format!(
-                "{self} keeps its list of streams in memory, so a restart of NATS would lose synced streams; give \
-                 --nats-storage memory, or mirror the logs to a new name"
+                "{self} keeps its list of streams in memory, so a restart of NATS would lose even synced streams; \
+                 mirror the logs to a new name"
             );
-            return Err(Error::new(ErrorKind::Unsupported, message));
+            (self.files.cluster.options.warn)(&message);
         }
         self.check_settings(files, &of_files, replicas, &[])
     }

@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::TcpListener,
-    process::Command,
+    process::{Command, Stdio},
     thread,
 };
 
@@ -164,7 +164,7 @@ fn a_refused_sync_fails_no_written_append_of_its_commit() {
 }
 
 #[test]
-fn a_server_keeps_no_streams_on_disk_whose_list_is_in_memory() {
+fn a_server_warns_of_streams_on_disk_whose_list_is_in_memory() {
     let nodes = Nodes::start(1, SYNCED);
     drop(serve(
         &nodes,
@@ -172,9 +172,21 @@ fn a_server_keeps_no_streams_on_disk_whose_list_is_in_memory() {
     ));
     let words = "serve --dir shop --durability written --engine nats --listen 127.0.0.1:0";
     // The first server's claim may outlast it for a moment.
-    wait_until("the server is refused", || {
-        let told = nodes.proglog(words).output().unwrap().stderr;
-        String::from_utf8_lossy(&told).contains("--nats-storage memory")
+    wait_until("the server warns", || {
+        let mut command = nodes.proglog(words);
+        let mut server = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(server.stderr.take().unwrap())
+            .lines()
+            .map(Result::unwrap);
+        let is_warning = |line: &str| line.contains("list of streams in memory");
+        let line = lines.find(|it| is_warning(it) || it.contains("http://127.0.0.1"));
+        server.kill().unwrap();
+        server.wait().unwrap();
+        line.is_some_and(|it| is_warning(&it))
     });
 }
 
