@@ -2,9 +2,9 @@
 
 use std::{
     fs,
-    io::{BufRead, BufReader, Write},
+    io::{self, BufRead, BufReader, Write},
     net::TcpListener,
-    process::{Command, Stdio},
+    process::Command,
     thread,
 };
 
@@ -173,15 +173,14 @@ fn a_server_warns_of_streams_on_disk_whose_list_is_in_memory() {
     let words = "serve --dir shop --durability written --engine nats --listen 127.0.0.1:0";
     // The first server's claim may outlast it for a moment.
     wait_until("the server warns", || {
-        let mut command = nodes.proglog(words);
-        let mut server = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
+        let (output, writer) = io::pipe().unwrap();
+        let mut server = nodes
+            .proglog(words)
+            .stdout(writer.try_clone().unwrap())
+            .stderr(writer)
             .spawn()
             .unwrap();
-        let mut lines = BufReader::new(server.stderr.take().unwrap())
-            .lines()
-            .map(Result::unwrap);
+        let mut lines = BufReader::new(output).lines().map(Result::unwrap);
         let is_warning = |line: &str| line.contains("list of streams in memory");
         let line = lines.find(|it| is_warning(it) || it.contains("http://127.0.0.1"));
         server.kill().unwrap();
