@@ -49,6 +49,8 @@ pub(crate) trait Target {
     fn engine_name(&self) -> &'static str;
     fn capabilities(&self) -> Capabilities;
     fn is_stream(&self) -> bool;
+    /// Warns if the log is below a server's `streams/`, but is not served under that name.
+    fn warn_if_stray(&self) {}
     /// If this is the log at `/` of a server that has streams, returns the path between the server and a stream's name.
     fn streams_path(&self) -> Option<&'static str>;
 

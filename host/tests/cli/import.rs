@@ -544,3 +544,21 @@ fn the_default_index_has_room_for_a_servers_largest_batch() {
     let help = run(proglog("native", "import", &[&"-h"]), b"").stdout;
     assert!(String::from_utf8(help).unwrap().contains("12M]"));
 }
+
+#[test]
+fn a_later_export_in_one_input_does_not_lower_a_producers_sequence() {
+    let append = |log: &NewLog, sequence, lines: &[u8]| {
+        let args = ["--producer-id", "p", "--producer-sequence", sequence];
+        let mut command = log.verb("append", &[]);
+        command.args(args);
+        assert!(run(command, lines).status.success());
+    };
+    let [newer, older, all] = ["native"; 3].map(NewLog::new);
+    append(&newer, "1", b"b\n");
+    append(&older, "0", b"a\n");
+    let exports = [newer, older].map(|it| run(it.verb("export", &[]), b"").stdout);
+    let import = all.verb("import", &[&"--renumber"]);
+    assert!(run(import, &exports.concat()).status.success());
+    append(&all, "1", b"b\n");
+    assert_eq!(all.all(&[]), b"b\na\n");
+}

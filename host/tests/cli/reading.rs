@@ -71,3 +71,13 @@ fn reading_begins_at_a_time(engine: &str) {
         assert_eq!(refused.status.code(), Some(2), "{number}");
     }
 }
+
+#[test]
+fn skipping_damage_does_not_hide_a_start_beyond_the_end() {
+    let log = NewLog::new("native");
+    log.append(&[], b"a\n");
+    for (from, code) in [("1", 0), ("2", 3)] {
+        let tail = log.verb("tail", &[&"--from", &from, &"--skip-damaged"]);
+        assert_eq!(run(tail, b"").status.code(), Some(code));
+    }
+}

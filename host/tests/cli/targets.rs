@@ -541,3 +541,29 @@ fn no_url_becomes_a_local_path() {
         assert_eq!(fs::read_dir(&root).unwrap().count(), 1, "{line}");
     }
 }
+
+#[test]
+fn a_path_that_is_not_served_is_refused_or_warned_of() {
+    let mut site = site_with(&["a"]);
+    site.stop();
+    for verb in ["append", "import"] {
+        assert!(run(&site, &format!("{verb} data/streams/"), 2).contains("names no stream"));
+    }
+    assert!(!site.beside("data/streams/0.store").exists());
+    run(&site, "append data/streams/missing/../new", 0);
+    let copy = site.beside("data/streams/copy");
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&site.beside("data/streams/a"), &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    assert!(run(&site, "append data/streams/copy", 0).contains("does not serve"));
+    assert!(!run(&site, "append data/streams/a", 0).contains("does not serve"));
+    fs::remove_file(copy.join("stream.json")).unwrap();
+    for verb in ["verify", "repair"] {
+        assert!(run(&site, &format!("{verb} data/streams/copy"), 0).contains("does not serve"));
+    }
+    fs::remove_dir_all(copy).unwrap();
+    site.start();
+    assert_eq!(site.read("new"), INPUT.trim());
+}

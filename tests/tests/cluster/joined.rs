@@ -275,6 +275,10 @@ fn a_command_cannot_write_to_a_stream_behind_the_servers() {
     let truncate = "truncate shop/streams/s --before 1";
     assert_eq!([run("append shop/streams/s"), run(truncate)], [Some(5); 2]);
     assert_eq!(run("read shop/streams/s 0"), Some(0));
+    server.ok("PUT /v1/stream/A/b", "1");
+    assert_eq!(run("read shop/streams/A/b 0"), Some(0));
+    assert_eq!(run("append shop/streams/A/b"), Some(5));
+    assert_eq!(run("append shop/streams/"), Some(2));
     drop(server);
     wait_until("the claim is gone", || run(truncate) == Some(0));
     assert_eq!(run("append shop/streams/missing"), Some(4));

@@ -1,7 +1,8 @@
 //! Finds a log that is kept on NATS or in PostgreSQL.
 
 use clap::Args;
-use proglog_host::{Home, metadata::stream_home};
+use proglog::Options;
+use proglog_host::{ErrorKind, Home, Mode, metadata::stream_home};
 
 use super::{
     nats::{self, NatsArgs},
@@ -103,7 +104,19 @@ impl ClusterArgs {
 
     pub(crate) fn home(&self, cluster: Cluster, log: &str) -> Result<Home, Failure> {
         let (url, name) = self.resolve(cluster, log)?;
-        self.connect(cluster, &url, name)
+        let home = self.connect(cluster, &url, name)?;
+        // On NATS, a log of exactly this name comes first, as in a directory.
+        if cluster == Cluster::Nats
+            && let Some((server, stream)) = name.trim_end_matches('/').rsplit_once("/streams/")
+            && let Some((_, encoded)) = stream_home(&home, stream).to_string().rsplit_once('/')
+            && encoded != stream
+            && !exists(&home)?
+            && let Ok(served) = self.connect(cluster, &url, &format!("{server}/streams/{encoded}"))
+            && exists(&served)?
+        {
+            return Ok(served);
+        }
+        Ok(home)
     }
 
     /// If `log` is named `SERVER/streams/NAME`, returns the home of `SERVER`, and `NAME`.
@@ -143,5 +156,13 @@ impl ClusterArgs {
         let home = self.home(cluster, log)?;
         home.check_finished()?;
         Ok(home)
+    }
+}
+
+/// Returns whether a cluster has this log.
+pub(super) fn exists(home: &Home) -> proglog_host::Result<bool> {
+    match home.open(Mode::Read, Options::new()) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        opened => opened.map(|_| true),
     }
 }

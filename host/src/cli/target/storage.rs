@@ -28,6 +28,7 @@ use serde_json::Value;
 
 use super::{
     Capabilities, EngineArgs, Pages, Request, Result, Session, Target,
+    cluster::exists,
     directory::{indexes_without_store, missing_log, note_recovery, removed, require_directory},
     guarded::GuardedStream,
     postgres::{split_parameters, split_stream},
@@ -160,10 +161,6 @@ impl Storage {
 
     /// Fails for a missing stream of a server on NATS. A writer would create a log that is never served, and blocks the name.
     fn refuse_missing_stream(&self, home: &Home) -> Result<()> {
-        let exists = |home: &Home| match home.open(Mode::Read, Options::new()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            opened => opened.map(|_| true),
-        };
         if let Some(cluster @ Cluster::Nats) = self.cluster
             && let Some((server, _)) = self.engine.clusters.server_of(cluster, self.text()?)?
             && !exists(home)?
@@ -175,16 +172,30 @@ impl Storage {
         Ok(())
     }
 
-    fn warn_if_stray(&self) {
-        if let Some(stream) = &self.stream
-            && !self.is_stream()
-            && stream.is_unserved()
+    /// Fails rather than create a log in a server's `streams/` itself, as after an empty variable in a script.
+    fn refuse_empty_name(&self) -> Result<()> {
+        let is_of_server = |it: StreamPath| it.name == "name" && !it.is_below_plain_log();
+        let lacks_name = match self.cluster {
+            Some(_) => self
+                .text()?
+                .split('?')
+                .take(1)
+                .any(|it| it.ends_with("/streams/")),
+            None => StreamPath::parse(&self.path.join("name"))
+                .is_ok_and(|it| it.is_some_and(is_of_server)),
+        };
+        if !lacks_name {
+            return Ok(());
+        } else if self
+            .open_without_waiting()
+            .is_err_and(|it| it.is_not_found())
         {
-            let server = stream.server.display();
-            note(&format!(
-                "the server does not serve this log; see `proglog verify {server}`"
+            return Err(Failure::usage(
+                "the argument names no stream; add a name after streams/",
             ));
         }
+        note("the server does not serve this log; for a stream, add a name after streams/");
+        Ok(())
     }
 
     /// In a directory, leaves the stream's forks as they are.
@@ -287,6 +298,21 @@ impl Target for Storage {
         }
     }
 
+    fn warn_if_stray(&self) {
+        if let Some(stream) = self.stream.as_ref().filter(|it| it.is_stray_or_copy()) {
+            let server = stream.server.display();
+            note(&match self.is_stream() {
+                true => format!(
+                    "this directory was copied or moved, and the server does not serve it under this name; see \
+                     `proglog list {server}`"
+                ),
+                false => {
+                    format!("the server does not serve this log; see `proglog verify {server}`")
+                }
+            });
+        }
+    }
+
     fn streams_path(&self) -> Option<&'static str> {
         // A cluster needs another connection, and lists all its streams. Spare scripts that.
         let is_wanted = self.cluster.is_none() || io::stderr().is_terminal();
@@ -336,6 +362,8 @@ impl Target for Storage {
                 .and_then(|()| stream.prepare_append(note))
                 .map_err(Failure::of_options)?;
             self.warn_if_stray();
+        } else {
+            self.refuse_empty_name()?;
         }
         let home = self.home()?;
         self.refuse_missing_stream(&home)?;

@@ -56,6 +56,7 @@ impl Import {
             log: None,
             is_json: None,
             is_new: false,
+            is_later_export: false,
             expected: None,
             read_to: Offset(0),
             declared_end: Offset(0),
@@ -206,9 +207,13 @@ impl Importer<'_> {
         self.take_record(record)
     }
 
-    /// Returns the last sequence that the log held for a producer before this import began.
+    /// Returns the last sequence that the log held for a producer before the current export began.
     fn sequence_before(&mut self, id: &[u8]) -> Result<Option<u64>, Failure> {
-        let Some(log) = self.log.as_ref().filter(|_| !self.is_new) else {
+        let Some(log) = self
+            .log
+            .as_ref()
+            .filter(|_| !self.is_new || self.is_later_export)
+        else {
             return Ok(None);
         };
         if let Some(&known) = self.sequences.get(id) {
@@ -516,6 +521,8 @@ impl Importer<'_> {
             if self.import.renumber && !continues {
                 self.check_end(&format!("an export before line {}", self.decoder.number))?;
                 (self.read_to, self.declared_end) = (Offset(0), Offset(0));
+                self.is_later_export = self.expected.is_some();
+                self.sequences.clear();
             }
             self.declared_end = self.declared_end.max(end);
         }

@@ -95,6 +95,7 @@ impl Repair {
     pub(crate) fn run(&self) -> Done {
         let target = self.engine.files(&self.dir)?;
         target.require_log()?.close()?;
+        target.warn_if_stray();
         let source = target.path();
         let code = match self.dry_run || self.to.is_some() {
             true => self.repair_all(source)?,

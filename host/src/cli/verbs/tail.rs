@@ -105,6 +105,10 @@ impl Tail {
             (None, Some(time_ms)) => log.first_since(time_ms)?,
             (None, None) => first_of_last(&*log, self.count, self.output.skip_damaged)?,
         };
+        // Read the offset to get the log's error, because a scan that skips damage would just be empty.
+        if self.output.skip_damaged && from > log.next_offset()? {
+            log.read(from)?;
+        }
         let mut writer = RecordWriter::new(self.output);
         let mut next = from;
         if self.follow && target.capabilities().has_server {

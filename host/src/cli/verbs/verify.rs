@@ -87,6 +87,7 @@ struct Verdict {
 impl Verify {
     pub(crate) fn run(&self) -> Done {
         let target = &*self.engine.files(&self.dir)?;
+        target.warn_if_stray();
         target.while_in_place(&|| self.verify_all(target.path()))
     }
 

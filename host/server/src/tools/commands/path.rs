@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashSet,
-    path::{self, Path, PathBuf, is_separator},
+    path::{self, Component, Path, PathBuf, is_separator},
 };
 
 use proglog_engine::remote::StreamSettings;
@@ -53,7 +53,7 @@ impl StreamPath {
         let resolved = |above: &Path| Some(real(above)?.join(absolute.strip_prefix(above).ok()?));
         let parts = split(path)
             .or_else(|| split(&absolute))
-            .or_else(|| split(&absolute.ancestors().find_map(resolved)?));
+            .or_else(|| split(&without_parents(&absolute.ancestors().find_map(resolved)?)));
         let Some((server, encoded)) = parts else {
             return Ok(None);
         };
@@ -85,11 +85,22 @@ impl StreamPath {
     }
 
     /// Returns whether the path has a log that the server does not serve under this name, such as a stray log.
-    pub fn is_unserved(&self) -> bool {
+    fn is_unserved(&self) -> bool {
         let config = Config::read_if_whole(&home_at(&self.directory));
         let is_served =
             !self.is_elsewhere() && matches!(config, Ok(Some(it)) if it.name == self.name);
         !is_served && has_log(&self.directory)
+    }
+
+    /// Returns whether the path has a log without settings, or with those of a stream that belongs elsewhere.
+    pub fn is_stray_or_copy(&self) -> bool {
+        let has_settings = || {
+            matches!(
+                Config::read_if_whole(&home_at(&self.directory)),
+                Ok(Some(_))
+            )
+        };
+        self.is_unserved() && (!self.directory.join(CONFIG_FILE).exists() || has_settings())
     }
 
     /// Finds the stream's directory if it was renamed by hand, as the server does. May read every stream's settings.
@@ -203,6 +214,18 @@ fn split(path: &Path) -> Option<(PathBuf, String)> {
         (is_name && has_log(server) && !server.join(CONFIG_FILE).exists())
             .then(|| (server.to_owned(), name.to_owned()))
     })
+}
+
+/// Resolves each `..` in the text alone, as is needed after a directory that does not exist.
+fn without_parents(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => _ = plain.pop(),
+            _ => plain.push(part),
+        }
+    }
+    plain
 }
 
 fn has_log(directory: &Path) -> bool {

@@ -26,6 +26,8 @@ pub(super) struct Importer<'a> {
     pub(super) is_json: Option<bool>,
     /// Whether this import has created the log.
     pub(super) is_new: bool,
+    /// With `--renumber`, whether the input had records of another export before the current one.
+    pub(super) is_later_export: bool,
     /// The offset after the last item of the input. `None` before the first item.
     pub(super) expected: Option<Offset>,
     /// The offset after the highest item of the current export, before renumbering.
@@ -34,7 +36,7 @@ pub(super) struct Importer<'a> {
     pub(super) declared_end: Offset,
     /// With `--resume`, compares the input with the existing records.
     pub(super) overlap: Option<Overlap>,
-    /// With `--renumber`, maps each producer in the input to the last sequence it had in the log before the import.
+    /// With `--renumber`, maps each producer in the input to the last sequence it had in the log before this export.
     pub(super) sequences: HashMap<Vec<u8>, Option<u64>>,
     /// The records of the current batch, which is not complete yet.
     pub(super) batch: Vec<CopiedRecord>,
