@@ -707,6 +707,7 @@ impl Pair {
         let end = self.next()?;
         for (file, content) in files {
             if file == summary::FILE {
+                self.open_copy()?;
                 match content.is_empty() {
                     true => self.to.backend.remove(file)?,
                     false => self.to.backend.write(file, &content)?,
@@ -714,11 +715,13 @@ impl Pair {
                 self.summary = summary::describe(&self.to)?;
                 continue;
             }
-            let (wanted, copy) = (self.for_copy(file, &content, end), &self.to.backend);
-            if self.files.contains_key(file)
-                || copy.read(file).ok().flatten().as_deref() != Some(&*wanted)
-            {
-                copy.write(file, &wanted)?;
+            let wanted = self.for_copy(file, &content, end);
+            if self.files.contains_key(file) {
+                self.to.backend.write(file, &wanted)?;
+            } else if self.to.backend.read(file).ok().flatten().as_deref() != Some(&*wanted) {
+                // This fails if the file belongs to another writer, or to a crashed server.
+                self.open_copy()?;
+                self.to.backend.write(file, &wanted)?;
             }
             self.files.insert(file, content);
         }
