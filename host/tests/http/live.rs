@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
-use axum::body::Bytes;
+use axum::{body::Bytes, extract::Request, middleware::map_request};
 use proglog::Options;
 use proglog_host::{
-    EngineKind, StreamLimits, Streams,
+    EngineKind, StreamLimits, Streams, Token, Tokens,
     http::{App, Guards, HttpOptions, app_with_streams},
 };
 use serde_json::{Value, json};
@@ -109,6 +109,38 @@ impl Live {
         runtime.spawn(app.serve(listener, std::future::pending(), Duration::ZERO));
         address
     }
+}
+
+#[test]
+fn readers_that_wait_in_a_final_gap_hold_no_threads() {
+    const THREADS_OF_A_TOKEN: usize = 48;
+    let mut live = Live::new("native");
+    live.append("[0,1]");
+    let redaction = request("DELETE", "/v1/records/s?offset=1", &[], "");
+    assert_eq!(live.server.status(redaction), 200);
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let token = json!({ "name": "a", "read": ["*"], "sha256": Token::hash("secret") });
+    std::fs::write(&file, token.to_string()).unwrap();
+    let guards = Guards {
+        tokens: Some(Arc::new(Tokens::open(file.path().into()).unwrap())),
+        ..Guards::default()
+    };
+    let authorize = map_request(|mut request: Request| async {
+        let bearer = "Bearer secret".parse().unwrap();
+        request.headers_mut().insert("authorization", bearer);
+        request
+    });
+    let (log, streams) = (Arc::clone(&live.server.engine), Arc::clone(&live.streams));
+    live.server.app =
+        app_with_streams(log, HttpOptions::for_records(1), streams, guards).layer(authorize);
+
+    // Different sizes keep the readers from sharing one read.
+    let _waiting = Vec::from_iter((1..=THREADS_OF_A_TOKEN).map(|bytes| {
+        let path = format!("/v1/records/s?from=1&wait_ms=5000&bytes_max={bytes}");
+        live.begin(&path, "*/*")
+    }));
+    assert_eq!(live.get(STREAM), "[0]");
 }
 
 fn readers_that_wait_together_get_the_same_bytes(engine: &str) {

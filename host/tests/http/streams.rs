@@ -513,6 +513,31 @@ fn a_full_stream_refuses_appends_and_a_full_disk_all(engine: &str) {
 }
 
 #[test]
+fn empty_headers_count_toward_the_size_limit() {
+    let limits = StreamLimits {
+        bytes_max: Some(3000),
+        disk_reserve_bytes: 0,
+    };
+    let logs = Logs::new("native", limits);
+    logs.ask("PUT", "/v1/stream/s", &[TEXT], "");
+    for (count, status) in [(2000, 507), (100, 200)] {
+        let headers = vec![json!({ "name": "", "value": "" }); count];
+        let record = json!({ "value": "MQ==", "headers": headers }).to_string();
+        assert_eq!(logs.ask("POST", "/v1/records/s", &[], &record).0, status);
+    }
+}
+
+#[test]
+fn an_empty_batch_checks_its_expected_offset() {
+    let logs = Logs::new("native", StreamLimits::default());
+    logs.ask("PUT", "/v1/stream/s", &[TEXT], "x");
+    for (expected, status) in [(0, 409), (1, 200), (2, 409)] {
+        let path = format!("/v1/records/s?expected_next_offset={expected}");
+        assert_eq!(logs.ask("POST", &path, &[], "").0, status);
+    }
+}
+
+#[test]
 fn json_streams_take_and_give_lines() {
     let logs = Logs::new("native", StreamLimits::default());
     let json = [("content-type", "application/json")];

@@ -8,6 +8,8 @@ use crate::log::Cursor;
 
 /// The approximate size of a record without its value, key and headers.
 const RECORD_BYTES: u64 = 40;
+/// The least that a header counts. Even an empty one takes space, and must not escape the size limits.
+const HEADER_BYTES_MIN: usize = 5;
 
 /// Records to append, all or none.
 pub(crate) struct Append<'a> {
@@ -28,7 +30,7 @@ pub(super) fn record_bytes(record: &NewRecord<'_>) -> u64 {
     let headers = record
         .headers
         .iter()
-        .map(|it| it.name.len() + it.value.len());
+        .map(|it| (it.name.len() + it.value.len()).max(HEADER_BYTES_MIN));
     (record.value.len() + record.key.len() + headers.sum::<usize>()) as u64 + RECORD_BYTES
 }
 

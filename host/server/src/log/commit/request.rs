@@ -45,6 +45,13 @@ impl Request for Posted {
         if self.records.is_empty() {
             commit.confirm()?;
             let next = commit.engine()?.next_offset()?;
+            if let Some(expected) = self.options.expected_next_offset.filter(|&it| it != next) {
+                let conflict = proglog::Error::Conflict {
+                    expected,
+                    next_offset: next,
+                };
+                return Err(ServerError::Log(conflict.into()));
+            }
             return Ok(Appended::at(next..next));
         }
         commit.append(&Append {

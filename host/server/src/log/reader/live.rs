@@ -21,7 +21,7 @@ use futures_util::{FutureExt, future::OptionFuture};
 use proglog::Offset;
 use tokio::{
     select,
-    sync::{SetOnce, watch},
+    sync::{OwnedSemaphorePermit, SetOnce, watch},
     task::AbortHandle,
     time::sleep,
 };
@@ -238,7 +238,7 @@ impl<F: Format> Reading<'_, F> {
                 false => None,
             };
             let (round, is_new) = Round::join(self.log, key, next_min);
-            let turn = turn.filter(|_| is_new);
+            let mut turn = turn.filter(|_| is_new);
             if is_new {
                 let (log, format) = (Arc::clone(self.log), self.format);
                 let stopping = self.stopping.clone();
@@ -250,7 +250,7 @@ impl<F: Format> Reading<'_, F> {
                 let work = async move {
                     let reading = log.reading(&stopping, format);
                     let result = match key.is_live {
-                        true => reading.read_next(read).await,
+                        true => reading.read_next(read, turn.take()).await,
                         false => reading.read_now(&read).await.map(Some),
                     };
                     drop(turn);
@@ -285,10 +285,15 @@ impl<F: Format> Reading<'_, F> {
     }
 
     /// Reads a chunk, after waiting for the log to change if necessary. Returns `None` if there is still nothing new.
-    async fn read_next(&self, read: Read) -> Outcome<Option<(Chunk, Bytes)>> {
+    /// Gives up `turn` before waiting: a read from below the end also waits if only a gap follows.
+    async fn read_next(
+        &self,
+        read: Read,
+        turn: Option<OwnedSemaphorePermit>,
+    ) -> Outcome<Option<(Chunk, Bytes)>> {
         let (mut chunk, mut body) = self.read_now(&read).await?;
         if read.must_wait_after(&chunk) {
-            drop(body);
+            drop((body, turn));
             self.wait(&chunk.bounds).await;
             (chunk, body) = self.read_now(&read).await?;
         }
